@@ -5,6 +5,8 @@ import functools
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, ParamSpec, TypeVar
 
+from tests.support.fakes.skipped_waits import SkippingLoop
+
 TEST_SECONDS = 60.0
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -12,7 +14,21 @@ T = TypeVar("T")
 
 def asynchronous(body: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     """Turn a coroutine function into a test, which any unhandled exception on the loop fails."""
+    return _as_test(body, None)
 
+
+def in_virtual_time(body: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+    """Like `asynchronous`, but waits take no real time, and a busy machine expires no timeout.
+
+    The test must not wait for other threads or processes; see `SkippingLoop`.
+    """
+    return _as_test(body, SkippingLoop)
+
+
+def _as_test(
+    body: Callable[P, Coroutine[Any, Any, None]],
+    loop_factory: Callable[[], asyncio.AbstractEventLoop] | None,
+) -> Callable[P, None]:
     @functools.wraps(body)
     def test(*args: P.args, **kwargs: P.kwargs) -> None:
         unhandled: list[dict[str, Any]] = []
@@ -23,7 +39,8 @@ def asynchronous(body: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, No
             async with asyncio.timeout(TEST_SECONDS):
                 await body(*args, **kwargs)
 
-        asyncio.run(run())
+        with asyncio.Runner(loop_factory=loop_factory) as runner:
+            runner.run(run())
         assert not unhandled, unhandled
 
     return test

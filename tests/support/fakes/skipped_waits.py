@@ -1,17 +1,21 @@
-"""An event loop whose clock skips idle time.
+"""An event loop with a virtual clock, which skips idle time and ignores the load of the machine.
 
 It suits tests with timers, and with sockets whose two ends are on the same loop. Other processes
-and unrelated threads take no time on this clock.
+and unrelated threads take no time on this clock. No timer is skipped while the loop's own executor
+is busy.
 """
 
 import asyncio
 import selectors
+import time
 from collections.abc import Callable
 from concurrent.futures import Executor
 from typing import Any, Final, TypeVar
 
 _MOMENT_SECONDS: Final = 0.002
 """Data on loopback arrives within this time."""
+_ITERATION_SECONDS: Final = 0.0001
+"""Each event-loop iteration takes this long, so that timers also fire on a busy loop."""
 T = TypeVar("T")
 
 
@@ -20,11 +24,12 @@ class _Selector(selectors.DefaultSelector):
     running_threads = 0
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        if timeout is None or timeout <= _MOMENT_SECONDS or self.running_threads:
-            return super().select(timeout)
-        ready = super().select(_MOMENT_SECONDS)
+        self.skipped_seconds += _ITERATION_SECONDS
+        if timeout is None:
+            return super().select()
+        ready = super().select(timeout if self.running_threads else min(timeout, _MOMENT_SECONDS))
         if not ready:
-            self.skipped_seconds += timeout - _MOMENT_SECONDS
+            self.skipped_seconds += timeout
         return ready
 
 
@@ -32,11 +37,12 @@ class SkippingLoop(asyncio.SelectorEventLoop):
     """A loop that waits for timers in no time."""
 
     def __init__(self) -> None:
+        self._started_at = time.monotonic()
         self._waits = _Selector()
         super().__init__(self._waits)
 
     def time(self) -> float:
-        return super().time() + self._waits.skipped_seconds
+        return self._started_at + self._waits.skipped_seconds
 
     def run_in_executor(  # type: ignore[override]
         self, executor: Executor | None, func: Callable[..., T], *args: Any

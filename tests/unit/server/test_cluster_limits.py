@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from tests.support.asyncs import asynchronous
+from tests.support.asyncs import asynchronous, in_virtual_time
 from tests.support.fakes.server_bench import serving
 from tests.support.state_machine.machines import task_id
 from tests.unit.server.test_first_responses import upgraded_bench
@@ -110,7 +110,7 @@ async def test_a_wait_with_an_index_of_another_cluster_misses_no_value():
     assert (await waiting).values
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_client_waits_for_a_full_key_value_store_instead_of_rereading_its_rejection(
     monkeypatch,
 ):

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 from msgspec import structs
-from tests.support.asyncs import asynchronous, within
+from tests.support.asyncs import in_virtual_time, within
 from tests.support.fakes.fake_replica import FakeReplica
 from tests.support.state_machine.machines import task_id
 
@@ -146,7 +146,7 @@ KIND = pytest.mark.parametrize(
 
 @KIND
 def test_the_leader_answers_every_call(call: Call, kind: type[Reply]) -> None:
-    @asynchronous
+    @in_virtual_time
     async def body() -> None:
         bench = Bench()
         await bench.execute(Enqueue("q", [new(1)]))
@@ -162,7 +162,7 @@ def test_the_leader_answers_every_call(call: Call, kind: type[Reply]) -> None:
 
 @KIND
 def test_a_follower_forwards_every_call_to_the_leader(call: Call, kind: type[Reply]) -> None:
-    @asynchronous
+    @in_virtual_time
     async def body() -> None:
         leader, bench = Bench(), Bench(is_leader=False)
         await leader.execute(Enqueue("q", [new(1)]))
@@ -177,7 +177,7 @@ def test_a_follower_forwards_every_call_to_the_leader(call: Call, kind: type[Rep
 def test_a_lost_command_is_never_reported_as_not_executed(
     command: ClientCommand,
 ) -> None:
-    @asynchronous
+    @in_virtual_time
     async def body() -> None:
         bench = Bench(is_leader=False)
         errors: list[RaftqError] = [LeadershipLost("lost")]
@@ -194,7 +194,7 @@ def test_a_lost_command_is_never_reported_as_not_executed(
 
 @pytest.mark.parametrize("call", [each for each, _ in READS], ids=lambda each: type(each).__name__)
 def test_a_stale_read_contacts_no_other_node(call: Call) -> None:
-    @asynchronous
+    @in_virtual_time
     async def body() -> None:
         bench = Bench(is_leader=False)
         bench.replica.apply([Enqueue("q", [new(1)])])
@@ -208,7 +208,7 @@ def test_a_stale_read_contacts_no_other_node(call: Call) -> None:
 # ---------------------------------------------------------------- rejections
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_state_machine_rejection_has_a_retry_delay() -> None:
     bench = Bench()
     await bench.execute(SetQuota(Quota(tasks_max=1)))
@@ -219,7 +219,7 @@ async def test_a_state_machine_rejection_has_a_retry_delay() -> None:
     assert isinstance(after_ms, int) and after_ms > 0
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_taken_key_is_an_error_of_its_own() -> None:
     bench = Bench()
     await bench.execute(Enqueue("q", [new(1, options=TaskOptions(unique_key="k"))]))
@@ -227,7 +227,7 @@ async def test_a_taken_key_is_an_error_of_its_own() -> None:
         await bench.execute(Enqueue("q", [new(2, options=TaskOptions(unique_key="k"))]))
 
 
-@asynchronous
+@in_virtual_time
 async def test_each_missing_resource_has_its_own_error() -> None:
     bench = Bench()
     for call in (WhyCall(task_id(9)), TaskCall(task_id(9))):
@@ -246,7 +246,7 @@ async def test_each_missing_resource_has_its_own_error() -> None:
     ids=["nothing", "two times"],
 )
 def test_an_empty_or_contradictory_edit_is_rejected(edit: Edit) -> None:
-    @asynchronous
+    @in_virtual_time
     async def body() -> None:
         bench = Bench()
         await bench.execute(Enqueue("q", [new(1)]))
@@ -260,7 +260,7 @@ def test_an_empty_or_contradictory_edit_is_rejected(edit: Edit) -> None:
 # ---------------------------------------------------------------- admission
 
 
-@asynchronous
+@in_virtual_time
 async def test_an_enqueue_of_parts_is_admitted_like_any_other(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -278,7 +278,7 @@ async def test_an_enqueue_of_parts_is_admitted_like_any_other(
         await bench.execute(EnqueueParts([EnqueuePart("c", [new(3)])]))
 
 
-@asynchronous
+@in_virtual_time
 async def test_follow_ups_pass_when_everything_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench()
     await bench.execute(Enqueue("q", [new(1)]))
@@ -294,7 +294,7 @@ async def test_follow_ups_pass_when_everything_is_full(monkeypatch: pytest.Monke
 # ---------------------------------------------------------------- schedules
 
 
-@asynchronous
+@in_virtual_time
 async def test_the_leader_computes_the_first_tick_by_the_clusters_time() -> None:
     bench = Bench()
     await bench.execute(SetSchedule("s", HOURLY))
@@ -303,7 +303,7 @@ async def test_the_leader_computes_the_first_tick_by_the_clusters_time() -> None
     assert 0 < status.next_at_ms - bench.replica.wall_ms <= limits.HOUR_MS
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_cron_expression_is_stored_in_a_form_that_older_leaders_evaluate() -> None:
     bench = Bench()
     await bench.execute(SetSchedule("s", Schedule("q", b"p", cron="0 9 * * sat-sun")))
@@ -311,7 +311,7 @@ async def test_a_cron_expression_is_stored_in_a_form_that_older_leaders_evaluate
     assert status.schedule.cron == "0 9 * * sat-7"
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_first_tick_sent_by_a_client_is_ignored() -> None:
     bench = Bench()
     await bench.execute(SetSchedule("s", HOURLY, 1))
@@ -330,7 +330,7 @@ async def test_a_first_tick_sent_by_a_client_is_ignored() -> None:
     ids=["nothing", "cron", "timezone", "both"],
 )
 def test_a_schedule_that_never_ticks_is_rejected_before_it_is_proposed(schedule: Schedule) -> None:
-    @asynchronous
+    @in_virtual_time
     async def body() -> None:
         bench = Bench()
         with pytest.raises(InvalidRequest):
@@ -343,7 +343,7 @@ def test_a_schedule_that_never_ticks_is_rejected_before_it_is_proposed(schedule:
 # ---------------------------------------------------------------- sizes of answers
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_page_ends_before_its_answer_is_too_large(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "LEASE_REPLY_BYTES_MAX", 60_000)
     bench = Bench()
@@ -364,7 +364,7 @@ async def test_a_page_ends_before_its_answer_is_too_large(monkeypatch: pytest.Mo
     assert pages > 3
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_task_that_is_larger_than_a_page_is_shown_alone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -378,7 +378,7 @@ async def test_a_task_that_is_larger_than_a_page_is_shown_alone(
     assert page.next_after == 1
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_list_that_does_not_fit_in_an_answer_comes_in_pages(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -415,7 +415,7 @@ async def test_a_list_that_does_not_fit_in_an_answer_comes_in_pages(
         assert found == expected and pages > 1
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_page_has_one_item_at_least_however_large_it_is(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -428,7 +428,7 @@ async def test_a_page_has_one_item_at_least_however_large_it_is(
     assert ([each.queue for each in page.queues], page.next_after) == (["a"], "a")
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_queue_list_cannot_resume_after_a_missing_queue() -> None:
     bench = Bench()
     with pytest.raises(InvalidRequest, match="no queue nowhere"):

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from tests.support.asyncs import asynchronous
+from tests.support.asyncs import in_virtual_time
 from tests.support.state_machine.machines import Driver, entry, task_id
 from tests.unit.server.test_service import Bench
 
@@ -99,7 +99,7 @@ ROUTES = [
 
 @pytest.mark.parametrize("cause", CAUSES)
 @pytest.mark.parametrize("route", ROUTES)
-@asynchronous
+@in_virtual_time
 async def test_a_retry_is_recognized_by_its_key_or_by_its_task_id(route, cause, monkeypatch):
     bench = upgraded_bench()
     await execute(bench, Bind("q", "t"))
@@ -116,7 +116,7 @@ async def test_a_retry_is_recognized_by_its_key_or_by_its_task_id(route, cause, 
 @pytest.mark.parametrize("mark", [KEY, IdempotencyKey(b"n" * 16)])
 @pytest.mark.parametrize("command", [ADD, SetValue("k", 0, bytes(2 * limits.MIB))])
 @pytest.mark.parametrize("cause", CAUSES[:3])
-@asynchronous
+@in_virtual_time
 async def test_a_retried_value_gets_its_first_response(cause, command, mark, monkeypatch):
     bench = upgraded_bench()
     first = await execute(bench, command, mark)
@@ -124,7 +124,7 @@ async def test_a_retried_value_gets_its_first_response(cause, command, mark, mon
     assert await execute(bench, command, mark) == first
 
 
-@asynchronous
+@in_virtual_time
 async def test_an_enqueue_that_resolved_to_the_holder_of_a_unique_key_can_be_retried():
     bench, options = upgraded_bench(), TaskOptions(unique_key="u", on_conflict=OnConflict.EXISTING)
     one, two = (Enqueue("q", [NewTask(task_id(n), b"", options=options)]) for n in (1, 2))
@@ -134,7 +134,7 @@ async def test_an_enqueue_that_resolved_to_the_holder_of_a_unique_key_can_be_ret
     assert (await execute(bench, two)).tasks == first.tasks
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_used_key_is_never_reported_as_not_executed(monkeypatch):
     monkeypatch.setattr(limits, "ANSWERS_KEPT_MAX", 0)
     bench = upgraded_bench()
@@ -146,7 +146,7 @@ async def test_a_used_key_is_never_reported_as_not_executed(monkeypatch):
         await execute(bench, ADD, key_from_caller(b"fresh"))
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_leader_applies_what_is_committed_before_it_rejects_a_key():
     bench = upgraded_bench()
     await execute(bench, Bind("q", "t"))

@@ -6,7 +6,7 @@ from typing import Final, cast, get_args
 
 import pytest
 from msgspec import structs
-from tests.support.asyncs import asynchronous
+from tests.support.asyncs import in_virtual_time
 from tests.support.fakes.fake_replica import FakeReplica
 from tests.support.state_machine.repetitions import STORIES, Story
 
@@ -33,7 +33,7 @@ def service(replica: FakeReplica) -> Service:
 
 
 @pytest.mark.parametrize(("call", "story"), OF_CLIENTS.values(), ids=list(OF_CLIENTS))
-@asynchronous
+@in_virtual_time
 async def test_a_retried_forwarded_call_gets_the_first_response(
     call: ClientCommand, story: Story
 ) -> None:
@@ -72,7 +72,7 @@ async def test_a_retried_forwarded_call_gets_the_first_response(
     assert reply == first
 
 
-@asynchronous
+@in_virtual_time
 async def test_only_a_request_that_may_have_been_executed_is_flagged_as_a_retry() -> None:
     """Other requests must not fail because a response might have been evicted."""
     replica = FakeReplica(is_leader=False)
@@ -94,7 +94,7 @@ async def test_only_a_request_that_may_have_been_executed_is_flagged_as_a_retry(
     assert ages[:2] == [7, 7] and 7 < ages[2] <= ages[3]
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_retry_has_the_age_of_the_first_request_even_from_another_node() -> None:
     """The first response may have been evicted; with a lower age, the call would run twice."""
     replica = FakeReplica(is_leader=False)

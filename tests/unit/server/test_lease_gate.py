@@ -1,7 +1,7 @@
 """While memory is short, few tasks start, and those that have started can finish."""
 
 import pytest
-from tests.support.asyncs import asynchronous
+from tests.support.asyncs import in_virtual_time
 from tests.support.fakes import fake_replica
 from tests.support.fakes.poll_bench import Bench
 from tests.support.state_machine.machines import task_id
@@ -65,7 +65,7 @@ class Leader(Bench):
         self.apply(Ack([AckItem(lease.token) for lease in leases]))
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_plain_backlog_drains_beside_a_queue_that_is_held_back():
     leader = Leader()
     assert len(await leader.start_waiting()) == WINDOW
@@ -75,7 +75,7 @@ async def test_a_plain_backlog_drains_beside_a_queue_that_is_held_back():
     assert [leader.replica.machine.ready_count(x) for x in ("q", "plain")] == [20 - WINDOW, 0]
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_waiting_call_is_served_when_memory_is_free_again():
     leader = Leader(95)
     poll = leader.poll(wait=30)
@@ -85,7 +85,7 @@ async def test_a_waiting_call_is_served_when_memory_is_free_again():
 
 
 @pytest.mark.parametrize("used_percent", [90, 93, 97])
-@asynchronous
+@in_virtual_time
 async def test_a_woken_task_passes_the_backlog_and_keeps_its_priority(used_percent):
     leader = Leader()
     woken, *_ = await leader.start_waiting()
@@ -95,7 +95,7 @@ async def test_a_woken_task_passes_the_backlog_and_keeps_its_priority(used_perce
     assert leader.replica.machine.record_of(woken).priority == limits.PRIORITY_DEFAULT
 
 
-@asynchronous
+@in_virtual_time
 async def test_failed_tasks_keep_their_places_and_their_retries_pass_the_backlog():
     leader = Leader()
     leases = await leader.take()
@@ -105,7 +105,7 @@ async def test_failed_tasks_keep_their_places_and_their_retries_pass_the_backlog
     assert [x.task_id for x in await leader.take(wait=30)] == [x.task_id for x in leases]
 
 
-@asynchronous
+@in_virtual_time
 async def test_descendants_run_while_their_ancestors_fill_the_window():
     leader = Leader()
     leases = await leader.take()
@@ -118,7 +118,7 @@ async def test_descendants_run_while_their_ancestors_fill_the_window():
         assert [lease.task_id for lease in leases] == children
 
 
-@asynchronous
+@in_virtual_time
 async def test_below_the_floor_few_tasks_resume_until_those_have_finished():
     leader = Leader(50)
     ids = await leader.start_waiting()
@@ -132,7 +132,7 @@ async def test_below_the_floor_few_tasks_resume_until_those_have_finished():
 
 
 @pytest.mark.parametrize("rival", [{"priority": 0}, {"options": TaskOptions(fair_key="a")}])
-@asynchronous
+@in_virtual_time
 async def test_a_woken_task_passes_other_priorities_and_fair_keys(rival):
     leader = Leader()
     leader.enqueue("mixed", 1, options=TaskOptions(fair_key="b"))
@@ -143,7 +143,7 @@ async def test_a_woken_task_passes_other_priorities_and_fair_keys(rival):
     assert [lease.task_id for lease in await leader.take(queues=["mixed"], wait=5)] == [woken]
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_woken_task_passes_the_backlog_only_once_all_nodes_can_apply_that(monkeypatch):
     with monkeypatch.context() as upgrading:
         upgrading.setattr(fake_replica, "ENTRY_VERSION", 10)
@@ -154,7 +154,7 @@ async def test_a_woken_task_passes_the_backlog_only_once_all_nodes_can_apply_tha
     assert [lease.task_id for lease in await leader.take(wait=30)] == [woken]
 
 
-@asynchronous
+@in_virtual_time
 async def test_concurrent_calls_get_one_woken_task_each():
     leader = Leader()
     woken = await leader.start_waiting()
@@ -163,7 +163,7 @@ async def test_concurrent_calls_get_one_woken_task_each():
     assert [(await poll).leases[0].task_id for poll in polls] == woken
 
 
-@asynchronous
+@in_virtual_time
 async def test_the_limit_of_all_steps_holds_tasks_back_too(monkeypatch):
     leader = Leader(10)
     await leader.start_waiting(count=10)
@@ -171,7 +171,7 @@ async def test_the_limit_of_all_steps_holds_tasks_back_too(monkeypatch):
     assert len(await leader.take()) == WINDOW
 
 
-@asynchronous
+@in_virtual_time
 async def test_excess_outcomes_are_evicted_although_no_client_can_write(monkeypatch):
     monkeypatch.setattr(limits, "RESULTS_KEPT_MAX", 1)
     leader = Leader(50)
@@ -186,7 +186,7 @@ async def test_excess_outcomes_are_evicted_although_no_client_can_write(monkeypa
     ("has_history", "version", "age_ms", "retained"),
     [(True, 11, 30_000, 0), (False, 11, 30_000, 10), (True, 10, 30_000, 10), (True, 11, 0, 10)],
 )
-@asynchronous
+@in_virtual_time
 async def test_outcomes_leave_memory_early_only_for_the_history(
     monkeypatch, has_history, version, age_ms, retained
 ):
@@ -202,7 +202,7 @@ async def test_outcomes_leave_memory_early_only_for_the_history(
     assert machine.retained_tasks == retained
 
 
-@asynchronous
+@in_virtual_time
 async def test_leases_wait_for_a_history_that_is_catching_up():
     leader, history = Leader(), FakeHistory(is_behind=True)
     leader.waiters = LeaseWaiters(leader.replica, lambda percent: percent - 90, history)
@@ -212,7 +212,7 @@ async def test_leases_wait_for_a_history_that_is_catching_up():
     assert len((await poll).leases) == WINDOW
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_history_with_a_problem_or_a_recent_gap_takes_no_outcomes(tmp_path):
     replica = Leader().replica
     assert not History(replica, None).has_recent_outcomes()

@@ -1,6 +1,6 @@
 """A lease call for a batch waits until the batch is full or its oldest task is old enough."""
 
-from tests.support.asyncs import asynchronous, turns, within
+from tests.support.asyncs import in_virtual_time, turns, within
 from tests.support.fakes.poll_bench import SOON, Bench
 
 from raftq.protocol.calls import WorkerLeaseCall
@@ -14,7 +14,7 @@ def linger(bench, request, linger_ms=60_000, wait=30.0):
     return bench.waiters.lease(call, now + wait + SOON, now + wait)
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_full_batch_goes_to_one_waiter_and_the_rest_keeps_waiting():
     bench = Bench()
     first, second = linger(bench, "1"), linger(bench, "2")
@@ -27,7 +27,7 @@ async def test_a_full_batch_goes_to_one_waiter_and_the_rest_keeps_waiting():
     assert not second.done()
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_partial_batch_is_granted_when_its_oldest_task_is_old_enough():
     bench = Bench()
     poll = linger(bench, "1", linger_ms=20)
@@ -38,7 +38,7 @@ async def test_a_partial_batch_is_granted_when_its_oldest_task_is_old_enough():
     assert len((await within(SOON, poll)).leases) == 2
 
 
-@asynchronous
+@in_virtual_time
 async def test_the_time_counts_across_polls_and_a_leased_task_does_not_end_it_for_newer_ones():
     bench = Bench()
     bench.enqueue()
@@ -51,7 +51,7 @@ async def test_the_time_counts_across_polls_and_a_leased_task_does_not_end_it_fo
     assert not second.done()
 
 
-@asynchronous
+@in_virtual_time
 async def test_items_of_slow_chains_wait_for_each_other():
     bench = Bench()
     bench.enqueue("downloads", count=3)
@@ -66,7 +66,7 @@ async def test_items_of_slow_chains_wait_for_each_other():
     assert len((await within(SOON, poll)).leases) == 3
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_plain_call_passes_a_lingering_one():
     bench = Bench()
     batch, plain = linger(bench, "1"), bench.lease()
@@ -75,7 +75,7 @@ async def test_a_plain_call_passes_a_lingering_one():
     assert not batch.done()
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_retry_gets_its_leases_without_lingering():
     bench = Bench()
     bench.enqueue(count=4)

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from tests.support.asyncs import asynchronous, turns, within
+from tests.support.asyncs import in_virtual_time, turns, within
 from tests.support.fakes.poll_bench import SOON, Bench
 
 from raftq.protocol import limits
@@ -16,7 +16,7 @@ def tokens(leased: "asyncio.Future[Leased]") -> list[int]:
     return [lease.token for lease in leased.result().leases]
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_ready_task_is_leased_at_once() -> None:
     bench = Bench()
     bench.enqueue()
@@ -25,7 +25,7 @@ async def test_a_ready_task_is_leased_at_once() -> None:
     assert bench.waiters.waiting == 0
 
 
-@asynchronous
+@in_virtual_time
 async def test_an_empty_poll_proposes_nothing() -> None:
     bench = Bench()
     assert (await within(SOON, bench.lease(wait=0))).leases == []
@@ -34,7 +34,7 @@ async def test_an_empty_poll_proposes_nothing() -> None:
     assert bench.waiters.waiting == 0
 
 
-@asynchronous
+@in_virtual_time
 async def test_waiters_are_served_first_in_first_out() -> None:
     bench = Bench()
     polls = [bench.lease() for _ in range(4)]
@@ -44,7 +44,7 @@ async def test_waiters_are_served_first_in_first_out() -> None:
         assert [poll.done() for poll in polls] == [True] * (number + 1) + [False] * (3 - number)
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_task_wakes_exactly_as_many_waiters_as_it_can_serve() -> None:
     bench = Bench()
     polls = [bench.lease() for _ in range(10)]
@@ -56,7 +56,7 @@ async def test_a_task_wakes_exactly_as_many_waiters_as_it_can_serve() -> None:
     assert not any(poll.done() for poll in polls[3:])
 
 
-@asynchronous
+@in_virtual_time
 async def test_leases_of_one_loop_iteration_share_a_log_entry() -> None:
     bench = Bench()
     polls = [bench.lease() for _ in range(5)]
@@ -65,7 +65,7 @@ async def test_leases_of_one_loop_iteration_share_a_log_entry() -> None:
     assert [len(entry) for entry in bench.replica.entries] == [1, 5]
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_task_is_not_reserved_twice_while_a_lease_is_in_flight() -> None:
     bench = Bench()
     bench.replica.is_holding = True
@@ -81,7 +81,7 @@ async def test_a_task_is_not_reserved_twice_while_a_lease_is_in_flight() -> None
     assert not second.done()
 
 
-@asynchronous
+@in_virtual_time
 async def test_an_unused_reservation_serves_the_next_waiter() -> None:
     bench = Bench()
     bench.replica.is_holding = True
@@ -96,7 +96,7 @@ async def test_an_unused_reservation_serves_the_next_waiter() -> None:
     assert len(tokens(first)) == len(tokens(second)) == 1
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_waiter_that_got_no_task_returns_to_the_front() -> None:
     bench = Bench()
     bench.replica.is_holding = True
@@ -114,7 +114,7 @@ async def test_a_waiter_that_got_no_task_returns_to_the_front() -> None:
     assert not second.done()
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_waiter_on_several_queues_is_served_by_any_and_leaves_all() -> None:
     bench = Bench()
     both, other = bench.lease(["a", "b", "a"]), bench.lease(["a"])
@@ -126,7 +126,7 @@ async def test_a_waiter_on_several_queues_is_served_by_any_and_leaves_all() -> N
     assert bench.waiters.waiting == 0
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_wait_that_times_out_returns_nothing_and_is_removed() -> None:
     bench = Bench()
     poll = bench.lease(wait=0.01)
@@ -136,7 +136,7 @@ async def test_a_wait_that_times_out_returns_nothing_and_is_removed() -> None:
     assert bench.leases_proposed == 0
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_cancelled_waiter_takes_no_task() -> None:
     bench = Bench()
     gone, patient = bench.lease(), bench.lease()
@@ -147,7 +147,7 @@ async def test_a_cancelled_waiter_takes_no_task() -> None:
     assert bench.waiters.waiting == 0
 
 
-@asynchronous
+@in_virtual_time
 async def test_leases_of_a_disconnected_caller_are_requeued() -> None:
     bench = Bench()
     bench.replica.is_holding = True
@@ -163,7 +163,7 @@ async def test_leases_of_a_disconnected_caller_are_requeued() -> None:
     assert bench.replica.machine.queue("q").counts["leased"] == 0
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_repeated_call_returns_the_same_leases_though_nothing_is_ready() -> None:
     bench = Bench()
     bench.enqueue()
@@ -172,7 +172,7 @@ async def test_a_repeated_call_returns_the_same_leases_though_nothing_is_ready()
     assert [lease.token for lease in again.leases] == [lease.token for lease in first.leases]
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_retry_does_not_overtake_a_lease_in_flight() -> None:
     bench = Bench()
     bench.replica.is_holding = True
@@ -184,7 +184,7 @@ async def test_a_retry_does_not_overtake_a_lease_in_flight() -> None:
     assert tokens(first) == tokens(again) != []
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_retry_gets_the_leases_of_its_disconnected_first_request() -> None:
     bench = Bench()
     bench.replica.is_holding = True
@@ -199,7 +199,7 @@ async def test_a_retry_gets_the_leases_of_its_disconnected_first_request() -> No
     assert len(tokens(again)) == 1
 
 
-@asynchronous
+@in_virtual_time
 async def test_delivered_leases_are_not_requeued_for_a_retry() -> None:
     bench = Bench()
     bench.enqueue()
@@ -213,7 +213,7 @@ async def test_delivered_leases_are_not_requeued_for_a_retry() -> None:
     assert len(delivered.leases) == bench.replica.machine.queue("q").counts["leased"] == 1
 
 
-@asynchronous
+@in_virtual_time
 @pytest.mark.parametrize("is_first_delivered", [True, False])
 async def test_of_two_requests_in_flight_one_delivered_response_keeps_the_leases(
     is_first_delivered: bool,
@@ -230,7 +230,7 @@ async def test_of_two_requests_in_flight_one_delivered_response_keeps_the_leases
     assert bench.replica.proposed == 0, "the leases were taken from a caller that has them"
 
 
-@asynchronous
+@in_virtual_time
 async def test_leases_of_two_undelivered_requests_are_requeued() -> None:
     bench = Bench()
     bench.replica.is_holding = True
@@ -244,7 +244,7 @@ async def test_leases_of_two_undelivered_requests_are_requeued() -> None:
     assert bench.replica.machine.ready_count("q") == 1
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_retry_replaces_the_waiting_request() -> None:
     bench = Bench()
     lost = bench.lease(request="same")
@@ -256,7 +256,7 @@ async def test_a_retry_replaces_the_waiting_request() -> None:
     assert bench.waiters.waiting == 0
 
 
-@asynchronous
+@in_virtual_time
 async def test_two_requests_that_found_nothing_leave_one_waiter() -> None:
     bench = Bench()
     bench.replica.is_holding = True
@@ -273,7 +273,7 @@ async def test_two_requests_that_found_nothing_leave_one_waiter() -> None:
     assert bench.waiters.waiting == 0
 
 
-@asynchronous
+@in_virtual_time
 async def test_losing_leadership_sends_every_waiter_elsewhere() -> None:
     bench = Bench()
     polls = [bench.lease(["q"]), bench.lease(["a", "b"])]
@@ -287,7 +287,7 @@ async def test_losing_leadership_sends_every_waiter_elsewhere() -> None:
         bench.lease()
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_lease_in_flight_at_leadership_loss_is_unknown_and_frees_its_reservation() -> None:
     bench = Bench()
     bench.replica.is_holding = True
@@ -301,7 +301,7 @@ async def test_a_lease_in_flight_at_leadership_loss_is_unknown_and_frees_its_res
     assert len((await within(SOON, bench.lease(wait=0))).leases) == 1
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_rejected_proposal_is_reported_and_frees_its_reservation() -> None:
     bench = Bench()
     bench.enqueue()
@@ -312,7 +312,7 @@ async def test_a_rejected_proposal_is_reported_and_frees_its_reservation() -> No
     assert len((await within(SOON, bench.lease(wait=0))).leases) == 1
 
 
-@asynchronous
+@in_virtual_time
 async def test_one_waiter_too_many_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "WAITERS_MAX", 2)
     bench = Bench()
@@ -326,7 +326,7 @@ async def test_one_waiter_too_many_is_rejected(monkeypatch: pytest.MonkeyPatch) 
     assert bench.waiters.waiting == 0
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_requeued_task_wakes_a_waiter() -> None:
     bench = Bench()
     bench.enqueue()
@@ -343,7 +343,7 @@ def tokens_of(leased: Leased) -> list[int]:
     return [lease.token for lease in leased.leases]
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_worker_whose_lease_expired_gets_nothing_more_from_its_open_poll() -> None:
     bench = Bench()
     bench.enqueue()

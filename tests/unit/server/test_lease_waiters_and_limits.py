@@ -3,7 +3,7 @@
 import asyncio
 from typing import Final
 
-from tests.support.asyncs import asynchronous, turns, within
+from tests.support.asyncs import in_virtual_time, turns, within
 from tests.support.fakes.poll_bench import SOON, Bench
 
 from raftq.protocol.commands import Ack, AckItem, SetLimit, SetQueue
@@ -18,7 +18,7 @@ def token(poll: "asyncio.Future[Leased]") -> int:
     return lease.token
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_paused_queue_serves_no_waiter_until_it_is_resumed() -> None:
     bench = Bench()
     bench.apply(SetQueue("q", QueueChanges(paused=True)))
@@ -31,7 +31,7 @@ async def test_a_paused_queue_serves_no_waiter_until_it_is_resumed() -> None:
     assert token(poll)
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_capped_queue_wakes_the_next_when_a_slot_is_free() -> None:
     bench = Bench()
     bench.apply(SetQueue("q", QueueChanges(concurrency=1)))
@@ -45,7 +45,7 @@ async def test_a_capped_queue_wakes_the_next_when_a_slot_is_free() -> None:
     assert bench.leases_proposed == 2
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_slot_is_not_reserved_twice_while_a_lease_is_in_flight() -> None:
     bench = Bench()
     bench.apply(SetQueue("q", QueueChanges(concurrency=1)))
@@ -60,7 +60,7 @@ async def test_a_slot_is_not_reserved_twice_while_a_lease_is_in_flight() -> None
     assert bench.replica.proposed == 0 and not second.done()
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_rate_limited_queue_wakes_the_next_waiter_when_allowed() -> None:
     bench = Bench()
     bench.apply(SetQueue("q", QueueChanges(rate=Rate(1, 1_000))))
@@ -76,7 +76,7 @@ async def test_a_rate_limited_queue_wakes_the_next_waiter_when_allowed() -> None
     await within(SOON, second)
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_poll_that_finds_only_tasks_of_a_full_key_keeps_waiting_and_is_woken() -> None:
     bench = Bench()
     bench.apply(SetLimit("k", KeyLimit(concurrency=1)))
@@ -92,7 +92,7 @@ async def test_a_poll_that_finds_only_tasks_of_a_full_key_keeps_waiting_and_is_w
     await within(SOON, second)
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_task_behind_those_of_a_full_key_is_found() -> None:
     bench = Bench()
     bench.apply(SetLimit("k", KeyLimit(concurrency=1)))
@@ -103,7 +103,7 @@ async def test_a_task_behind_those_of_a_full_key_is_found() -> None:
     assert bench.replica.machine.queue("q").counts["leased"] == 2
 
 
-@asynchronous
+@in_virtual_time
 async def test_raising_a_limit_wakes_waiters() -> None:
     bench = Bench()
     bench.apply(SetLimit("k", KeyLimit(concurrency=1)))

@@ -4,7 +4,7 @@ import asyncio
 from uuid import UUID
 
 import pytest
-from tests.support.asyncs import asynchronous, turns, within
+from tests.support.asyncs import in_virtual_time, turns, within
 from tests.support.fakes.poll_bench import SOON, Bench
 
 from raftq.protocol.commands import Enqueue, EnqueuePart, EnqueueParts, Lease, SetQueue
@@ -25,7 +25,7 @@ def shape(bench: Bench) -> list[list[str]]:
     return [[type(command).__name__ for command in entry] for entry in bench.replica.entries]
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_waiting_worker_gets_a_task_in_the_entry_of_its_enqueue() -> None:
     bench = Bench()
     polls = [bench.lease(), bench.lease(count=2), bench.lease()]
@@ -37,7 +37,7 @@ async def test_a_waiting_worker_gets_a_task_in_the_entry_of_its_enqueue() -> Non
     assert not polls[2].done()
 
 
-@asynchronous
+@in_virtual_time
 async def test_each_part_serves_the_waiters_of_its_queue() -> None:
     bench = Bench()
     a, b = bench.lease(["a"]), bench.lease(["b"])
@@ -47,7 +47,7 @@ async def test_each_part_serves_the_waiters_of_its_queue() -> None:
     assert shape(bench) == [["EnqueueParts", "Lease", "Lease"]]
 
 
-@asynchronous
+@in_virtual_time
 async def test_two_enqueues_of_one_loop_iteration_serve_two_waiters() -> None:
     bench = Bench()
     polls = [bench.lease(), bench.lease()]
@@ -67,7 +67,7 @@ async def test_two_enqueues_of_one_loop_iteration_serve_two_waiters() -> None:
     ],
     ids=lambda held: next(iter(held)),
 )
-@asynchronous
+@in_virtual_time
 async def test_a_task_that_is_not_ready_wakes_no_waiter(held: dict[str, object]) -> None:
     bench = Bench()
     poll = bench.lease()
@@ -77,7 +77,7 @@ async def test_a_task_that_is_not_ready_wakes_no_waiter(held: dict[str, object])
     poll.cancel()
 
 
-@asynchronous
+@in_virtual_time
 async def test_tasks_of_a_paused_queue_wake_no_waiter() -> None:
     bench = Bench()
     bench.apply(SetQueue("q", QueueChanges(paused=True)))
@@ -88,7 +88,7 @@ async def test_tasks_of_a_paused_queue_wake_no_waiter() -> None:
     poll.cancel()
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_waiter_that_got_no_task_returns_to_the_front() -> None:
     bench = Bench()
     bench.apply(Enqueue("q", [task(1)]), Lease(["q"], 1, 30_000, "other", "o1"))
@@ -102,7 +102,7 @@ async def test_a_waiter_that_got_no_task_returns_to_the_front() -> None:
     assert not second.done()
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_task_that_arrives_during_an_empty_lease_is_still_delivered() -> None:
     """One iteration applies the empty lease and the next entry before the worker waits again."""
     bench = Bench()

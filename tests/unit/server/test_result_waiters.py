@@ -6,7 +6,7 @@ from uuid import UUID
 
 import pytest
 from msgspec import structs
-from tests.support.asyncs import asynchronous, turns, within
+from tests.support.asyncs import in_virtual_time, turns, within
 from tests.support.fakes.fake_replica import FakeReplica
 
 from raftq.protocol import limits
@@ -95,7 +95,7 @@ async def result_of(waiting: "asyncio.Task[Reply]") -> TaskStatus:
 # ---------------------------------------------------------------- waiting
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_finished_task_is_returned_immediately() -> None:
     bench = Bench()
     bench.finish()
@@ -105,7 +105,7 @@ async def test_a_finished_task_is_returned_immediately() -> None:
     assert bench.replica.barriers == 1
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_waiting_call_returns_when_the_task_finishes() -> None:
     bench = Bench()
     waiting = bench.result()
@@ -120,7 +120,7 @@ async def test_a_waiting_call_returns_when_the_task_finishes() -> None:
     assert bench.service.queries.results.waiting == 0
 
 
-@asynchronous
+@in_virtual_time
 async def test_all_waiters_of_a_task_get_the_result() -> None:
     bench = Bench()
     waiting = [bench.result() for _ in range(3)]
@@ -130,7 +130,7 @@ async def test_all_waiters_of_a_task_get_the_result() -> None:
         assert (await result_of(each)).state is TaskState.CANCELLED
 
 
-@asynchronous
+@in_virtual_time
 async def test_the_result_is_returned_even_if_it_is_evicted_right_after() -> None:
     bench = Bench()
     short = UUID(int=5).bytes
@@ -148,7 +148,7 @@ async def test_the_result_is_returned_even_if_it_is_evicted_right_after() -> Non
     assert (await result_of(waiting)).result == b"brief"
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_wait_that_times_out_reads_the_task_again() -> None:
     bench = Bench()
     status = await result_of(bench.result(20))
@@ -157,7 +157,7 @@ async def test_a_wait_that_times_out_reads_the_task_again() -> None:
     assert bench.service.queries.results.waiting == 0
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_partitioned_node_reports_an_error_when_the_wait_ends() -> None:
     bench = Bench(is_leader=False)
     bench.answer_reads()
@@ -172,7 +172,7 @@ async def test_a_partitioned_node_reports_an_error_when_the_wait_ends() -> None:
         await within(SOON, waiting)
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_leader_change_does_not_affect_waiters() -> None:
     bench = Bench()
     waiting = bench.result()
@@ -184,7 +184,7 @@ async def test_a_leader_change_does_not_affect_waiters() -> None:
     assert bench.replica.forwarded == []
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_follower_asks_the_leader_once_and_waits_itself() -> None:
     bench = Bench(is_leader=False)
     bench.answer_reads()
@@ -196,7 +196,7 @@ async def test_a_follower_asks_the_leader_once_and_waits_itself() -> None:
     assert len(bench.replica.forwarded) == 1
 
 
-@asynchronous
+@in_virtual_time
 async def test_an_outcome_applied_before_the_wait_starts_is_not_missed() -> None:
     bench = Bench(is_leader=False)
     before = bench.replica.machine.task(TASK)
@@ -211,7 +211,7 @@ async def test_an_outcome_applied_before_the_wait_starts_is_not_missed() -> None
     assert (await result_of(bench.result())).state is TaskState.DONE
 
 
-@asynchronous
+@in_virtual_time
 async def test_an_outcome_older_than_the_leaders_response_is_ignored() -> None:
     bench = Bench(is_leader=False)
     live = bench.replica.machine.task(TASK)
@@ -230,7 +230,7 @@ async def test_an_outcome_older_than_the_leaders_response_is_ignored() -> None:
     await asyncio.wait([waiting])
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_retried_task_is_waited_for_again() -> None:
     bench = Bench()
     waiting = bench.result()
@@ -246,7 +246,7 @@ async def test_a_retried_task_is_waited_for_again() -> None:
     assert (await result_of(waiting)).state is TaskState.CANCELLED
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_snapshot_wakes_waiters() -> None:
     bench = Bench()
     waiting = bench.result()
@@ -255,7 +255,7 @@ async def test_a_snapshot_wakes_waiters() -> None:
     assert (await result_of(waiting)).state is TaskState.CANCELLED
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_cancelled_caller_leaves_no_state() -> None:
     bench = Bench()
     waiting = bench.result()
@@ -267,7 +267,7 @@ async def test_a_cancelled_caller_leaves_no_state() -> None:
     bench.finish()
 
 
-@asynchronous
+@in_virtual_time
 async def test_one_wait_too_many_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "WAITERS_MAX", 2)
     bench = Bench()
@@ -281,7 +281,7 @@ async def test_one_wait_too_many_is_rejected(monkeypatch: pytest.MonkeyPatch) ->
         assert (await result_of(each)).state is TaskState.DONE
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_stopping_node_returns_the_current_state() -> None:
     bench = Bench()
     waiting = bench.result()
@@ -294,7 +294,7 @@ async def test_a_stopping_node_returns_the_current_state() -> None:
 # ---------------------------------------------------------------- unknown, evicted, stale
 
 
-@asynchronous
+@in_virtual_time
 async def test_unknown_and_evicted_tasks_have_different_errors() -> None:
     bench = Bench()
     with pytest.raises(UnknownTask) as unknown:
@@ -308,7 +308,7 @@ async def test_unknown_and_evicted_tasks_have_different_errors() -> None:
             await result_of(bench.ask(call))
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_stale_response_reports_its_lag() -> None:
     bench = Bench(is_leader=False)
     bench.replica.lag_ms = 70
@@ -323,7 +323,7 @@ async def test_a_stale_response_reports_its_lag() -> None:
     assert (status.state, status.lag_ms) == (TaskState.DONE, 70)
 
 
-@asynchronous
+@in_virtual_time
 async def test_without_leader_contact_the_lag_is_the_age_of_the_newest_entry() -> None:
     bench = Bench(is_leader=False)
     bench.replica.lag_ms = None
@@ -331,7 +331,7 @@ async def test_without_leader_contact_the_lag_is_the_age_of_the_newest_entry() -
     assert (await result_of(bench.ask(TaskCall(TASK, STALE)))).lag_ms == 12_345
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_stale_read_waits_for_the_log_index_that_it_asks_for() -> None:
     bench = Bench(is_leader=False)
     index = bench.replica.view().applied_index
@@ -347,7 +347,7 @@ async def test_a_stale_read_waits_for_the_log_index_that_it_asks_for() -> None:
     assert (status.state, status.applied_index) == (TaskState.CANCELLED, index + 2)
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_log_index_that_does_not_come_is_not_ready() -> None:
     bench = Bench(is_leader=False)
     with pytest.raises(NotReady, match="not up to 99"):
@@ -356,7 +356,7 @@ async def test_a_log_index_that_does_not_come_is_not_ready() -> None:
 
 
 @pytest.mark.parametrize("is_finished_first", [True, False])
-@asynchronous
+@in_virtual_time
 async def test_a_final_outcome_needs_no_read_barrier(is_finished_first: bool) -> None:
     bench = Bench()
     if is_finished_first:
@@ -369,7 +369,7 @@ async def test_a_final_outcome_needs_no_read_barrier(is_finished_first: bool) ->
     assert (bench.replica.barriers, bench.service.queries.results.waiting) == (0, 0)
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_state_that_can_change_is_never_returned_without_a_read_barrier() -> None:
     bench = Bench()
     deadline = bench.loop.time() + SOON

@@ -5,7 +5,7 @@ from contextlib import suppress
 from random import Random
 
 import pytest
-from tests.support.asyncs import asynchronous, turns, within
+from tests.support.asyncs import in_virtual_time, turns, within
 from tests.support.cycles import cyclic_garbage
 from tests.support.fakes.fake_replica import FakeReplica
 from tests.support.state_machine.machines import task_id
@@ -99,7 +99,7 @@ DONE = Enqueued([EnqueuedTask(task_id(1), TaskState.READY, True)])
 # ---------------------------------------------------------------- the leader
 
 
-@asynchronous
+@in_virtual_time
 async def test_the_leader_executes_every_command_itself() -> None:
     bench = Bench()
     assert isinstance(await bench.execute(enqueue(1, 2, 3, 4)), Enqueued)
@@ -118,7 +118,7 @@ async def test_the_leader_executes_every_command_itself() -> None:
     assert bench.service.calls_running == 0
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_rejected_command_raises_its_error() -> None:
     bench = Bench()
     await bench.execute(enqueue(1))
@@ -126,7 +126,7 @@ async def test_a_rejected_command_raises_its_error() -> None:
         await bench.execute(enqueue(1, payload=b"other"))
 
 
-@asynchronous
+@in_virtual_time
 async def test_reads_are_confirmed_by_a_quorum_unless_they_may_be_stale() -> None:
     bench = Bench()
     await bench.execute(enqueue(1))
@@ -139,7 +139,7 @@ async def test_reads_are_confirmed_by_a_quorum_unless_they_may_be_stale() -> Non
     assert bench.replica.barriers == 2
 
 
-@asynchronous
+@in_virtual_time
 async def test_an_unknown_task_is_an_error_of_its_own() -> None:
     bench = Bench()
     for consistency in Consistency:
@@ -147,7 +147,7 @@ async def test_an_unknown_task_is_an_error_of_its_own() -> None:
             await bench.execute(TaskCall(task_id(9), consistency))
 
 
-@asynchronous
+@in_virtual_time
 async def test_an_empty_lease_answer_is_confirmed_by_a_quorum() -> None:
     bench = Bench()
     leased = await bench.execute(LeaseCall(["q"], 1, 30_000, "w", "r"))
@@ -158,7 +158,7 @@ async def test_an_empty_lease_answer_is_confirmed_by_a_quorum() -> None:
         await bench.execute(LeaseCall(["q"], 1, 30_000, "w", "r"), SHORT)
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_read_by_a_leader_without_quorum_is_no_leader() -> None:
     bench = Bench()
     bench.replica.barrier_error = NoLeader("not confirmed")
@@ -169,7 +169,7 @@ async def test_a_read_by_a_leader_without_quorum_is_no_leader() -> None:
 # ---------------------------------------------------------------- another node
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_follower_forwards_everything_but_stale_reads_and_cluster() -> None:
     bench = Bench(is_leader=False)
     bench.answers(DONE)
@@ -182,7 +182,7 @@ async def test_a_follower_forwards_everything_but_stale_reads_and_cluster() -> N
     assert len(bench.replica.forwarded) == 1
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_forwarded_call_is_executed_by_the_leader_and_not_forwarded_again() -> None:
     bench = Bench()
     deadline = asyncio.get_running_loop().time() + SOON
@@ -196,7 +196,7 @@ async def test_a_forwarded_call_is_executed_by_the_leader_and_not_forwarded_agai
     assert bench.replica.forwarded == []
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_call_is_retried_until_a_leader_responds() -> None:
     bench = Bench(is_leader=False)
     bench.answers(NoLeader("none"), NotLeader("not yet"), DONE)
@@ -204,7 +204,7 @@ async def test_a_call_is_retried_until_a_leader_responds() -> None:
     assert len(bench.replica.forwarded) == 3
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_node_that_becomes_leader_meanwhile_executes_the_call() -> None:
     bench = Bench(is_leader=False)
     waiting = asyncio.ensure_future(bench.execute(enqueue(1)))
@@ -213,7 +213,7 @@ async def test_a_node_that_becomes_leader_meanwhile_executes_the_call() -> None:
     assert isinstance(await within(SOON, waiting), Enqueued)
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_retried_error_does_not_keep_its_call_alive() -> None:
     """Its traceback would reference the call through the frames until the next collection."""
     bench = Bench(is_leader=False)
@@ -225,7 +225,7 @@ async def test_a_retried_error_does_not_keep_its_call_alive() -> None:
 
 @pytest.mark.parametrize("error", [NoLeader("none"), NotLeader("none")], ids=lambda e: e.code)
 def test_nothing_happened_without_a_leader_until_the_deadline(error: RaftqError) -> None:
-    @asynchronous
+    @in_virtual_time
     async def body() -> None:
         bench = Bench(is_leader=False)
         bench.answers(error)
@@ -236,7 +236,7 @@ def test_nothing_happened_without_a_leader_until_the_deadline(error: RaftqError)
     body()
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_forwarded_poll_waits_only_for_what_is_left() -> None:
     bench = Bench(is_leader=False)
     bench.answers(NoLeader("none"), NoLeader("none"), Leased([]))
@@ -266,7 +266,7 @@ LOST = [LeadershipLost("lost"), ConnectionLost("lost")]
 def test_a_rejection_after_a_lost_request_leaves_the_outcome_unknown(
     lost: RaftqError, later: RaftqError
 ) -> None:
-    @asynchronous
+    @in_virtual_time
     async def body() -> None:
         bench = Bench(is_leader=False)
         bench.answers(lost, later)
@@ -276,7 +276,7 @@ def test_a_rejection_after_a_lost_request_leaves_the_outcome_unknown(
     body()
 
 
-@asynchronous
+@in_virtual_time
 async def test_an_earlier_lost_request_is_remembered() -> None:
     bench = Bench(is_leader=False)
     bench.answers(NoLeader("none"))
@@ -285,14 +285,14 @@ async def test_an_earlier_lost_request_is_remembered() -> None:
         await bench.service.execute(enqueue(1), deadline, may_have_happened=True)
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_successful_retry_resolves_a_lost_request() -> None:
     bench = Bench(is_leader=False)
     bench.answers(LeadershipLost("lost"), ConnectionLost("lost"), DONE)
     assert await bench.execute(enqueue(1)) == DONE
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_definitive_error_resolves_an_unknown_outcome() -> None:
     bench = Bench(is_leader=False)
     bench.answers(LeadershipLost("lost"), Conflict("other payload"))
@@ -300,7 +300,7 @@ async def test_a_definitive_error_resolves_an_unknown_outcome() -> None:
         await bench.execute(enqueue(1))
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_commit_timeout_is_unknown_and_not_retried() -> None:
     bench = Bench(is_leader=False)
     bench.answers(CommitTimeout("slow"))
@@ -311,7 +311,7 @@ async def test_a_commit_timeout_is_unknown_and_not_retried() -> None:
 
 @pytest.mark.parametrize("error", [*LOST, CommitTimeout("slow")], ids=lambda error: error.code)
 def test_a_read_changes_nothing_so_its_outcome_is_never_unknown(error: RaftqError) -> None:
-    @asynchronous
+    @in_virtual_time
     async def body() -> None:
         bench = Bench(is_leader=False)
         bench.answers(error)
@@ -338,7 +338,7 @@ async def _fills(bench: Bench, error: type[RaftqError]) -> None:
     assert isinstance(settled, Settled) and settled.items[0].state is TaskState.DONE
 
 
-@asynchronous
+@in_virtual_time
 async def test_one_task_too_many_is_rejected_while_acks_and_retries_pass(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -349,7 +349,7 @@ async def test_one_task_too_many_is_rejected_while_acks_and_retries_pass(
     assert isinstance(await bench.execute(enqueue(3)), Enqueued)
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_batch_is_rejected_whole_even_if_a_part_would_fit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -360,7 +360,7 @@ async def test_a_batch_is_rejected_whole_even_if_a_part_would_fit(
     assert bench.replica.machine.live_tasks == 0
 
 
-@asynchronous
+@in_virtual_time
 async def test_too_many_payload_bytes_are_rejected_while_acks_pass(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -375,7 +375,7 @@ async def test_too_many_payload_bytes_are_rejected_while_acks_pass(
     assert isinstance(await bench.execute(enqueue(3)), Enqueued)
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_full_disk_rejects_enqueues_while_acks_and_retries_pass() -> None:
     bench = Bench()
     await bench.execute(enqueue(1))
@@ -386,7 +386,7 @@ async def test_a_full_disk_rejects_enqueues_while_acks_and_retries_pass() -> Non
 # ---------------------------------------------------------------- shutting down
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_stopping_node_forwards_calls_until_its_deadline() -> None:
     bench = Bench(is_leader=False)
     bench.answers(NotLeader("taking over"), DONE)
@@ -395,7 +395,7 @@ async def test_a_stopping_node_forwards_calls_until_its_deadline() -> None:
     assert await bench.execute(enqueue(1)) == DONE
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_stopping_node_rejects_what_it_cannot_serve_by_its_deadline() -> None:
     bench = Bench(is_leader=False)
     bench.answers(NoLeader("none"))
@@ -407,7 +407,7 @@ async def test_a_stopping_node_rejects_what_it_cannot_serve_by_its_deadline() ->
         await bench.execute(enqueue(1))
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_stopping_leader_ends_polls_with_nothing() -> None:
     bench = Bench()
     poll = asyncio.ensure_future(
@@ -418,7 +418,7 @@ async def test_a_stopping_leader_ends_polls_with_nothing() -> None:
     assert await within(1.0, poll) == Leased([])
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_stopping_follower_polls_once_more_for_leases_just_granted() -> None:
     bench = Bench(is_leader=False)
     started = asyncio.Event()
@@ -442,7 +442,7 @@ async def test_a_stopping_follower_polls_once_more_for_leases_just_granted() -> 
     assert last.wait_ms == 0 and last.request_id == first.request_id
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_poll_whose_caller_disconnects_is_cancelled_and_not_retried() -> None:
     bench = Bench(is_leader=False)
     cancelled = asyncio.Event()
@@ -467,7 +467,7 @@ async def test_a_poll_whose_caller_disconnects_is_cancelled_and_not_retried() ->
     assert bench.service.calls_running == 0
 
 
-@asynchronous
+@in_virtual_time
 async def test_every_listener_is_notified_of_a_new_leader() -> None:
     bench = Bench()
     seen: list[ReplicaView] = []
@@ -477,7 +477,7 @@ async def test_every_listener_is_notified_of_a_new_leader() -> None:
     assert [(view.leader, view.term) for view in seen] == [("n2", 2), ("n1", 3)]
 
 
-@asynchronous
+@in_virtual_time
 async def test_the_acknowledged_index_comes_from_a_confirmed_leader() -> None:
     bench = Bench()
     deadline = asyncio.get_running_loop().time() + SOON
@@ -488,7 +488,7 @@ async def test_the_acknowledged_index_comes_from_a_confirmed_leader() -> None:
         await bench.service.acknowledged_index(asyncio.get_running_loop().time() + 0.05)
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_follower_retries_until_a_leader_returns_the_acknowledged_index() -> None:
     bench = Bench()
     bench.replica.lead(False)
@@ -498,7 +498,7 @@ async def test_a_follower_retries_until_a_leader_returns_the_acknowledged_index(
     assert bench.replica.forwarded == [ClusterCall()] * 3
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_leader_change_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     bench = Bench()
     with caplog.at_level("INFO", "raftq.server.service"):
@@ -507,7 +507,7 @@ async def test_a_leader_change_is_logged(caplog: pytest.LogCaptureFixture) -> No
     assert (record.__dict__["leader"], record.__dict__["term"]) == ("n2", bench.replica.view().term)
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_rejected_command_is_freed_without_a_garbage_collection() -> None:
     bench = Bench()
     bench.memory_is_short = True
@@ -516,7 +516,7 @@ async def test_a_rejected_command_is_freed_without_a_garbage_collection() -> Non
     assert "RateLimited" not in garbage and not bench.replica.proposed
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_memory_shortage_rejects_new_tasks_but_not_existing_ones() -> None:
     bench = Bench()
     await bench.execute(enqueue(1))

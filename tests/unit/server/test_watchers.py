@@ -1,7 +1,7 @@
 """A watch call returns once its lease call could be granted, and grants nothing."""
 
 import pytest
-from tests.support.asyncs import asynchronous, turns, within
+from tests.support.asyncs import in_virtual_time, turns, within
 from tests.support.fakes.poll_bench import SOON, Bench
 
 from raftq.protocol import limits
@@ -23,7 +23,7 @@ async def is_waiting(future):
     return not future.done()
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_watch_returns_when_one_of_its_queues_has_a_task_and_leases_nothing():
     bench = Bench()
     watching = watch(bench, queues=["p", "q", "q"])
@@ -36,14 +36,14 @@ async def test_a_watch_returns_when_one_of_its_queues_has_a_task_and_leases_noth
     assert not bench.waiters.is_polled("p") and not bench.waiters.is_polled("q")
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_watch_ends_with_its_wait():
     bench = Bench()
     assert watch(bench, wait=0).done()
     assert (await within(SOON, watch(bench, wait=0.01))).leases == []
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_waiting_lease_call_is_served_first():
     bench = Bench()
     watching, leasing = watch(bench), bench.lease()
@@ -52,7 +52,7 @@ async def test_a_waiting_lease_call_is_served_first():
     assert await is_waiting(watching)
 
 
-@asynchronous
+@in_virtual_time
 async def test_only_as_many_watchers_are_woken_as_the_tasks_can_occupy(monkeypatch):
     monkeypatch.setattr(watchers, "_WAKE_NEXT_SECONDS", 60)
     bench = Bench()
@@ -62,7 +62,7 @@ async def test_only_as_many_watchers_are_woken_as_the_tasks_can_occupy(monkeypat
     assert [each.done() for each in watching] == [True, True, False, False]
 
 
-@asynchronous
+@in_virtual_time
 async def test_the_next_watchers_are_woken_if_nobody_comes_for_the_task():
     bench = Bench()
     watching = [watch(bench) for _ in range(3)]
@@ -70,7 +70,7 @@ async def test_the_next_watchers_are_woken_if_nobody_comes_for_the_task():
     await within(SOON, watching[-1])
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_watch_waits_for_a_resume_a_free_slot_and_a_rate_token():
     bench = Bench()
     bench.apply(SetQueue("q", QueueChanges(paused=True, concurrency=1)))
@@ -95,7 +95,7 @@ async def test_a_watch_waits_for_a_resume_a_free_slot_and_a_rate_token():
     await within(SOON, watching)
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_lingering_watch_waits_for_a_full_batch_or_an_old_task():
     bench = Bench()
     full, old = watch(bench, count=2, linger_ms=60_000), watch(bench, count=9, linger_ms=20)
@@ -108,7 +108,7 @@ async def test_a_lingering_watch_waits_for_a_full_batch_or_an_old_task():
     await within(SOON, full)
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_watch_fails_with_the_leadership():
     bench = Bench()
     watching = watch(bench, queues=["p", "q"])
@@ -119,7 +119,7 @@ async def test_a_watch_fails_with_the_leadership():
         watch(bench)
 
 
-@asynchronous
+@in_virtual_time
 async def test_watches_are_bounded_and_a_cancelled_one_frees_its_place(monkeypatch):
     monkeypatch.setattr(limits, "WAITERS_MAX", 1)
     bench = Bench()

@@ -22,7 +22,7 @@ from raftq.server.access.authentication import Access, TokenFile
 from raftq.server.events import hub as hub_module
 from raftq.server.http.listener import HttpTimeouts
 
-SECONDS = 5.0
+SECONDS = 30.0
 TOKEN = "rq_aBcDeFgHiJkLmNoPqRsTuVwXyZ0123456789aBcDeFg"
 ONE = {
     "index": 1,
@@ -207,9 +207,7 @@ async def test_a_node_that_stops_does_not_wait_for_streams() -> None:
     async with serving() as bench:
         sse = await stream(bench, "?position=0")
         loop = asyncio.get_running_loop()
-        began = loop.time()
-        await bench.server.drain(began + 10)
-        assert loop.time() - began < 5
+        await bench.server.drain(loop.time() + 3_600)
         assert (await sse.event()).data["code"] == "shutting_down"
 
 

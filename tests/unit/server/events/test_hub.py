@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 import pytest
-from tests.support.asyncs import asynchronous, turns, within
+from tests.support.asyncs import in_virtual_time, turns, within
 from tests.support.fakes.applied import DONE, LEASED, READY, applied, numbered
 from tests.support.fakes.fake_replica import FakeReplica
 
@@ -70,7 +70,7 @@ async def events_of(subscription: EventSubscriber, count: int) -> list[TaskEvent
     return found
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_subscriber_gets_each_event_once_in_order() -> None:
     bench = Bench()
     subscription = await bench.subscribe()
@@ -83,7 +83,7 @@ async def test_a_subscriber_gets_each_event_once_in_order() -> None:
     assert received == [index for index in range(1, 31) for _ in "ab"]
 
 
-@asynchronous
+@in_virtual_time
 async def test_an_entry_without_subscribers_is_only_buffered() -> None:
     bench = Bench()
     made = bench.entry(1)
@@ -91,7 +91,7 @@ async def test_an_entry_without_subscribers_is_only_buffered() -> None:
     assert bench.hub.ring.entry(0)[2] is made.events, "the machine's own list is kept"
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_new_subscription_starts_after_every_acknowledged_write() -> None:
     async def acknowledged(_deadline: float) -> int:
         return 3
@@ -105,7 +105,7 @@ async def test_a_new_subscription_starts_after_every_acknowledged_write() -> Non
     assert [each.index for each in await events_of(subscription, 2)] == [4, 5]
 
 
-@asynchronous
+@in_virtual_time
 async def test_subscribing_without_a_position_needs_a_leader() -> None:
     async def unknown(_deadline: float) -> int:
         raise NoLeader("none")
@@ -116,7 +116,7 @@ async def test_subscribing_without_a_position_needs_a_leader() -> None:
     assert len(bench.hub) == 0
 
 
-@asynchronous
+@in_virtual_time
 async def test_an_idle_subscriber_gets_its_position(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -129,7 +129,7 @@ async def test_an_idle_subscriber_gets_its_position(
         assert batch.events == []
 
 
-@asynchronous
+@in_virtual_time
 async def test_an_event_that_coincides_with_a_heartbeat_is_in_the_next_batch() -> None:
     bench = Bench()
     subscription = await bench.subscribe()
@@ -142,7 +142,7 @@ async def test_an_event_that_coincides_with_a_heartbeat_is_in_the_next_batch() -
     assert [each.index for each in await events_of(subscription, 1)] == [1]
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_slow_subscriber_is_disconnected_and_nothing_is_buffered_for_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -160,7 +160,7 @@ async def test_a_slow_subscriber_is_disconnected_and_nothing_is_buffered_for_it(
         await slow.next()
 
 
-@asynchronous
+@in_virtual_time
 async def test_subscribing_at_an_evicted_position_is_rejected() -> None:
     bench = Bench()
     bench.replica.base_index = 10
@@ -172,7 +172,7 @@ async def test_subscribing_at_an_evicted_position_is_rejected() -> None:
     assert len(await events_of(await bench.subscribe(Position(10)), 1)) == 1
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_snapshot_ends_the_subscriptions_in_which_it_leaves_a_gap() -> None:
     bench = Bench()
     bench.entry(1)
@@ -185,7 +185,7 @@ async def test_a_snapshot_ends_the_subscriptions_in_which_it_leaves_a_gap() -> N
     assert [each.index for each in await events_of(ahead, 1)] == [21]
 
 
-@asynchronous
+@in_virtual_time
 async def test_busy_subscribers_do_not_starve_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -210,7 +210,7 @@ async def test_busy_subscribers_do_not_starve_others(
     assert when_one_was_done[0] >= 190, "none was served before another"
 
 
-@asynchronous
+@in_virtual_time
 async def test_scanning_for_rare_events_is_bounded_per_round(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -228,7 +228,7 @@ async def test_scanning_for_rare_events_is_bounded_per_round(
     assert [each.index for each in (await within(SECONDS, waiting)).events] == [11]
 
 
-@asynchronous
+@in_virtual_time
 async def test_subscriptions_are_bounded_in_number(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SUBSCRIPTIONS_MAX", 2)
     bench = Bench()
@@ -242,7 +242,7 @@ async def test_subscriptions_are_bounded_in_number(monkeypatch: pytest.MonkeyPat
     assert len(bench.hub) == 2
 
 
-@asynchronous
+@in_virtual_time
 async def test_pending_subscriptions_count_toward_the_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -263,7 +263,7 @@ async def ended_with(subscription: EventSubscriber, kind: type[RaftqError]) -> b
     return True
 
 
-@asynchronous
+@in_virtual_time
 async def test_an_unready_node_sends_its_subscribers_elsewhere(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -283,7 +283,7 @@ async def test_an_unready_node_sends_its_subscribers_elsewhere(
         await within(SECONDS, waiting)
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_revoked_subscriber_gets_no_more_events() -> None:
     bench = Bench()
     granted = True
@@ -299,7 +299,7 @@ async def test_a_revoked_subscriber_gets_no_more_events() -> None:
     assert len(await events_of(other, 2)) == 2
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_stopping_node_ends_subscriptions_and_rejects_new_ones() -> None:
     bench = Bench()
     subscription = await bench.subscribe()
@@ -313,7 +313,7 @@ async def test_a_stopping_node_ends_subscriptions_and_rejects_new_ones() -> None
     await bench.hub.stop()
 
 
-@asynchronous
+@in_virtual_time
 async def test_stopping_the_hub_waits_for_its_tasks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -337,7 +337,7 @@ async def test_stopping_the_hub_waits_for_its_tasks(
     assert output == ["goodbye"] and all(each.done() for each in pushers)
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_bug_in_a_push_task_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     bench = Bench()
 
@@ -349,7 +349,7 @@ async def test_a_bug_in_a_push_task_is_logged(caplog: pytest.LogCaptureFixture) 
     assert [each.message for each in caplog.records] == ["event_push_failed"]
 
 
-@asynchronous
+@in_virtual_time
 async def test_events_of_all_states_are_delivered() -> None:
     bench = Bench()
     subscription = await bench.subscribe(event_filter=EventFilter(states=frozenset({DONE})))

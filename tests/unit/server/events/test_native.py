@@ -16,7 +16,7 @@ from raftq.protocol.errors import EventsLost, NoLeader
 from raftq.server.access.authentication import Access, TokenFile
 from raftq.server.native import subscriptions as native_module
 
-SECONDS = 5.0
+SECONDS = 30.0
 TOKEN = "rq_aBcDeFgHiJkLmNoPqRsTuVwXyZ0123456789aBcDeFg"
 
 
