@@ -15,6 +15,8 @@ from tests.support.oracle.programs import (
     Wait,
 )
 
+pytestmark = pytest.mark.slow
+
 WRONG_REPLAYS = {
     "caught failure": Program((Try((Step(FOREVER),), (Step(), Sleep())),)),
     "set order": Program((Spawn(("succeeds",) * 3, is_unordered=True),)),

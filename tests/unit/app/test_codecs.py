@@ -746,6 +746,7 @@ def test_invalid_settings_are_rejected_without_quoting_a_key(make, message):
     assert not any(key in str(rejected.value) for key in (OLD_KEY, NEW_KEY, "hunter2"))
 
 
+@pytest.mark.slow
 def test_the_libraries_are_imported_only_when_they_are_used():
     program = (
         "import sys, raftq.codecs; raftq.App(codecs=[raftq.codecs.Offload('s3://bucket')]);"

@@ -38,6 +38,8 @@ from raftq.testing import LocalCluster
 from raftq.worker import Run, Worker
 from raftq.worker.loop.batch_polls import BatchQueue
 
+pytestmark = pytest.mark.slow
+
 # ------------------------------------------------------------ discovery
 
 

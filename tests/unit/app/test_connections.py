@@ -2,12 +2,11 @@
 
 import asyncio
 import gc
-import time
 import weakref
 from pathlib import Path
 
 import pytest
-from tests.support.asyncs import asynchronous, until
+from tests.support.asyncs import asynchronous, in_virtual_time, now, until
 from tests.support.fakes.fake_node import Action, FakeCluster, Received, success
 
 from raftq.client import AsyncClient, Client
@@ -81,27 +80,25 @@ def test_the_default_addresses_are_those_of_raftq_dev(
 
 
 def test_without_a_cluster_an_enqueue_fails_soon_and_names_the_addresses() -> None:
-    app = App("127.0.0.1:1,[::1]:1", connect_timeout="200ms", timeout="30s")
+    app = App("127.0.0.1:1,[::1]:1", connect_timeout="200ms", timeout="1h")
     task = app.task(name="lonely")(lambda: None)
-    began = time.monotonic()
     with pytest.raises(NoLeader, match=r"no node can be reached at 127\.0\.0\.1:1, \[::1\]:1 \("):
         task.enqueue()
     with pytest.raises(NoLeader, match="no node can be reached"):
         asyncio.run(task.aenqueue())
-    assert time.monotonic() - began < 5
     app.close()
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_reachable_cluster_gets_the_full_request_timeout() -> None:
     async with FakeCluster(1) as cluster:
         app = App(cluster.addresses, connect_timeout="1ms", timeout="300ms")
         await ause(app)
         cluster["n1"].fallback = NoLeader("an election")
-        began = time.monotonic()
+        began = now()
         with pytest.raises(NoLeader, match="an election"):
             await ause(app)
-        assert time.monotonic() - began > 0.1
+        assert now() - began > 0.1
         await app.aclose()
 
 

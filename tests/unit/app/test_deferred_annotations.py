@@ -14,7 +14,7 @@ from raftq import App
 from raftq.app.errors import InvalidArguments, InvalidTask
 from raftq.app.serialization.annotations import field_annotations
 
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="needs deferred annotations")
+pytestmark = pytest.mark.only_if(sys.version_info >= (3, 14), reason="needs deferred annotations")
 
 
 def passing_through(function):
@@ -71,8 +71,8 @@ def test_fields_with_undefined_names_are_left_to_the_serializer():
     assert field_annotations(Envelope) == []
 
 
+@pytest.mark.slow
 def test_django_task_with_an_undefined_name_keeps_its_secrets():
-    pytest.importorskip("django")
     # Django's settings are global, so they are configured in a process of their own.
     script = """
 from types import SimpleNamespace

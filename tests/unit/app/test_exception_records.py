@@ -26,8 +26,6 @@ from pathlib import Path
 from uuid import uuid4
 from zoneinfo import ZoneInfo
 
-import django.core.exceptions
-import httpx2
 import msgspec
 import pydantic
 import pytest
@@ -148,7 +146,6 @@ Point = namedtuple("Point", "x y")
         (TimeLimitExceeded(), ""),
         (Declined(Order(count=1), code=7), "detail code"),
         (Slotted(Reason.FRAUD), "reason"),
-        (django.core.exceptions.ValidationError({"name": ["too long"]}), "message_dict"),
     ],
     ids=lambda value: type(value).__name__,
 )
@@ -159,6 +156,16 @@ def test_an_exception_keeps_its_class_texts_and_attributes(error, names):
         assert type(again) is type(error)
         for name in ["args", *names.split()]:
             assert repr(getattr(again, name)) == repr(getattr(error, name))
+
+
+@pytest.mark.slow
+def test_a_validation_error_of_django_keeps_its_messages():
+    from django.core.exceptions import ValidationError
+
+    error = ValidationError({"name": ["too long"]})
+    again = replayed(error)
+    assert (type(again), str(again), repr(again)) == (ValidationError, str(error), repr(error))
+    assert (again.args, again.message_dict) == (error.args, error.message_dict)
 
 
 SCALARS = st.one_of(
@@ -261,7 +268,10 @@ def test_the_time_limit_is_still_not_an_exception(only_class):
     assert not isinstance(again, Exception)
 
 
+@pytest.mark.slow
 def test_a_response_keeps_its_properties_and_methods_but_a_request_loses_its_credentials():
+    import httpx2
+
     request = httpx2.Request("GET", "https://example.org/a", headers={"Authorization": "s3cr3t"})
     headers = {"Retry-After": "3", "Set-Cookie": "session"}
     response = httpx2.Response(429, json={"a": 1}, headers=headers, request=request)

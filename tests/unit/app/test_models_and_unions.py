@@ -17,7 +17,6 @@ from typing import (
 )
 from uuid import UUID, uuid4
 
-import attrs
 import msgspec
 import pydantic
 import pytest
@@ -109,12 +108,6 @@ class Start:
 @dataclass
 class Stop:
     pass
-
-
-@attrs.frozen
-class Bird:
-    name: str
-    friend: Cat | Dog | None = None
 
 
 class Pair(NamedTuple):
@@ -248,7 +241,6 @@ def changed_in_place():
         (Tree, Tree([Dog("a"), Tree([Cat("a")])])),
         (Box[Cat] | Box[Dog], Box(Dog("a"))),
         (PetBox, PetBox(Dog("a"))),
-        (Bird | Cat, Bird("a", Dog("b"))),
         (Pair, Pair(Dog("a"))),
         (Shelter, {"pet": Dog("a")}),
         (Form, {"change": Change(), "count": 1, "note": "a"}),
@@ -268,6 +260,20 @@ def changed_in_place():
 )
 def test_a_value_arrives_with_its_classes_and_set_fields(through, annotation, value):
     assert described(through(annotation, value)) == described(value)
+
+
+@pytest.mark.slow
+@routes
+def test_an_attrs_class_arrives_as_a_member_of_a_union(through):
+    import attrs
+
+    @attrs.frozen
+    class Bird:
+        name: str
+        friend: Cat | Dog | None = None
+
+    value = Bird("a", Dog("b"))
+    assert described(through(Bird | Cat, value)) == described(value)
 
 
 @pytest.mark.parametrize("tag_results", [False, True])

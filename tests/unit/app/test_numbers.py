@@ -12,6 +12,9 @@ import pytest
 from tests.support.values.value_routes import argument, result, step
 
 from raftq import App, InvalidArguments, TaskFailed
+from raftq.app.errors import UnstorableResult
+
+pytestmark = pytest.mark.slow
 
 
 @dataclass(frozen=True)
@@ -114,3 +117,11 @@ def test_an_array_of_timestamps_is_not_stored_as_integers():
         testing.run_pending(fail_fast=False)
         with pytest.raises(TaskFailed, match="datetime64"):
             job.result()
+
+
+@pytest.mark.parametrize(
+    ("through", "error"), [(argument, InvalidArguments), (result, UnstorableResult)]
+)
+def test_a_timestamp_of_numpy_is_rejected_with_advice(through, error):
+    with pytest.raises(error, match=r"datetime64 .*convert it to Python's datetime"):
+        through(None, np.datetime64("2026-12-24"))

@@ -7,7 +7,7 @@ from uuid import UUID, uuid4
 
 import pytest
 from msgspec import structs
-from tests.support.asyncs import asynchronous
+from tests.support.asyncs import asynchronous, in_virtual_time
 from tests.support.fakes.fake_access import FakeAccess
 from tests.support.fakes.run_control import Control
 
@@ -108,7 +108,7 @@ def test_a_timeout_reports_the_state_of_the_task() -> None:
     ) as late:
         job.result(timeout="100ms")
     assert (late.value.task_id, late.value.state) == (job.id, TaskState.READY)
-    assert 0.1 <= time.monotonic() - began < 5
+    assert time.monotonic() - began >= 0.1
     assert isinstance(late.value, TimeoutError)
     prepared.done(job.id)
     assert job.result(timeout=0) == job.id, "a wait of no length asks once"
@@ -346,7 +346,7 @@ async def test_a_finished_task_outside_the_window_is_found_soon(
     await completing.aclose()
 
 
-@asynchronous
+@in_virtual_time
 async def test_the_window_grows_while_tasks_are_unfinished(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -359,7 +359,7 @@ async def test_the_window_grows_while_tasks_are_unfinished(
     assert prepared.access.waiting_most == len(jobs)
 
 
-@asynchronous
+@in_virtual_time
 async def test_many_unfinished_tasks_do_not_flood_the_cluster_with_polls() -> None:
     prepared = Prepared()
     jobs = await prepared.app.aenqueue_many([prepared.task.draft(each) for each in range(400)])

@@ -134,8 +134,8 @@ def test_a_shared_task_follows_the_rules_of_its_app(monkeypatch, is_app_first):
         App(spread="wide")
 
 
+@pytest.mark.slow
 def test_a_two_phase_task_of_django_cannot_be_spread(program):
-    pytest.importorskip("django")
     from raftq.django.transactions import enqueue_with_commit
 
     with program.app.testing(), pytest.raises(InvalidRequest, match="spread=False"):

@@ -115,7 +115,7 @@ async def test_a_function_that_cannot_be_interrupted_at_its_timeout_is_interrupt
     await until(lambda: "ended" in events)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="subprocesses are found through /proc")
+@pytest.mark.only_if(sys.platform == "linux", reason="subprocesses are found through /proc")
 @asynchronous
 async def test_a_stopped_step_ends_its_own_subprocesses_only():
     programs = []

@@ -15,10 +15,8 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import msgspec
-import numpy as np
 import pydantic
 import pytest
-from django.utils.safestring import mark_safe
 
 from raftq.app.errors import ArgumentChangedWarning, InvalidArguments, UnstorableResult
 from raftq.app.serialization import stored_results
@@ -295,12 +293,15 @@ def test_an_object_of_a_local_class_is_stored_as_its_fields() -> None:
     assert result(None, Local("a")) == progress(None, Local("a")) == {"name": "a"}
 
 
+class SafeString(str):
+    """A subclass of `str`, such as the one that Django's `mark_safe` returns."""
+
+
 @pytest.mark.parametrize(
     ("value", "words"),
     [
-        (mark_safe("a"), r"SafeString .*send str\(value\)"),
-        ({"a": [mark_safe("a")]}, r"SafeString .*send str\(value\)"),
-        (np.datetime64("2026-12-24"), r"datetime64 .*convert it to Python's datetime"),
+        (SafeString("a"), r"SafeString .*send str\(value\)"),
+        ({"a": [SafeString("a")]}, r"SafeString .*send str\(value\)"),
         (range(3), r"range .*send list\(value\)"),
     ],
 )

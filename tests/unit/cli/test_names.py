@@ -87,6 +87,7 @@ def test_messages_and_the_manual_suggest_only_shown_names():
     assert mentions == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("word", ["", "a b", "it's $HOME", "tab\tand\x1b[31m 'é' \\n\u202e"])
 def test_a_shell_reads_the_values_of_a_suggested_command_unchanged(word):
     line = usage.suggestion("search", {"--error-group": word, "--name": None}, "")

@@ -12,7 +12,7 @@ TEXTS = ["", " a ", "é\udcff", "0", "1", "007", "9", "10", "-1", "+1", " 1", "1
 TEXTS += ["65501", "9" * 18, "9" * 5_000, "stale", "STALE", "hour", "True"]
 
 
-@pytest.mark.skipif(not typer.__version__.startswith(TYPER_VERSIONS), reason="another Typer")
+@pytest.mark.only_if(typer.__version__.startswith(TYPER_VERSIONS), reason="needs a known Typer")
 def test_a_plain_value_equals_the_validated_one():
     from typer._coercion import build_runtime_param
 

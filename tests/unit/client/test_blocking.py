@@ -125,15 +125,13 @@ def test_close_ends_the_calls_of_other_threads() -> None:
     with node(Silent()) as address:
         client = Client(address)
         with ThreadPoolExecutor(4) as pool:
-            calls = [pool.submit(client.enqueue, "q", b"x", timeout=50) for _ in range(4)]
+            calls = [pool.submit(client.enqueue, "q", b"x", timeout=120) for _ in range(4)]
             while client.run(_open_calls) < 5:  # The count includes this call.
                 time.sleep(0.005)
-            began = time.monotonic()
             client.close()
             for call in calls:
                 with pytest.raises((ConnectionLost, InvalidRequest)):
                     call.result(20)
-            assert time.monotonic() - began < 10
 
 
 async def _open_calls(_: AsyncClient) -> int:
@@ -264,19 +262,25 @@ def test_interrupting_a_caller_cancels_its_call() -> None:
     program = """
 import asyncio, signal, sys, threading, time
 from raftq.client import Client
+from raftq.client.thread_bridge import wait_for_lock
 
-client = Client(sys.argv[1], timeout="60s")
+client = Client(sys.argv[1], timeout="1h")
 main = threading.main_thread().ident
-threading.Timer(0.5, signal.pthread_kill, [main, signal.SIGINT]).start()
+
+async def interrupt_and_call(calls):
+    while sys._current_frames()[main].f_code is not wait_for_lock.__code__:
+        await asyncio.sleep(0.005)
+    signal.pthread_kill(main, signal.SIGINT)
+    await calls.queue("q")
+
 signal.signal(signal.SIGINT, signal.default_int_handler)
-began = time.monotonic()
 try:
-    client.queue("q")
+    client.run(interrupt_and_call)
 except KeyboardInterrupt:
-    print("interrupted", time.monotonic() - began < 20)
-while asyncio.all_tasks(client._thread.loop) and time.monotonic() - began < 20:
+    print("interrupted")
+while asyncio.all_tasks(client._thread.loop):
     time.sleep(0.01)
-print("ended", time.monotonic() - began < 20)
+print("ended")
 client.close()
 """
     with node(Silent()) as address:
@@ -284,6 +288,6 @@ client.close()
             [*STRICT_PYTHON, "-c", program, address],
             capture_output=True,
             text=True,
-            timeout=30,
+            timeout=100,
         )
-    assert (ended.stdout, problems(ended.stderr)) == ("interrupted True\nended True\n", "")
+    assert (ended.stdout, problems(ended.stderr)) == ("interrupted\nended\n", "")

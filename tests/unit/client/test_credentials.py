@@ -2,10 +2,11 @@
 
 import asyncio
 import ssl
+import sys
 from pathlib import Path
 
 import pytest
-from tests.support.asyncs import asynchronous, until, within
+from tests.support.asyncs import asynchronous, in_virtual_time, until, within
 from tests.support.fakes.fake_node import FakeCluster, Silent, run
 from tests.support.tls.certified import Authority, expired
 
@@ -50,7 +51,7 @@ async def test_hello_without_a_token_is_unchanged(token: str | None) -> None:
         assert cluster["n1"].tokens == [[]]
 
 
-@asynchronous
+@in_virtual_time
 async def test_invalid_token_is_reported_by_the_first_node() -> None:
     async with FakeCluster(3) as cluster:
         for node in cluster.nodes:
@@ -126,6 +127,7 @@ def test_tls_client_sends_nothing_to_a_plaintext_node(authority: Authority) -> N
     run(main)
 
 
+@pytest.mark.only_if(sys.platform == "linux", reason="macOS has only one loopback address")
 def test_valid_certificate_of_another_host_is_rejected(
     authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import socket
 import ssl
+import sys
 
 import pytest
 from tests.support.asyncs import now
@@ -74,6 +75,7 @@ def test_the_second_address_serves_if_the_first_swallows_packets(monkeypatch, us
     run(main)
 
 
+@pytest.mark.only_if(sys.platform == "linux", reason="macOS has only one loopback address")
 def test_the_second_address_serves_if_the_first_ends_the_handshake(monkeypatch, secured):
     NameServer(monkeypatch, "127.0.0.2", "127.0.0.1")
     access, ca = secured

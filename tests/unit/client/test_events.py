@@ -12,7 +12,7 @@ from typing import cast
 
 import msgpack
 import pytest
-from tests.support.asyncs import asynchronous, within
+from tests.support.asyncs import asynchronous, in_virtual_time, within
 from tests.support.fakes.applied import DONE, READY, applied, numbered
 from tests.support.fakes.server_bench import ServerBench, serving
 from tests.support.real_nodes.replicas import free_ports
@@ -268,7 +268,7 @@ async def test_closing_ends_an_iteration_that_waits() -> None:
             await anext(client.events())
 
 
-@asynchronous
+@in_virtual_time
 async def test_close_ends_an_iteration_that_is_connecting() -> None:
     subscribed = asyncio.Event()
 
@@ -289,7 +289,7 @@ async def collect(events: Events) -> list[TaskEvent]:
     return [event async for event in events]
 
 
-@asynchronous
+@in_virtual_time
 async def test_iteration_times_out_without_a_node_and_can_be_resumed() -> None:
     async with cluster(2) as (nodes, client):
         events = client.events(after_index=0, timeout=0.3)
@@ -389,7 +389,7 @@ def move_to(client: AsyncClient, address: str) -> None:
     follower.endpoints._seeds[:] = [(host, int(port))]  # pyright: ignore[reportPrivateUsage]
 
 
-@asynchronous
+@in_virtual_time
 async def test_silent_node_is_abandoned(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(link_module, "SILENCE_SECONDS", 0.1)
 
@@ -466,7 +466,7 @@ async def test_cluster_that_bootstraps_during_the_subscription_is_accepted(
         await events.close()
 
 
-@asynchronous
+@in_virtual_time
 async def test_node_without_a_cluster_id_is_rejected() -> None:
     async def once(message: list[object], writer: asyncio.StreamWriter) -> None:
         accepting(message, writer)

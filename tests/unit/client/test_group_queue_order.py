@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
-from tests.support.asyncs import asynchronous
+from tests.support.asyncs import asynchronous, in_virtual_time
 
 from raftq.client.consuming import group_leases
 from raftq.client.consuming.group_leases import Demand, GroupLeases, LeaseTerms
@@ -151,7 +151,7 @@ async def test_a_backlog_takes_the_slots_that_were_reserved_for_a_later_queue():
         assert world.groups[1].polls == 0
 
 
-@asynchronous
+@in_virtual_time
 async def test_a_group_that_is_down_costs_later_queues_one_turn(monkeypatch):
     monkeypatch.setattr(group_leases, "TURN_SECONDS", 0.05)
     queues = ["a", "b", "c", "bulk"]

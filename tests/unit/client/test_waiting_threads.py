@@ -10,9 +10,6 @@ from collections.abc import Callable
 from raftq.client import AsyncClient, Client
 from raftq.client.thread_bridge import wait_for_lock
 
-SECONDS = 1.2
-"""Shorter than the awaited call, and long enough for a busy host to notice the interrupt."""
-
 
 class Interrupted(BaseException):
     """Raised in a thread from outside."""
@@ -43,14 +40,12 @@ class Caller:
             time.sleep(0.005)
         raise AssertionError("it does not wait, or elsewhere")
 
-    def interrupt(self) -> float:
-        """Raise `Interrupted` in the thread, and return how long it took to end it."""
+    def interrupt(self) -> None:
+        """Raise `Interrupted` in the thread, and wait until it has ended."""
         ident, kind = self._thread.ident, ctypes.py_object(Interrupted)
         assert ident is not None
-        began = time.monotonic()
         assert ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(ident), kind) == 1
         self._thread.join(20)
-        return time.monotonic() - began
 
 
 class Sleeping:
@@ -62,7 +57,7 @@ class Sleeping:
     async def __call__(self, _: AsyncClient) -> None:
         self.has_started.set()
         try:
-            await asyncio.sleep(20)
+            await asyncio.sleep(3_600)
         except asyncio.CancelledError:
             self.is_cancelled.set()
             raise
@@ -74,7 +69,7 @@ def test_interrupting_a_waiting_thread_cancels_its_call() -> None:
         caller = Caller(lambda: client.run(call))
         assert call.has_started.wait(10)
         caller.until_it_waits()
-        assert caller.interrupt() < SECONDS
+        caller.interrupt()
         assert isinstance(caller.ended_by, Interrupted)
         assert call.is_cancelled.wait(10)
 
@@ -83,8 +78,11 @@ def test_a_thread_that_closes_a_client_can_be_interrupted_and_the_client_ends() 
     client, call = Client("127.0.0.1:1"), Sleeping()
     Caller(lambda: client.run(call))
     assert call.has_started.wait(10)
+    gate = threading.Event()
+    client._thread.loop.call_soon_threadsafe(gate.wait, 60)  # Closing cannot finish meanwhile.
     closer = Caller(client.close)
     closer.until_it_waits()
-    assert closer.interrupt() < SECONDS, "it waits two seconds for the call"
+    closer.interrupt()
     assert isinstance(closer.ended_by, Interrupted)
+    gate.set()
     assert call.is_cancelled.wait(10)

@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import socket
+import sys
 
 import pytest
 from tests.support.asyncs import now, turns
@@ -39,6 +40,7 @@ def test_a_machine_without_ipv6_waits_for_ipv4(monkeypatch, port, addresses):
     assert winner(addresses, port) == "127.0.0.1"
 
 
+@pytest.mark.only_if(sys.platform == "linux", reason="macOS has only one loopback address")
 def test_a_machine_without_ipv6_reports_why_ipv4_failed(monkeypatch, port):
     disable_ipv6(monkeypatch)
     with pytest.raises(ConnectionRefusedError, match="Connection refused"):

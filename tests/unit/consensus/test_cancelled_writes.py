@@ -5,6 +5,7 @@ import socket
 from collections.abc import Awaitable, Callable
 
 import pytest
+from tests.support.asyncs import turns
 from tornado.iostream import IOStream
 
 from raftq.consensus.peers.network import Stream, write_out
@@ -29,7 +30,7 @@ def test_abandoned_write_logs_no_error(
         assert writing.cancelled()
         stream.close()
         there.close()
-        await asyncio.sleep(0.01)  # Callbacks of the write run.
+        await turns()  # Callbacks of the write run.
         return errors
 
     assert asyncio.run(cancel_a_write()) == []

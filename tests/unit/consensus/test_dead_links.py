@@ -14,6 +14,8 @@ from raftq.consensus.peers.dead_links import DEAD_AFTER_SECONDS
 from raftq.consensus.peers.network import TornadoNetwork
 from raftq.local_cluster import free_ports
 
+pytestmark = pytest.mark.slow
+
 SNAPSHOT_BYTES = 32 * 2**20
 """More than the buffers of both kernels hold."""
 OWN_NETWORK = ["unshare", "--map-root-user", "--net"]

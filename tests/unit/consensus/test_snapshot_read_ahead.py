@@ -11,7 +11,7 @@ from raftq.protocol.limits import MIB, SNAPSHOT_PART_BYTES
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # PySyncObj never closes the file.
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux receives the hint")
+@pytest.mark.only_if(sys.platform == "linux", reason="only Linux receives the hint")
 def test_each_part_that_is_sent_requests_the_one_32_mib_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -184,7 +184,7 @@ async def test_changed_tokens_file_is_reloaded_automatically() -> None:
         credentials.tokens.on_change.append(changed.set)
         credentials.start(lambda _: None)
         tokens.write_text(token_line("longer-name", second))
-        await within(5.0, changed.wait())
+        await within(30.0, changed.wait())
         assert credentials.tokens.check(second)
         with pytest.raises(Forbidden):
             credentials.tokens.check(first)

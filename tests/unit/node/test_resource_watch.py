@@ -134,7 +134,7 @@ def test_children_count_against_the_limit_of_a_cgroup(tmp_path, membership, limi
     assert not watch.is_short()
 
 
-@pytest.mark.skipif(not Path("/proc/thread-self/children").exists(), reason="it needs Linux")
+@pytest.mark.only_if(Path("/proc/thread-self/children").exists(), reason="it needs Linux")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_real_child_counts_without_the_memory_that_it_shares(tmp_path) -> None:
     (tmp_path / "proc").symlink_to("/proc")
@@ -222,7 +222,7 @@ def test_a_cgroup_must_fit_what_a_snapshot_copies(tmp_path, monkeypatch, bulk_mi
     assert is_short(tmp_path, 280, lambda: MagicMock(bulk_bytes=bulk_mib * limits.MIB)) is expected
 
 
-@pytest.mark.skipif(platform.libc_ver() < ("glibc", "2.33"), reason="it needs mallinfo2")
+@pytest.mark.only_if(platform.libc_ver() >= ("glibc", "2.33"), reason="it needs mallinfo2")
 @pytest.mark.parametrize(
     ("size_bytes", "measure"), [(300, free_pool_bytes), (3_000, free_heap_bytes)]
 )

@@ -6,6 +6,7 @@ import logging
 import re
 import resource
 import socket
+import sys
 import time
 import weakref
 from collections.abc import Iterator
@@ -40,6 +41,7 @@ async def until_calls(calls: list[int], count: int) -> None:
         await asyncio.sleep(0.005)
 
 
+@pytest.mark.only_if(runtime.find_trim() is not None, reason="it needs glibc")
 @asynchronous
 async def test_pages_between_live_objects_are_released(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runtime, "TRIM_SECONDS", 0.01)
@@ -79,6 +81,7 @@ async def test_another_c_library_is_left_alone(monkeypatch: pytest.MonkeyPatch) 
     trimmer.stop()
 
 
+@pytest.mark.only_if(sys.platform == "linux", reason="macOS rejects its own hard limit")
 def test_open_file_limit_is_raised_to_the_hard_limit() -> None:
     before = soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft - 1, hard))
@@ -131,9 +134,10 @@ def test_longest_iteration_is_reported_once() -> None:
         time.sleep(0.05)
         await asyncio.sleep(0.01)
 
+    started_at = time.monotonic()
     with asyncio.Runner(loop_factory=watch.new_loop) as runner:
         runner.run(main())
-    assert 0.05 <= watch.longest_seconds() < 5
+    assert 0.05 <= watch.longest_seconds() <= time.monotonic() - started_at
     assert watch.longest_seconds() == 0
 
 

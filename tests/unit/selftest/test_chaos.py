@@ -150,7 +150,7 @@ def test_jitter_reorders_and_loses_nothing(
         ends["n1"].send(frame(2, text))
     switch.read("n1")
     assert received(ends["n2"]) == [], "late"
-    deadline = time.monotonic() + 5
+    deadline = time.monotonic() + 60
     while (wait := switch.send_late()) is not None and time.monotonic() < deadline:
         time.sleep(wait)
     arrived = received(ends["n2"])
@@ -193,13 +193,15 @@ def under(shim: Shim, program: str) -> str:
 CLOCKS = "import time; print(time.time_ns() // 10**9, round(time.time()), time.monotonic())"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [86_400.0, -86_400.0])
 def test_a_stepped_clock_moves_wall_time_and_not_monotonic_time(shim: Shim, step: float) -> None:
     shim.step_clock(step)
+    wall_before, monotonic_before = time.time(), time.monotonic()
     wall, also, monotonic = under(shim, CLOCKS).split()
-    assert abs(int(wall) - time.time() - step) < 10
-    assert abs(int(also) - time.time() - step) < 10
-    assert abs(float(monotonic) - time.monotonic()) < 10
+    assert wall_before - 1 <= int(wall) - step <= time.time() + 1
+    assert wall_before - 1 <= int(also) - step <= time.time() + 1
+    assert monotonic_before <= float(monotonic) <= time.monotonic()
 
 
 SYNCED = (
@@ -208,6 +210,7 @@ SYNCED = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["fsync", "fdatasync"])
 def test_a_slow_sync_takes_longer_and_succeeds(shim: Shim, call: str) -> None:
     shim.slow_syncs(0.2)
@@ -215,6 +218,7 @@ def test_a_slow_sync_takes_longer_and_succeeds(shim: Shim, call: str) -> None:
     assert shim.syncs == 1
 
 
+@pytest.mark.slow
 def test_a_failing_sync_fails_with_an_input_output_error(shim: Shim) -> None:
     program = "import os\ntry: os.fdatasync(os.open('/', 0))\nexcept OSError as e: print(e.errno)"
     shim.set_sync(Sync.FAILS)
@@ -223,6 +227,7 @@ def test_a_failing_sync_fails_with_an_input_output_error(shim: Shim) -> None:
     assert under(shim, program) == ""
 
 
+@pytest.mark.slow
 def test_a_lying_sync_does_not_reach_the_kernel(shim: Shim) -> None:
     program = "import os\ntry: os.fsync(os.pipe()[0])\nexcept OSError: print('refused')"
     assert under(shim, program) == "refused", "a pipe cannot be synced"

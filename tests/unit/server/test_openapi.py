@@ -8,7 +8,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from jsonschema import Draft202012Validator
 
 from raftq.protocol import limits
 from raftq.protocol.options import TaskFilter
@@ -96,11 +95,15 @@ def test_the_document_has_the_version() -> None:
     assert DOCUMENT["info"] == {"title": "raftq", "version": "1.2.3"}
 
 
+@pytest.mark.slow
 def test_every_schema_is_valid_json_schema() -> None:
+    from jsonschema import Draft202012Validator
+
     for schema in DOCUMENT["components"]["schemas"].values():
         Draft202012Validator.check_schema(schema)
 
 
+@pytest.mark.slow
 def test_patterns_are_those_of_ecmascript() -> None:
     """JSON Schema Core 2020-12, section 6.4: ECMA-262, with the flag `u`."""
     found = re.findall(r'"pattern": ("(?:[^"\\]|\\.)*")', json.dumps(DOCUMENT))

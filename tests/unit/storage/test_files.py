@@ -196,6 +196,7 @@ def test_the_whole_of_storage_works_on_the_real_disk(tmp_path: Path) -> None:
         assert load_all(store) == (meta, [b"chunk"] * round_number)
 
 
+@pytest.mark.only_if(sys.platform == "linux", reason="macOS has no fdatasync")
 def test_a_failed_sync_stops_the_journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     journal = Journal.open(RealFiles(), tmp_path)
     journal.append(1, 1, b"command")
@@ -217,7 +218,7 @@ def test_on_macos_the_disk_empties_its_own_cache(
     """fsync(2) of macOS: only F_FULLFSYNC does that; Python has no `os.fdatasync` there."""
     asked: list[int] = []
     monkeypatch.setattr(sys, "platform", "darwin")
-    monkeypatch.delattr(os, "fdatasync")
+    monkeypatch.delattr(os, "fdatasync", raising=False)
     monkeypatch.setattr(fcntl, "F_FULLFSYNC", 51, raising=False)
     monkeypatch.setattr(fcntl, "fcntl", lambda _, command: asked.append(command))
     replace_file(RealFiles(), tmp_path / "file", b"content")

@@ -165,6 +165,7 @@ def test_a_removed_copy_is_created_again() -> None:
     assert disk.read(COPY) == disk.read(PATH)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commit", [COMMIT, SECOND_COMMIT, THIRD_COMMIT])
 def test_a_release_reads_the_vote_and_leaves_no_older_copy(tmp_path: Path, commit: str) -> None:
     path, program = tmp_path / "vote", tmp_path / "program.py"

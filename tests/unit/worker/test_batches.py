@@ -111,7 +111,7 @@ async def test_only_the_item_that_kills_its_child_process_counts_a_crash():
 @asynchronous
 async def test_only_the_item_that_exceeds_the_time_limit_fails():
     async with working() as bench:
-        *good, bad = await bench.run(tasks.in_thread, *"abc", "hang", timeout="500ms")
+        *good, bad = await bench.run(tasks.in_thread, *"abc", "hang", timeout="1s")
     assert good == ["a of 2", "b of 2", "c of 1"] and "TimeLimitExceeded" in bad
 
 

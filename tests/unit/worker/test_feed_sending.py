@@ -5,7 +5,6 @@ import threading
 from contextlib import asynccontextmanager, contextmanager
 
 import pytest
-import sqlalchemy
 from tests.support.asyncs import asynchronous, until, within
 from tests.support.feed_items import all_values
 
@@ -15,7 +14,6 @@ from raftq.app.running import emitting
 from raftq.protocol import limits
 from raftq.protocol.errors import CommitTimeout, Forbidden
 from raftq.protocol.feeds import unpack_entries
-from raftq.sqlalchemy import transactional
 from raftq.worker.loop.app_worker import AppWorker
 from raftq.worker.loop.settings import WorkerSettings, plan_queues
 
@@ -273,7 +271,12 @@ def test_the_notes_of_a_feed_are_bounded(monkeypatch):
         assert all_values(job) == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_a_transactional_step_cannot_emit(tmp_path):
+    import sqlalchemy
+
+    from raftq.sqlalchemy import transactional
+
     engine, bank = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/bank.db"), App()
 
     @bank.durable

@@ -2,7 +2,6 @@
 
 import asyncio
 import gc
-import time
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from functools import partial
@@ -412,9 +411,9 @@ def test_handler_that_ignores_cancellation_is_requeued_after_a_short_delay() -> 
 
     async def body(now: Scene) -> None:
         await until(lambda: len(now.queue.held) == 2)
-        started_at = time.monotonic()
+        started_at = asyncio.get_running_loop().time()
         await now.stop()
-        assert time.monotonic() - started_at < 15
+        assert asyncio.get_running_loop().time() - started_at < 15
         assert sorted(now.queue.requeued) == [b"0", b"1"]
         gate.set()
         await asyncio.sleep(0.05)
@@ -426,12 +425,12 @@ def test_handler_that_ignores_cancellation_is_requeued_after_a_short_delay() -> 
 def test_second_stop_requeues_everything_immediately() -> None:
     async def body(now: Scene) -> None:
         await until(lambda: len(now.queue.held) == 4)
-        started_at = time.monotonic()
+        started_at = asyncio.get_running_loop().time()
         now.worker.stop()
         await asyncio.sleep(0.02)
         now.worker.stop()
         await now.running
-        assert time.monotonic() - started_at < 10
+        assert asyncio.get_running_loop().time() - started_at < 10
         assert len(now.queue.requeued) == 4
 
     scene(body, for_ever, payloads(4), drain_timeout=60)
@@ -459,11 +458,11 @@ def test_leases_granted_during_a_stop_are_requeued_immediately(turns: int) -> No
         await until(lambda: real.held)
         for _ in range(turns):
             await asyncio.sleep(0)
-        started_at = time.monotonic()
+        started_at = asyncio.get_running_loop().time()
         now.worker.stop()
         now.worker.stop()
         await now.running
-        assert time.monotonic() - started_at < 10
+        assert asyncio.get_running_loop().time() - started_at < 10
         assert real.held == {}, "leases were left behind"
         assert len(real.requeued) + len(real.done) == 3
 
@@ -473,9 +472,9 @@ def test_leases_granted_during_a_stop_are_requeued_immediately(turns: int) -> No
 def test_stop_interrupts_a_long_poll() -> None:
     async def body(now: Scene) -> None:
         await until(lambda: now.queue.counts_asked)
-        started_at = time.monotonic()
+        started_at = asyncio.get_running_loop().time()
         await now.stop()
-        assert time.monotonic() - started_at < 5
+        assert asyncio.get_running_loop().time() - started_at < 5
 
     scene(body, echo, [])
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import time
 
 import pytest
 from tests.unit.worker.fake_queue import Scene, scene, until
@@ -359,10 +358,10 @@ def test_invalid_prefetch_is_rejected() -> None:
 def test_abandon_requeues_everything_immediately() -> None:
     async def body(now: Scene) -> None:
         await until(lambda: len(now.queue.held) == 2)
-        started_at = time.monotonic()
+        started_at = asyncio.get_running_loop().time()
         now.worker.abandon()
         await now.running
-        assert time.monotonic() - started_at < 10 and len(now.queue.requeued) == 2
+        assert asyncio.get_running_loop().time() - started_at < 10 and len(now.queue.requeued) == 2
 
     scene(body, wait_for_ever, payloads(2), drain_timeout=60)
 

@@ -36,6 +36,7 @@ def burn(cpu_seconds: float) -> None:
         pass
 
 
+@pytest.mark.only_if(sys.platform == "linux", reason="it reads /proc")
 def test_cpu_time_includes_reaped_children() -> None:
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as process:
         before = machine.cpu_seconds(process.pid)
@@ -55,6 +56,7 @@ def test_cpu_time_includes_reaped_children() -> None:
     assert float(result.stdout) > 0.17, "user and system time are each rounded down to 10 ms"
 
 
+@pytest.mark.only_if(sys.platform == "linux", reason="it reads /proc")
 def test_memory_reports_current_and_peak_usage() -> None:
     code = (
         "from raftq.selftest.bench.machine import memory_bytes\n"
@@ -80,6 +82,7 @@ def test_disk_usage_includes_subdirectories(tmp_path: Path) -> None:
     assert 200_000 <= machine.disk_bytes(tmp_path) < 300_000
 
 
+@pytest.mark.only_if(sys.platform == "linux", reason="it reads /proc")
 def test_child_is_detected_until_it_exits() -> None:
     code = (
         "import os, subprocess, sys\n"
@@ -95,6 +98,7 @@ def test_child_is_detected_until_it_exits() -> None:
     assert result.stdout.split() == ["True", "False"]
 
 
+@pytest.mark.only_if(sys.platform == "linux", reason="it reads /proc")
 def test_the_machine_is_described(tmp_path: Path) -> None:
     details = describe_machine(tmp_path)
     assert all(value not in (None, "") for value in details.values()), details

@@ -76,6 +76,7 @@ def test_numbers_are_shortened_to_significant_digits(value: float, text: str) ->
     assert report.short(value) == text
 
 
+@pytest.mark.slow
 def test_saved_run_is_shown_compared_and_plotted_without_measuring(
     saved: Path, tmp_path: Path
 ) -> None:
@@ -94,6 +95,7 @@ def test_saved_run_is_shown_compared_and_plotted_without_measuring(
 # ---------------------------------------------------------------- charts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("ending", "first"), [("png", b"\x89PNG"), ("svg", b"<?xml")])
 def test_all_or_selected_charts_are_plotted(tmp_path: Path, ending: str, first: bytes) -> None:
     path = tmp_path / f"charts.{ending}"

@@ -108,8 +108,8 @@ async def test_the_oldest_poll_is_served_first() -> None:
         first = await _waiting(memory, calls, "w1")
         second = await _waiting(memory, calls, "w2")
         await calls.enqueue_many("q", [b"1", b"2"])
-        assert await within(5, first) == b"1"
-        assert await within(5, second) == b"2"
+        assert await within(30, first) == b"1"
+        assert await within(30, second) == b"2"
 
 
 @asynchronous
@@ -118,13 +118,13 @@ async def test_a_poll_times_out_in_virtual_time() -> None:
     async with async_client(memory) as calls:
         waiting = await _waiting(memory, calls, "w")
         memory.advance(limits.WAIT_MS_MAX)
-        assert await within(5, waiting) == b"nothing"
+        assert await within(30, waiting) == b"nothing"
 
 
 @asynchronous
 async def test_a_poll_also_times_out_in_real_time() -> None:
     async with async_client(broker()) as calls:
-        assert await within(5, calls.lease("q", worker="w", wait="20ms")) == []
+        assert await within(30, calls.lease("q", worker="w", wait="20ms")) == []
 
 
 @asynchronous

@@ -269,7 +269,7 @@ async def test_a_client_in_memory_waits_for_a_result() -> None:
     await turns()
     assert not waiting.done()
     bench.do(Cancel([task_id(1)]))
-    status = await within(5.0, waiting)
+    status = await within(30, waiting)
     assert isinstance(status, TaskStatus) and status.state is TaskState.CANCELLED
 
 

@@ -54,7 +54,7 @@ async def test_a_scheduled_task_runs_when_the_test_advances_the_clock() -> None:
     async with working(broker, handled) as calls:
         await calls.enqueue("q", b"x", delay="10s")
         broker.advance(10_000)
-        assert (await within(5, handled.runs.get())).payload == b"x"
+        assert (await within(30, handled.runs.get())).payload == b"x"
 
 
 @asynchronous
@@ -63,9 +63,9 @@ async def test_an_expired_lease_is_retried_and_the_first_attempt_is_discarded() 
     handled.may_end.clear()
     async with working(broker, handled) as calls:
         made = await calls.enqueue("q", b"x")
-        first = await within(5, handled.runs.get())
+        first = await within(30, handled.runs.get())
         broker.advance(30_000)
-        second = await within(5, handled.runs.get())
+        second = await within(30, handled.runs.get())
         assert first.token < second.token
         handled.may_end.set()
         await within(10, _done(calls, 1))
@@ -80,7 +80,7 @@ async def test_a_stopping_worker_requeues_its_leases() -> None:
         worker = Worker(client, "q", handled, lease=30, drain_timeout=0, name="w")
         running = asyncio.create_task(worker.run())
         made = await client.enqueue("q", b"x")
-        await within(5, handled.runs.get())
+        await within(30, handled.runs.get())
         worker.stop()
         await within(10, running)
         status = await client.task(made.id)

@@ -1,12 +1,15 @@
 """Helpers that run the tasks of `worker_tasks` on one executor, without a cluster."""
 
 import asyncio
-from collections.abc import AsyncGenerator
+import sys
+from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
+from traceback import walk_stack
 from typing import Any, Protocol
 from uuid import UUID
 
+import pytest
 from tests.support.apps.worker_tasks import app
 
 from raftq.app.execution.run import Run
@@ -15,10 +18,16 @@ from raftq.worker.executors.event_loop import LoopExecutor
 from raftq.worker.executors.processes import ChildOptions, ProcessExecutor
 from raftq.worker.executors.thread_bridge import LoopBridge
 from raftq.worker.executors.threads import ThreadExecutor
+from raftq.worker.executors.timed_run import TimedRun
 
 TARGET = "tests.support.apps.worker_tasks:app"
 TASK_ID = UUID("01a20cd2-2bb4-7edd-8c95-41046af9ae37")
-GRACE = 0.3
+LONG_GRACE = 3_600.0
+"""The default, with which a test finishes only if the first interrupt stops its task."""
+SHORT_GRACE = 0.3
+"""For a task that cannot be stopped, or that is killed."""
+ESCALATION_GRACE = 1.5
+"""For a task that outlasts one grace period, and must stop within the second."""
 KINDS: tuple[str, ...] = ("async", "thread", "process")
 
 
@@ -38,25 +47,29 @@ async def result(executor: Executor, task: Task[..., Any], *args: object) -> Any
 
 
 @asynccontextmanager
-async def executing(kind: str, size: int = 4, **options: Any) -> AsyncGenerator[Executor]:
+async def executing(
+    kind: str, size: int = 4, grace: float = LONG_GRACE, **options: Any
+) -> AsyncGenerator[Executor]:
     worker_loop = LoopBridge(asyncio.get_running_loop())
     if kind == "async":
-        async with LoopExecutor(worker_loop, GRACE) as executor:
+        async with LoopExecutor(worker_loop, grace) as executor:
             yield executor
     elif kind == "thread":
-        threads = ThreadExecutor(worker_loop, size, GRACE)
+        threads = ThreadExecutor(worker_loop, size, grace)
         yield threads
         threads.close()
     else:
-        async with processes(size, **options) as executor:
+        async with processes(size, grace, **options) as executor:
             yield executor
 
 
 @asynccontextmanager
-async def processes(size: int = 4, **options: Any) -> AsyncGenerator[ProcessExecutor]:
+async def processes(
+    size: int = 4, grace: float = LONG_GRACE, **options: Any
+) -> AsyncGenerator[ProcessExecutor]:
     worker_loop = LoopBridge(asyncio.get_running_loop())
     async with ProcessExecutor(
-        worker_loop, size, ChildOptions(TARGET, **options), GRACE
+        worker_loop, size, ChildOptions(TARGET, **options), grace
     ) as executor:
         yield executor
 
@@ -64,3 +77,22 @@ async def processes(size: int = 4, **options: Any) -> AsyncGenerator[ProcessExec
 def lines(path: Path) -> list[str]:
     """Return the lines that a task wrote to a file."""
     return path.read_text().splitlines() if path.exists() else []
+
+
+def is_executing(task: Task[..., Any]) -> bool:
+    """Return whether a thread of this process is inside a task's function."""
+    stacks = map(walk_stack, sys._current_frames().values())
+    return any(frame.f_code is task.function.__code__ for stack in stacks for frame, _ in stack)
+
+
+def postpone_time_limits(monkeypatch: pytest.MonkeyPatch, is_ready: Callable[[], object]) -> None:
+    """Enforce no time limit until a task is ready for it, however slowly the task starts."""
+    on_deadline = TimedRun._on_deadline
+
+    def on_deadline_if_ready(timed: TimedRun) -> None:
+        if is_ready():
+            on_deadline(timed)
+        else:
+            timed._set_timer(0.01, timed._on_deadline)
+
+    monkeypatch.setattr(TimedRun, "_on_deadline", on_deadline_if_ready)

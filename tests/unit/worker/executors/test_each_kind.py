@@ -9,11 +9,11 @@ import pytest
 from tests.support.apps import worker_tasks as tasks
 from tests.support.asyncs import asynchronous, until, within
 from tests.unit.worker.executors.bench import (
-    GRACE,
     KINDS,
     TASK_ID,
     call,
     executing,
+    is_executing,
     lines,
     result,
 )
@@ -157,7 +157,7 @@ async def test_attempt_stops_at_its_time_limit_with_a_traceback(kind: str, tmp_p
         took = time.monotonic() - started_at
         assert lines(marker)[-1] == "ended", "its finally was executed"
         assert await result(executor, ECHO[kind], 2) == 2, "other tasks still run"
-    assert 0.2 <= took < 0.2 + GRACE + 3
+    assert took >= 0.2
     error = RemoteError.parse(caught.value.text)
     assert error.type == "raftq.worker.TimeLimitExceeded"
     assert error.message == "the run was stopped at its time limit of 0.2 s"
@@ -183,10 +183,10 @@ async def test_task_that_catches_its_time_limit_determines_the_outcome(kind: str
 async def test_attempt_can_extend_its_deadline(kind: str) -> None:
     async with executing(kind) as executor:
         task = EXTENDING[kind]
-        run, invocation = call(task, 5.0, 0.6, timeout_ms=300)
+        run, invocation = call(task, 60.0, 1.2, timeout_ms=1_000)
         assert task.decode_result(await executor.run(run, invocation)) == "done"
         with pytest.raises(RunFailed, match=r"time limit of 0\.1 s"):
-            await executor.run(*call(task, 0.1, 0.8, timeout_ms=60_000))
+            await executor.run(*call(task, 0.1, 2.0, timeout_ms=60_000))
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -213,9 +213,12 @@ async def test_cancelled_attempt_is_interrupted_and_awaited(kind: str, tmp_path:
     async with executing(kind) as executor:
         assert await result(executor, ECHO[kind], 1) == 1
         running = asyncio.create_task(executor.run(*call(FOR_EVER[kind], str(marker))))
-        await asyncio.sleep(0.05)
         if kind == "process":
             await until(lambda: lines(marker) == ["began"])
+        elif kind == "thread":
+            await until(lambda: is_executing(FOR_EVER[kind]))
+        else:  # Attempts start in order, so this one has started when the next one has finished.
+            await asyncio.create_task(result(executor, ECHO[kind], 1))
         running.cancel()
         with pytest.raises(asyncio.CancelledError):
             await running

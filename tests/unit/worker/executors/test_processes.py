@@ -92,8 +92,7 @@ async def test_death_of_an_idle_child_affects_no_task() -> None:
     async with processes(1) as executor:
         pid = await result(executor, tasks.pid)
         os.kill(pid, signal.SIGKILL)
-        await until(lambda: not exists(pid))
-        await asyncio.sleep(0.5)  # The executor notices the exit a moment later.
+        await until(lambda: all(child.has_exited for child in executor._idle))
         assert await result(executor, tasks.pid) != pid
 
 

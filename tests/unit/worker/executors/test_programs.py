@@ -14,14 +14,21 @@ from typing import Any
 import pytest
 from tests.support.apps import worker_tasks as tasks
 from tests.support.asyncs import asynchronous, until
-from tests.unit.worker.executors.bench import call, executing, lines, result
+from tests.unit.worker.executors.bench import (
+    ESCALATION_GRACE,
+    call,
+    executing,
+    lines,
+    postpone_time_limits,
+    result,
+)
 
 from raftq.app.errors import RunFailed
 from raftq.app.execution.outcomes import StillRunning
 from raftq.app.tasks.task import Task
 from raftq.common import started_programs
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="they are found in /proc")
+pytestmark = pytest.mark.only_if(sys.platform == "linux", reason="they are found in /proc")
 IGNORE_SIGTERM = "trap '' TERM;"
 KINDS = [
     ("async", tasks.call_from_loop),
@@ -40,12 +47,13 @@ def running(marker: Path) -> list[started_programs.Program]:
 @pytest.mark.parametrize(("kind", "task"), KINDS)
 @asynchronous
 async def test_subprocesses_are_stopped_at_the_time_limit(
-    kind: str, task: Task[..., Any], deaf: str, tmp_path: Path
+    kind: str, task: Task[..., Any], deaf: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     marker = tmp_path / "mark"
-    async with executing(kind, 1) as executor:
+    postpone_time_limits(monkeypatch, lambda: len(lines(marker)) == 2)
+    async with executing(kind, 1, grace=ESCALATION_GRACE) as executor:
         with pytest.raises(RunFailed, match="time limit") as caught:
-            await executor.run(*call(task, str(marker), deaf, timeout_ms=500))
+            await executor.run(*call(task, str(marker), deaf, timeout_ms=50))
         assert not isinstance(caught.value, StillRunning)
         assert len(lines(marker)) == 2 and running(marker) == []
 
@@ -129,9 +137,11 @@ async def test_running_subprocess_is_not_killed_when_transports_are_closed() -> 
 
 def test_subprocesses_of_an_earlier_attempt_are_not_matched() -> None:
     with subprocess.Popen(["sleep", "30"]) as earlier:
-        time.sleep(0.1)
+        time.sleep(0.5)  # The kernel records start times in coarse ticks.
+        started_at = time.monotonic()
         with subprocess.Popen(["sleep", "30"]) as later:
-            found = started_programs.started_by_thread(threading.get_native_id(), 0.05)
+            seconds = time.monotonic() - started_at + 0.25
+            found = started_programs.started_by_thread(threading.get_native_id(), seconds)
             both = started_programs.started_by_thread(threading.get_native_id(), 10)
             later.kill()
         earlier.kill()
@@ -141,7 +151,7 @@ def test_subprocesses_of_an_earlier_attempt_are_not_matched() -> None:
 
 @asynchronous
 async def test_killed_subprocess_is_awaited(monkeypatch) -> None:
-    with subprocess.Popen(["sleep", "1"]) as program:
+    with subprocess.Popen(["sleep", "30"]) as program:
         late = asyncio.get_running_loop().call_later
         monkeypatch.setattr(started_programs, "send", lambda *_: late(0.1, program.kill))
         await started_programs.wait_or_kill(started_programs.with_descendants([program.pid]), 0)

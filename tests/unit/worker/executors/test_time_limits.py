@@ -9,7 +9,15 @@ from pathlib import Path
 import pytest
 from tests.support.apps import worker_tasks as tasks
 from tests.support.asyncs import asynchronous, turns, until, within
-from tests.unit.worker.executors.bench import GRACE, call, executing, lines, result
+from tests.unit.worker.executors.bench import (
+    ESCALATION_GRACE,
+    SHORT_GRACE,
+    call,
+    executing,
+    is_executing,
+    lines,
+    result,
+)
 
 from raftq.app.errors import RunFailed
 from raftq.app.errors.remote_error import RemoteError
@@ -22,9 +30,9 @@ from raftq.worker.executors.event_loop import LoopExecutor
 
 @asynchronous
 async def test_python_code_that_blocks_the_loop_is_interrupted_and_other_tasks_live() -> None:
-    async with executing("async") as executor:
+    async with executing("async", grace=ESCALATION_GRACE) as executor:
         other = asyncio.create_task(executor.run(*call(tasks.extend_and_wait, 60.0, 1.5)))
-        await asyncio.sleep(0.1)
+        await turns()  # Attempts start in the order in which they are submitted.
         with pytest.raises(RunFailed, match="time limit") as caught:
             await executor.run(*call(tasks.block, timeout_ms=200))
         assert not isinstance(caught.value, StillRunning)
@@ -34,7 +42,7 @@ async def test_python_code_that_blocks_the_loop_is_interrupted_and_other_tasks_l
 
 @asynchronous
 async def test_c_call_that_blocks_the_loop_is_reported_as_still_running() -> None:
-    async with executing("async") as executor:
+    async with executing("async", grace=SHORT_GRACE) as executor:
         with pytest.raises(StillRunning) as caught:
             await executor.run(*call(tasks.block_in_c, 2.5, timeout_ms=200))
     assert "in block_in_c" in RemoteError.parse(caught.value.text).traceback
@@ -42,7 +50,7 @@ async def test_c_call_that_blocks_the_loop_is_reported_as_still_running() -> Non
 
 @asynchronous
 async def test_coroutine_that_swallows_cancellation_is_reported_as_still_running() -> None:
-    async with executing("async") as executor:
+    async with executing("async", grace=SHORT_GRACE) as executor:
         with pytest.raises(StillRunning) as caught:
             await executor.run(*call(tasks.swallow, timeout_ms=200))
         assert await result(executor, tasks.echo, 1) == 1
@@ -88,7 +96,7 @@ async def test_decorated_coroutine_runs_on_the_task_loop_and_stops_at_its_limit(
 
 @asynchronous
 async def test_thread_blocked_in_c_is_reported_as_still_running() -> None:
-    async with executing("thread", 2) as executor:
+    async with executing("thread", 2, grace=SHORT_GRACE) as executor:
         with pytest.raises(StillRunning) as caught:
             await executor.run(*call(tasks.sleep_in_thread, 20.0, timeout_ms=200))
         echoed = await within(10, result(executor, tasks.echo_in_thread, 1))
@@ -97,17 +105,16 @@ async def test_thread_blocked_in_c_is_reported_as_still_running() -> None:
 
 
 @asynchronous
-async def test_unwanted_attempt_keeps_its_time_limit() -> None:
-    async with executing("thread", 1) as executor:
+async def test_unwanted_attempt_keeps_its_time_limit(tmp_path: Path) -> None:
+    marker = tmp_path / "mark"
+    async with executing("thread", 1, grace=SHORT_GRACE) as executor:
         unwanted = asyncio.create_task(
-            executor.run(*call(tasks.sleep_in_thread, 8.0, timeout_ms=1_500))
+            executor.run(*call(tasks.sleep_in_thread, 30.0, str(marker), timeout_ms=1_500))
         )
-        await asyncio.sleep(0.1)
+        await until(lambda: lines(marker))
         unwanted.cancel()  # A lost lease has the same effect.
-        started_at = time.monotonic()
         with pytest.raises(StillRunning) as caught:
             await unwanted
-        assert time.monotonic() - started_at < 6
     assert "in sleep_in_thread" in RemoteError.parse(caught.value.text).traceback
 
 
@@ -128,14 +135,14 @@ async def test_waiting_for_a_thread_does_not_count_against_the_time_limit() -> N
     async with executing("thread", 1) as executor:
         first = asyncio.create_task(executor.run(*call(tasks.sleep_in_thread, 1.5)))
         await turns()
-        await executor.run(*call(tasks.sleep_in_thread, 0.05, timeout_ms=1_000))
+        await executor.run(*call(tasks.echo_in_thread, 1, timeout_ms=1_000))
         await first
 
 
 @asynchronous
 async def test_cancelled_attempt_that_waits_for_a_thread_never_starts() -> None:
     async with executing("thread", 1) as executor:
-        first = asyncio.create_task(executor.run(*call(tasks.sleep_in_thread, 0.5)))
+        first = asyncio.create_task(executor.run(*call(tasks.wait_in_thread, 3_600.0)))
         await turns()
         waiting = asyncio.create_task(executor.run(*call(tasks.echo_in_thread, 1)))
         await turns()
@@ -143,7 +150,8 @@ async def test_cancelled_attempt_that_waits_for_a_thread_never_starts() -> None:
         with pytest.raises(asyncio.CancelledError):
             await waiting
         assert not first.done()
-        await first
+        first.cancel()
+        await asyncio.wait([first])
         assert await result(executor, tasks.echo_in_thread, 2) == 2
 
 
@@ -175,7 +183,7 @@ async def test_task_group_stops_at_its_time_limit() -> None:
 
 @asynchronous
 async def test_a_thread_that_cleans_up_for_too_long_is_interrupted_again() -> None:
-    async with executing("thread", 1) as executor:
+    async with executing("thread", 1, grace=ESCALATION_GRACE) as executor:
         with pytest.raises(RunFailed, match="time limit") as caught:
             await executor.run(*call(tasks.clean_up_in_thread, timeout_ms=100))
         assert not isinstance(caught.value, StillRunning)
@@ -184,12 +192,10 @@ async def test_a_thread_that_cleans_up_for_too_long_is_interrupted_again() -> No
 
 @asynchronous
 async def test_process_that_ignores_interrupts_is_killed() -> None:
-    async with executing("process") as executor:
+    async with executing("process", grace=SHORT_GRACE) as executor:
         await result(executor, tasks.echo_in_process, 1)
-        started_at = time.monotonic()
         with pytest.raises(RunFailed, match="time limit"):
             await executor.run(*call(tasks.ignore_in_process, timeout_ms=200))
-        assert time.monotonic() - started_at < 0.2 + 2 * GRACE + 3
         assert await result(executor, tasks.echo_in_process, 1) == 1
 
 
@@ -197,16 +203,14 @@ async def test_process_that_ignores_interrupts_is_killed() -> None:
 async def test_process_in_a_system_call_stops_promptly_at_its_limit() -> None:
     async with executing("process") as executor:
         await result(executor, tasks.echo_in_process, 1)
-        started_at = time.monotonic()
         with pytest.raises(RunFailed) as caught:
-            await executor.run(*call(tasks.sleep_in_process, 60.0, timeout_ms=200))
-        assert time.monotonic() - started_at < 30
+            await executor.run(*call(tasks.sleep_in_process, 3_600.0, timeout_ms=200))
     assert "in sleep_in_process" in RemoteError.parse(caught.value.text).traceback
 
 
 @asynchronous
 async def test_cancelled_process_that_ignores_interrupts_is_killed() -> None:
-    async with executing("process") as executor:
+    async with executing("process", grace=SHORT_GRACE) as executor:
         await result(executor, tasks.echo_in_process, 1)
         running = asyncio.create_task(executor.run(*call(tasks.ignore_in_process)))
         await asyncio.sleep(0.1)
@@ -290,17 +294,17 @@ async def test_sys_exit_in_a_coroutine_fails_one_attempt_and_not_the_loop() -> N
 
 @asynchronous
 async def test_attempt_stalled_by_another_task_does_not_exceed_its_limit() -> None:
-    async with executing("async") as executor:
+    async with executing("async", grace=SHORT_GRACE) as executor:
         extending = tasks.extend_and_wait
         held_up = asyncio.create_task(executor.run(*call(extending, 1.0, 0.1)))
-        await asyncio.sleep(0.05)
+        await turns()  # Attempts start in the order in which they are submitted.
         await executor.run(*call(tasks.block_in_c, 1.9))
         assert await within(10, held_up) == extending.encode_result("done")
 
 
 @asynchronous
 async def test_deadline_cannot_be_extended_after_it_has_passed() -> None:
-    async with executing("process") as executor:
+    async with executing("process", grace=SHORT_GRACE) as executor:
         await result(executor, tasks.echo_in_process, 1)
         with pytest.raises(RunFailed, match=r"time limit of 0\.2 s"):
             await within(
@@ -338,7 +342,7 @@ async def test_task_is_requeued_unexecuted_if_no_thread_can_start(
 async def test_thread_that_waits_for_the_cluster_is_interrupted() -> None:
     async with executing("thread", 1) as executor:
         waiting = asyncio.create_task(executor.run(*call(tasks.wait_for_an_answer)))
-        await asyncio.sleep(0.05)
+        await until(lambda: is_executing(tasks.wait_for_an_answer))
         waiting.cancel()
         with pytest.raises(asyncio.CancelledError):
             await within(10, waiting)

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import os
 import signal
+import sys
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -104,6 +105,7 @@ def test_reload_without_watchfiles_names_the_package_to_install(
         file_watching.require_watchfiles()
 
 
+@pytest.mark.only_if(sys.platform == "linux", reason="it finds processes in /proc")
 @asynchronous
 async def test_repeatedly_dying_process_is_restarted_with_backoff(
     tmp_path: Path,
@@ -121,6 +123,7 @@ async def test_repeatedly_dying_process_is_restarted_with_backoff(
         assert await code_of(worker) == 0, "a restart that is due later is not waited for"
 
 
+@pytest.mark.only_if(sys.platform == "linux", reason="it finds processes in /proc")
 @asynchronous
 async def test_the_third_signal_kills(tmp_path: Path) -> None:
     async with working(tmp_path, "jobs:app", "--processes", "2") as worker:
@@ -135,6 +138,7 @@ async def test_the_third_signal_kills(tmp_path: Path) -> None:
         assert not any(is_running(pid) for pid in pids)
 
 
+@pytest.mark.only_if(sys.platform == "linux", reason="it finds processes in /proc")
 @asynchronous
 async def test_externally_terminated_process_is_replaced(tmp_path: Path) -> None:
     async with working(tmp_path, "jobs:app") as worker:
