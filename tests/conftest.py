@@ -2,12 +2,16 @@
 
 import gc
 import signal
+from functools import partialmethod
 
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
-from tests.support import ram_disk
+from tests.support import ports, ram_disk
+from tests.support.fork_server import Program
 from tests.support.real_nodes import forked_nodes, node_logs
+
+from raftq import local_cluster
 
 # A normal run uses fixed seeds, so that a change fails only for its own faults. The thorough
 # profile of `make test-properties` explores new examples. A failure prints how to reproduce it.
@@ -63,11 +67,19 @@ def _repeat_examples():
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _fork_nodes(request):
-    """Fork nodes to save their import time, except in the tests of starting and stopping."""
+def _clusters(request):
+    """Set up every `LocalCluster` and `Program` of a module, according to the module's marks.
+
+    By default, programs are forked, and nodes have a long election timeout.
+    """
     with pytest.MonkeyPatch.context() as patch:
-        if request.path.stem not in STARTED_AS_INSTALLED:
-            patch.setattr(forked_nodes.NodeProcess, "start", forked_nodes.start)
+        if not request.node.get_closest_marker("fresh_processes") and request.path.stem not in STARTED_AS_INSTALLED:
+            is_steady = not request.node.get_closest_marker("failover")
+            start = partialmethod(forked_nodes.start, has_steady_leader=is_steady)
+            patch.setattr(local_cluster.NodeProcess, "start", start)
+            patch.setattr(Program, "is_forking", True)
+            for module in ("programs", "backup_download"):
+                patch.setattr(f"raftq.cli.{module}.subprocess", Program.as_module())
         yield
 
 
@@ -81,10 +93,14 @@ def _collect_once():
 
 def pytest_configure():
     ram_disk.use_for_temporary_files()
+    local_cluster.free_ports = ports.free_ports
     # A shell script starts background commands with SIGINT ignored, and their children inherit
     # that. The programs that tests start must react to Ctrl-C.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    # `nohup` does the same to SIGHUP. Unlike an ignored signal, a handler is not inherited.
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda *_: None)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -5,8 +5,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Coroutine, Mapping
-from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
@@ -95,16 +94,6 @@ async def group_client(client: "AsyncClient", number: int | None, timeout: str) 
     if own and own != number:
         output.abort(f"these are the addresses of group {own}", "use those of the home group")
     return client.group(number - own)
-
-
-def run_program(module: str, flags: list[str], paths: list[Path], as_json: bool) -> NoReturn:
-    """Pass a command's options on to a module in a subprocess, and exit with its status."""
-    import subprocess
-
-    from raftq.common.interpreter import module_command
-
-    command = [*module_command(module), *flags, *(["--json"] if as_json else []), "--"]
-    raise typer.Exit(subprocess.run([*command, *map(str, paths)], check=False).returncode)
 
 
 def given_bytes(text: str) -> bytes:

@@ -3,12 +3,11 @@
 It is extracted from the git history and shares the installed dependencies.
 """
 
-import io
+import fcntl
 import os
 import subprocess
 import sys
 import sysconfig
-import tarfile
 import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -17,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 import pytest
+from tests.support.fork_server import Program
 
 from raftq.local_cluster import LocalCluster, NodeProcess
 
@@ -26,6 +26,7 @@ THIRD_COMMIT: Final = "8a254926"
 FOURTH_COMMIT: Final = "1a067a8b"
 RELEASES: Final = (COMMIT, SECOND_COMMIT, THIRD_COMMIT, FOURTH_COMMIT)
 _REPOSITORY: Final = Path(__file__).parents[3]
+_UNPACKED: Final = _REPOSITORY / "build" / "releases"
 _SOURCES: Final = ("cluster", "storage", "client")
 _ALONE: Final = "-S"
 """This disables `site`, which would put the current version on the path."""
@@ -52,7 +53,7 @@ class Release:
 
     def start(self, program: Path, *arguments: str) -> subprocess.Popen[str]:
         """Start a Python program that uses this version; the caller ends it."""
-        return subprocess.Popen(
+        return Program(
             [sys.executable, _ALONE, str(program), *arguments],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -62,7 +63,24 @@ class Release:
 
 
 def unpack(directory: Path, commit: str = COMMIT) -> Release:
-    """Unpack the released version; skips the test where the repository has no such history."""
+    """Return a released version; skips the test where the repository has no such history.
+
+    All tests share one copy in `build/releases`, so that its modules are compiled only once.
+    """
+    directory.mkdir(parents=True, exist_ok=True)
+    _UNPACKED.mkdir(parents=True, exist_ok=True)
+    release = Release(_UNPACKED / commit)
+    with (_UNPACKED / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not release.directory.exists():
+            unfinished = _UNPACKED / f"{commit}.unfinished"
+            _extract(commit, unfinished)
+            _write_metadata(Release(unfinished))
+            unfinished.rename(release.directory)
+    return release
+
+
+def _extract(commit: str, directory: Path) -> None:
     archive = subprocess.run(
         ["git", "-C", str(_REPOSITORY), "archive", commit, "pyproject.toml", *_SOURCES],
         capture_output=True,
@@ -70,11 +88,8 @@ def unpack(directory: Path, commit: str = COMMIT) -> Release:
     )
     if archive.returncode:
         pytest.skip(f"no commit {commit} in the history here: {archive.stderr.decode().strip()}")
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(directory)
-    release = Release(directory)
-    _write_metadata(release)
-    return release
+    directory.mkdir(exist_ok=True)
+    subprocess.run(["tar", "-xf", "-"], input=archive.stdout, cwd=directory, check=True)
 
 
 def _write_metadata(release: Release) -> None:

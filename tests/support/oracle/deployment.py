@@ -2,7 +2,6 @@
 
 import random
 import signal
-import subprocess
 import sys
 import time
 from collections import Counter
@@ -11,6 +10,7 @@ from contextlib import ExitStack
 from tests.support import processes
 from tests.support.compatibility.released import UpgradableNode
 from tests.support.documentation.manual import ROOT
+from tests.support.fork_server import Program
 from tests.support.real_nodes.clusters import ENVIRONMENT
 
 from raftq.common.interpreter import module_command
@@ -65,7 +65,7 @@ class Deployment:
         command += ["--lease", f"{_LEASE_SECONDS}s", "--drain", drain]
         with (self._directory / f"worker-{len(self._workers)}.log").open("wb") as log:
             self._workers.append(
-                subprocess.Popen(command, cwd=ROOT, env=environment, stdout=log, stderr=log)
+                Program(command, cwd=ROOT, env=environment, stdout=log, stderr=log)
             )
 
     def _kill_workers(self):

@@ -1,7 +1,6 @@
 """Runs real node processes and the command line in tests."""
 
 import os
-import signal
 import subprocess
 import sys
 import time
@@ -9,8 +8,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from io import BytesIO, TextIOWrapper
 
+from tests.support.fork_server import Program
+from tests.support.ports import free_base_port as free_base_port
+
 from raftq.cli.commands import run
-from raftq.local_cluster import _reserve, free_ports
 
 ENVIRONMENT = {key: value for key, value in os.environ.items() if not key.startswith("RAFTQ_")}
 ENVIRONMENT["XDG_CONFIG_HOME"] = os.devnull  # Do not read the developer's own raftq/config.toml.
@@ -27,7 +28,7 @@ class Ended:
 
 def raftq(*arguments: str, stdin: bytes = b"", **environment: str) -> Ended:
     """Run `raftq` until it exits."""
-    ended = subprocess.run(
+    ended = Program.run(
         [sys.executable, "-m", "raftq.cli.main", *arguments],
         input=stdin,
         capture_output=True,
@@ -68,15 +69,13 @@ def _written(stream: TextIOWrapper) -> str:
 
 def start_raftq(*arguments: str, **environment: str) -> subprocess.Popen[str]:
     """Start `raftq`; the caller ends it."""
-    return subprocess.Popen(
+    return Program(
         [sys.executable, "-m", "raftq.cli.main", *arguments],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
         env=ENVIRONMENT | environment,
-        # A background job of a shell ignores SIGINT, and its children would inherit that.
-        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
     )
 
 
@@ -87,17 +86,3 @@ def wait_until(condition: Callable[[], object], seconds: float = 30.0) -> None:
         if time.monotonic() > deadline:
             raise TimeoutError("the condition did not hold in time")
         time.sleep(0.02)
-
-
-def free_base_port(groups: int = 1) -> int:
-    """Return a base port for `raftq dev`, and reserve its nodes' ports against parallel tests."""
-    steps = [
-        100 * group + tens + number
-        for group in range(groups)
-        for tens in (0, 10, 20)
-        for number in (1, 2, 3)
-    ]
-    while True:
-        base = free_ports(1)[0]
-        if all(_reserve(base + step) for step in steps):
-            return base

@@ -1,10 +1,10 @@
 """Runs the tasks of an App with codecs on real nodes."""
 
-import subprocess
 import sys
 
 from tests.support.apps import encrypted_tasks
 from tests.support.documentation.manual import ROOT
+from tests.support.fork_server import Program
 from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
 
 from raftq import App
@@ -24,7 +24,7 @@ def run_encrypted_tasks(client, patch, **variables):
         private.options(id="private-done").enqueue(WORD, False)
         private.options(id="private-dead").draft(WORD, True).signal("unread", WORD)
     command = [sys.executable, "-m", "raftq", "worker", f"{encrypted_tasks.__name__}:app"]
-    with subprocess.Popen(command, cwd=ROOT, env=ENVIRONMENT | variables) as worker:
+    with Program(command, cwd=ROOT, env=ENVIRONMENT | variables) as worker:
         try:
             for id in ("private-done", "private-dead"):
                 client.result(id, wait=60)

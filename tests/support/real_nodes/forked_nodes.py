@@ -1,70 +1,44 @@
-"""Forks nodes from a process that has already imported them, which saves 80% of their start time.
+"""Starts the nodes of every `LocalCluster` in the tests; see the fixture in `tests/conftest.py`."""
 
-They are real processes, but share one `hash` seed. `tests/conftest.py` enables this.
+import subprocess
+
+from tests.support.fork_server import Program
+
+STEADY_LEADER = """
+from raftq.consensus.raft.elector import ElectionTimes, Elector
+from raftq.node import process
+
+process.ElectionTimes = lambda timeout, heartbeat: ElectionTimes(max(timeout, 3.0), heartbeat)
+create = Elector.__init__
+
+def create_without_leader(elector, *arguments):
+    create(elector, *arguments)
+    if elector._raft.term == 0 or lacks_quorum:
+        elector.on_leader_connection_lost()
+
+Elector.__init__ = create_without_leader
+"""
+"""A long election timeout, so that a busy machine does not depose the leader during a test.
+
+With `--election-timeout-ms`, each cluster would take that long to start. Here, a node that cannot
+have a leader yet campaigns at once. A killed leader is also replaced at once, as in production.
 """
 
-import gc
-import multiprocessing
-import os
-import signal
-import subprocess
-import sys
-from contextlib import suppress
 
-from raftq.local_cluster import NODE_PROGRAM, NodeProcess
-
-_start_fresh = NodeProcess.start
-_context = multiprocessing.get_context("forkserver")
-_context.set_forkserver_preload(["raftq.node.main", __name__])
-
-
-def start(node):
+def start(node, *, has_steady_leader):
     """Stand in for `NodeProcess.start`."""
-    command, plain = node.command(), [sys.executable, *NODE_PROGRAM]
-    if command[: len(plain)] == plain:
-        node.log.touch()
-        node.process = ForkedNode(command[len(plain) :], node.environment(), node.log)
-    else:
-        _start_fresh(node)
-
-
-class ForkedNode:
-    """The subset of `Popen` that `NodeProcess` uses."""
-
-    def __init__(self, *arguments):
-        self._process = _context.Process(target=_be_node, args=arguments, daemon=True)
-        self._process.start()
-        self.pid = self._process.pid
-
-    def poll(self):
-        return self._process.exitcode
-
-    returncode = property(poll)
-
-    def wait(self, timeout=None):
-        self._process.join(timeout)
-        if self.poll() is None:
-            raise subprocess.TimeoutExpired("raftqd", timeout)
-        return self.poll()
-
-    def send_signal(self, number):
-        if self.poll() is None:
-            with suppress(ProcessLookupError):
-                os.kill(self.pid, number)
-
-    def kill(self):
-        self.send_signal(signal.SIGKILL)
-
-
-def _be_node(arguments, environment, log):
-    from raftq.node.main import main
-
-    gc.freeze()  # A collection would copy every page.
-    os.setsid()
-    with log.open("ab") as file:
-        os.dup2(file.fileno(), 1)
-        os.dup2(file.fileno(), 2)
-    os.environ.clear()
-    os.environ.update(environment)
-    sys.argv = ["raftqd", *arguments]
-    main()
+    command, prelude = node.command(), ""
+    if has_steady_leader and "-S" not in command:  # Released versions have other internals.
+        nodes = node._cluster.nodes
+        lacks_quorum = sum(other.is_running for other in nodes) <= len(nodes) // 2
+        prelude = f"{lacks_quorum = }{STEADY_LEADER}"
+    with node.log.open("ab") as log:
+        node.process = Program(
+            command,
+            prelude=prelude,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            env=node.environment(),
+            start_new_session=True,
+        )

@@ -4,7 +4,6 @@ import json
 import os
 import pty
 import signal
-import subprocess
 import sys
 import termios
 import time
@@ -12,6 +11,7 @@ from multiprocessing import connection
 from typing import Any
 from uuid import uuid4
 
+from tests.support.fork_server import Program
 from tests.support.real_nodes.clusters import ENVIRONMENT, Ended, raftq_inside
 
 from raftq.local_cluster import LocalCluster
@@ -76,7 +76,7 @@ class Terminal:
     ) -> None:
         self._primary, secondary = pty.openpty()
         termios.tcsetwinsize(secondary, (lines, columns))
-        self.process = subprocess.Popen(
+        self.process = Program(
             [sys.executable, "-m", "raftq.cli.main", *arguments],
             stdin=secondary,
             stdout=secondary,

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import httpx2
 from tests.support.documentation.manual import DOCS
+from tests.support.fork_server import Program
 from tests.support.processes import descendants, signal_all
 from tests.support.real_nodes.clusters import ENVIRONMENT
 from tests.support.real_nodes.nodes import heal, wait_until
@@ -35,7 +36,7 @@ class Deployment(ExitStack):
 
     def start(self, log, *arguments, **options):
         with (self.directory / f"{log}.log").open("ab") as output:
-            process = subprocess.Popen(
+            process = Program(
                 [sys.executable, *map(str, arguments)],
                 cwd=self.directory,
                 env=self.environment,

@@ -8,7 +8,8 @@ import typer
 from typer.core import TyperGroup
 
 from raftq.cli import output
-from raftq.cli.options import Addresses, AsJson, Group, connected, run_program
+from raftq.cli.options import Addresses, AsJson, Group, connected
+from raftq.cli.programs import run_program
 from raftq.client import AsyncClient, Consistency
 from raftq.client.arguments.times import seconds
 from raftq.protocol.replies import ClusterStatus

@@ -5,7 +5,8 @@ from typing import Annotated
 
 import typer
 
-from raftq.cli.options import AsJson, run_program
+from raftq.cli.options import AsJson
+from raftq.cli.programs import run_program
 
 
 def restore(
