@@ -13,14 +13,14 @@ from raftq.kubernetes import backups
 def back_up(tmp_path, monkeypatch):
     """Take a backup with a command that writes `content`, if any, and exits with `status`."""
 
-    def take(content, status):
+    def take(content, status, keep=1):
         def run(command, check):
             if content:
                 Path(command[-1]).write_text(content)
             return CompletedProcess(command, status)
 
         monkeypatch.setattr(backups.subprocess, "run", run)
-        return backups.take_backup(tmp_path, 1, [])
+        return backups.take_backup(tmp_path, keep, [])
 
     return take
 
@@ -35,6 +35,14 @@ def test_groups_that_were_saved_are_kept_apart_until_a_later_run_saves_something
     assert back_up("one group", 4) == 4
     assert back_up("", 1) == 1
     assert contents(tmp_path) == complete | {"incomplete": "one group"}
+
+
+def test_oldest_backups_are_deleted(back_up, tmp_path):
+    for year in ("2002", "2004", "2001", "2003"):
+        (directory := tmp_path / f"{year}-01-01T000000Z").mkdir()
+        (directory / "raftq.backup").write_text(year)
+    assert back_up("new", 0, keep=3) == 0
+    assert sorted(contents(tmp_path).values()) == ["2003", "2004", "new"]
 
 
 def test_new_backup_is_kept_even_if_another_has_a_later_time(back_up, tmp_path):
