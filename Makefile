@@ -8,9 +8,14 @@ BIN := .venv/bin
 PIP_INSTALL := (test -x $(BIN)/pip || $(BIN)/python -m ensurepip --default-pip >/dev/null) && \
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint requirements-dev.txt
 LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --no-annotate --custom-compile-command 'make lock'
+UV_INSTALL := $(BIN)/uv pip install --quiet --constraint requirements-dev.txt
+CONDA_INSTALL := micromamba create --quiet --yes --override-channels --channel conda-forge
+NEWEST_PYTHON := 3.15
 # Each file runs in one process, so that its cluster starts only once. There are more processes than
 # cores because many tests wait.
-PYTEST := $(BIN)/pytest --numprocesses 5 --dist loadfile --no-loadscope-reorder
+IN_PARALLEL := --dist loadfile --no-loadscope-reorder --numprocesses
+# Otherwise, every process of the tests would compile all modules again.
+unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: $(shell sed -n 's/^\([a-z][a-z-]*\):.*/\1/p' Makefile)
 
@@ -21,8 +26,8 @@ help:
 
 setup: .venv/ready ## Create .venv with the pinned development tools.
 
-test: bytecode ## Run the tests, except for the slow ones.
-	$(PYTEST) -m 'not compose and not kubernetes and not slow'
+test: .venv/testable ## Run the quick tests, which need only Python; ARGS goes to pytest.
+	$(BIN)/pytest $(IN_PARALLEL) 4 --suite quick --no-skips $(ARGS)
 
 lint: setup ## Run the linters and the type checkers.
 	$(BIN)/ruff check .
@@ -50,8 +55,26 @@ demo-compose: .venv/installed ## Run a job on three nodes in Docker, and kill th
 check: setup ## Run the linters and the tests of the packages that you changed.
 	.ci/check
 
-test-slow: bytecode ## Run the tests that `make test` omits, such as simulations, upgrades and the manual's examples.
-	$(PYTEST) -m slow
+test-slow: setup ## Run the other tests of the product, such as upgrades, bridges and the manual's examples.
+	$(BIN)/pytest $(IN_PARALLEL) 6 --suite slow $(ARGS)
+
+test-extended: setup ## Run the tests of the tests, and the tests at scale.
+	$(BIN)/pytest $(IN_PARALLEL) 3 --suite extended $(ARGS)
+
+test-all: ## Run all three suites, Celery's own tests and the soak test.
+	$(MAKE) --jobs 1 --keep-going test test-slow test-extended test-celery soak ARGS=
+
+# Replays, logging and interrupts depend on private parts of Python.
+PYTHON_INTERNALS := tests/unit/app tests/unit/worker tests/integration/parity tests/property/test_replays.py
+test-newest-python: newest-python ## Test replays, logging and interrupts on the newest Python (needs micromamba).
+	.venv-newest/bin/pytest $(IN_PARALLEL) 2 --no-skips -m 'not extended' $(PYTHON_INTERNALS) $(ARGS)
+
+newest-python: setup
+	test -x .venv-newest/bin/python$(NEWEST_PYTHON) || $(CONDA_INSTALL) --prefix $(CURDIR)/.venv-newest python=$(NEWEST_PYTHON)
+	$(UV_INSTALL) --python .venv-newest --editable '.[test,django]'
+
+test-mutations: .venv/testable ## Count how many of 40 random one-line bugs `make test` finds; ARGS=--help lists the options.
+	$(BIN)/python -m tests.mutations $(ARGS)
 
 test-properties: setup ## Run the property tests on many new random examples.
 	$(BIN)/pytest --numprocesses 2 --timeout 0 --hypothesis-profile thorough tests/property
@@ -87,7 +110,7 @@ test-kubernetes: crd-schemas ## Test the chart on a temporary Kubernetes (needs 
 	$(BIN)/pytest -m kubernetes --verbose -rP tests/kubernetes $(ARGS)
 
 helm: ## Install Helm into build/tools, unless it is installed (needs micromamba).
-	@command -v helm >/dev/null || test -x build/tools/helm/bin/helm || micromamba create --quiet --yes --prefix $(CURDIR)/build/tools/helm --override-channels --channel conda-forge kubernetes-helm
+	@command -v helm >/dev/null || test -x build/tools/helm/bin/helm || $(CONDA_INSTALL) --prefix $(CURDIR)/build/tools/helm kubernetes-helm
 	@test ! -x build/tools/helm/bin/helm || (mkdir -p build/tools/bin && ln -sf ../helm/bin/helm build/tools/bin/helm)
 
 # These packages have the schemas of the custom resources that the chart renders.
@@ -95,10 +118,10 @@ CRD_MODELS := cloudcoil==0.6.0 cloudcoil-models-keda==2.16.1.0 cloudcoil-models-
 	cloudcoil-models-prometheus-operator==0.80.1.0
 crd-schemas: setup ## Install the schemas of KEDA, cert-manager and the Prometheus Operator, for the tests of the chart.
 	test -d .venv-crds || $(BIN)/uv venv --quiet --python $(BIN)/python .venv-crds
-	$(BIN)/uv pip install --quiet --python .venv-crds --constraint requirements-dev.txt $(CRD_MODELS)
+	$(UV_INSTALL) --python .venv-crds $(CRD_MODELS)
 
 s3-server: ## Install SeaweedFS, an S3-compatible server for the tests of Offload, into build/tools (needs micromamba).
-	test -x build/tools/seaweedfs/bin/weed || micromamba create --quiet --yes --prefix $(CURDIR)/build/tools/seaweedfs --override-channels --channel conda-forge seaweedfs
+	test -x build/tools/seaweedfs/bin/weed || $(CONDA_INSTALL) --prefix $(CURDIR)/build/tools/seaweedfs seaweedfs
 	mkdir -p build/tools/bin && ln -sf ../seaweedfs/bin/weed build/tools/bin/weed
 
 test-dependencies: setup ## Test the oldest and the newest versions of the dependencies.
@@ -182,15 +205,19 @@ sim: simulate
 test-variants: test-slow
 worker-chaos: chaos-workers
 
-# If PYTHONDONTWRITEBYTECODE is set, every process of the tests would compile all modules again.
-# Collecting compiles the test modules. The test run itself reports one that cannot be imported.
 bytecode: setup
 	@$(BIN)/python -m compileall -q cluster client storage tests/support
-	@test -z "$$PYTHONDONTWRITEBYTECODE" || PYTHONDONTWRITEBYTECODE= $(BIN)/pytest --collect-only >/dev/null || true
 
+# uv installs these in a fraction of pip's time.
 .venv/ready: pyproject.toml requirements-dev.txt | venv
 	@echo "Installing raftq and the development tools into .venv."
-	@$(PIP_INSTALL) --editable '.[dev]'
+	@$(PIP_INSTALL) uv
+	@$(UV_INSTALL) --python .venv --reinstall-package raftq --editable '.[dev]'
+	@touch $@ .venv/testable .venv/installed
+
+.venv/testable: pyproject.toml requirements-dev.txt | venv
+	@echo "Installing raftq and pytest into .venv."
+	@$(PIP_INSTALL) --no-compile --editable '.[test]'
 	@touch $@ .venv/installed
 
 .venv/installed: pyproject.toml requirements-dev.txt | venv

@@ -13,6 +13,8 @@ from tests.support.real_nodes import forked_nodes, node_logs
 
 from raftq import local_cluster
 
+pytest_plugins = ["tests.suites"]
+
 # A normal run uses fixed seeds, so that a change fails only for its own faults. The thorough
 # profile of `make test-properties` explores new examples. A failure prints how to reproduce it.
 settings.register_profile(
@@ -29,20 +31,6 @@ settings.register_profile("thorough", max_examples=2_000, derandomize=False)
 settings.register_profile("quick", max_examples=20)
 
 STARTED_AS_INSTALLED = {"test_starting", "test_stopping", "test_upgrade", "test_rolling_restart"}
-SLOW = (
-    "tests/integration/bridges/",
-    "tests/integration/cli/test_bench.py",
-    "tests/integration/cli/test_dev",
-    "tests/integration/docs/",
-    "tests/integration/examples/",
-    "tests/integration/groups/test_outages.py",
-    "tests/integration/memory/",
-    "tests/integration/operating/",
-    "tests/integration/testing/",
-    "tests/page/",
-    "tests/property/test_replays.py",
-)
-"""The tests below these paths get the mark `slow`. Most of them run whole programs."""
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -73,7 +61,10 @@ def _clusters(request):
     By default, programs are forked, and nodes have a long election timeout.
     """
     with pytest.MonkeyPatch.context() as patch:
-        if not request.node.get_closest_marker("fresh_processes") and request.path.stem not in STARTED_AS_INSTALLED:
+        if (
+            not request.node.get_closest_marker("fresh_processes")
+            and request.path.stem not in STARTED_AS_INSTALLED
+        ):
             is_steady = not request.node.get_closest_marker("failover")
             start = partialmethod(forked_nodes.start, has_steady_leader=is_steady)
             patch.setattr(local_cluster.NodeProcess, "start", start)
@@ -122,12 +113,3 @@ def pytest_runtest_makereport(item):
         for log, lines in node_logs.last_lines(getattr(item, "funcargs", None) or {}):
             report.sections.append((str(log), lines))
     return report
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items):
-    """Mark the slow tests, and run the simulator first to use the cores while others wait."""
-    for item in items:
-        if item.nodeid.startswith(SLOW):
-            item.add_marker(pytest.mark.slow)
-    items.sort(key=lambda item: not item.nodeid.startswith("tests/simulation/"))

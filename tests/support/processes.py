@@ -46,6 +46,12 @@ def command_line(pid):
     return _read(pid, "cmdline").replace(b"\0", b" ").decode()
 
 
+def cpu_seconds(pid):
+    """Return the CPU time of a process, including that of the children that it has waited for."""
+    fields = _read(pid, "stat").rpartition(b") ")[2].split()
+    return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
+
+
 def exists(pid):
     """Return whether a process exists, even as a zombie."""
     return bool(_read(pid, "stat"))

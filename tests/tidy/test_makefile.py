@@ -30,7 +30,7 @@ def script(path, body):
 
 
 def make(clone, *arguments):
-    command = ["make", "--silent", "PIP_INSTALL=echo >>installs", *arguments]
+    command = ["make", "--silent", "PIP_INSTALL=echo >>installs", "UV_INSTALL=true", *arguments]
     return subprocess.run(command, cwd=clone, env=ENVIRONMENT, capture_output=True, text=True)
 
 

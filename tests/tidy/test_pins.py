@@ -26,7 +26,8 @@ def pins(path, platform=LINUX):
 @pytest.mark.parametrize("platform", [LINUX, INTEL_MAC, ARM_MAC])
 def test_every_dependency_is_pinned_to_an_allowed_version(platform):
     pinned = pins("requirements-dev.txt", platform)
-    lines = [*PROJECT["dependencies"], *PROJECT["optional-dependencies"]["dev"]]
+    extras = PROJECT["optional-dependencies"]
+    lines = {*PROJECT["dependencies"], *extras["dev"], *extras["test"]} - {"raftq[test]"}
     for wanted in requirements(lines, platform):
         versions = [version for name, version in pinned if name == canonicalize_name(wanted.name)]
         assert versions and all(each in wanted.specifier for each in versions), "run `make lock`"

@@ -1,0 +1,83 @@
+"""A pytest plugin that assigns each test to one of three suites; see docs/development/tests.md.
+
+A test is `extended` if it has that mark. Otherwise, it is `quick` if its file is listed here and it
+lacks the mark `slow`. All other tests are `slow`, so CI runs a new file without any registration.
+"""
+
+import pytest
+from tests.support.cpu_report import CpuReport
+
+QUICK = (
+    "tests/chaos/",
+    "tests/simulation/",
+    "tests/integration/backup/test_restore.py",
+    "tests/integration/client/test_cluster.py",
+    "tests/integration/client/test_lost_replies.py",
+    "tests/integration/consensus/",
+    "tests/integration/parity/",
+    "tests/integration/server/test_results_and_failover.py",
+    "tests/integration/transactions/test_sqlalchemy.py",
+    "tests/integration/worker/test_workers.py",
+    "tests/deploy/test_chart_backups.py",
+    "tests/property/",
+    "tests/unit/",
+)
+"""These paths may import only the packages of the extra `test`."""
+
+LONG = ("tests/chaos/", "tests/simulation/")
+"""These start first, so that no process is left alone with one of them at the end."""
+
+
+def suite_of(item):
+    return next((mark for mark in ("extended", "slow") if item.get_closest_marker(mark)), "quick")
+
+
+def pytest_addoption(parser):
+    parser.addoption("--suite", choices=("quick", "slow", "extended"), help="Run only this suite.")
+    parser.addoption("--no-skips", action="store_true", help="Fail a test that is skipped.")
+    parser.addoption("--cpu-report", action="store_true", help="Print CPU seconds by directory.")
+
+
+def pytest_configure(config):
+    if config.option.cpu_report:
+        config.pluginmanager.register(CpuReport())
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Do not import the files outside the quick suite, whose libraries may not be installed."""
+    if config.option.suite != "quick":
+        return None
+    path = collection_path.relative_to(config.rootpath).as_posix()
+    is_needed = path.startswith(QUICK) or any(quick.startswith(f"{path}/") for quick in QUICK)
+    return None if is_needed else True
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items, config):
+    selected, deselected = [], []
+    for item in items:
+        if not item.nodeid.startswith(QUICK):
+            item.add_marker(pytest.mark.slow)
+        applies = all(mark.args[0] for mark in item.iter_markers("only_if"))
+        is_selected = applies and config.option.suite in (None, suite_of(item))
+        (selected if is_selected else deselected).append(item)
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = sorted(selected, key=lambda item: not item.nodeid.startswith(LONG))
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport(item):
+    return _fail_if_skipped((yield), item.config)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    return _fail_if_skipped((yield), collector.config)
+
+
+def _fail_if_skipped(report, config):
+    if report.skipped and config.option.no_skips:
+        reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else "Expected failure"
+        report.outcome, report.longrepr = "failed", f"This run may skip nothing. {reason}"
+        vars(report).pop("wasxfail", None)
+    return report
