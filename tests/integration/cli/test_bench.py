@@ -128,8 +128,9 @@ FIGURES = {
     },
 }
 AT_ONCE = (
-    ("enqueue-1", "enqueue-128", "enqueue-batched", "paced"),
-    ("life-cycle", "life-cycle-batched", "idle"),
+    ("enqueue-1", "life-cycle"),  # CI runs only this sample.
+    ("enqueue-128", "enqueue-batched", "paced"),
+    ("life-cycle-batched", "idle"),
     ("leader-killed", "leader-hangs"),
     ("backlog",),
     ("heavy-calls",),
@@ -157,7 +158,11 @@ def test_every_bench_case_is_covered() -> None:
     assert {name for names in AT_ONCE for name in names} == FIGURES.keys()
 
 
-@pytest.mark.parametrize("names", AT_ONCE, ids="-".join)
+@pytest.mark.parametrize(
+    "names",
+    [AT_ONCE[0], *(pytest.param(names, marks=pytest.mark.extended) for names in AT_ONCE[1:])],
+    ids="-".join,
+)
 def test_each_case_reports_its_figures(
     names: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -210,6 +215,7 @@ def test_invalid_node_setting_is_reported_with_the_nodes_error(tmp_path: Path) -
     assert ended.code == 1 and "log_level" in ended.err
 
 
+@pytest.mark.extended
 def test_a_profile_shows_leader_follower_and_clients_and_keeps_their_stacks(tmp_path: Path) -> None:
     data, kept = tmp_path / "data", tmp_path / "stacks"
     data.mkdir()
@@ -227,6 +233,7 @@ def test_a_profile_shows_leader_follower_and_clients_and_keeps_their_stacks(tmp_
     assert "raftq/client/" in (kept / "enqueue-128-clients.folded").read_text()
 
 
+@pytest.mark.extended
 def test_a_profile_of_a_worker_shows_its_loop_and_the_loop_of_its_tasks(tmp_path: Path) -> None:
     data, kept = tmp_path / "data", tmp_path / "stacks"
     data.mkdir()
@@ -294,6 +301,7 @@ def bench(tmp_path_factory: pytest.TempPathFactory) -> Generator[BenchCluster]:
         yield opened
 
 
+@pytest.mark.extended
 def test_the_offered_load_grows_until_the_cluster_cannot_follow(bench, monkeypatch) -> None:
     perform = BenchCluster.perform
 
@@ -309,12 +317,14 @@ def test_the_offered_load_grows_until_the_cluster_cannot_follow(bench, monkeypat
     assert all(0 < point.p50_ms <= point.p99_ms for point in points)
 
 
+@pytest.mark.extended
 def test_each_number_of_workers_drains_a_queue_of_its_own(bench, monkeypatch) -> None:
     monkeypatch.setattr("raftq.selftest.bench.framework._BACKLOG_A_SECOND", 100)
     points = list(worker_count(bench, (1, 2)))
     assert [point.at for point in points if point.rate > 0] == [1, 2]
 
 
+@pytest.mark.extended
 def test_life_cycles_leave_the_backlog_as_it_is(bench: BenchCluster, monkeypatch) -> None:
     monkeypatch.setattr("raftq.selftest.bench.results._TURNS", 1)
     points = list(waiting_tasks(bench, (1, 2)))
@@ -324,12 +334,14 @@ def test_life_cycles_leave_the_backlog_as_it_is(bench: BenchCluster, monkeypatch
     assert [each["ready"] for each in counts if each["ready"] and each["done"]] == [500]
 
 
+@pytest.mark.extended
 def test_life_cycles_are_measured_for_each_size_of_payload(bench: BenchCluster) -> None:
     points = list(payload_bytes(bench, (64, 1_048_576)))
     assert [point.at for point in points] == [64, 1_048_576]
     assert all(point.rate > 0 for point in points)
 
 
+@pytest.mark.extended
 def test_paused_node_counts_as_a_stall_and_a_dead_node_does_not(
     bench: BenchCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -372,6 +384,7 @@ def test_failover_that_duplicates_tasks_fails_the_measurement(
         measure_gap(bench, lambda _: None, lambda _: None)
 
 
+@pytest.mark.extended
 def test_failover_measurements_do_not_reuse_request_ids(
     bench: BenchCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -389,6 +402,7 @@ def test_failover_measurements_do_not_reuse_request_ids(
     assert all(asked) and not asked[0] & asked[1]
 
 
+@pytest.mark.extended
 def test_error_during_a_failover_is_propagated(bench: BenchCluster) -> None:
     def broken(_: NodeProcess) -> None:
         raise RuntimeError("the leader cannot be killed")
@@ -397,6 +411,7 @@ def test_error_during_a_failover_is_propagated(bench: BenchCluster) -> None:
         measure_gap(bench, broken, lambda _: None)
 
 
+@pytest.mark.extended
 def test_backlog_at_the_limit_frees_capacity_to_trigger_a_snapshot(
     bench: BenchCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -410,6 +425,7 @@ def test_backlog_at_the_limit_frees_capacity_to_trigger_a_snapshot(
     assert json.loads(raftq_inside(*asked).out)["counts"]["ready"] == bench.scale.tasks - 30
 
 
+@pytest.mark.extended
 def test_worker_that_cannot_start_fails_the_measurement(
     bench: BenchCluster, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -422,6 +438,7 @@ def test_worker_that_cannot_start_fails_the_measurement(
     assert "missing" in capfd.readouterr().err
 
 
+@pytest.mark.extended
 def test_worker_process_always_exits_with_its_measurement(bench: BenchCluster) -> None:
     seen: list[int] = []
     settings = WorkerSettings(target="raftq.selftest.bench.app:app", log_level="warning")
@@ -436,6 +453,7 @@ def test_worker_process_always_exits_with_its_measurement(bench: BenchCluster) -
     assert [each for each in seen if exists(each)] == []
 
 
+@pytest.mark.extended
 def test_worker_that_does_not_drain_its_backlog_fails_the_measurement(
     bench: BenchCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -444,6 +462,7 @@ def test_worker_that_does_not_drain_its_backlog_fails_the_measurement(
         worker_backlog(bench, "worker-backlog")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("role", ["enqueue", "pace"])
 def test_rejected_load_reports_the_reason(
     bench: BenchCluster, role: str, capfd: pytest.CaptureFixture[str]
@@ -455,6 +474,7 @@ def test_rejected_load_reports_the_reason(
     assert words.startswith(f"{role}: ") and "Traceback" not in words
 
 
+@pytest.mark.extended
 def test_group_that_times_out_is_reported_without_a_traceback(tmp_path, monkeypatch):
     def time_out(*_):
         raise CommitTimeout("n1 did not answer in time")

@@ -35,7 +35,7 @@ def app(tmp_path_factory, settings):
     ("execution", "size_bytes"),
     [
         *[(execution, 1_200_000) for execution in EXECUTIONS],
-        pytest.param("async", 50_000_000, marks=pytest.mark.slow),
+        pytest.param("async", 50_000_000, marks=pytest.mark.extended),
     ],
 )
 def test_a_large_value_passes_between_steps(app, object_store, execution, size_bytes):

@@ -11,7 +11,6 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from tests.support.examples import variants
 from tests.support.real_nodes.replicas import SHORT_TIMES, Group, run_group
 
 from raftq.protocol.commands import Ack, AckItem, Enqueue, Lease
@@ -80,7 +79,9 @@ async def disturb(group: Group, random: Random, rounds: int) -> None:
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-@pytest.mark.parametrize("seed", variants(*range(4)))
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.extended) for seed in (1, 2, 3))]
+)
 def test_random_restarts_lose_nothing_acknowledged(tmp_path: Path, seed: int) -> None:
     async def body(group: Group) -> None:
         history, numbers = History(), count(1)
