@@ -2,13 +2,13 @@
 
 import asyncio
 import os
-import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 from tests.support.asyncs import asynchronous
+from tests.support.fork_server import Program
 from tests.support.state_machine.machines import entry, task_id
 
 from raftq.consensus.state_machine.backup_child import BackupChild
@@ -32,7 +32,7 @@ def test_wrong_counts_are_found_even_without_the_asserts_of_python(tmp_path: Pat
     backup = tmp_path / "wrong.backup"
     backup.write_bytes(b"".join(encode_backup(meta, dump_chunks(machine), machine.format_version)))
     for optimize in ("", "1"):
-        ended = subprocess.run(
+        ended = Program.run(
             [sys.executable, "-m", "raftq.node.verify", str(backup)],
             env={**os.environ, "PYTHONOPTIMIZE": optimize}, capture_output=True, text=True,
         )  # fmt: skip

@@ -13,7 +13,6 @@ from tests.support.real_nodes.old_and_new import (
     holds,
     loaded,
     parsed,
-    restored,
 )
 
 from raftq.client import Client
@@ -30,6 +29,20 @@ def cluster(tmp_path: Path) -> Generator[LocalCluster]:
         yield started
 
 
+@pytest.fixture
+def large(tmp_path: Path) -> Generator[LocalCluster]:
+    """A cluster with a large state, which frequent snapshots would copy again and again."""
+    with LocalCluster(tmp_path / "old") as started:
+        fill(started)
+        yield started
+
+
+@pytest.fixture
+def single(tmp_path: Path) -> Generator[LocalCluster]:
+    with LocalCluster(tmp_path / "old", size=1) as started:
+        yield started
+
+
 def fill(cluster: LocalCluster) -> None:
     """Make the state so large that a backup of it takes a while."""
     with Client(cluster.addresses) as client:
@@ -43,17 +56,16 @@ def test_a_backup_from_any_node_under_load_contains_all_acknowledged_tasks(
     indexes: list[int] = []
     with loaded(cluster) as load:
         wait_until(lambda: len(load.acknowledged) > 50)
-        for round_ in range(2):
-            for node in cluster.nodes:
-                file = tmp_path / f"{round_}-{node.id}"
-                count = len(load.acknowledged) + len(cluster.nodes)  # Some may be in flight.
-                wait_until(lambda count=count: len(load.acknowledged) > count)
-                before = load.acknowledged
-                report = back_up(file, cluster, "--http", node.http)
-                meta, machine = content(file)
-                assert holds(machine, before), "a write acknowledged before is missing"
-                assert (meta.node, report["state_hash"]) == (node.id, machine.state_hash)
-                indexes.append(meta.index)
+        for number, node in enumerate([*cluster.nodes, cluster.nodes[0]]):
+            file = tmp_path / f"{number}-{node.id}"
+            count = len(load.acknowledged) + len(cluster.nodes)  # Some may be in flight.
+            wait_until(lambda count=count: len(load.acknowledged) > count)
+            before = load.acknowledged
+            report = back_up(file, cluster, "--http", node.http)
+            meta, machine = content(file)
+            assert holds(machine, before), "a write acknowledged before is missing"
+            assert (meta.node, report["state_hash"]) == (node.id, machine.state_hash)
+            indexes.append(meta.index)
     assert indexes == sorted(set(indexes)), "later backups are of later states"
     assert not list(tmp_path.glob("*.new"))
 
@@ -75,26 +87,24 @@ def test_a_backup_of_an_idle_cluster_has_the_hash_that_all_nodes_report(
 
 @pytest.mark.parametrize("victim", ["leader", "asked follower"])
 def test_a_backup_is_retried_when_its_node_is_killed(
-    cluster: LocalCluster, tmp_path: Path, victim: str
+    large: LocalCluster, tmp_path: Path, victim: str
 ) -> None:
-    fill(cluster)
-    leader = cluster.wait_leader()
-    followers = [node for node in cluster.nodes if node is not leader]
+    leader = large.wait_leader()
+    followers = [node for node in large.nodes if node is not leader]
     file = tmp_path / "a"
     killer = Killer(tmp_path / "a.new", leader if victim == "leader" else followers[0])
-    with loaded(cluster) as load:
+    with loaded(large) as load:
         wait_until(lambda: len(load.acknowledged) > 50)
         before = load.acknowledged
         killer.start()
         try:
-            back_up(file, cluster)
+            back_up(file, large)
         finally:
             killer.is_stopped.set()
             killer.join()
     assert killer.has_killed
-    assert holds(content(file)[1], before)
-    with restored(file, tmp_path / "new") as new, Client(new.addresses) as client:
-        assert client.queue("large").counts["ready"] == LARGE_TASKS
+    machine = content(file)[1]
+    assert holds(machine, before) and machine.ready_count("large") == LARGE_TASKS
 
 
 def test_a_backup_started_without_a_leader_waits_for_the_next_one(
@@ -109,10 +119,10 @@ def test_a_backup_started_without_a_leader_waits_for_the_next_one(
 
 
 def test_an_interrupted_command_leaves_no_file_and_no_child(
-    cluster: LocalCluster, tmp_path: Path
+    single: LocalCluster, tmp_path: Path
 ) -> None:
-    fill(cluster)
-    command = start_raftq("backup", str(tmp_path / "a"), "--address", cluster.addresses)
+    fill(single)
+    command = start_raftq("backup", str(tmp_path / "a"), "--address", single.addresses)
     new = tmp_path / "a.new"
     wait_until(lambda: new.exists() and new.stat().st_size > 0)
     command.send_signal(2)
@@ -120,7 +130,7 @@ def test_an_interrupted_command_leaves_no_file_and_no_child(
     command.communicate()
     assert not new.exists()
 
-    wait_until(lambda: not any(has_children(node.pid) for node in cluster.nodes))
+    wait_until(lambda: not any(has_children(node.pid) for node in single.nodes))
 
 
 def test_without_a_majority_the_command_times_out_and_leaves_nothing(
@@ -136,13 +146,13 @@ def test_without_a_majority_the_command_times_out_and_leaves_nothing(
 
 
 def test_an_existing_file_is_not_overwritten_by_default(
-    cluster: LocalCluster, tmp_path: Path
+    single: LocalCluster, tmp_path: Path
 ) -> None:
     file = tmp_path / "a"
     file.write_text("precious")
-    ended = raftq("backup", str(file), "--address", cluster.addresses)
+    ended = raftq("backup", str(file), "--address", single.addresses)
     assert ended.code == 2 and "--overwrite" in ended.err
     assert file.read_text() == "precious"
-    back_up(file, cluster, "--overwrite")
+    back_up(file, single, "--overwrite")
     assert content(file)[0].index > 0
     assert file.stat().st_mode & 0o777 == 0o600

@@ -2,13 +2,13 @@
 
 import shutil
 import signal
-import subprocess
 import sys
 from collections.abc import Generator
 from pathlib import Path
 from uuid import uuid4
 
 import pytest
+from tests.support.fork_server import Program
 from tests.support.real_nodes.clusters import ENVIRONMENT, raftq, wait_until
 from tests.support.real_nodes.nodes import call, state_hash
 from tests.support.real_nodes.old_and_new import (
@@ -43,7 +43,7 @@ def lose_majority(cluster: LocalCluster) -> NodeProcess:
 
 def confirm(survivor: NodeProcess, file: Path, answer: str) -> tuple[int, str]:
     """Run `raftq recover` and type an answer."""
-    ended = subprocess.run(
+    ended = Program.run(
         [sys.executable, "-m", "raftq.cli.main", "recover", str(survivor.directory), str(file)],
         input=answer,
         capture_output=True,

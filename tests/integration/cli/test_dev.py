@@ -4,13 +4,13 @@ import json
 import os
 import signal
 import socket
-import subprocess
 import sys
 from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.fork_server import Program
 from tests.support.processes import children_of, exists
 from tests.support.real_nodes.clusters import (
     free_base_port,
@@ -75,18 +75,20 @@ def gone(pids: list[int]) -> bool:
     return not any(map(exists, pids))
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+@pytest.mark.parametrize(
+    ("number", "size"), [(signal.SIGINT, 3), (signal.SIGTERM, 1), (signal.SIGHUP, 1)]
+)
 def test_dev_serves_until_a_signal_and_leaves_nothing_behind(
-    started: Callable[..., Dev], tmp_path: Path, number: signal.Signals
+    started: Callable[..., Dev], tmp_path: Path, number: signal.Signals, size: int
 ) -> None:
-    dev = started("--json")
+    dev = started("--json", "--nodes", str(size))
     dev.wait_started()
-    assert [node["id"] for node in dev.printed["nodes"]] == ["n1", "n2", "n3"]
+    assert [node["id"] for node in dev.printed["nodes"]] == ["n1", "n2", "n3"][:size]
     assert set(dev.printed) == {"addresses", "leader", "nodes"}
     assert all(set(node) == {"id", "native", "http", "log"} for node in dev.printed["nodes"])
     assert raftq("enqueue", "q", "x", RAFTQ_ADDRESSES=dev.printed["addresses"]).code == 0
     pids = dev.nodes()
-    assert len(pids) == 3
+    assert len(pids) == size
     code, err = dev.end(number)
     assert (code, err) == (0, "stopping; a second Ctrl-C kills the nodes\n")
     assert gone(pids)
@@ -208,7 +210,7 @@ def test_bad_settings_of_dev_are_usage_errors(arguments: tuple[str, ...]) -> Non
 )
 def test_bad_settings_of_a_node_name_the_setting(arguments: tuple[str, ...], named: str) -> None:
 
-    ended = subprocess.run(
+    ended = Program.run(
         [sys.executable, "-m", "raftq.node.main", *arguments],
         capture_output=True,
         text=True,

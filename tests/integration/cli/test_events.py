@@ -4,14 +4,20 @@ import json
 import re
 import signal
 from collections.abc import Generator
+from pathlib import Path
 from uuid import UUID, uuid4
 
 import pytest
-from tests.support.real_nodes.clusters import ENVIRONMENT, Ended, raftq_inside, start_raftq
+from tests.support.real_nodes.clusters import (
+    ENVIRONMENT,
+    Ended,
+    raftq_inside,
+    start_raftq,
+    wait_until,
+)
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster
-from raftq.protocol import limits
 
 
 @pytest.fixture(scope="module")
@@ -90,11 +96,14 @@ def test_invalid_arguments_are_a_usage_error(
     assert tail(cluster, *arguments).code == 2
 
 
-def test_lost_events_come_with_advice(cluster: LocalCluster, client: Client) -> None:
-    queue, each = f"q-{uuid4().hex}", limits.TASKS_PER_ENQUEUE_MAX
-    for _ in range(limits.EVENTS_KEPT_MAX // each + 1):
-        client.enqueue_many(queue, [b""] * each)
-    printed = tail(cluster, "--after", "0")
+def test_lost_events_come_with_advice(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path, size=1, settings={"snapshot-entries": "10"}) as cluster:
+        with Client(cluster.addresses) as client:
+            for _ in range(10):
+                complete_task(client, "q")
+        wait_until((cluster.nodes[0].directory / "snapshots" / "current.snapshot").exists)
+        cluster.stop()
+        cluster.start()  # The node has no events from before its snapshot.
+        printed = tail(cluster, "--after", "0", "--count", "1")
     assert (printed.code, printed.out) == (3, "")
     assert "events_lost" in printed.err and "without --after" in printed.err
-    client.purge(queue)

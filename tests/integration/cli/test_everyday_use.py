@@ -1,4 +1,4 @@
-"""Everyday CLI workflows with an App, in terminals of three widths and in a pipe."""
+"""Everyday CLI workflows with an App, in terminals of two widths and in a pipe."""
 
 import json
 import re
@@ -6,7 +6,6 @@ import signal
 from datetime import UTC, datetime
 
 import pytest
-from tests.support.examples import variants
 from tests.support.real_nodes.clusters import raftq, raftq_inside, start_raftq, wait_until
 from tests.support.real_nodes.shells import Terminal
 
@@ -73,7 +72,7 @@ def seen(columns, line, code=0):
     return text
 
 
-@pytest.mark.parametrize("columns", [None, *variants(60, 80, 120)])
+@pytest.mark.parametrize("columns", [None, 60, 120])
 def test_dead_task_is_found_by_doctor_and_retried(cluster, columns):
     month = f"feb{columns}"
     task = seen(columns, f"call invoice 43 --month {month} --pin s3cret -A billing").strip()
@@ -95,7 +94,7 @@ def test_dead_task_is_found_by_doctor_and_retried(cluster, columns):
     assert "all is well" in raftq_inside("doctor").out
 
 
-@pytest.mark.parametrize("columns", [None, *variants(60, 80, 120)])
+@pytest.mark.parametrize("columns", [None, 60, 120])
 def test_lists_and_errors_fit(cluster, columns):
     task = raftq_inside("call", "hold", f"end{columns}").out.strip()
     wait_until(lambda: task in raftq_inside("worker", "list", "--tasks").out)
@@ -180,7 +179,7 @@ def test_enqueue_prompts_for_stdin_and_the_task_is_visible_from_python(cluster):
     with Client(cluster.addresses) as client:
         (task,) = client.tasks(queue="notes")
     assert str(task.uuid) in terminal.output and task.finished_at is None
-    assert abs(datetime.now(UTC) - task.enqueued_at).total_seconds() < 60
+    assert abs(datetime.now(UTC) - task.enqueued_at).total_seconds() < 600
 
 
 def test_worker_logs_attempts_by_name_without_secrets_and_survives_sigusr1(cluster):

@@ -26,7 +26,7 @@ def send(to: str, day: date | None = None, copies: int = 1): ...
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with LocalCluster(tmp_path_factory.mktemp("nodes")) as running:
+    with LocalCluster(tmp_path_factory.mktemp("nodes"), size=1) as running:
         yield running
 
 

@@ -4,6 +4,7 @@ import asyncio
 import logging
 
 import pytest
+from tests.support.fakes.fake_node import run
 from tests.support.fakes.server_bench import serving
 
 from raftq.client import AsyncClient
@@ -45,7 +46,7 @@ def test_connection_over_the_limit_receives_the_reason(
                         await client.enqueue("q", b"")
         assert [each.getMessage() for each in caplog.records] == ["client_refused"]
 
-    asyncio.run(main())
+    run(main)
 
 
 def test_peer_with_a_foreign_protocol_is_logged(caplog: pytest.LogCaptureFixture) -> None:

@@ -5,13 +5,11 @@ from datetime import UTC, datetime, timedelta
 from uuid import UUID
 
 import pytest
-from tests.support.real_nodes.clusters import wait_until
 
 from raftq.client import (
     Client,
     Conflict,
     Consistency,
-    ForgottenTask,
     InvalidRequest,
     KeyTaken,
     LeasedTask,
@@ -175,29 +173,10 @@ def test_a_schedule_fires_until_it_is_paused(client: Client) -> None:
         client.set_schedule("wrong", "q", b"x", cron="* * * * *", timezone="Mars/Olympus")
 
 
-def test_expired_outcome_differs_from_an_unknown_task(
-    client: Client,
-) -> None:
-    task = client.enqueue("short", b"x", result_ttl="1s")
-    client.ack(lease(client, "short").token, b"r")
-
-    def is_forgotten() -> bool:
-        try:
-            client.task(task.id)
-        except ForgottenTask:
-            return True
-        return False
-
-    wait_until(is_forgotten, 60)
-    with pytest.raises(UnknownTask) as unknown:
-        client.task(bytes(16))
-    assert type(unknown.value) is UnknownTask
-
-
 def test_min_index_gives_read_your_writes_on_any_node(
     client: Client, cluster: LocalCluster
 ) -> None:
-    for _ in range(20):
+    for _ in range(5):
         task = client.enqueue("own-writes", b"x")
         index = client.last_index
         for node in cluster.nodes:

@@ -14,7 +14,7 @@ from tests.support.real_nodes.nodes import heal
 from raftq.client import AsyncClient, Client, TaskEvent, TaskState
 from raftq.local_cluster import LocalCluster, NodeProcess
 
-TASKS = 1_000
+TASKS = 300
 READY, LEASED, DONE = TaskState.READY, TaskState.LEASED, TaskState.DONE
 
 

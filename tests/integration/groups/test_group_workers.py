@@ -1,7 +1,6 @@
 """Workers on two groups: TLS, restricted tokens, each kind of execution, and released versions."""
 
 import json
-import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
 
@@ -9,6 +8,7 @@ import pytest
 from tests.support.apps import spread_kinds as tasks
 from tests.support.compatibility.released import SECOND_COMMIT, UpgradableNode, unpack
 from tests.support.documentation.manual import ROOT
+from tests.support.fork_server import Program
 from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
 from tests.support.real_nodes.installations import installation, one_per_group
 from tests.support.real_nodes.secured import SecuredNode, make_certificates, token_line
@@ -74,7 +74,7 @@ def working(addresses, *words, **access):
     with (
         App(addresses, **access) as app,
         pytest.MonkeyPatch.context() as patch,
-        subprocess.Popen(command, cwd=ROOT, env=environment) as process,
+        Program(command, cwd=ROOT, env=environment) as process,
     ):
         patch.setattr(tasks.app, "access", app.access)
         patch.setattr(tasks.app._placement, "_directory", None)

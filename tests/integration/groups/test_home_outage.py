@@ -12,6 +12,7 @@ import pytest
 from msgspec import structs
 from tests.support.apps import home_outage_tasks as tasks
 from tests.support.documentation.manual import ROOT
+from tests.support.fork_server import Program
 from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
 from tests.support.real_nodes.installations import clusters, installation
 
@@ -47,7 +48,7 @@ def working(home, *words):
     with (
         App(home.addresses, timeout=60) as app,
         pytest.MonkeyPatch.context() as patch,
-        subprocess.Popen(command, cwd=ROOT, env=environment) as process,
+        Program(command, cwd=ROOT, env=environment) as process,
     ):
         patch.setattr(tasks.app, "access", app.access)
         patch.setattr(tasks.app._placement, "_directory", None)
@@ -116,7 +117,7 @@ class TestProducer:
         with installation(tmp_path_factory.mktemp("groups"), 2, "work") as (home, _):
             command = [sys.executable, "-c", FORKING_PRODUCER, home.addresses]
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-            with subprocess.Popen(command, env=ENVIRONMENT, **pipes) as producer:
+            with Program(command, env=ENVIRONMENT, **pipes) as producer:
                 try:
                     producer.stdout.readline()
                     with Client(home.addresses) as client:

@@ -1,6 +1,5 @@
 """An App with spread queues and a real worker, on an installation that grows and shrinks."""
 
-import subprocess
 import sys
 import threading
 from contextlib import contextmanager, suppress
@@ -8,6 +7,7 @@ from contextlib import contextmanager, suppress
 import pytest
 from tests.support.apps import spread_tasks as tasks
 from tests.support.documentation.manual import ROOT
+from tests.support.fork_server import Program
 from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
 from tests.support.real_nodes.installations import clusters, installation, one_per_group
 
@@ -34,7 +34,7 @@ def working(home, *words):
     with (
         App(home.addresses) as app,
         pytest.MonkeyPatch.context() as patch,
-        subprocess.Popen(command, cwd=ROOT, env=environment) as process,
+        Program(command, cwd=ROOT, env=environment) as process,
     ):
         patch.setattr(tasks.app, "access", app.access)
         patch.setattr(tasks.app._placement, "_directory", None)

@@ -11,6 +11,14 @@ from raftq.local_cluster import LocalCluster
 from raftq.protocol.history import AttemptReport, RetryTask
 from raftq.protocol.replies import Done
 
+EARLY_FINDINGS = """
+from raftq.server.history import findings
+from raftq.protocol import limits
+findings._UNSERVED_MS = limits.WORKER_LISTED_MS = 200
+from raftq.node.main import main
+main()
+"""
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
@@ -191,14 +199,19 @@ def test_a_malformed_search_is_rejected(cluster, query):
     call(cluster.nodes[0], "GET", f"/v1/search?{query}").problem(400, "invalid_request")
 
 
-def test_a_ready_queue_without_a_worker_is_a_finding(client):
-    queue = new_queue()
-    client.enqueue(queue, b"x")
+def lacks_a_worker(client, queue):
+    return ("no_worker", queue) in [(x.code, x.queue) for x in client.findings().findings]
 
-    def is_reported():
-        return ("no_worker", queue) in [(x.code, x.queue) for x in client.findings().findings]
 
-    assert not is_reported()
-    wait_until(is_reported, "the finding", 60, pause_seconds=0.5)
-    client.pause(queue)
-    assert not is_reported()
+def test_a_new_task_without_a_worker_is_no_finding_yet(client):
+    client.enqueue(queue := new_queue(), b"x")
+    assert not lacks_a_worker(client, queue)
+
+
+def test_a_ready_queue_without_a_worker_is_a_finding(tmp_path):
+    cluster = LocalCluster(tmp_path, 1, program=("-c", EARLY_FINDINGS))
+    with cluster, Client(cluster.addresses) as client:
+        client.enqueue("q", b"x")
+        wait_until(lambda: lacks_a_worker(client, "q"), "the finding", 60, pause_seconds=0.1)
+        client.pause("q")
+        assert not lacks_a_worker(client, "q")

@@ -2,10 +2,10 @@
 
 import os
 import re
-import subprocess
 import sys
 
 import pytest
+from tests.support.fork_server import Program
 from tests.support.real_nodes.history import payload
 from tests.support.real_nodes.nodes import wait_until
 
@@ -36,7 +36,7 @@ def attempts(tmp_path_factory):
             for name, end in cases
         }
         environment = {**os.environ, "RAFTQ_ADDRESSES": cluster.addresses}
-        with subprocess.Popen(command, env=environment) as worker:
+        with Program(command, env=environment) as worker:
             try:
                 wait_until(
                     lambda: all(client.task(x).finished_at_ms for x in ids.values()), "ends", 90

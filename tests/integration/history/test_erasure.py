@@ -5,13 +5,13 @@ import os
 import re
 import shutil
 import signal
-import subprocess
 import sys
 from itertools import product
 from pathlib import Path
 
 import msgspec
 import pytest
+from tests.support.fork_server import Program
 from tests.support.processes import suspend
 from tests.support.real_nodes.clusters import ENVIRONMENT
 from tests.support.real_nodes.history import found, history_pid, node_search, payload
@@ -74,7 +74,7 @@ def run_marked_tasks(cluster, function):
     environment = ENVIRONMENT | {"RAFTQ_ADDRESSES": cluster.addresses}
     environment["PYTHONPATH"] = str(Path(__file__).parents[3])
     command = [sys.executable, "-c", f"from tests.support.apps.marked_tasks import *; {function}()"]
-    ended = subprocess.run(
+    ended = Program.run(
         command, cwd=cluster.directory, env=environment, capture_output=True, timeout=300
     )
     assert ended.returncode == 0, ended.stderr.decode()[-9_000:]

@@ -1,11 +1,11 @@
 """The parameter names in a payload do not disturb a release that does not know them."""
 
 import os
-import subprocess
 import sys
 from uuid import uuid4
 
 from tests.support.compatibility import released
+from tests.support.fork_server import Program
 from tests.support.real_nodes.history import found
 from tests.support.real_nodes.nodes import call
 
@@ -76,7 +76,7 @@ def test_a_call_that_a_release_has_scheduled_can_be_scheduled_again(tmp_path):
             command = [sys.executable, *flags, "-m", "raftq", "call", "ship", order, "--every=1h"]
             command += ["--app", "shop:app", "--address", cluster.addresses]
             environment = os.environ | environment
-            return subprocess.run(command, cwd=tmp_path, env=environment, timeout=120, check=False)
+            return Program.run(command, cwd=tmp_path, env=environment, timeout=120, check=False)
 
         assert schedule("17", "-S", **release.environment).returncode == 0
         assert schedule("17").returncode == 0

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.asyncs import asynchronous, within
+from tests.support.fork_server import Program
 from tests.support.real_nodes.nodes import wait_until
 from tests.support.real_nodes.secured import make_certificates
 
@@ -25,7 +26,7 @@ def start(directory: Path, *more: str) -> subprocess.CompletedProcess[str]:
     words = ["--node-id", "n1", "--data-dir", str(directory / "data"),
              "--native", f"127.0.0.1:{native}", "--http", f"127.0.0.1:{http}",
              "--peer", f"127.0.0.1:{peer}", "--cluster", f"n1=127.0.0.1:{peer}"]  # fmt: skip
-    return subprocess.run(
+    return Program.run(
         [sys.executable, "-m", "raftq.node.main", *words, *more],
         capture_output=True,
         text=True,

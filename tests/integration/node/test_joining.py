@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from tests.support.real_nodes.clusters import raftq_inside
 from tests.support.real_nodes.replicas import free_ports
 
 from raftq.node.main import EXIT_REMOVED
@@ -65,13 +66,9 @@ class Processes:
     def cluster(self, *arguments: str, at: str) -> Status | None:
         """Run `raftq cluster` against a node; None if it fails."""
         address = f"127.0.0.1:{self._ports[at][0]}"
-        done = subprocess.run(
-            [BIN / "raftq", "cluster", *arguments, "--address", address, "--json"],
-            capture_output=True,
-            text=True,
-        )
-        self.stderr = done.stderr
-        return msgspec.json.decode(done.stdout, type=Status) if done.returncode == 0 else None
+        done = raftq_inside("cluster", *arguments, "--address", address, "--json")
+        self.stderr = done.err
+        return msgspec.json.decode(done.out, type=Status) if done.code == 0 else None
 
 
 @pytest.fixture

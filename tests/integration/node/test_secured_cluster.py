@@ -32,7 +32,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredCluster
         yield cluster
 
 
-def client_of(cluster: SecuredCluster, timeout: float = 10.0) -> Client:
+def client_of(cluster: SecuredCluster, timeout: float = 60.0) -> Client:
     return Client(cluster.addresses, token=cluster.token, tls_ca=cluster.ca, timeout=timeout)
 
 
@@ -149,7 +149,11 @@ def test_a_node_without_the_clusters_certificates_stays_alone(tmp_path: Path) ->
     for node in cluster.nodes:
         node.start()
     try:
-        wait_until(lambda: all(node.is_ready() for node in cluster.nodes[:2]), "two nodes")
+        wait_until(
+            lambda: all(node.is_ready() for node in cluster.nodes[:2]),
+            "two nodes",
+            pause_seconds=0.2,
+        )
         wait_until(lambda: "certificate verify failed" in cluster.nodes[0].log.read_text(), "why")
         with client_of(cluster) as client:
             process_tasks(client, new_queue(), 3)
@@ -193,7 +197,7 @@ def test_certificates_and_tokens_are_renewed_without_a_restart(tmp_path: Path) -
 
 
 def test_a_bad_renewal_changes_nothing_but_the_log(tmp_path: Path) -> None:
-    with SecuredCluster(tmp_path) as cluster:
+    with SecuredCluster(tmp_path, size=1) as cluster:
         node = cluster.nodes[0]
         before = served_certificate(node.http, cluster.ca)
         (cluster.certs / "n1.crt").write_bytes((cluster.certs / "n2.crt").read_bytes())
@@ -231,7 +235,7 @@ def test_no_secret_is_in_a_log_a_metric_a_status_or_a_command_line(tmp_path: Pat
 
         def load() -> None:
             with client_of(cluster, timeout=30) as client:
-                while not stop.is_set():
+                while not stop.wait(0.02):
                     process_tasks(client, "load", 5)
 
         loading = threading.Thread(target=load)

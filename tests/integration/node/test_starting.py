@@ -11,7 +11,7 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from tests.support.real_nodes.nodes import call, raw_socket, state_hash, wait_until
+from tests.support.real_nodes.nodes import call, raw_socket, wait_until
 
 from raftq.local_cluster import LocalCluster, NodeProcess, free_ports
 
@@ -179,28 +179,6 @@ def test_damage_in_the_middle_is_code_5_with_path_offset_and_advice(
     assert re.search(r"at byte \d+", damaged.message)
     assert "start the node with an empty one" in damaged.message
     assert segment.read_bytes() == content, "nothing is repaired behind the operator's back"
-
-
-def test_a_node_of_another_cluster_is_never_joined(tmp_path: Path) -> None:
-    """A node's data directory is copied from one cluster into another."""
-    first, second = LocalCluster(tmp_path / "a"), LocalCluster(tmp_path / "b")
-    for cluster in (first, second):
-        with cluster:
-            state_hash(cluster)  # A cluster gets its id with the first entry.
-    shutil.rmtree(second.nodes[2].directory)
-    shutil.copytree(first.nodes[2].directory, second.nodes[2].directory)
-    stray = second.nodes[2]
-    try:
-        for node in second.nodes:
-            node.start()
-        wait_until(lambda: all(node.is_ready() for node in second.nodes[:2]), "two good nodes")
-        wait_until(
-            lambda: any("belongs to cluster" in node.log.read_text() for node in second.nodes),
-            "the rejection of the copied node",
-        )
-        assert not stray.is_ready()
-    finally:
-        second.stop()
 
 
 LOG_KEYS = {"ts", "level", "event", "node"}

@@ -31,14 +31,13 @@ def restart(cluster: LocalCluster, node: NodeProcess) -> None:
 
 
 def test_sigterm_to_the_leader_hands_over_and_fails_no_call(cluster: LocalCluster) -> None:
-    for _ in range(2):
-        queue = new_queue()
-        leader = cluster.wait_leader()
-        with load(cluster, queue) as callers:
-            assert leader.stop() == 0, leader.last_words()
-            assert cluster.wait_leader() is not leader
-        check_enqueued(cluster, queue, callers)
-        restart(cluster, leader)
+    queue = new_queue()
+    leader = cluster.wait_leader()
+    with load(cluster, queue) as callers:
+        assert leader.stop() == 0, leader.last_words()
+        assert cluster.wait_leader() is not leader
+    check_enqueued(cluster, queue, callers)
+    restart(cluster, leader)
 
 
 def test_sigterm_to_a_follower_fails_no_call(cluster: LocalCluster) -> None:

@@ -9,6 +9,7 @@ import pytest
 from tests.support.real_nodes.nodes import (
     Answer,
     call,
+    follower_of,
     new_queue,
     raw_socket,
     read_to_end,
@@ -20,6 +21,12 @@ from raftq.protocol import limits
 
 LEASE = {"count": 1, "lease_ms": 30_000, "worker": "w"}
 MIB = 1024 * 1024
+
+
+@pytest.fixture
+def node(cluster: LocalCluster) -> NodeProcess:
+    """A follower, which handles a request as the leader does and also forwards it."""
+    return follower_of(cluster)
 
 
 @pytest.fixture(autouse=True)

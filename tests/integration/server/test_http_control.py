@@ -1,4 +1,4 @@
-"""The exact HTTP contract of the remaining operations, on the leader and on a follower."""
+"""The exact HTTP contract of the remaining operations, through a follower."""
 
 import threading
 import time
@@ -8,11 +8,17 @@ from uuid import uuid4
 
 import pytest
 from tests.support.real_nodes.http_api import HOUR_MS, Api
-from tests.support.real_nodes.nodes import call, new_queue, wait_until
+from tests.support.real_nodes.nodes import call, follower_of, new_queue, wait_until
 
 from raftq.local_cluster import LocalCluster, NodeProcess
 
 ONE: dict[str, object] = {"tasks": [{}]}
+
+
+@pytest.fixture
+def node(cluster: LocalCluster) -> NodeProcess:
+    """A follower, which handles a request as the leader does and also forwards it."""
+    return follower_of(cluster)
 
 
 @pytest.fixture

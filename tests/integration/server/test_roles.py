@@ -18,7 +18,7 @@ from raftq.local_cluster import LocalCluster
 from raftq.protocol import calls, commands, feeds, groups, history, steps, topics, values
 from raftq.protocol.auth.grants import parse_grant
 from raftq.protocol.auth.roles import Role
-from raftq.protocol.errors import Forbidden
+from raftq.protocol.errors import Forbidden, ForgottenTask
 from raftq.protocol.operations import METHOD_OF, METHODS, OPERATIONS
 from raftq.protocol.options import (
     KeyLimit,
@@ -31,6 +31,12 @@ from raftq.protocol.options import (
     WorkerDescription,
 )
 
+EARLY_EVICTION = """
+from raftq.protocol import limits
+limits.RETRY_MEMORY_MS = 500
+from raftq.node.main import main
+main()
+"""
 ID = bytes(16)
 PART = commands.EnqueuePart("pay", [NewTask(b"1" * 16, b"")])
 ENTRY = groups.GroupEntry(1, "extra", ["127.0.0.1:1"], groups.GroupState.RETIRED)
@@ -245,11 +251,14 @@ def test_a_task_of_another_queue_is_answered_like_one_that_does_not_exist(node, 
     assert "mail.a" in reported and "'pay" not in reported and foreign.id.hex() not in reported
 
 
-def test_an_evicted_task_of_another_queue_stays_unknown(node, admin):
-    task = admin.enqueue("pay.3", b"", result_ttl="1ms")
-    admin.ack(admin.lease("pay.3", worker="w")[0].token)
-    wait_until(lambda: isinstance(ask(node, "admin", calls.TaskCall(task.id)), RaftqError))
-    assert ask(node, "mail", commands.Cancel([task.id])).items[0].error_code == "unknown_task"
+def test_an_evicted_task_of_another_queue_stays_unknown(cluster, tmp_path):
+    single = LocalCluster(tmp_path, 1, settings=cluster.settings, program=("-c", EARLY_EVICTION))
+    with single, Client(single.addresses, token="admin") as admin:
+        (node,) = single.nodes
+        task = admin.enqueue("pay.3", b"", result_ttl="1ms")
+        admin.ack(admin.lease("pay.3", worker="w")[0].token)
+        wait_until(lambda: isinstance(ask(node, "admin", calls.TaskCall(task.id)), ForgottenTask))
+        assert ask(node, "mail", commands.Cancel([task.id])).items[0].error_code == "unknown_task"
 
 
 def test_the_dashboard_cancels_no_more_tasks_than_it_counted(node, admin):

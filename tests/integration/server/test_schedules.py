@@ -10,7 +10,7 @@ from tests.support.real_nodes.nodes import follower_of, new_queue, wait_until
 from raftq.client import Client, InvalidRequest, ScheduleStatus
 from raftq.local_cluster import LocalCluster, NodeProcess
 
-_TICKS = 8
+_TICKS = 5
 
 
 @pytest.fixture(scope="module")

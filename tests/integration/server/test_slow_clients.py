@@ -1,12 +1,10 @@
 """No client can hold a connection forever or occupy all connections."""
 
 import asyncio
-import functools
 from uuid import UUID
 
 import pytest
-from tests.support.asyncs import asynchronous, turns, until, within
-from tests.support.fakes.fake_node import run
+from tests.support.asyncs import asynchronous, in_virtual_time, turns, until, within
 from tests.support.fakes.server_bench import ServerBench, refusal, serving
 
 from raftq.protocol import limits
@@ -18,16 +16,6 @@ from raftq.server.native.connection import NativeTimeouts
 SHORT_HTTP_TIMEOUTS = HttpTimeouts(idle=0.2, body=0.2)
 SHORT_NATIVE_TIMEOUTS = NativeTimeouts(hello=0.2, idle=0.3)
 SOON = 30.0
-
-
-def skipping_waits(body):
-    """Run a test on a clock that skips idle time, so that its timeouts can be generous."""
-
-    @functools.wraps(body)
-    def test() -> None:
-        run(body)
-
-    return test
 
 
 async def _drip(bench: ServerBench, prefix: bytes, drop: bytes) -> bytes:
@@ -91,7 +79,7 @@ async def test_an_http_client_that_reads_no_response_is_disconnected() -> None:
         await until(lambda: not bench.server.http.connections_per_address)
 
 
-@skipping_waits
+@in_virtual_time
 async def test_an_idle_http_connection_is_closed() -> None:
     async with serving(HttpTimeouts(idle=3, body=3)) as bench:
         reader, writer = await bench.connect(bench.http_port)
@@ -99,7 +87,7 @@ async def test_an_idle_http_connection_is_closed() -> None:
         assert b" 200 " in await within(SOON, reader.read())
 
 
-@skipping_waits
+@in_virtual_time
 async def test_a_long_poll_outlasts_every_timeout_of_http() -> None:
     async with serving(HttpTimeouts(idle=3, body=3)) as bench:
         body = b'{"worker":"w","wait_ms":7000}'
@@ -174,7 +162,7 @@ async def test_a_native_client_that_sends_no_hello_is_disconnected() -> None:
         assert await dripping.is_closed_by_server()
 
 
-@skipping_waits
+@in_virtual_time
 async def test_an_idle_native_connection_is_closed_also_after_a_call() -> None:
     async with serving(native_timeouts=NativeTimeouts(hello=3, idle=3)) as bench:
         client = await bench.native()
@@ -182,7 +170,7 @@ async def test_an_idle_native_connection_is_closed_also_after_a_call() -> None:
         assert await client.is_closed_by_server()
 
 
-@skipping_waits
+@in_virtual_time
 async def test_a_native_client_that_waits_for_an_answer_may_be_silent() -> None:
     async with serving(native_timeouts=NativeTimeouts(hello=3, idle=3)) as bench:
         client = await bench.native()
@@ -220,7 +208,7 @@ async def test_a_poll_ends_when_its_native_client_disconnects() -> None:
         await until(lambda: bench.server.service.calls_running == 0)
 
 
-@skipping_waits
+@in_virtual_time
 async def test_shutdown_waits_for_slow_clients_concurrently() -> None:
     async with serving() as bench:
         bench.replica.apply([Enqueue("q", [NewTask(UUID(int=1).bytes, bytes(8_000_000))])])

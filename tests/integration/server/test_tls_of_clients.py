@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from tests.support.asyncs import asynchronous, within
+from tests.support.asyncs import asynchronous, in_virtual_time, within
 from tests.support.fakes.server_bench import NativeClient, ServerBench, serving
 from tests.support.tls.certified import Authority
 from tests.support.tls.handshakes import drip_until_cut_off
@@ -63,7 +63,7 @@ def test_both_listeners_are_served_over_tls(authority: Authority) -> None:
 def test_half_open_handshakes_time_out_without_affecting_other_clients(
     partial_handshake: bytes, authority: Authority
 ) -> None:
-    @asynchronous
+    @in_virtual_time
     async def body() -> None:
         async with tls_bench(authority, timeout=3.0) as bench:
             ends: list[asyncio.Task[bytes]] = []

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from typing import Any, cast
 
+from tests.support.fork_server import Program
 from tests.support.processes import children_of, signal_all
 from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
 
@@ -27,14 +28,14 @@ class WorkerCommand:
 
     def start(self, *arguments: str, as_reaper: bool = False) -> None:
         with (self.directory / "log").open("ab") as log:
-            self.process = subprocess.Popen(
+            self.process = Program(
                 [sys.executable, "-m", "raftq.cli.main", "worker", *(arguments or ("jobs:app",))],
                 cwd=self.directory,
                 env=ENVIRONMENT | {"RAFTQ_ADDRESSES": self.addresses},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                preexec_fn=_become_reaper if as_reaper else _reset_signals,
+                preexec_fn=_become_reaper if as_reaper else None,
             )
 
     def start_and_wait(self, *arguments: str, as_reaper: bool = False) -> None:
@@ -96,13 +97,6 @@ class WorkerCommand:
         self.process.wait()
 
 
-def _reset_signals() -> None:
-    # A background job ignores SIGINT and `nohup` ignores SIGHUP, which subprocesses would inherit.
-    signal.signal(signal.SIGINT, signal.SIG_DFL)
-    signal.signal(signal.SIGHUP, signal.SIG_DFL)
-
-
 def _become_reaper() -> None:
     """Inherit orphans, as process 1 of a container does."""
-    _reset_signals()
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)

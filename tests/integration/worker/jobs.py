@@ -87,13 +87,6 @@ def die_once(directory: str) -> int:
     return current().attempt
 
 
-@app.task(execution="process", backoff="10ms")
-def die_always(directory: str) -> None:
-    """End the process at each attempt."""
-    mark(directory, "died")
-    os._exit(1)
-
-
 @app.task(queue="narrow")
 async def overlap(directory: str) -> None:
     """Record the start and the end of the attempt."""

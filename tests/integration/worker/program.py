@@ -20,7 +20,7 @@ def main() -> None:
         return run.payload
 
     asyncio.run(
-        run_worker(addresses, queue, handle, concurrency=4, lease=lease, drain_timeout="2s")
+        run_worker(addresses, queue, handle, concurrency=4, lease=lease, drain_timeout="500ms")
     )
 
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import subprocess
 import sys
 from contextlib import contextmanager
 
@@ -10,6 +9,7 @@ import pytest
 from tests.support.apps import batch_tasks as tasks
 from tests.support.compatibility.released import SECOND_COMMIT, UpgradableNode, unpack
 from tests.support.documentation.manual import ROOT
+from tests.support.fork_server import Program
 from tests.support.real_nodes.clusters import ENVIRONMENT, raftq_inside, wait_until
 from tests.support.real_nodes.secured import SecuredCluster
 
@@ -44,9 +44,7 @@ def connected(cluster, monkeypatch, **options):
 @contextmanager
 def worker(cluster, *words, python=(sys.executable,), cwd=ROOT, **variables):
     environment = ENVIRONMENT | {"RAFTQ_ADDRESSES": cluster.addresses} | variables
-    with subprocess.Popen(
-        [*python, "-m", "raftq", "worker", *words], cwd=cwd, env=environment
-    ) as process:
+    with Program([*python, "-m", "raftq", "worker", *words], cwd=cwd, env=environment) as process:
         try:
             yield
         finally:

@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 import pytest
+from tests.support.fork_server import Program
 from tests.support.real_nodes.http_api import Api
 
 from raftq import App
@@ -24,7 +25,7 @@ def cluster(tmp_path_factory):
 
 def raftq(cluster, *words, **options):
     environment = {**os.environ, "RAFTQ_ADDRESSES": cluster.addresses}
-    return subprocess.Popen([sys.executable, "-m", "raftq", *words], env=environment, **options)
+    return Program([sys.executable, "-m", "raftq", *words], env=environment, **options)
 
 
 def is_shown(secret, text):

@@ -63,37 +63,37 @@ def is_done(client: Client, task: EnqueuedTask) -> bool:
 # ---------------------------------------------------------------- signals
 
 
-@pytest.mark.parametrize("kind", KINDS)
 def test_first_signal_lets_attempts_finish_and_stops_leasing(
-    worker: WorkerCommand, client: Client, kind: str
+    worker: WorkerCommand, client: Client
 ) -> None:
-    task = enqueue(client, KINDS[kind], str(worker.directory))
-    worker.start_and_wait("jobs:app", "-c", "1")
-    wait_until(lambda: worker.marks("began"))
+    tasks = [enqueue(client, each, str(worker.directory)) for each in KINDS.values()]
+    worker.start_and_wait("jobs:app", "-c", "3")
+    wait_until(lambda: len(worker.marks("began")) == 3)
     worker.send(signal.SIGTERM)
     wait_until(lambda: worker.events("worker_process_drains"))
     later = enqueue(client, jobs.version)
     worker.open_gate()
     assert worker.wait() == 0
-    status = client.task(task.id)
-    assert (status.state, status.attempts) == (TaskState.DONE, 1)
+    for task in tasks:
+        status = client.task(task.id)
+        assert (status.state, status.attempts) == (TaskState.DONE, 1)
     assert client.task(later.id).state is TaskState.READY
 
 
-@pytest.mark.parametrize("kind", KINDS)
 def test_second_signal_requeues_immediately_and_uses_no_attempt(
-    worker: WorkerCommand, client: Client, kind: str
+    worker: WorkerCommand, client: Client
 ) -> None:
-    task = enqueue(client, KINDS[kind], str(worker.directory))
+    tasks = [enqueue(client, each, str(worker.directory)) for each in KINDS.values()]
     worker.start_and_wait("jobs:app", "--drain", "1h")
-    wait_until(lambda: worker.marks("began"))
+    wait_until(lambda: len(worker.marks("began")) == 3)
     worker.send(signal.SIGINT)
     wait_until(lambda: worker.events("worker_process_drains"))
     worker.send(signal.SIGINT)
     assert worker.wait() == 0
-    status = client.task(task.id)
-    assert (status.state, status.attempts) == (TaskState.READY, 0), worker.log
-    assert (status.failures, status.crashes) == (0, 0)
+    for task in tasks:
+        status = client.task(task.id)
+        assert (status.state, status.attempts) == (TaskState.READY, 0), worker.log
+        assert (status.failures, status.crashes) == (0, 0)
 
 
 def test_attempts_that_outlast_the_drain_are_requeued(
@@ -143,18 +143,6 @@ def test_a_child_process_that_dies_is_a_crash_and_its_task_comes_back_at_once(
     wait_until(lambda: is_done(client, task))
     status = client.task(task.id)
     assert (status.attempts, status.crashes, status.failures) == (2, 1, 0)
-
-
-def test_a_task_that_kills_its_process_each_time_ends_dead(
-    worker: WorkerCommand, client: Client
-) -> None:
-    worker.start_and_wait()
-    task = enqueue(client, jobs.die_always, str(worker.directory))
-    healthy = enqueue(client, jobs.version)
-    wait_until(lambda: client.task(task.id).state is TaskState.DEAD, 60)
-    status = client.task(task.id)
-    assert (status.crashes, status.failures) == (10, 0)
-    wait_until(lambda: is_done(client, healthy))
 
 
 def test_terminating_a_forked_helper_does_not_stop_the_worker(

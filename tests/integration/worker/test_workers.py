@@ -3,15 +3,17 @@
 import signal
 import subprocess
 import sys
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from pathlib import Path
 from uuid import uuid4
 
 import pytest
+from tests.support.fork_server import Program
 from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
+from tests.support.real_nodes.nodes import follower_of
 
 from raftq.client import Client, TaskState
-from raftq.local_cluster import LocalCluster
+from raftq.local_cluster import LocalCluster, NodeProcess
 
 PROGRAM = Path(__file__).with_name("program.py")
 
@@ -34,7 +36,7 @@ class Workers:
     def start(self, addresses: str, lease: str = "1h") -> subprocess.Popen[bytes]:
         """Start a worker that knows these addresses."""
         path = self.directory / f"{len(self.processes)}.txt"
-        process = subprocess.Popen(
+        process = Program(
             [sys.executable, str(PROGRAM), addresses, self.queue, str(path), lease], env=ENVIRONMENT
         )
         self.processes.append(process)
@@ -87,11 +89,13 @@ def test_workers_on_different_nodes_do_all_tasks_while_the_leader_is_killed(
     assert [process.wait(30) for process in workers.processes] == [0, 0, 0]
 
 
-@pytest.mark.parametrize("number", range(3))
+@pytest.mark.parametrize(
+    "node_of", [LocalCluster.wait_leader, follower_of], ids=["leader", "follower"]
+)
 def test_sigterm_requeues_a_long_task_and_uses_no_attempt(
-    cluster: LocalCluster, workers: Workers, number: int
+    cluster: LocalCluster, workers: Workers, node_of: Callable[[LocalCluster], NodeProcess]
 ) -> None:
-    process = workers.start(cluster.nodes[number].native)
+    process = workers.start(node_of(cluster).native)
     with Client(cluster.addresses) as client:
         client.enqueue(workers.queue, b"sleep")
         wait_until(workers.runs)
@@ -103,11 +107,13 @@ def test_sigterm_requeues_a_long_task_and_uses_no_attempt(
         assert client.requeue(lease.token) is TaskState.READY
 
 
-@pytest.mark.parametrize("number", range(3))
+@pytest.mark.parametrize(
+    "node_of", [LocalCluster.wait_leader, follower_of], ids=["leader", "follower"]
+)
 def test_sigterm_to_a_polling_worker_strands_no_task(
-    cluster: LocalCluster, workers: Workers, number: int
+    cluster: LocalCluster, workers: Workers, node_of: Callable[[LocalCluster], NodeProcess]
 ) -> None:
-    process = workers.start(cluster.nodes[number].native)
+    process = workers.start(node_of(cluster).native)
     with Client(cluster.addresses) as client:
         client.enqueue(workers.queue, b"first")
         wait_until(lambda: client.queue(workers.queue).counts.get("done", 0) == 1)
