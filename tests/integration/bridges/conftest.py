@@ -1,4 +1,4 @@
-"""A user's project: outside the checkout, with the wheel installed, on three nodes."""
+"""A user's project outside the checkout, with a cluster of its own."""
 
 import os
 import re
@@ -11,6 +11,8 @@ from contextlib import suppress
 import django
 import pytest
 from tests.support.documentation.manual import Page
+from tests.support.fork_server import Program
+from tests.support.processes import descendants, signal_all
 from tests.support.real_nodes.clusters import ENVIRONMENT
 
 from raftq.client import Client
@@ -21,7 +23,7 @@ WORKER_COMMAND = re.compile(r"^(?:celery|dramatiq|python manage.py raftq_worker)
 
 
 @pytest.fixture(scope="session")
-def python(tmp_path_factory):
+def installed_python(tmp_path_factory):
     """An interpreter with the wheel and this environment's packages, but not their .pth files."""
     directory = tmp_path_factory.mktemp("installed")
 
@@ -30,16 +32,7 @@ def python(tmp_path_factory):
 
     run("hatchling", "build", "-t", "wheel", "-d", directory)
     run("venv", "--without-pip", directory)
-    run(
-        "uv",
-        "pip",
-        "install",
-        "--compile-bytecode",
-        "--no-deps",
-        "-p",
-        directory,
-        *directory.glob("*.whl"),
-    )
+    run("uv", "pip", "install", "--no-deps", "-p", directory, *directory.glob("*.whl"))
     (site,) = directory.glob("lib/*/site-packages")
     (site / "others.pth").write_text(sysconfig.get_path("purelib"))
     return directory / "bin" / "python"
@@ -51,6 +44,9 @@ class Project:
         self.url = "raftq://" + ",".join(node.native for node in cluster.nodes)
         self.started = []
         self.prelude = ""
+        self._environment = dict(ENVIRONMENT)
+        if python != sys.executable:  # Each process would compile the wheel's modules again.
+            self._environment.pop("PYTHONDONTWRITEBYTECODE", None)
 
     def _here(self, text):
         if django.VERSION < (6,):
@@ -71,13 +67,15 @@ class Project:
         return WORKER_COMMAND.findall("".join(page.blocks("sh"))), page.programs
 
     def start(self, command):
+        # gevent must patch the standard library before raftq is imported.
+        start = subprocess.Popen if "gevent" in command else Program
         with (self.directory / "log").open("a") as log:
             words = command.replace("python manage.py", "manage").split()
             self.started.append(
-                subprocess.Popen(
+                start(
                     [self.python, "-m", *words],
                     cwd=self.directory,
-                    env=ENVIRONMENT,
+                    env=self._environment,
                     stdout=log,
                     stderr=log,
                     start_new_session=True,
@@ -87,10 +85,11 @@ class Project:
 
     def run(self, program):
         """Run a program and compare its output with its comments."""
-        ended = subprocess.run(
+        run = subprocess.run if "gevent" in program else Program.run
+        ended = run(
             [self.python, "-c", self.prelude + self._here(program)],
             cwd=self.directory,
-            env=ENVIRONMENT,
+            env=self._environment,
             capture_output=True,
             text=True,
             timeout=100,
@@ -115,14 +114,24 @@ class Project:
 
 
 @pytest.fixture
-def project(python, tmp_path):
-    with LocalCluster(tmp_path / "nodes") as cluster, Client(cluster.addresses) as client:
+def nodes():
+    """The size of the cluster. A test overrides it with a parameter of this name."""
+    return 1
+
+
+@pytest.fixture
+def project(request, nodes, tmp_path):
+    """Its programs are forked, unless the test also uses the fixture `installed_python`."""
+    is_installed = "installed_python" in request.fixturenames
+    python = request.getfixturevalue("installed_python") if is_installed else sys.executable
+    with (
+        LocalCluster(tmp_path / "nodes", nodes) as cluster,
+        Client(cluster.addresses, timeout=60) as client,
+    ):
         made = Project(python, tmp_path, cluster, client)
         yield made
         for process in made.started:
-            process.terminate()
-        for process in made.started:
-            with suppress(subprocess.TimeoutExpired):
-                process.wait(10)
+            if process.poll() is None:
+                signal_all(descendants(process.pid), signal.SIGKILL)
             made.kill(process)
         cluster.kill_all()

@@ -78,6 +78,7 @@ def outlast_a_lease(project):
 
 
 @pytest.mark.parametrize("kind", WORKERS)
+@pytest.mark.parametrize("nodes", [3])
 def test_task_that_holds_the_gil_for_longer_than_its_lease_runs_once(project, kind):
     start(project, *WORKERS[kind])
     project.run("from shop import send; send('gate')")
@@ -110,7 +111,9 @@ def test_worker_that_is_killed_or_stopped_loses_its_lease(project, number):
 
 def test_worker_that_executes_another_program_loses_its_lease(project):
     task = project.client.enqueue("celery", b"")
-    start(project, CONSUMER + "take(); os.execlp('sleep', 'sleep', '100')", "shop")
+    start(
+        project, CONSUMER.replace("3s", "1s") + "take(); os.execlp('sleep', 'sleep', '600')", "shop"
+    )
     wait_until(lambda: project.client.task(task.id).crashes, 60)
 
 

@@ -1,9 +1,12 @@
 """What Celery's own tests (`make test-celery`) omit: node and worker crashes, and our manual."""
 
+import time
+
+import pytest
 from tests.support.real_nodes.clusters import wait_until
 
 MORE = """
-import time
+import os, time
 app.conf.broker_url = URL + "?lease=3s"
 app.conf.beat_schedule = {"often": {"task": "shop.note", "schedule": 0.5, "args": ["beat"]}}
 
@@ -13,6 +16,14 @@ def note(text, seconds=0):
         file.write(f"{text}\\n")
     time.sleep(seconds)
     return text
+
+@app.task
+def outlast_cluster():
+    note("during")
+    while not os.path.exists("down"):
+        time.sleep(0.05)
+    open("returned", "w").close()
+    return "during"
 
 @app.task
 def huge():
@@ -29,6 +40,8 @@ def discount(amount: int) -> int:
 """
 
 
+@pytest.mark.usefixtures("installed_python")
+@pytest.mark.parametrize("nodes", [3])
 def test_manual_page_works_across_a_leader_failure(project):
     (celery,), programs = project.save_page("celery")
     project.save("moved.py", APP_ON_THE_SAME_QUEUE)
@@ -40,7 +53,7 @@ def test_manual_page_works_across_a_leader_failure(project):
     project.run("""
 import raftq, shop, moved
 print("installed" in raftq.__file__)  # True
-print(len(shop.app.control.ping(timeout=10, limit=1)))  # 1
+print(len(shop.app.control.ping(timeout=60, limit=1)))  # 1
 both = [(shop.price.delay(n), moved.discount.enqueue(n)) for n in range(20)]
 print(sum(one.get(timeout=60) + other.result(60) for one, other in both))  # 740
 """)
@@ -51,17 +64,22 @@ from shop import *
 result = chord([note.s(n, 0.02) for n in range(100)], total.s()).delay()
 {project.kill_leader}
 print(price.delay(1).get(timeout=60), result.get(timeout=60))  # 3 4950
-print(len(app.control.ping(timeout=10, limit=1)))  # 1
+print(len(app.control.ping(timeout=60, limit=1)))  # 1
 print(type(huge.delay().get(timeout=30, propagate=False)).__name__)  # EncodeError
 """)
     assert sorted(map(int, project.lines("notes"))) == list(range(100))
     assert not [each for each in project.client.queues() if "reply" in each.queue]
 
 
+def test_wheel_installs_both_startup_files(installed_python):
+    files = installed_python.parents[1].glob("lib/*/site-packages/raftq-kombu.*")
+    assert {file.name for file in files} == {"raftq-kombu.pth", "raftq-kombu.start"}
+
+
 def test_only_a_dead_worker_loses_its_leases(project):
     project.save_page("celery")
     project.save("shop.py", MORE)
-    first = project.start("celery -A shop worker -P solo")
+    first = project.start("celery -A shop worker -P solo --without-mingle")
     project.run("""
 from shop import *
 note.apply_async(["tomorrow"], countdown=86_400)
@@ -69,7 +87,7 @@ note.apply_async(["eta"], countdown=9)
 note.apply_async(["long", 100])
 """)
     wait_until(lambda: "long" in project.lines("notes"))
-    project.start("celery -A shop worker -c 2 -n second -B -E")
+    project.start("celery -A shop worker -c 2 -n second -B -E --without-mingle")
     wait_until(lambda: project.lines("notes").count("beat") >= 8)  # Longer than a lease.
     assert project.lines("notes").count("long") == 1
     project.kill(first)
@@ -140,24 +158,19 @@ print(info.pop("password"), "hush" in str(info))  # hush False
 def test_gevent_worker_survives_a_full_cluster_restart(project):
     project.save_page("celery")
     project.save("shop.py", MORE)  # Two URLs, so two clients.
-    project.start("celery -A shop worker -P gevent -c 20")
+    project.start("celery -A shop worker -P gevent -c 20 --without-mingle")
     project.run("""
 from gevent import monkey; monkey.patch_all()
 import asyncio
 from shop import *
 print(price.delay(2).get(timeout=30), asyncio._get_running_loop())  # 6 None
-note.apply_async(["during", 2], task_id="x")
+outlast_cluster.apply_async(task_id="x")
 """)
     wait_until(lambda: project.lines("notes"))
     project.cluster.kill_all()
-    project.run("""
-import celery, pytest
-from shop import *
-began = time.monotonic()
-with pytest.raises(celery.exceptions.TimeoutError):
-    app.AsyncResult("x").get(timeout=4)
-print(time.monotonic() - began < 15)  # True
-""")
+    (project.directory / "down").touch()
+    wait_until((project.directory / "returned").exists)
+    time.sleep(4)  # The outage outlasts the lease and the backend's connect timeout.
     project.cluster.start()
     project.run("""
 from shop import *

@@ -155,8 +155,8 @@ def test_success_is_kept_even_with_an_expiry_of_a_century(url):
     assert app.AsyncResult("a").state == SUCCESS
 
 
-@pytest.mark.skipif(
-    not hasattr(KeyValueStoreBackend, "supports_result_compression"), reason="needs Celery 5.7"
+@pytest.mark.only_if(
+    hasattr(KeyValueStoreBackend, "supports_result_compression"), reason="needs Celery 5.7"
 )
 def test_results_are_compressed(url):
     app = make(url, result_compression="gzip")

@@ -31,6 +31,11 @@ def note(text):
 async def divide(context, by):
     return context.attempt / by
 """
+SHORT_LOCK_WAIT = """
+import sys
+if "sqlite" in DATABASES["default"]["ENGINE"] and sys.argv[0] != "-c":  # Only in the worker.
+    DATABASES["default"].setdefault("OPTIONS", {})["timeout"] = 0.5
+"""
 
 
 @pytest.fixture
@@ -47,6 +52,8 @@ def page(project):
     return found
 
 
+@pytest.mark.usefixtures("installed_python")
+@pytest.mark.parametrize("nodes", [3])
 def test_manual_page_works_across_a_leader_failure(project, page):
     for command, program in zip(*page, strict=True):
         project.start(command)
@@ -78,6 +85,8 @@ for unknown in ("nonsense", "0" * 32):
 
 
 def test_a_task_runs_if_and_only_if_its_transaction_was_committed(project, page):
+    project.prelude += "from raftq.django import transactions; transactions._CHECK_AFTER_MS = 500"
+    project.save("settings.py", SHORT_LOCK_WAIT)
     project.start("python manage.py raftq_worker -c 2")
     project.run("""
 with transaction.atomic():
@@ -96,7 +105,9 @@ with transaction.atomic():
         note.enqueue("savepoint")
         transaction.set_rollback(True)
     slow = note.enqueue("slower than its check")
-    time.sleep(8)
+    with default_task_backend.app.new_client() as client:
+        while not ((status := client.task(slow.id)).token and status.state != "leased"):
+            time.sleep(0.05)  # A worker has not finished a check yet.
     print(note.get_result(slow.id).status)  # READY
 with default_task_backend.app.new_client() as client:
     for each in client.tasks():

@@ -2,11 +2,11 @@
 
 import json
 import os
-import subprocess
 import sys
 
 import django
 import pytest
+from tests.support.fork_server import Program
 from tests.support.real_nodes.clusters import ENVIRONMENT, raftq_inside
 
 from raftq.local_cluster import LocalCluster
@@ -68,7 +68,7 @@ def endless():
         time.sleep(0.01)
 """
 PRELUDE = """
-import django, os, pathlib, pytest, time
+import django, os, pathlib, time
 django.setup()
 from shop.tasks import *
 from raftq.django.interface import FAILED, READY, SUCCESSFUL, TaskError
@@ -112,11 +112,11 @@ class Site:
 
     def worker(self, *words):
         command = [sys.executable, "-m", "django", "raftq_worker", *words]
-        return subprocess.Popen(command, **self.options)
+        return Program(command, **self.options)
 
     def run(self, program, prelude=PRELUDE):
         command = [sys.executable, "-c", prelude + program]
-        subprocess.run(command, check=True, timeout=100, **self.options)
+        Program.run(command, check=True, timeout=100, **self.options)
 
 
 @pytest.fixture(scope="module")
@@ -132,6 +132,7 @@ def site(tmp_path_factory):
 
 def test_every_json_value_passes_as_an_argument_and_as_a_result(site):
     site.run("""
+import pytest
 from django.db.models import IntegerChoices, TextChoices
 text, number = TextChoices("Text", "A").A, IntegerChoices("Number", "A").A
 pairs = [(mark_safe("<i>"), "<i>"), (text, "A"), (number, 1), (True, True), (1.5, 1.5)]
@@ -212,6 +213,7 @@ def test_a_worker_whose_token_may_not_list_queues_serves_the_registered_ones(tmp
         with site.worker() as worker:
             try:
                 site.run("""
+import pytest
 from raftq.client import Forbidden
 with pytest.raises(Forbidden):
     client.queues()

@@ -1,5 +1,7 @@
 """Dramatiq on raftq."""
 
+import pytest
+
 MORE = """
 import time
 
@@ -12,6 +14,8 @@ def note(text):
 """
 
 
+@pytest.mark.usefixtures("installed_python")
+@pytest.mark.parametrize("nodes", [3])
 def test_manual_page_works_across_a_leader_failure(project):
     (command,), (program,) = project.save_page("dramatiq")
     project.save("shop.py", MORE)
@@ -23,7 +27,8 @@ from shop import *
 print(price.send_with_options(args=[2], delay=500).get_result(block=True, timeout=30_000))  # 6
 prices, callback = dramatiq.group([price.message(1), price.message(2)]), price.message(0)
 prices.add_completion_callback(callback)
-print(list(prices.run().get_results(block=True)), callback.get_result(block=True))  # [3, 6] 0
+print(list(prices.run().get_results(block=True, timeout=60_000)))  # [3, 6]
+print(callback.get_result(block=True, timeout=60_000))  # 0
 printer = ConcurrentRateLimiter(limits, "printer", limit=1)
 with printer.acquire(), printer.acquire(raise_on_failure=False) as twice:
     print(twice)  # False
@@ -82,7 +87,7 @@ with pytest.raises(ResultTimeout):
     message.get_result(block=True, timeout=50)
 with patch.object(Client, "enqueue", side_effect=NoLeader("down")):
     worker.start()
-    print(message.get_result(block=True))  # 1.0
+    print(message.get_result(block=True, timeout=60_000))  # 1.0
     dramatiq.actor(lambda: 1 / 0, actor_name="hopeless")
     broker.url.client.enqueue_many("default", [hopeless])
     broker.join("default", timeout=20_000)

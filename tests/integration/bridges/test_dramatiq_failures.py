@@ -1,7 +1,6 @@
 """Dramatiq when the cluster rejects a step, an operator moves messages, or the process forks."""
 
 import logging
-import subprocess
 import sys
 import uuid
 
@@ -9,6 +8,7 @@ import dramatiq
 import pytest
 from dramatiq.middleware import Callbacks, Pipelines, Retries
 from dramatiq.results import ResultFailure, Results
+from tests.support.fork_server import Program
 
 from raftq.dramatiq import RaftqBroker, RaftqResultBackend
 from raftq.local_cluster import LocalCluster
@@ -144,4 +144,4 @@ assert not limits.incr("uses", 1, 3, 60_000)
 
 
 def test_the_broker_and_the_backends_work_on_both_sides_of_a_fork(address):
-    subprocess.run([sys.executable, "-c", FORKING, f"{address}/forking"], check=True, timeout=90)
+    Program.run([sys.executable, "-c", FORKING, f"{address}/forking"], check=True, timeout=90)

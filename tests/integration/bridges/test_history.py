@@ -1,8 +1,8 @@
 """The history finds Celery's and Dramatiq's tasks by their own ids, and shows their outcomes."""
 
 import pytest
-from tests.support.real_nodes.clusters import wait_until
 from tests.support.real_nodes.history import found
+from tests.support.real_nodes.nodes import wait_until
 
 CELERY_TASKS = """
 import os, time
@@ -38,11 +38,18 @@ def states(client, own_id):
     return [each.state.value for each in reversed(found(client, own_id))]
 
 
+def wait_for_states(client, expected):
+    def have_states():
+        return all(states(client, f"id-{how}") == wanted for how, wanted in expected.items())
+
+    wait_until(have_states, f"the states {expected}", 60, 0.2)
+
+
 def wait_for_listing(client, app, queue):
     def listed():
         return [(x.about.app, x.about.queues) for x in client.workers() if x.about]
 
-    wait_until(lambda: (app, [queue]) in listed())
+    wait_until(lambda: (app, [queue]) in listed(), "the worker", 60, 0.1)
 
 
 @pytest.mark.parametrize(
@@ -65,7 +72,7 @@ for how in {list(expected)}:
     act.apply_async([how], task_id=f"id-{{how}}", time_limit=1 if how == "hang" else None)
 """)
     expected |= {"hidden": ["done"], "plain": ["done"]}
-    wait_until(lambda: {x: states(client, f"id-{x}") for x in expected} == expected, 60)
+    wait_for_states(client, expected)
     if pool == "prefork":
         wait_for_listing(client, "celery", "celery")
     worker.terminate()
@@ -94,7 +101,7 @@ for how in ("return", "raise"):
     broker.enqueue(act.message(how, to="ada").copy(message_id=f"id-{how}"))
 """)
     expected = {"return": ["done"], "raise": ["failed", "dead"]}
-    wait_until(lambda: {x: states(client, f"id-{x}") for x in expected} == expected, 60)
+    wait_for_states(client, expected)
     wait_for_listing(client, "dramatiq", "default")
     worker.terminate()
     worker.wait(60)

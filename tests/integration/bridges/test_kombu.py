@@ -3,7 +3,6 @@
 import ast
 import asyncio
 import socket
-import subprocess
 import sys
 import warnings
 from contextlib import ExitStack
@@ -18,6 +17,7 @@ from kombu.exceptions import ChannelError
 from kombu.pidbox import Mailbox
 from kombu.transport import virtual
 from kombu.transport.virtual.base import UndeliverableWarning
+from tests.support.fork_server import Program
 from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
 
 from raftq.celery import eta, options
@@ -399,6 +399,6 @@ connection.close()
 
 def test_a_connection_works_on_both_sides_of_a_fork(client, prefix):
     command = [sys.executable, "-c", FORK, f"{client.url}/{prefix}"]
-    ended = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, timeout=100)
+    ended = Program.run(command, env=ENVIRONMENT, capture_output=True, text=True, timeout=100)
     assert ended.stdout.splitlines() == ["child news", "parent news kept"], ended.stderr
     assert client.queue(f"{prefix}.jobs").counts["done"] == 4

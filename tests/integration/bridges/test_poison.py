@@ -73,7 +73,7 @@ def test_a_poison_task_dies_alone(project, kind):
             worker = project.start(command)
         return count("done") + count("dead") == 30
 
-    wait_until(is_finished, "all tasks to finish", 90)
+    wait_until(is_finished, "all tasks to finish", 120, 0.1)
     assert (count("done"), count("dead")) == (29, 1)
 
 

@@ -55,8 +55,3 @@ from kombu import transport, other
 assert "raftq" in transport.TRANSPORT_ALIASES and not other.TRANSPORT_ALIASES
 assert transport.__loader__ is other.__loader__
 """)
-
-
-def test_wheel_installs_both_startup_files(python):
-    names = {each.name for each in python.parents[1].glob("lib/*/site-packages/raftq-kombu.*")}
-    assert names == {"raftq-kombu.pth", "raftq-kombu.start"}

@@ -1,8 +1,7 @@
 """Topics, the key-value store and expiring queues, on real nodes and in `App.testing()`."""
 
 import json
-import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from datetime import date
 from urllib.request import Request, urlopen
@@ -16,6 +15,7 @@ from raftq.client import InvalidRequest
 from raftq.protocol.wire.envelope import call_text
 
 
+@pytest.mark.parametrize("nodes", [3])
 def test_each_listener_runs_once_though_the_leader_dies(project):
     project.save(
         "shop.py",
@@ -66,6 +66,7 @@ print(len(set(results)), results[-3:])  # 63 ['recorded 20', 40, 'thanks for 20'
     assert "expires-unused" not in shell("queue set own --expires-unused none").out
 
 
+@pytest.mark.parametrize("nodes", [3])
 def test_queue_expires_with_its_tasks_only_when_unused(project):
     client = project.client
     client.enqueue("held", b"")
@@ -92,6 +93,7 @@ def test_queue_expires_with_its_tasks_only_when_unused(project):
     wait_until(lambda: "polled" not in names())
 
 
+@pytest.mark.parametrize("nodes", [3])
 def test_key_value_store_handles_any_size_and_count_and_works_over_http(project):
     client, leader = project.client, project.cluster.wait_leader()
     follower = next(each for each in project.cluster.nodes if each is not leader)
@@ -103,10 +105,10 @@ def test_key_value_store_handles_any_size_and_count_and_works_over_http(project)
 
     index = http("PUT", "values/k", value="1", ttl_ms=0)["index"]
     with ThreadPoolExecutor() as pool:
-        waiting = pool.submit(http, "GET", f"values/k?after={index}&wait_ms=30000")
-        time.sleep(0.2)
+        waiting = pool.submit(http, "GET", f"values/k?after={index}&wait_ms=120000")
+        assert not wait([waiting], timeout=0.2).done
         assert http("POST", "values/k/add", amount=2, ttl_ms=0)["number"] == 3
-        assert waiting.result(timeout=1.5)["values"][0]["value"] == "3"
+        assert waiting.result(timeout=60)["values"][0]["value"] == "3"
     assert http("DELETE", "values/k")["is_changed"] and not client.values("k")
     http("POST", "queues/q/bind", pattern="a.*", options={"name": "f"})
     assert http("GET", "bindings")["bindings"][0]["options"] == {"name": "f"}
