@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.faults import diverging_node
+from tests.support.fork_server import Program
 from tests.support.real_nodes.nodes import call, follower_of, gauge, state_hash, wait_until
 
 from raftq.client import Client
@@ -24,7 +25,7 @@ MISMATCHED = "raftq_state_mismatched_members"
 
 
 def faulty_cluster(directory: Path) -> LocalCluster:
-    settings = {"snapshot-entries": "100"}
+    settings = {"snapshot-entries": "50"}
     return LocalCluster(directory, settings=settings, program=[diverging_node.__file__])
 
 
@@ -36,7 +37,7 @@ def under_load(cluster: LocalCluster) -> Generator[list[bytes]]:
 
     def produce() -> None:
         with Client(cluster.addresses, timeout=30) as client:
-            while not is_done.is_set():
+            while not is_done.wait(0.005):
                 acknowledged.append(client.enqueue("load", b"x").id)
 
     producer = threading.Thread(target=produce)
@@ -70,11 +71,11 @@ def exit_status(node: NodeProcess) -> int:
 
 def raftq(*arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "raftq", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+    return Program.run(command, capture_output=True, text=True, check=False, timeout=60)
 
 
 def doctor_findings(cluster: LocalCluster) -> dict[str, str]:
-    result = raftq("doctor", "--json", "--timeout", "1s", "--address", cluster.addresses)
+    result = raftq("doctor", "--json", "--timeout", "3s", "--address", cluster.addresses)
     assert result.returncode == 1, result
     return {each["code"]: each["text"] for each in json.loads(result.stdout)["findings"]}
 
@@ -108,14 +109,17 @@ def rebuild_as_logged(cluster: LocalCluster, node: NodeProcess) -> None:
 def test_diverged_node_stops_under_load_and_is_rebuilt_as_logged(tmp_path: Path, role: str) -> None:
     with faulty_cluster(tmp_path) as cluster:
         with under_load(cluster) as acknowledged:
-            wait_until(lambda: len(acknowledged) > 200, "a snapshot")
+            wait_until(lambda: len(acknowledged) > 100, "some load")
             victim = cluster.wait_leader() if role == "leader" else follower_of(cluster)
+            wait_until((victim.directory / "snapshots/current.snapshot").exists, "its snapshot")
             plant(cluster, victim)
             assert exit_status(victim) == EXIT_STORAGE
             before = len(acknowledged)
             wait_until(lambda: len(acknowledged) > before + 10, "the others to serve")
         for node in set(cluster.nodes) - {victim}:
-            wait_until(lambda node=node: "diverged" in dashboard_findings(node), "the finding")
+            wait_until(
+                lambda node=node: "diverged" in dashboard_findings(node), "the finding", 60, 0.1
+            )
             assert gauge(node, MISMATCHED) == 1
         assert victim.id in doctor_findings(cluster)["diverged"]
 
@@ -132,7 +136,9 @@ def test_diverged_node_stops_under_load_and_is_rebuilt_as_logged(tmp_path: Path,
             assert client.queue("load").counts["ready"] == len(acknowledged)
             assert client.queue("right").settings.paused
         if role == "leader":  # Probation takes ten seconds and is the same for both roles.
-            wait_until(lambda: not any(x["trouble"] for x in victim.view()["nodes"]), "a vote", 40)
+            wait_until(
+                lambda: not any(x["trouble"] for x in victim.view()["nodes"]), "a vote", 90, 0.25
+            )
 
 
 def test_recovered_and_restored_cluster_raises_no_false_alarm(tmp_path: Path) -> None:

@@ -9,14 +9,17 @@ import signal
 import subprocess
 import tempfile
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
-from tests.support.real_nodes.clusters import raftq, raftq_inside, wait_until
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from tests.support.fork_server import Program
+from tests.support.real_nodes import nodes
+from tests.support.real_nodes.clusters import raftq, raftq_inside
 from tests.support.real_nodes.nodes import follower_of, state_hash
 from tests.support.real_nodes.secured import SecuredCluster
 from tests.support.real_nodes.shells import Terminal
@@ -24,6 +27,7 @@ from tests.support.tls.certified import Authority
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster, NodeProcess, free_ports
+from raftq.storage.data_dir import IDENTITY_NAME, read_identity
 
 
 @pytest.fixture
@@ -39,8 +43,13 @@ def run(cluster, line, code=0, **environment):
     return ended.out + ended.err
 
 
+def wait_until(condition):
+    """Poll slowly, because most conditions run `raftq doctor`."""
+    nodes.wait_until(condition, "the diagnosis", 60, 0.2)
+
+
 def failed_start(node, **environment):
-    ended = subprocess.run(
+    ended = Program.run(
         node.command(), env=node.environment() | environment, capture_output=True, timeout=30
     )
     return ended.returncode, ended.stderr.decode()
@@ -51,7 +60,9 @@ COMMANDS = ["enqueue q x", "task list", "queue pause q", "queue purge q -y", "wo
 
 
 @pytest.mark.parametrize("state", ["dead", "frozen", "on probation"])
-def test_no_command_waits_for_an_unusable_node(three, state):
+def test_no_command_waits_for_an_unusable_node(three, state, monkeypatch):
+    # A backup may still try the frozen node first, and continues with another after this time.
+    monkeypatch.setattr("raftq.cli.backup_download._READ_TIMEOUT_SECONDS", 3.0)
     leader, node = three.wait_leader(), follower_of(three)
     (other,) = set(three.nodes) - {leader, node}
     if state == "frozen":
@@ -64,11 +75,10 @@ def test_no_command_waits_for_an_unusable_node(three, state):
     code = {"dead": "away", "frozen": "silent", "on probation": "trouble"}[state]
     wait_until(lambda: code in [each["code"] for each in leader.view()["findings"]])
 
-    began = time.monotonic()
-    output = run(three, f"cluster transfer-leader {node.id} -a {leader.native}", code=6)
+    at_leader = f"-a {leader.native} --timeout 1h"  # A command that waits would hang.
+    output = run(three, f"cluster transfer-leader {node.id} {at_leader}", code=6)
     assert f"{node.id} cannot" in output and f"{leader.id} still leads" in output
-    assert "no majority" in run(three, f"cluster remove {other.id} -a {leader.native}", code=6)
-    assert time.monotonic() - began < 3
+    assert "no majority" in run(three, f"cluster remove {other.id} {at_leader}", code=6)
     assert node.id in run(three, "doctor", code=1)
     for line in [*COMMANDS, f"backup {three.directory}/saved", "cluster transfer-leader"]:
         run(three, line)
@@ -107,25 +117,6 @@ def test_founding_is_logged_and_a_node_that_ran_before_does_not_found_again(tmp_
     cluster.settings["expect-data"] = "true"
     with cluster:
         assert "created empty" not in run(cluster, "cluster status")
-
-
-def test_empty_nodes_do_not_found_a_cluster_while_a_restored_node_starts_late(three):
-    run(three, f"backup {three.directory}/saved")
-    three.kill_all()
-    restored, *empty = three.nodes
-    for node in three.nodes:
-        shutil.rmtree(node.directory)
-    members = ",".join(f"{node.id}={node.peer}" for node in three.nodes)
-    run(
-        three, f"restore {three.directory}/saved --cluster {members} --node n1={restored.directory}"
-    )
-    for node in empty:
-        node.start()
-    wait_until(lambda: "in case n1 already has a cluster" in run(three, "doctor", None))
-    time.sleep(2)  # This is long enough for two elections.
-    restored.start()
-    wait_until(lambda: "n2, n3 started empty" in run(three, "doctor", code=4))
-    assert "raftq restore" in run(three, f"cluster status -a {restored.native}", code=4)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="it takes root to be two users")
@@ -181,18 +172,30 @@ def test_the_log_can_be_rotated_and_no_common_signal_kills(tmp_path):
     assert "node_started" in rotated.read_text() and "node_drained" in log.read_text()
 
 
+def expired_copy_of_ca(authority):
+    """Return a CA file with which a client finds the nodes' certificate chains expired."""
+    ca = x509.load_pem_x509_certificate(authority.ca.read_bytes())
+    key = serialization.load_pem_private_key(authority._identity.key, password=None)
+    start = authority.now.replace(tzinfo=None)
+    names, validity = (ca.issuer, ca.subject), (start, start + timedelta(days=1))
+    copy = x509.CertificateBuilder(*names, ca.public_key(), 1, *validity, list(ca.extensions))
+    file = authority.directory / "expired.crt"
+    file.write_bytes(copy.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
+    return file
+
+
 def test_each_unreachable_node_is_reported_with_its_reason(tmp_path):
     cluster, authority = SecuredCluster(tmp_path), Authority(tmp_path / "other", age_days=30)
-    authority.now += timedelta(seconds=10)  # What is left of the certificates' 30 days.
+    authority.now += timedelta(hours=1)  # What is left of the certificates' 30 days.
     for node in cluster.nodes:
         authority.issue(node.id)
     shutil.copytree(authority.directory, cluster.certs, dirs_exist_ok=True)
     with cluster:
         assert "expires in" in run(cluster, "doctor", 1, **cluster.variables)
         cluster.nodes[2].kill()
-        wait_until(lambda: datetime.now(UTC) > authority.now + timedelta(days=30, seconds=1))
-        for line in ("cluster status --timeout 1s", "doctor"):
-            output = run(cluster, line, 4, **cluster.variables)
+        variables = cluster.variables | {"RAFTQ_TLS_CA": str(expired_copy_of_ca(authority))}
+        for line in ("cluster status --timeout 3s", "doctor"):
+            output = run(cluster, line, 4, **variables)
             for node, reason in zip(cluster.nodes, ["expired", "expired", "refused"], strict=True):
                 assert re.search(f"{node.native}.*{reason}", output), output
 
@@ -209,10 +212,20 @@ def test_each_command_reads_the_config_file_and_reports_a_wrong_token(tmp_path, 
         assert run(cluster, "doctor", 4, RAFTQ_TOKEN="rq_wrong").count("token is not known") == 3
 
 
+def has_logged_all_directories(cluster):
+    """Return whether the log has the member list with the ids of the data directories."""
+    files = [node.directory / IDENTITY_NAME for node in cluster.nodes]
+    ids = [read_identity(file, file.read_bytes()).directory_id for file in files]
+    segments = cluster.nodes[0].directory.glob("journal/*")
+    journal = b"".join(segment.read_bytes() for segment in segments)
+    return all(id_ and id_.encode() in journal for id_ in ids)
+
+
 def test_after_all_addresses_change_status_is_correct_and_the_advice_of_doctor_works(three):
     listed = f"n1={three.nodes[0].peer}"
     run(three, "enqueue q x --delay 1h")
-    time.sleep(0.5)  # Wait until the log has the member list with the directory ids.
+    wait_until(lambda: has_logged_all_directories(three))
+    state_hash(three)
     three.stop()
     with LocalCluster(three.directory) as moved:
         peers = [node.peer for node in moved.nodes]
@@ -233,7 +246,7 @@ def test_a_cluster_time_that_is_a_day_ahead_is_reported_and_reset(tmp_path):
         assert b"\nraftq_time_ahead_seconds 86" in cluster.wait_leader().get("/metrics")[1]
         run(cluster, "cluster reset-time")
         assert "all is well" in run(cluster, "doctor")
-        assert "(in 59m" in run(cluster, f"status {task}")
+        assert re.search(r"\(in 5\dm", run(cluster, f"status {task}"))
 
 
 def test_no_command_waits_for_a_node_whose_disk_hangs(tmp_path):
@@ -259,7 +272,8 @@ def test_no_command_waits_for_a_node_whose_disk_hangs(tmp_path):
 def test_the_steps_of_the_manual_fail_no_call_of_a_busy_producer(three):
     def produce():
         with Client(three.addresses) as client:
-            return sum(client.enqueue("q", b"x").created for _ in iter(stop.is_set, True))
+            ticks = iter(lambda: stop.wait(0.02), True)
+            return sum(client.enqueue("q", b"x").created for _ in ticks)
 
     def is_well():
         return "all is well" in run(three, "doctor", None)

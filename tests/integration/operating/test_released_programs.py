@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.compatibility.released import COMMIT, SECOND_COMMIT, UpgradableNode, unpack
+from tests.support.fork_server import Program
 
 from raftq.local_cluster import LocalCluster
 
@@ -31,10 +32,11 @@ class Versions:
     def start(self, version, *arguments, **environment):
         release = self.releases.get(version)
         variables = {**os.environ, **environment, **(release.environment if release else {})}
-        if release:  # Every process would otherwise compile the release again.
-            variables.pop("PYTHONDONTWRITEBYTECODE", None)
-        return subprocess.Popen(
-            [self._python if release else sys.executable, *arguments],
+        python = [sys.executable]
+        if release:
+            python = [self._python] if "worker" in arguments else [sys.executable, "-S"]
+        return Program(
+            [*python, *arguments],
             cwd=PROGRAMS,
             env=variables,
             stdin=subprocess.PIPE,

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.compatibility import released
+from tests.support.fork_server import Program
 
 from raftq.cli.call_arguments import json_or_text
 from raftq.cli.commands.task import _signal_data
@@ -21,7 +22,7 @@ def table(release, written_by=None):
     foreign = {name: each["stored"] for name, each in (written_by or {}).items()}
     if release is None:
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-        process = subprocess.Popen([sys.executable, PROGRAM], **pipes)
+        process = Program([sys.executable, PROGRAM], **pipes)
     else:
         process = release.start(PROGRAM)
     with process:

@@ -9,12 +9,15 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
 from tests.support.real_nodes.load import check_enqueued, load, progress
 from tests.support.real_nodes.nodes import call, new_queue, wait_until
 
 from raftq.client import AsyncClient
 from raftq.local_cluster import LocalCluster, NodeProcess
 from raftq.worker import Run, Worker
+
+pytestmark = pytest.mark.fresh_processes
 
 
 class WorkerThread(threading.Thread):
@@ -77,7 +80,7 @@ def test_a_rolling_restart_fails_no_call(tmp_path: Path) -> None:
                 node.start()
                 wait_until(node.is_ready, f"{node.id} ready")
                 progress(callers)
-            wait_until(lambda: done(cluster, worked) == 4_000, "the worker", 60.0)
+            wait_until(lambda: done(cluster, worked) == 4_000, "the worker", 60.0, 0.1)
         assert worker.lost == 0
         check_enqueued(cluster, produced, callers)
 

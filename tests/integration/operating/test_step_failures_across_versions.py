@@ -1,13 +1,13 @@
 """Recorded failures of steps with released clients, workers and nodes."""
 
 import json
-import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
 from tests.support.compatibility.released import THIRD_COMMIT, UpgradableNode, unpack
+from tests.support.fork_server import Program
 from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
 from tests.support.real_nodes.nodes import call
 
@@ -73,7 +73,7 @@ def worker(directory, cluster, source, *flags, **environment):
         (directory / "tasks.py").write_text(source)
     command = [sys.executable, *flags, "-m", "raftq", "worker", "tasks:app"]
     environment = ENVIRONMENT | environment | {"RAFTQ_ADDRESSES": cluster.addresses}
-    with subprocess.Popen(command, cwd=directory, env=environment) as process:
+    with Program(command, cwd=directory, env=environment) as process:
         try:
             yield
         finally:

@@ -44,7 +44,7 @@ def wait_until_named(nodes, **fragments):
         return texts.keys() == fragments.keys() and all(fragments[x] in texts[x] for x in texts)
 
     asked = [(node, *words) for node in nodes for words in (["doctor"], ["cluster", "status"])]
-    wait_until(lambda: all(are_named(behind(*x)) for x in asked), f"{fragments}", SECONDS)
+    wait_until(lambda: all(are_named(behind(*x)) for x in asked), f"{fragments}", SECONDS, 0.2)
 
 
 def test_nodes_that_are_behind_are_named_by_their_formats(tmp_path):
@@ -92,7 +92,7 @@ def wait_until_requeued(client, jobs, after_token=0):
         assert [x for x in statuses if x.errors or x.state == "done"] == []
         return all(x.state == "scheduled" and x.token > after_token for x in statuses)
 
-    wait_until(are_requeued, "the tasks to be requeued", SECONDS)
+    wait_until(are_requeued, "the tasks to be requeued", SECONDS, 0.1)
 
 
 def test_tasks_wait_under_an_old_and_a_new_leader_until_the_last_upgrade(tmp_path, monkeypatch):

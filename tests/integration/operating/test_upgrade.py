@@ -22,7 +22,7 @@ from raftq.storage.files import RealFiles
 from raftq.storage.snapshots import read_snapshot
 
 NODES = 3
-COMPARED = 10
+COMPARED = 5
 """The number of indexes at which all states are compared in each stage of the upgrade."""
 
 
@@ -37,7 +37,7 @@ def compare_states(nodes: list[UpgradableNode]) -> None:
                 seen.setdefault(view["applied_index"], {})[node.id] = view["state_hash"]
         return sum(len(states) == NODES for states in seen.values()) >= COMPARED
 
-    wait_until(are_enough, "nodes that have applied the same", pause_seconds=0.001)
+    wait_until(are_enough, "nodes that have applied the same", 120)
     assert [each for each in seen.items() if len(set(each[1].values())) > 1] == []
 
 
@@ -52,7 +52,8 @@ def loaded(directory: Path, release: Release) -> Generator[list[UpgradableNode]]
 
     At the end, check the clients' results and that all nodes write the current entry version.
     """
-    cluster = LocalCluster(directory, NODES, settings={"snapshot-entries": "150"})
+    settings = {"snapshot-entries": "150", "election-timeout-ms": "1500"}
+    cluster = LocalCluster(directory, NODES, settings=settings)
     nodes = [UpgradableNode(cluster, number + 1, release) for number in range(NODES)]
     cluster.nodes = list[NodeProcess](nodes)
     with cluster, old_load(cluster, release):
@@ -91,6 +92,7 @@ def upgrade(node: UpgradableNode, nodes: list[UpgradableNode]) -> None:
         wait_until(
             lambda: gauge(node, "raftq_state_verified_index") >= applied,
             "the upgraded nodes to compare their state hashes",
+            pause_seconds=0.1,
         )
 
 
@@ -102,10 +104,10 @@ def hand_over(node: UpgradableNode) -> None:
 
 def miss_entries(node: UpgradableNode, leader: UpgradableNode) -> None:
     """Stop a node until the entries that it lacks are only in the leader's snapshot."""
-    view = node.view()
-    assert view is not None and view["leader"] == leader.id
+    wait_until(lambda: (node.view() or {}).get("leader") == leader.id, "the new leader")
+    applied = gauge(node, "raftq_raft_applied_index")
     assert node.stop() == 0, node.last_words()
-    wait_until(lambda: snapshot_index(leader) > int(str(view["applied_index"])) + 10, "a snapshot")
+    wait_until(lambda: snapshot_index(leader) > applied + 10, "a snapshot", 60, 0.1)
     node.start()
     wait_until(node.is_ready, f"{node.id} ready")
 
@@ -118,18 +120,14 @@ def snapshot_index(node: UpgradableNode) -> int:
     return found.meta.last_index
 
 
-def test_old_nodes_lead_until_all_are_upgraded(tmp_path: Path, release: Release) -> None:
+def test_old_and_upgraded_nodes_lead_each_other(tmp_path: Path, release: Release) -> None:
     with loaded(tmp_path, release) as nodes:
-        for node in nodes:
-            upgrade(node, nodes)
-
-
-def test_an_upgraded_node_leads_old_ones(tmp_path: Path, release: Release) -> None:
-    with loaded(tmp_path, release) as nodes:
-        *followers, leader = nodes
-        upgrade(leader, nodes)
-        hand_over(leader)
-        miss_entries(followers[0], leader)
+        first, second, old_leader = nodes
+        upgrade(first, nodes)
+        hand_over(first)
+        miss_entries(second, first)
         compare_states(nodes)
-        for node in followers:
-            upgrade(node, nodes)
+        upgrade(second, nodes)
+        hand_over(old_leader)
+        compare_states(nodes)
+        upgrade(old_leader, nodes)

@@ -51,6 +51,14 @@ def old_cluster(directory, release, settings):
         assert "state_hashes_differ" not in node.log.read_text()
 
 
+def pass_lease_time(client, seconds):
+    """Wait until a lease has expired. Lease time is slower than real time on a busy machine."""
+    task = client.enqueue("clock", b"")
+    client.lease("clock", worker="clock", lease=seconds)
+    wait_until(lambda: client.task(task.id).crashes, "an expired lease", seconds + 60, 0.1)
+    client.cancel(task.id)
+
+
 @contextmanager
 def joining(client):
     """Join finished jobs all the time, and enter once the first holds have outlasted their jobs."""
@@ -60,7 +68,7 @@ def joining(client):
         return client.lease("jobs", worker="w", lease=600)[0].token
 
     def join_jobs():
-        while not stopping.wait(0.05):
+        while not stopping.wait(0.1):
             job = client.enqueue("jobs", b"job", result_ttl=1)
             client.ack(take())
             parent = client.enqueue("jobs", b"parent")
@@ -70,7 +78,7 @@ def joining(client):
     with ThreadPoolExecutor(1) as pool:
         load = pool.submit(join_jobs)
         try:
-            time.sleep(1.5 * HOLD_SECONDS)
+            pass_lease_time(client, 1.5 * HOLD_SECONDS)
             yield
         finally:
             stopping.set()
@@ -83,7 +91,7 @@ def upgrade(node):
 
 
 def outlast_tombstones(client):
-    time.sleep(HOLD_SECONDS)
+    pass_lease_time(client, HOLD_SECONDS)
     for _ in range(limits.TOMBSTONE_MS // 1_000 + 10):
         client.enqueue(fast_forward_node.QUEUE, b"")
         time.sleep(1 if IS_REAL_TIME else 0)
@@ -94,7 +102,7 @@ def test_nodes_agree_after_an_upgrade_under_joins(tmp_path, release):
         with joining(client):
             for node in nodes:
                 upgrade(node)
-                time.sleep(HOLD_SECONDS / 4)
+                pass_lease_time(client, HOLD_SECONDS / 4)
         outlast_tombstones(client)
 
 
@@ -102,7 +110,7 @@ def test_mixed_versions_agree_for_long_after_the_preparation_in_the_manual(tmp_p
     with old_cluster(tmp_path, release, {}) as (client, nodes):
         with joining(client):
             pass
-        time.sleep(HOLD_SECONDS)
+        pass_lease_time(client, HOLD_SECONDS)
         for _ in range(limits.SNAPSHOT_AT_STOP_ENTRIES):
             client.set_value("upgrade", b"", ttl="1m")
         upgrade(nodes[0])

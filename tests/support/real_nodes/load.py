@@ -14,7 +14,8 @@ from tests.support.real_nodes.nodes import call, wait_until
 from raftq.client import AsyncClient
 from raftq.local_cluster import LocalCluster, NodeProcess
 
-_PAUSE_SECONDS = 0.003
+_PAUSE_SECONDS = 0.01
+_CONCURRENT_CALLS = 4
 _WARM = 20
 """Calls of each caller before and after a disturbance."""
 
@@ -118,7 +119,7 @@ class NativeCaller(threading.Thread):
 
     async def _call_for_ever(self) -> None:
         async with AsyncClient(self._addresses) as client:
-            await asyncio.gather(*(self._enqueue(client) for _ in range(4)))
+            await asyncio.gather(*(self._enqueue(client) for _ in range(_CONCURRENT_CALLS)))
 
     async def _enqueue(self, client: AsyncClient) -> None:
         while not self.is_stopped.is_set():
@@ -129,7 +130,7 @@ class NativeCaller(threading.Thread):
                 self.responses.failures.append(f"{self.name}: {error!r}")
             else:
                 self.responses.enqueued.append(str(task_id))
-            await asyncio.sleep(_PAUSE_SECONDS)
+            await asyncio.sleep(_CONCURRENT_CALLS * _PAUSE_SECONDS)
 
 
 Caller = HttpCaller | NativeCaller
