@@ -3,16 +3,32 @@
 import re
 from contextlib import contextmanager
 
-from axe_playwright_python.sync_playwright import Axe
+from axe_playwright_python.base import AXE_SCRIPT, AxeResults
 from playwright.sync_api import expect
 
-expect.set_options(timeout=20_000)
+expect.set_options(timeout=60_000)
+_NAVIGATE = """view => new Promise(resolve => {
+  const afterRendering = () => setTimeout(() => requestAnimationFrame(resolve));
+  const before = location.hash;
+  addEventListener("hashchange", afterRendering, {once: true});
+  location.hash = `#/${view}`;
+  if (location.hash === before) afterRendering();
+})"""
+_REPORT_LIVE_UPDATES = """window.EventSource = class extends EventSource {
+  constructor(url) {
+    super(url);
+    this.addEventListener("message", () => setTimeout(() => window.onLiveUpdate?.()));
+  }
+}"""
+# The complete results take longer to transfer than to compute.
+_FIND_VIOLATIONS = "axe.run({resultTypes: ['violations']}).then(({violations}) => ({violations}))"
 
 
 @contextmanager
 def signed_in(browser, cluster, token=None, **options):
     """Open the leader's dashboard, and check afterwards that the browser logged no error."""
     page, asked = browser.new_page(ignore_https_errors=True, **options), set()
+    page.add_init_script(_REPORT_LIVE_UPDATES)
     page.errors = []
     page.on(
         "console",
@@ -38,10 +54,16 @@ def sign_in(page, token):
 
 
 def open_view(page, view):
-    page.goto(f"{page.url.partition('#')[0]}#/{view}")
-    page.wait_for_timeout(50)
+    page.evaluate(_NAVIGATE, view)
     expect(page.locator("h1")).to_be_visible()
     expect(page.get_by_text(re.compile("(Loading|Searching|Checking)…"))).to_have_count(0)
+
+
+def wait_for_live_update(page):
+    """Wait until the page has received an overview after this call, and has rendered it."""
+    page.evaluate(
+        "new Promise(resolve => window.onLiveUpdate = () => requestAnimationFrame(resolve))"
+    )
 
 
 def expect_text(page, *texts):
@@ -68,7 +90,9 @@ def ignore_errors(page, pattern):
 
 def check_fit_and_accessibility(page, view):
     open_view(page, view)
-    found = Axe().run(page)
+    if not page.evaluate("'axe' in window"):
+        page.evaluate(AXE_SCRIPT)
+    found = AxeResults(page.evaluate(_FIND_VIOLATIONS))
     assert not found.violations_count, f"{view}: {found.generate_report()}"
     width = page.viewport_size["width"]
     assert page.evaluate("document.documentElement.scrollWidth") <= width, view

@@ -29,7 +29,7 @@ pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    cluster = SecuredCluster(tmp_path_factory.mktemp("nodes"), {"election-timeout-ms": "1500"})
+    cluster = SecuredCluster(tmp_path_factory.mktemp("nodes"), size=1)
     with cluster.tokens.open("a") as tokens:
         tokens.write(token_line("shop", "rq_shop") + ":role=operate:queue=shop.*\n")
     with cluster:

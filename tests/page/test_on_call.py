@@ -17,6 +17,7 @@ from tests.page.actions import (
     press,
     row,
     signed_in,
+    wait_for_live_update,
 )
 from tests.page.browser import CHROMIUM, chromium
 from tests.page.incidents import LONG_NAME, fail_all, populate_incidents
@@ -334,7 +335,7 @@ def test_a_token_of_one_queue_can_use_every_view(page, incidents):
 
 def test_a_run_time_does_not_grow_while_the_list_of_workers_is_old(page, client):
     client.enqueue("brief", payload("blink"))
-    (leased,) = client.lease("brief", worker="brief-worker")
+    (leased,) = client.lease("brief", worker="brief-worker", lease="1h")
     unanswered = []
     page.route("**/v1/workers*", lambda route: unanswered.append(route))
     page.route("**/v1/workers*", lambda route: route.continue_(), times=1)
@@ -342,7 +343,7 @@ def test_a_run_time_does_not_grow_while_the_list_of_workers_is_old(page, client)
     before = row(page, "blink").inner_text()
     client.ack(leased.token)
     wait_until(lambda: page.wait_for_timeout(50) or unanswered)
-    page.wait_for_timeout(1_500)  # Let one more live update arrive.
+    wait_for_live_update(page)
     assert row(page, "blink").inner_text() == before
 
 

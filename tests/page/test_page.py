@@ -12,6 +12,7 @@ from tests.page.actions import (
     press,
     row,
     sign_in,
+    wait_for_live_update,
 )
 from tests.page.browser import CHROMIUM, announce, chromium, populate_cluster
 from tests.support.real_nodes.clusters import raftq_inside, wait_until
@@ -134,7 +135,7 @@ def test_queues_schedules_and_nodes_can_be_managed(page, cluster, client):
     open_view(page, "queue?queue=reports")
     press(page, "Set limits")
     page.get_by_label("Rate limit").fill("7")
-    page.wait_for_timeout(1_200)  # A live update must not clear the input.
+    wait_for_live_update(page)  # It must not clear the input.
     press(page, "Confirm")
     expect_text(page, "7 per 1")
 
@@ -211,10 +212,13 @@ def test_a_viewer_sees_its_queues_and_no_button_until_it_is_revoked(page, cluste
     ignore_errors(page, "net::ERR|401")
 
 
-def test_a_hundred_thousand_tasks_are_paged_and_sorted_by_the_node(page, client):
-    for name in ["m"] * 50 + ["a"] + ["z"] * 49:
-        client.enqueue_many("many", [call_payload(name, [], {})] * 1_000)
-    open_view(page, "tasks?queue=many&sort=name&page=19")
+@pytest.mark.parametrize("thousands", [42, pytest.param(100, marks=pytest.mark.extended)])
+def test_many_tasks_are_paged_and_sorted_by_the_node(page, client, thousands):
+    """The first name comes after the 20,000 tasks that a node scans at once, from either end."""
+    queue, half = f"many-{thousands}", thousands // 2
+    for name in ["m"] * half + ["a"] + ["z"] * (half - 1):
+        client.enqueue_many(queue, [call_payload(name, [], {})] * 1_000)
+    open_view(page, f"tasks?queue={queue}&sort=name&page=19")
     expect(row(page, "a()")).to_have_count(50)
     press(page, "Show more")
     expect(row(page, "m()")).to_have_count(50)
