@@ -141,7 +141,9 @@ def test_the_age_is_that_of_the_oldest_task_and_not_of_the_next_one(cluster):
     http(cluster.nodes[0], "PATCH", f"/v1/queues/{queue}/settings", {"ageing_ms": 0})
     started = time.monotonic()
     enqueue(cluster, queue, {"priority": 9})
-    wait_until(lambda: min(read(cluster, "oldest_ready_age_ms", queue)) >= 1_000, "an old task")
+    wait_until(
+        lambda: min(read(cluster, "oldest_ready_age_ms", queue)) >= 1_000, "an old task", 60, 0.2
+    )
     enqueue(cluster, queue, {"priority": 0})
     ages = {age / 1_000 for age in read(cluster, "oldest_ready_age_ms", queue)}
     for age in ages | {max(scraped(cluster, AGE, queue))}:

@@ -10,6 +10,7 @@ from urllib.request import urlopen
 
 import pytest
 from tests.support.documentation.manual import ROOT, Page, documented_output
+from tests.support.fork_server import Program
 from tests.support.real_nodes.clusters import ENVIRONMENT, raftq_inside
 from tests.support.strict_python import STRICT_PYTHON, problems
 
@@ -34,7 +35,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Generator[LocalCluster]
 @pytest.mark.parametrize("program", PAGE.programs, ids=range(len(PAGE.programs)))
 def test_each_program_prints_the_documented_output(cluster: LocalCluster, program: str) -> None:
     program = program.replace("127.0.0.1:7601", cluster.addresses)
-    ended = subprocess.run(
+    ended = Program.run(
         [*STRICT_PYTHON, "-c", program],
         env=ENVIRONMENT | {"RAFTQ_ADDRESSES": cluster.addresses},
         capture_output=True,
@@ -45,17 +46,13 @@ def test_each_program_prints_the_documented_output(cluster: LocalCluster, progra
     assert ended.stdout.splitlines() == documented_output(program)
 
 
-def test_the_programs_are_formatted_and_typed(tmp_path: Path) -> None:
+def test_the_programs_are_formatted(tmp_path: Path) -> None:
     assert PAGE.programs
     for number, program in enumerate(PAGE.programs):
         (tmp_path / f"program{number}.py").write_text(program)
-    style = str(ROOT / "pyproject.toml")
-    mypy = ["mypy", "--strict", "--cache-dir", str(tmp_path.parent / "mypy")]
-    for tool in (mypy, ["ruff", "format", "--check", "--config", style]):
-        ended = subprocess.run(
-            [sys.executable, "-m", *tool, "."], cwd=tmp_path, capture_output=True, text=True
-        )
-        assert ended.returncode == 0, ended.stdout + ended.stderr
+    ruff = [sys.executable, "-m", "ruff", "format", "--check", "--config", ROOT / "pyproject.toml"]
+    ended = subprocess.run([*ruff, "."], cwd=tmp_path, capture_output=True, text=True)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
 
 
 def test_events_tail_output_matches_the_page(cluster: LocalCluster) -> None:

@@ -7,6 +7,7 @@ import sys
 import pytest
 from tests.integration.worker.command import WorkerCommand
 from tests.support.documentation.manual import DOCS, ROOT, Page, documented_output
+from tests.support.fork_server import Program
 from tests.support.real_nodes.clusters import ENVIRONMENT
 from tests.support.strict_python import STRICT_PYTHON, problems
 
@@ -37,7 +38,7 @@ def test_programs_print_the_documented_output(cluster, tmp_path, monkeypatch, pa
     try:
         worker.start_and_wait(f"{module}:app", "--lease", "3s")
         for program in page.programs:
-            result = subprocess.run(
+            result = Program.run(
                 [*STRICT_PYTHON, "-c", program],
                 cwd=tmp_path,
                 env=ENVIRONMENT | {"RAFTQ_ADDRESSES": cluster.addresses},

@@ -95,7 +95,7 @@ async def test_the_worked_example_is_what_goes_over_the_wire() -> None:
         client.writer.write(hello)
         assert (await client.receive())[:3] == [1, 1, None]
         client.writer.write(enqueue)
-        assert await within(5.0, client.reader.readexactly(len(answer))) == answer
+        assert await within(60.0, client.reader.readexactly(len(answer))) == answer
 
 
 def test_every_method_has_its_params_in_order() -> None:

@@ -19,7 +19,8 @@ ignore_missing_imports = True
 [mypy-integrations_dramatiq_md.program_0]
 disable_error_code = call-arg
 """
-# Calls are still checked. Only the guide's runnable examples must also annotate their functions.
+STRICT_PAGES = ("guide/", "reference/events.md")
+# Calls are still checked. Only the runnable examples of the strict pages must annotate functions.
 LENIENT = (
     "# mypy: allow-untyped-defs, allow-incomplete-defs, allow-untyped-calls, "
     "allow-untyped-decorators, allow-subclassing-any\n"
@@ -45,11 +46,11 @@ payments: Any
 def modules_of(page, package):
     """Return the source of each module of a page's package."""
     modules = {}
-    is_guide = page.name.startswith("guide/")
+    is_strict = page.name.startswith(STRICT_PAGES)
     for name, source in page.files.items():
-        modules[name] = source if is_guide else LENIENT + source
+        modules[name] = source if is_strict else LENIENT + source
     for number, source in enumerate(page.programs):
-        modules[f"program_{number}.py"] = source if is_guide else LENIENT + source
+        modules[f"program_{number}.py"] = source if is_strict else LENIENT + source
     names = [name.removesuffix(".py").replace("/", ".") for name in page.files]
     context = CONTEXT.get(page.name) or "".join(f"from {name} import *\n" for name in names[:1])
     for number, source in enumerate(page.blocks("py")):

@@ -6,38 +6,33 @@ Everything runs from the built wheel, in its own virtual environment.
 import json
 import subprocess
 import sys
-import time
 from collections.abc import Generator
 from pathlib import Path
 
-import msgspec
 import pytest
 from tests.support.documentation.manual import ROOT, Page, documented_output
-from tests.support.real_nodes.clusters import ENVIRONMENT, free_base_port
+from tests.support.real_nodes.clusters import ENVIRONMENT, free_base_port, raftq_inside
+from tests.support.real_nodes.nodes import wait_until
 
 README = Page("../README.md")
 WAIT_SECONDS = 60.0
 PLAIN = {name: value for name, value in ENVIRONMENT.items() if name != "PYTHONPATH"}
-
-
-class _Schedule(msgspec.Struct):
-    runs: int
-
-
-class _Listed(msgspec.Struct):
-    schedules: list[_Schedule]
+PLAIN.pop("PYTHONDONTWRITEBYTECODE", None)  # The first import of a module compiles it for all.
 
 
 @pytest.fixture(scope="module")
 def bin_directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A virtual environment in which the wheel is installed, and nothing of the source tree."""
     directory = tmp_path_factory.mktemp("wheel")
-    wheel = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--no-build-isolation"]
-    subprocess.run([*wheel, "--wheel-dir", directory, ROOT], check=True, cwd=directory)
-    subprocess.run([sys.executable, "-m", "venv", directory / "venv"], check=True)
+
+    def run(*words: str | Path) -> None:
+        subprocess.run([sys.executable, "-m", *words], check=True, cwd=ROOT, env=PLAIN)
+
+    run("hatchling", "build", "-t", "wheel", "-d", directory)
+    run("venv", "--without-pip", directory / "venv")
     (built,) = directory.glob("*.whl")
-    pip = directory / "venv" / "bin" / "pip"
-    subprocess.run([pip, "install", "--quiet", "--disable-pip-version-check", built], check=True)
+    options = ("--quiet", "--disable-pip-version-check", "--no-compile")
+    run("pip", "--python", directory / "venv", "install", *options, built)
     return directory / "venv" / "bin"
 
 
@@ -60,6 +55,11 @@ def addresses(bin_directory: Path, tmp_path_factory: pytest.TempPathFactory) -> 
             running.terminate()
 
 
+def schedule_runs(addresses: str) -> int:
+    listed = json.loads(raftq_inside("schedule", "list", "--json", RAFTQ_ADDRESSES=addresses).out)
+    return sum(schedule["runs"] for schedule in listed["schedules"])
+
+
 def test_a_new_user_gets_a_producer_a_worker_and_a_schedule_to_work(
     bin_directory: Path, addresses: str, tmp_path: Path
 ) -> None:
@@ -79,10 +79,7 @@ def test_a_new_user_gets_a_producer_a_worker_and_a_schedule_to_work(
             timeout=WAIT_SECONDS,
         )
         assert finished.stdout.splitlines() == documented_output(producer)
-        deadline = time.monotonic() + WAIT_SECONDS
-        while not _runs([raftq, "schedule", "list", "--json"], environment):
-            assert time.monotonic() < deadline, "the schedule enqueues nothing"
-            time.sleep(0.2)
+        wait_until(lambda: schedule_runs(addresses), "a scheduled task", WAIT_SECONDS, 0.2)
     finally:
         worker.terminate()
         assert worker.wait(WAIT_SECONDS) == 0
@@ -106,9 +103,3 @@ def test_installed_package_is_a_single_typed_package(bin_directory: Path, tmp_pa
         "codecs.py",
         "py.typed",
     ]
-
-
-def _runs(command: list[str | Path], environment: dict[str, str]) -> int:
-    shown = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
-    listed = msgspec.json.decode(shown.stdout, type=_Listed)
-    return sum(each.runs for each in listed.schedules)

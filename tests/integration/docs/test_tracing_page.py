@@ -3,13 +3,13 @@
 import json
 import re
 import signal
-import subprocess
 from itertools import pairwise
 from typing import Any
 
 import pytest
 from tests.integration.worker.command import WorkerCommand
 from tests.support.documentation.manual import Page
+from tests.support.fork_server import Program
 from tests.support.real_nodes.clusters import ENVIRONMENT
 from tests.support.strict_python import STRICT_PYTHON, problems
 
@@ -62,7 +62,7 @@ def printed(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
         worker = WorkerCommand(directory, cluster.addresses)
         try:
             worker.start_and_wait("traced:app")
-            producer = subprocess.run(
+            producer = Program.run(
                 [*STRICT_PYTHON, "-c", PRODUCER],
                 cwd=directory,
                 env=ENVIRONMENT | {"RAFTQ_ADDRESSES": cluster.addresses},

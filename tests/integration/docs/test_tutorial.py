@@ -15,6 +15,7 @@ from urllib.request import urlopen
 
 import pytest
 from tests.support.documentation.manual import Page
+from tests.support.real_nodes import nodes
 from tests.support.real_nodes.clusters import ENVIRONMENT, free_base_port, raftq_inside, wait_until
 
 from raftq.local_cluster import free_ports
@@ -78,6 +79,7 @@ class Reader:
     def close(self) -> None:
         for process in reversed(self.processes):
             process.send_signal(signal.SIGTERM)
+            process.send_signal(signal.SIGCONT)
             process.wait(WAIT_SECONDS)
 
 
@@ -111,17 +113,19 @@ def test_no_task_is_lost_when_the_reader_kills_the_leader(reader):
             crawl = len(reader.processes)
             reader.start(command.removesuffix("&"))
             wait_until((reader.directory / "site" / "10.txt").exists)
+            reader.processes[crawl].send_signal(signal.SIGSTOP)  # It must not finish early.
             printed = ""
         elif "PID" in command:
             killed = reader.leader()
             (pid,) = re.findall(rf"{killed}  pid (\d+)", reader.output(0))
             printed = reader.run(f"sh -c '{command.replace('PID', pid)}'")
             assert reader.processes[crawl].poll() is None, "the leader was killed too late"
+            reader.processes[crawl].send_signal(signal.SIGCONT)
         elif command == "wait":
             printed = reader.finish(crawl)
         else:
             if command == "raftq doctor":  # A reader is slower than the restart of a node.
-                wait_until(lambda: is_healthy(reader), WAIT_SECONDS)
+                nodes.wait_until(lambda: is_healthy(reader), "the restart", WAIT_SECONDS, 0.5)
             printed = reader.run(command)
         assert matches(documented, printed), f"$ {command}\n{printed}"
     assert f"{killed} was killed by signal 9" in reader.output(0)

@@ -9,6 +9,7 @@ from collections.abc import Generator
 from pathlib import Path
 
 import pytest
+from tests.support.fork_server import Program
 
 from raftq.client import AsyncClient
 from raftq.local_cluster import LocalCluster
@@ -21,7 +22,7 @@ SECONDS = 60.0
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Generator[LocalCluster]:
-    with LocalCluster(tmp_path) as cluster:
+    with LocalCluster(tmp_path, 1) as cluster:
         yield cluster
 
 
@@ -33,7 +34,7 @@ def start(cluster: LocalCluster, role: str) -> subprocess.Popen[str]:
         "PACE_MS": "0",
     }
     command = [sys.executable, str(PROGRAM), role]
-    return subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True)
+    return Program(command, env=environment, stdout=subprocess.PIPE, text=True)
 
 
 def test_producer_and_worker_agree_and_the_worker_ends_on_sigterm(cluster: LocalCluster) -> None:

@@ -75,7 +75,7 @@ def django_worker(directory: Path, cluster: LocalCluster) -> Generator[None]:
 
 
 def test_the_tests_of_the_examples_pass_without_a_cluster(directory: Path) -> None:
-    running = start_pytest(directory, "-W", "error", "-q")
+    running = start_pytest(directory, "-W", "error", "-q", is_fresh=True)
     stdout, _ = running.communicate(timeout=90)
     assert running.returncode == 0, stdout
     assert "8 passed" in stdout

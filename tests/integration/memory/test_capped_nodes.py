@@ -22,7 +22,8 @@ from raftq.protocol.operations import OPERATIONS
 from raftq.protocol.treatment import Logged
 
 pytestmark = [
-    pytest.mark.skipif(sys.platform != "linux", reason="nodes measure memory in /proc"),
+    pytest.mark.fresh_processes,
+    pytest.mark.only_if(sys.platform == "linux", reason="nodes measure memory in /proc"),
     pytest.mark.timeout(DEADLINE_SECONDS + 100),
 ]
 TASKS = 1_200

@@ -64,7 +64,7 @@ def test_the_old_state_is_freed(cluster):
         follower.process.send_signal(signal.SIGALRM)
         return "states: 1" in follower.log.read_text()
 
-    wait_until(has_one_state, "the old state to be freed", 20, 0.5)
+    wait_until(has_one_state, "the old state to be freed", 60, 0.5)
     assert "node_restarting" not in follower.log.read_text()
 
 

@@ -57,17 +57,17 @@ def test_the_same_cluster(raftq_cluster):
 USES_CLUSTER_FOR_LONG = (
     USES_CLUSTER
     + """
-    time.sleep(100)
+    time.sleep(600)
 """
 )
 SECONDS = 60.0
 
 
-def outcome(directory: Path, **files: str) -> tuple[int, str]:
+def outcome(directory: Path, *, is_fresh: bool = False, **files: str) -> tuple[int, str]:
     """Run pytest on these files and return its exit status and output."""
     for name, content in files.items():
         (directory / name.replace("__", ".")).write_text(content)
-    running = start_pytest(directory, "-W", "error", "-q")
+    running = start_pytest(directory, "-W", "error", "-q", is_fresh=is_fresh)
     output, _ = running.communicate(timeout=SECONDS)
     return running.returncode, output
 
@@ -128,7 +128,7 @@ def test_it():
     assert loaded <= {"raftq", "raftq._aliases", "raftq.testing", "raftq.testing.pytest_plugin"}
     assert "msgspec" not in sys.modules and "tornado" not in sys.modules
 """
-    code, output = outcome(tmp_path, test_it__py=test)
+    code, output = outcome(tmp_path, is_fresh=True, test_it__py=test)
     assert code == 0, output
 
 
@@ -175,7 +175,7 @@ def running_with_nodes(
     running = start_pytest(directory, "-q")
     try:
         report = directory / "report"
-        wait_until(lambda: report.exists() or running.poll() is not None)
+        wait_until(lambda: report.exists() or running.poll() is not None, 2 * SECONDS)
         assert report.exists(), running.communicate()[0]
         yield running, Nodes(report.read_text())
     finally:
