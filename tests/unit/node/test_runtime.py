@@ -100,11 +100,10 @@ class Thing:
 
 @pytest.fixture(autouse=True)
 def restored() -> Iterator[None]:
-    """Leave the collector as it was."""
+    """Restore the collector's thresholds."""
     thresholds = gc.get_threshold()
     yield
     gc.set_threshold(*thresholds)
-    gc.unfreeze()
 
 
 def test_growing_heap_triggers_no_full_collection() -> None:

@@ -23,6 +23,7 @@ from raftq.worker.executors.processes import ChildOptions, ProcessExecutor
 from raftq.worker.executors.thread_bridge import LoopBridge
 
 
+@pytest.mark.fresh_processes
 @asynchronous
 async def test_child_is_reused() -> None:
     async with processes(1) as executor:
@@ -47,6 +48,7 @@ async def test_child_is_replaced_after_its_task_limit() -> None:
     assert not any(exists(pid) for pid in pids)
 
 
+@pytest.mark.fresh_processes
 @asynchronous
 async def test_child_over_its_memory_limit_is_replaced_after_the_attempt() -> None:
     async with processes(1, memory_max_bytes=200 << 20) as executor:

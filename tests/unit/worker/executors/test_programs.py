@@ -58,6 +58,7 @@ async def test_subprocesses_are_stopped_at_the_time_limit(
         assert len(lines(marker)) == 2 and running(marker) == []
 
 
+@pytest.mark.fresh_processes
 @pytest.mark.parametrize(("kind", "task"), KINDS)
 @asynchronous
 async def test_subprocesses_are_stopped_on_cancellation(

@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import pytest
+from tests.support.fork_server import Program
 
 PROGRAM = """
 import logging, logging.config, sys
@@ -38,9 +39,9 @@ if not logging.getLogger().hasHandlers():
 """
 
 
-def output(startup, later, earlier=""):
+def output(startup, later, earlier="", run=Program.run):
     program = f"{earlier}\n{PROGRAM}\n{startup}\nlogs.finish_startup()\n{later}"
-    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    ended = run([sys.executable, "-c", program], capture_output=True, text=True)
     assert ended.returncode == 0, ended.stderr
     return ended.stderr.splitlines()
 
@@ -133,7 +134,11 @@ import logging.handlers
 target = logging.FileHandler({str(file)!r}, "w")
 logging.basicConfig(handlers=[logging.handlers.MemoryHandler(100, target=target)])
 """
-    output(startup, f"with running_as(run): {configure}\n{FINISH}shop.info('flushed at exit')")
+    output(
+        startup,
+        f"with running_as(run): {configure}\n{FINISH}shop.info('flushed at exit')",
+        run=subprocess.run,
+    )
     assert file.read_text() == "flushed at exit\n"
 
 

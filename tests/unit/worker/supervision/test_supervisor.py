@@ -105,6 +105,7 @@ def test_reload_without_watchfiles_names_the_package_to_install(
         file_watching.require_watchfiles()
 
 
+@pytest.mark.slow
 @pytest.mark.only_if(sys.platform == "linux", reason="it finds processes in /proc")
 @asynchronous
 async def test_repeatedly_dying_process_is_restarted_with_backoff(
@@ -164,6 +165,7 @@ async def supervising(made: Supervisor) -> AsyncGenerator[None]:
         await within(30, running)
 
 
+@pytest.mark.slow
 @asynchronous
 async def test_process_that_holds_the_gil_forever_is_killed_and_replaced(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, tmp_path: Path
