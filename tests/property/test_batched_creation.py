@@ -3,10 +3,9 @@
 from random import Random
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 from tests.support.examples import examples
 from tests.support.state_machine.machines import START_AT_MS, effects_of, entry, task_id
+from tests.support.state_machine.samples import seeds
 
 from raftq.core.commands import readiness
 from raftq.core.machine import Machine
@@ -81,10 +80,10 @@ def apply_all(entries):
 
 
 @pytest.mark.parametrize("version", sorted(ENTRY_VERSIONS_READABLE))
-@settings(derandomize=True, max_examples=examples(30))
-@given(seed=st.integers(), batch_size=st.sampled_from([3, limits.NEW_OBJECTS_AT_ONCE]))
+@pytest.mark.parametrize("batch_size", [3, limits.NEW_OBJECTS_AT_ONCE])
+@pytest.mark.parametrize("seed", seeds(2, max(2, examples(16))))
 def test_batches_have_the_effect_of_single_tasks(version, seed, batch_size):
-    entries = list(random_entries(Random(seed), version))
+    entries = list(random_entries(Random(f"{version} {batch_size} {seed}"), version))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(limits, "TASK_NAMES_MAX", 3)
         patch.setattr(limits, "NEW_OBJECTS_AT_ONCE", batch_size)

@@ -12,6 +12,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from tests.support.examples import examples
 from tests.support.state_machine.executions import Execution, Settings
+from tests.support.state_machine.samples import sample_of
 
 from raftq.core.commands import clock, enqueue, lease, settle, task_end
 from raftq.core.machine import Machine
@@ -45,6 +46,7 @@ def test_a_correct_execution_breaks_no_rule(seed: int, world: Settings) -> None:
     assert found == [], "\n".join(map(str, found[:3]))
 
 
+@pytest.mark.extended
 def test_the_checks_take_time_in_proportion_to_the_history() -> None:
     def seconds_per_call(duration_ms: float) -> float:
         execution = Execution(1, Settings(clients=10, duration_ms=duration_ms)).run()
@@ -153,13 +155,14 @@ def _rules_found(rule: str) -> set[str]:
     return found
 
 
-@pytest.mark.parametrize("name", BROKEN)
+@pytest.mark.parametrize("name", sample_of(BROKEN, list(BROKEN)[::4]))
 def test_broken_state_machine_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, method, replacement, rule = BROKEN[name]
     monkeypatch.setattr(owner, method, replacement)
     assert rule in _rules_found(rule)
 
 
+@pytest.mark.extended
 def test_stale_read_is_detected() -> None:
     found: set[str] = set()
     for seed in range(12):

@@ -7,12 +7,11 @@ runs consist of little else, and also check that no recorded wait ever sees anot
 from random import Random
 
 import pytest
-from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.support.examples import examples
 from tests.support.state_machine.comparison import Pair, restore_layout
 from tests.support.state_machine.machines import task_id
 from tests.support.state_machine.model import steps
+from tests.support.state_machine.samples import given_sample
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits
@@ -103,8 +102,7 @@ def _read_outcomes(machine, task, joined):
         yield step.name, [(each.state, each.result, each.error, each.cause_id) for each in read]
 
 
-@settings(max_examples=examples(25), deadline=None)
-@given(seed=st.integers(0, 2**32))
+@given_sample(st.integers(0, 2**32), sample=12, total=25)
 def test_waits_for_children_match_the_model_and_never_change(seed):
     with pytest.MonkeyPatch.context() as monkeypatch:
         for name, value in _TIGHT.items():

@@ -103,6 +103,7 @@ def test_junk_is_a_request_error(decoder: str, junk: bytes) -> None:
         DECODERS[decoder](junk)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("decoder", DECODERS)
 @given(data=st.data())
 def test_damaged_bytes_give_a_message_or_a_request_error(decoder: str, data: st.DataObject) -> None:

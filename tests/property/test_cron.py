@@ -4,6 +4,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import islice, takewhile
 from zoneinfo import ZoneInfo
 
+import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from tests.support.examples import examples
@@ -62,6 +63,7 @@ def _matching_minutes(cron: str, zone: str, begin_ms: int, minutes: int) -> list
     return found
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(40), deadline=None)
 @given(_CRONS, _ZONES, _STARTS)
 def test_ticks_are_the_matching_minutes_with_the_documented_exceptions(

@@ -5,6 +5,7 @@ from random import Random
 import pytest
 from tests.support.state_machine.comparison import Pair, restore_layout
 from tests.support.state_machine.machines import task_id
+from tests.support.state_machine.samples import seeds
 
 from raftq.core.machine import Machine
 from raftq.protocol import commands
@@ -54,7 +55,7 @@ def next_command(random, world, number):
     return random.choice(often * 3 + others)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", seeds(4, 12))
 def test_calls_match_the_model_and_start_in_order(seed, monkeypatch):
     restore_layout(monkeypatch)
     random, pair, newest = Random(seed), Pair(), {}

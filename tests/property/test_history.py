@@ -15,6 +15,7 @@ from tests.support.examples import examples
 from tests.support.fakes.recorded_history import OpenStore, Recording
 from tests.support.state_machine import command_strategies as some
 from tests.support.state_machine.machines import task_id
+from tests.support.state_machine.samples import given_sample
 
 from raftq.history import tasks
 from raftq.history.messages import GetResults
@@ -105,8 +106,9 @@ def assert_equal(store, whole, *, with_counts):
         assert found[key] == expected[key], f"{key}: {found[key]}, expected {expected[key]}"
 
 
-@settings(max_examples=examples(50))
-@given(st.lists(entries, min_size=12, max_size=25), st.integers(0, 2**32))
+@given_sample(
+    st.lists(entries, min_size=12, max_size=25), st.integers(0, 2**32), sample=24, total=50
+)
 def test_any_gaps_that_are_filled_in_any_order_leave_the_same_answers(drawn, seed):
     recording, random = recording_with_a_schedule(), Random(seed)
     with stores(3) as (whole, first, second):
@@ -134,8 +136,7 @@ def test_any_gaps_that_are_filled_in_any_order_leave_the_same_answers(drawn, see
             assert_equal(second, whole, with_counts=False)
 
 
-@settings(max_examples=examples(50))
-@given(st.lists(entries, min_size=12, max_size=25))
+@given_sample(st.lists(entries, min_size=12, max_size=25), sample=24, total=50)
 def test_a_stored_outcome_equals_the_status_in_memory(drawn):
     recording, is_recorded = recording_with_a_schedule(), {}
     with stores(1) as (store,):

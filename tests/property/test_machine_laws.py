@@ -9,6 +9,7 @@ from tests.support.examples import examples
 from tests.support.state_machine import command_strategies as some
 from tests.support.state_machine.machines import effects_of, entry, task_id
 from tests.support.state_machine.play import Play
+from tests.support.state_machine.samples import given_sample
 from tests.support.values.message_strategies import messages_of
 
 from raftq.core.machine import Machine
@@ -65,14 +66,12 @@ def check_counts(play: Play) -> None:
         assert enqueued == play.machine.last_sequence
 
 
-@settings(deadline=None, max_examples=examples(80))
-@given(st.data())
+@given_sample(st.data(), sample=40, total=80)
 def test_what_was_enqueued_is_the_sum_of_all_states_after_every_entry(data: st.DataObject) -> None:
     play_on(Play(check=check_counts), data, 25)
 
 
-@settings(deadline=None, max_examples=examples(80))
-@given(st.data())
+@given_sample(st.data(), sample=40, total=80)
 def test_cancelled_or_expired_task_is_never_leased_and_has_no_result(data: st.DataObject) -> None:
     def check(play: Play) -> None:
         for task in play.tasks():
@@ -94,8 +93,7 @@ def test_cancelled_or_expired_task_is_never_leased_and_has_no_result(data: st.Da
             gone.remove(each)
 
 
-@settings(deadline=None, max_examples=examples(60))
-@given(st.data())
+@given_sample(st.data(), sample=30, total=60)
 def test_loaded_state_behaves_like_the_original(data: st.DataObject) -> None:
     play = play_in_any_role(data, 15)
     dumped = list(play.machine.dump())
@@ -138,8 +136,7 @@ def is_rejected_without_effect(play: Play, command: Command) -> bool:
     return is_rejected
 
 
-@settings(deadline=None, max_examples=examples(80))
-@given(st.data())
+@given_sample(st.data(), sample=40, total=80)
 def test_rejected_command_changes_nothing(data: st.DataObject) -> None:
     play = play_in_any_role(data, 15)
     for _ in range(8):
@@ -153,8 +150,7 @@ def test_rejected_command_changes_nothing_after_a_queue_deletion() -> None:
     assert is_rejected_without_effect(play, Cancel([task_id(9)]))
 
 
-@settings(deadline=None, max_examples=examples(60))
-@given(st.data())
+@given_sample(st.data(), sample=30, total=60)
 def test_nothing_that_can_run_waits_for_ever(data: st.DataObject) -> None:
     """With active workers and no limits, every task eventually finishes, unless it waits for a dead
     parent to be retried."""
@@ -199,8 +195,7 @@ def test_a_retry_resumes_as_many_tasks_as_were_predicted(data: st.DataObject) ->
             assert len(resumed) == len(predicted)
 
 
-@settings(deadline=None, max_examples=examples(40))
-@given(st.data())
+@given_sample(st.data(), sample=20, total=40)
 def test_durable_work_continues_after_an_upgrade_and_a_restore(data: st.DataObject) -> None:
     def check(play: Play) -> None:
         play.machine = Machine.load(play.machine.dump())
@@ -224,8 +219,7 @@ def test_durable_work_continues_after_an_upgrade_and_a_restore(data: st.DataObje
 any_entry = messages_of(Entry)
 
 
-@settings(deadline=None, max_examples=examples(200))
-@given(st.data())
+@given_sample(st.data(), sample=100, total=200)
 def test_applying_any_bytes_and_any_commands_returns(data: st.DataObject) -> None:
     machine = Machine()
     other = Machine()

@@ -19,6 +19,7 @@ from tests.support.state_machine import command_strategies as some
 from tests.support.state_machine.comparison import TIGHT, Pair, lay_out, restore_layout
 from tests.support.state_machine.machines import effects_of, entry, task_id
 from tests.support.state_machine.model import feeds, steps, topics
+from tests.support.state_machine.samples import example_counts
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits
@@ -219,13 +220,16 @@ class Comparison(RuleBasedStateMachine):
 # Long entries find the most bugs. Hypothesis shrinks a failing example before showing it.
 @pytest.mark.filterwarnings("ignore:Generating overly large repr")
 @pytest.mark.timeout(max(900, 3 * examples(200)))  # Shrinking a failing example takes minutes.
-def test_state_machine_matches_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
+@example_counts(sample=100, total=200)
+def test_state_machine_matches_the_model(
+    max_examples: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name, value in TIGHT.items():
         monkeypatch.setattr(limits, name, value)
     restore_layout(monkeypatch)
     run_state_machine_as_test(
         Comparison,
-        settings=settings(max_examples=examples(200), stateful_step_count=40, deadline=None),
+        settings=settings(max_examples=max_examples, stateful_step_count=40, deadline=None),
     )
 
 

@@ -6,6 +6,7 @@ from tests.support.examples import examples
 from tests.support.state_machine import command_strategies as some
 from tests.support.state_machine.machines import task_id
 from tests.support.state_machine.play import Play
+from tests.support.state_machine.samples import given_sample
 
 from raftq.protocol.commands import (
     Ack,
@@ -44,8 +45,7 @@ def check_one_at_a_time(play: Play) -> None:
     assert all(count == 1 for count in runs_of(play).values())
 
 
-@settings(deadline=None, max_examples=examples(60))
-@given(st.data())
+@given_sample(st.data(), sample=30, total=60)
 def test_at_most_one_task_of_an_order_key_is_run(data: st.DataObject) -> None:
     play = Play(check=check_one_at_a_time)
     for _ in range(data.draw(st.integers(1, 25))):

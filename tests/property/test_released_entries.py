@@ -24,6 +24,7 @@ from tests.support.state_machine.command_strategies import (
     OF_STEPS,
     OF_TOPICS,
 )
+from tests.support.state_machine.samples import sample_of
 
 from raftq.core.commands import settle
 from raftq.core.machine import Machine
@@ -74,7 +75,11 @@ def first_difference(history: History) -> Entry | str | None:
     return None if machine.content_hash() == history.content_hash else "the state is another one"
 
 
-@pytest.mark.parametrize("recording", RECORDINGS, ids=lambda path: path.stem)
+@pytest.mark.parametrize(
+    "recording",
+    sample_of(RECORDINGS, RECORDINGS[::3], pytest.mark.slow),
+    ids=lambda path: path.stem,
+)
 def test_released_entries_keep_their_recorded_effect(
     recording: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -83,6 +88,7 @@ def test_released_entries_keep_their_recorded_effect(
         assert first_difference(history) is None
 
 
+@pytest.mark.slow
 def test_recordings_cover_every_command() -> None:
     for recording in RECORDINGS:
         entries = [decode_entry(each.entry) for one in read(recording) for each in one.steps]

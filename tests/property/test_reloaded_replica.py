@@ -13,6 +13,7 @@ from tests.support.examples import examples
 from tests.support.state_machine.comparison import lay_out, restore_layout
 from tests.support.state_machine.generated_logs import GeneratedLog
 from tests.support.state_machine.machines import effects_of
+from tests.support.state_machine.samples import seeds
 from tests.support.state_machine.state_fields import DERIVED, StateComparison
 
 from raftq.core.machine import Machine
@@ -99,16 +100,18 @@ def run_log(seed):
 run_log_once = cache(run_log)
 
 
-@pytest.mark.parametrize("seed", range(max(len(USUAL_SEEDS), examples(50))))
+@pytest.mark.parametrize("seed", seeds(10, max(len(USUAL_SEEDS), examples(50)), pytest.mark.slow))
 def test_reloaded_replica_equals_the_running_one(seed):
     (run_log_once if seed in USUAL_SEEDS else run_log)(seed)
 
 
+@pytest.mark.slow
 def test_every_command_succeeds_in_some_log():
     succeeded = set().union(*[run_log_once(seed)[0] for seed in USUAL_SEEDS])
     assert [kind for kind in {*LOGGED, *get_args(Command)} if kind not in succeeded] == []
 
 
+@pytest.mark.slow
 def test_every_field_is_restored_or_declared_as_derived():
     """A field that has one value in all logs would compare equal even if a snapshot omitted it."""
     logs = [run_log_once(seed)[1] for seed in USUAL_SEEDS]

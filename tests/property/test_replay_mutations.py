@@ -21,6 +21,7 @@ from tests.support.oracle.programs import (
     Try,
     Wait,
 )
+from tests.support.state_machine.samples import sample_of
 
 STEP = (Step(),)
 FAILURE = (Step(FOREVER),)
@@ -102,8 +103,21 @@ PROGRAMS = {
 }
 
 
-@pytest.mark.parametrize("name", MUTATIONS)
-def test_the_oracle_fails_only_while_a_rule_is_disabled(name):
+SAMPLE = list(MUTATIONS)[::6]
+DISTINCT_PROGRAMS = {repr(program): name for name, program in PROGRAMS.items()}
+
+
+def test_every_mutation_has_a_program():
+    assert set(MUTATIONS) == set(PROGRAMS)
+
+
+@pytest.mark.parametrize("name", DISTINCT_PROGRAMS.values())
+def test_the_oracle_passes_while_every_rule_is_enabled(name):
     in_memory.run_at_every_point(PROGRAMS[name])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", sample_of(MUTATIONS, SAMPLE))
+def test_the_oracle_fails_while_a_rule_is_disabled(name):
     with MUTATIONS[name](), pytest.raises(Violation):
         in_memory.run_at_every_point(PROGRAMS[name])

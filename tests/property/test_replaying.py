@@ -3,11 +3,10 @@
 from pathlib import Path
 from typing import Final, get_args
 
-from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.support.examples import examples
 from tests.support.state_machine import command_strategies as some
 from tests.support.state_machine.play import Play
+from tests.support.state_machine.samples import given_sample
 
 from raftq.consensus.raft.entry_versions import ENTRY_COMMAND
 from raftq.consensus.state_machine.offline import replay_directory
@@ -62,8 +61,7 @@ def test_every_command_can_be_drawn() -> None:
     assert set(some.KINDS) == set(KINDS)
 
 
-@settings(deadline=None, max_examples=examples(80))
-@given(st.data())
+@given_sample(st.data(), sample=24, total=80)
 def test_replaying_the_log_reproduces_the_state(data: st.DataObject) -> None:
     node = Node()
     play = Play(node)

@@ -1,7 +1,6 @@
 """Generated durable tasks behave like one uninterrupted run, whatever fault happens wherever."""
 
 import pytest
-from hypothesis import given, settings
 from tests.support.oracle import in_memory, strategies
 from tests.support.oracle.programs import (
     FOREVER,
@@ -14,16 +13,16 @@ from tests.support.oracle.programs import (
     Try,
     Wait,
 )
+from tests.support.state_machine.samples import given_sample
 
 
-@settings(max_examples=6 * settings().max_examples)
-@given(strategies.programs())
+@given_sample(strategies.programs(), sample=240, total=600)
 def test_programs_match_the_interpreter_under_many_faults(program):
     in_memory.run_at_some_points(program)
 
 
-@settings(max_examples=settings().max_examples // 4)
-@given(strategies.programs())
+@pytest.mark.slow
+@given_sample(strategies.programs(), sample=12, total=25)
 def test_programs_match_the_interpreter_with_each_fault_at_each_point(program):
     in_memory.run_at_every_point(program)
 

@@ -14,6 +14,7 @@ from tests.support.oracle.programs import (
     Try,
     Wait,
 )
+from tests.support.state_machine.samples import sample_of
 
 pytestmark = pytest.mark.slow
 
@@ -42,13 +43,15 @@ def test_the_oracle_finds_the_wrong_replays_of_the_release(release):
     }
 
 
+@pytest.mark.extended
 def test_generated_programs_find_wrong_replays_of_the_release(release):
     verdicts = on_release.verdicts(release, strategies.sample("released", 0, 100), False)
     assert 0 < sum(verdict.broken_rule is not None for verdict in verdicts) < len(verdicts)
 
 
-def test_programs_without_caught_step_failures_keep_their_effects(release):
-    programs = strategies.sample("compatible", 0, 150)
+@pytest.mark.parametrize("count", sample_of([40, 150], [40]))
+def test_programs_without_caught_step_failures_keep_their_effects(release, count):
+    programs = strategies.sample("compatible", 0, count)
     for program, old in zip(programs, on_release.verdicts(release, programs, False), strict=True):
         assert old.broken_rule is None, program
         assert on_release.verdict(program, with_faults=False) == old, program

@@ -17,6 +17,7 @@ from tests.support.examples import examples
 from tests.support.state_machine import command_strategies as some
 from tests.support.state_machine.machines import START_AT_MS, effects_of, entry, task_id
 from tests.support.state_machine.play import Play
+from tests.support.state_machine.samples import given_sample
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits
@@ -107,12 +108,12 @@ class Replicas:
         self._is_reading = False
 
 
-@settings(derandomize=True, max_examples=examples(80))
-@given(some.mixes.flatmap(histories_of))
+@given_sample(some.mixes.flatmap(histories_of), sample=30, total=80)
 def test_reads_and_snapshots_do_not_change_what_entries_do(drawn):
     check_history(drawn)
 
 
+@pytest.mark.slow
 @settings(derandomize=True, max_examples=examples(20))
 @given(some.roles, histories_of(some.in_groups))
 def test_reads_and_snapshots_do_not_change_what_entries_do_in_an_installation(role, drawn):

@@ -5,6 +5,7 @@ from random import Random
 import pytest
 from tests.support.state_machine.comparison import Pair, restore_layout
 from tests.support.state_machine.machines import Driver, task_id
+from tests.support.state_machine.samples import seeds
 
 from raftq.core.machine import Machine
 from raftq.protocol import commands, limits
@@ -57,7 +58,7 @@ def next_command(random, machine, number):
     return random.choice(often * 4 + sometimes * 2 + rarely)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", seeds(4, 12))
 def test_deaths_and_retries_match_the_model(seed, monkeypatch):
     restore_layout(monkeypatch)
     random, pair = Random(seed), Pair()
@@ -69,7 +70,7 @@ def test_deaths_and_retries_match_the_model(seed, monkeypatch):
         assert len({each.content_hash() for each in pair.replicas}) == 1
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", seeds(4, 12))
 def test_no_task_is_leased_before_its_parents_finish_however_slowly_they_notify(seed, monkeypatch):
     monkeypatch.setattr(limits, "CHILDREN_PER_ENTRY_MAX", 1)
     random, driver = Random(seed), Driver()

@@ -2,6 +2,7 @@
 
 import unicodedata
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.examples import examples
@@ -37,6 +38,7 @@ def test_a_string_argument_is_found_by_its_own_text(text, other):
     assert searched(calls, spellings) == {each: [0, 1, 2, 3, 4] for each in spellings}
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(40))
 @given(st.lists(st.tuples(values, values), min_size=1, max_size=8), st.lists(texts, max_size=5))
 def test_waiting_and_finished_tasks_give_the_same_answer(pairs, queries):

@@ -6,6 +6,7 @@ from tests.support.examples import examples
 from tests.support.state_machine import command_strategies as some
 from tests.support.state_machine.machines import task_id
 from tests.support.state_machine.play import Play
+from tests.support.state_machine.samples import given_sample
 
 from raftq.protocol.commands import Enqueue
 from raftq.protocol.fields import OnConflict, TaskState
@@ -28,8 +29,7 @@ def check_one_live(play: Play) -> None:
     assert len(keys) == len(set(keys))
 
 
-@settings(deadline=None, max_examples=examples(80))
-@given(st.data())
+@given_sample(st.data(), sample=30, total=80)
 def test_at_most_one_live_task_has_a_unique_key(data: st.DataObject) -> None:
     play = Play(check=check_one_live)
     for _ in range(data.draw(st.integers(1, 25))):

@@ -1,6 +1,7 @@
 """Generated models, dataclasses and unions arrive with their classes and their set fields."""
 
 import pytest
+from tests.support.state_machine.samples import seeds
 from tests.support.values.generated_values import Generator, described
 
 from raftq import App, current
@@ -8,7 +9,7 @@ from raftq import App, current
 pytestmark = pytest.mark.filterwarnings("error::raftq.ArgumentChangedWarning")
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", seeds(12, 40))
 def test_a_value_arrives_equal_through_arguments_results_steps_and_signals(seed):
     annotation, make = Generator(seed).any()
     app, arrived = App(), {}

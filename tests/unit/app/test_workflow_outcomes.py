@@ -62,6 +62,7 @@ def test_a_join_of_no_members_gets_an_empty_list() -> None:
         assert shop.app.enqueue_many([]) == []
 
 
+@pytest.mark.slow
 def test_a_join_of_more_members_than_a_task_can_have_parents_gets_them_in_order() -> None:
     shop = Shop()
 
@@ -76,14 +77,17 @@ def test_a_join_of_more_members_than_a_task_can_have_parents_gets_them_in_order(
 
 
 @pytest.mark.parametrize("policy", ["cancel", "run"])
-def test_a_large_join_keeps_the_policy_of_its_task(policy: Any) -> None:
+def test_a_large_join_keeps_the_policy_of_its_task(
+    policy: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "PARENTS_MAX", 10)
     shop = Shop()
 
     @shop.app.task(on_parent_failure=policy)
     def missing(numbers: list[int | None]) -> int:
         return numbers.count(None)
 
-    members = [shop.fail.s(), *(shop.one.s(n) for n in range(1_000))]
+    members = [shop.fail.s(), *(shop.one.s(n) for n in range(limits.PARENTS_MAX))]
     with shop.app.testing() as testing:
         job = shop.app.group(members).join(missing.s()).enqueue()
         testing.run_pending(fail_fast=False)

@@ -48,6 +48,7 @@ def command_paths() -> list[list[str]]:
     return paths
 
 
+@pytest.mark.slow
 def test_help_shows_no_python_types() -> None:
     for path in command_paths():
         ended = raftq_inside(*path, "--help")

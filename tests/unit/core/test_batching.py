@@ -4,6 +4,7 @@ from random import Random
 
 import pytest
 from tests.support.state_machine.machines import LEASE_MS, Driver, task_id
+from tests.support.state_machine.samples import seeds
 
 from raftq.protocol.commands import (
     Ack,
@@ -60,7 +61,7 @@ def _commands(random: Random, turn: int) -> list[Command]:
     return [*some, rest, *leases, failed, Cancel([task_id(first)]), *acks]
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", seeds(3, 10))
 def test_commands_have_the_same_effect_in_one_entry_as_in_separate_entries(seed: int) -> None:
     random, together, alone = Random(seed), Driver(), Driver()
     changes = QueueChanges(concurrency=random.choice((None, 25)), ageing_ms=random.choice((0, 1)))

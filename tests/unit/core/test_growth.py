@@ -2,6 +2,7 @@
 
 import pytest
 from tests.support.state_machine.machines import LEASE_MS, Driver, task_id
+from tests.support.state_machine.samples import sample_of
 
 from raftq.core.queues.timers import LeaseTimers
 from raftq.core.state.table import Table
@@ -30,15 +31,16 @@ def driver() -> Driver:
     return driver
 
 
-def test_a_hundred_thousand_cycles_leave_nothing_but_their_outcomes(
-    driver: Driver, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("rounds", sample_of([500, 1_000], [500]))
+def test_many_cycles_leave_nothing_but_their_outcomes(
+    rounds: int, driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "RESULTS_KEPT_MAX", 1_000)
     monkeypatch.setattr(limits, "RETRY_MEMORY_MS", 0)
     monkeypatch.setattr(limits, "TOMBSTONES_KEPT_MAX", 5_000)
     monkeypatch.setattr(limits, "TOMBSTONE_MS_MIN", 0)
     size = 100
-    for cycle in range(1_000):
+    for cycle in range(rounds):
         start = cycle * size + 1
         driver.apply(
             Enqueue("q", [NewTask(task_id(start + offset), b"x") for offset in range(size)]),
@@ -49,7 +51,7 @@ def test_a_hundred_thousand_cycles_leave_nothing_but_their_outcomes(
     driver.apply()
     driver.machine.check_invariants()
     table = _table(driver)
-    assert driver.machine.queue("q").counts["done"] == 100_000
+    assert driver.machine.queue("q").counts["done"] == rounds * size
     assert len(table.tasks) == len(table.outcomes) == 1_000 and len(table.tasks.rows) == 0
     objects = 1_000 - len(table.tasks.packed_outcomes)
     assert len(table.tasks.objects) == len(table.by_token) == objects

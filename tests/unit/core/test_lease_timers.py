@@ -3,6 +3,7 @@
 from random import Random
 
 import pytest
+from tests.support.state_machine.samples import seeds
 
 from raftq.core.queues.timers import LeaseTimers
 from raftq.core.tasks.task import LeaseRecord, TaskRecord
@@ -44,7 +45,7 @@ class Leases:
         return task.token
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", seeds(3, 20))
 def test_leases_expire_by_deadline_and_then_by_token(seed: int) -> None:
     random, leases, now_ms = Random(seed), Leases(), 0
     for _ in range(2_000):

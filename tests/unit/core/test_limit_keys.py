@@ -5,6 +5,7 @@ from random import Random
 
 import msgspec
 import pytest
+from tests.support.state_machine.samples import seeds
 
 from raftq.core.state.limit_keys import NO_LIMIT, LimitKeys, LimitRow
 from raftq.protocol import limits
@@ -151,7 +152,7 @@ def _do_something(owner: Owner, random: Random, *, sets_limits: bool) -> None:
             owner.pass_time(random.choice((0, 1, 1, 3, 20)))
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", seeds(15, 40))
 def test_no_parked_task_is_stranded(seed: int) -> None:
     random = Random(seed)
     owner = Owner(_some_limit(random))

@@ -3,6 +3,7 @@
 from random import Random
 
 import pytest
+from tests.support.state_machine.samples import seeds
 
 from raftq.core.queues.line import ReadyLine
 from raftq.core.queues.timers import StartTimers
@@ -31,7 +32,7 @@ def _assert_equal(line: ReadyLine, model: ListedLine) -> None:
 
 
 @pytest.mark.parametrize("removing", [0, 1, 4, 12])
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", seeds(2, 6))
 def test_line_yields_all_its_tasks_with_returned_ones_first(seed: int, removing: int) -> None:
     random, line, model = Random(seed), ReadyLine(), ListedLine()
     gone: list[int] = []
@@ -178,7 +179,7 @@ def test_tasks_start_by_time_and_then_by_sequence_number() -> None:
     assert len(starts) == 0 and starts.next_ms() is None and starts.pop_due(2**60) == 0
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", seeds(2, 6))
 def test_task_removed_from_the_start_timers_does_not_start(seed: int) -> None:
     random, starts = Random(seed), StartTimers()
     entries: set[tuple[int, int]] = set()

@@ -15,6 +15,7 @@ from msgspec import Raw, json, msgpack, structs
 from tests.support.fakes.recorded_history import KEPT_MS, OpenStore, Recording
 from tests.support.real_nodes.history import payload
 from tests.support.state_machine.machines import task_id
+from tests.support.state_machine.samples import seeds
 
 from raftq.client.consuming.foreign import wrap
 from raftq.history import blocks, call_columns, database, tasks, transfer
@@ -237,7 +238,7 @@ def compare(seed, directory):
             assert_same_answers(each, reference, workload)
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", seeds(1, 2))
 def test_blocks_and_rows_give_the_same_answers_also_after_copies_and_retention(seed, tmp_path):
     compare(seed, tmp_path)
 

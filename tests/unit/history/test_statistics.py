@@ -142,6 +142,7 @@ def test_the_shorter_retention_of_a_release_is_remembered(open_store, recording)
     assert (copy.status.gaps, copy.status.statistics_lost_until_ms) == ([], expected)
 
 
+@pytest.mark.slow
 def test_statistics_that_the_size_limit_removes_count_as_lost(open_store, recording):
     store = open_store(bytes_max=1)
     recording.finish([1])

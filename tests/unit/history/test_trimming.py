@@ -6,6 +6,7 @@ import pytest
 from msgspec import Raw
 from tests.support.real_nodes.history import traced
 from tests.support.state_machine.machines import task_id
+from tests.support.state_machine.samples import sample_of
 
 from raftq.history import messages, tasks, trimming
 from raftq.history.messages import AddNote, Batch, EntryChanges, GetNotes, GetResults, encode
@@ -126,7 +127,7 @@ FLOODS = {
 }
 
 
-@pytest.mark.parametrize("what", FLOODS)
+@pytest.mark.parametrize("what", sample_of(FLOODS, list(FLOODS)[:2], pytest.mark.slow))
 def test_the_rare_survives_a_flood(store, what):
     expected = rare_answers(store)
     flood(store, FLOODS[what])

@@ -272,6 +272,7 @@ BOMB = b"\xdc\x00\xfe" + HOLLOW * 254
 """Sixteen million empty arrays in 16 MiB: as Python objects they would take a GiB."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["enqueue", "lease", "ack", "cluster", "hello", "nothing", None])
 @pytest.mark.parametrize("where", ["params", "field", "item"])
 def test_a_request_of_nothing_but_arrays_takes_no_more_memory_than_its_bytes(

@@ -1,6 +1,7 @@
 """The journal after power cuts at every byte, and the proof that a missing sync is noticed."""
 
 import pytest
+from tests.support.state_machine.samples import sample_of
 from tests.unit.storage.crash_search import (
     Check,
     call_sites,
@@ -69,6 +70,7 @@ def test_a_power_cut_at_any_byte_leaves_everything_durable_and_nothing_else() ->
     assert search(_run_everything, outcomes=1) is None
 
 
+@pytest.mark.slow
 def test_a_power_cut_at_any_byte_of_padded_segments_leaves_everything_durable() -> None:
     assert search(lambda disk: _run_everything(disk, 8_000), outcomes=1) is None
 
@@ -104,6 +106,6 @@ def test_every_sync_of_the_journal_is_listed() -> None:
     assert call_sites(_run_everything) == SYNCS.keys()
 
 
-@pytest.mark.parametrize("site", SYNCS)
+@pytest.mark.parametrize("site", sample_of(SYNCS, ["run.sync"]))
 def test_a_missing_sync_is_caught(site: str) -> None:
     assert search(_run_everything, outcomes=40, lie=site) is not None
