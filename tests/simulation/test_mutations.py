@@ -9,10 +9,10 @@ import subprocess
 import sys
 
 import pytest
-from tests.support.examples import variants
+from tests.support.examples import marked
 from tests.support.faults.mutated import NAME_VARIABLE
 
-from raftq.selftest.simulation.mutations import MUTATIONS, UNSEEN
+from raftq.selftest.simulation.mutations import MUTATIONS, UNSEEN, mutated
 from raftq.selftest.simulation.runner import RunSpec, play
 
 SEEDS: dict[str, tuple[str, int, int]] = {
@@ -91,7 +91,6 @@ SEEDS: dict[str, tuple[str, int, int]] = {
     "whole-dump": ("lagging", 3, 0),
     "determinism": ("calm", 3, 0),
     "members-one-at-a-time": ("hasty", 5, 4),
-    "members-own-term": ("membership", 3, 0),
     "learners-count": ("learners-word", 3, 0),
     "list-in-log": ("membership", 3, 1),
     "probation": ("forgetful", 3, 0),
@@ -183,9 +182,18 @@ SEEDS: dict[str, tuple[str, int, int]] = {
     "group-batch-outcomes": ("group-work-hosts", 3, 0),
     "group-batch-split": ("group-work-hosts", 3, 0),
 }
+SAMPLE = (
+    *("journal-sync", "vote-sync", "commit-clamp", "read-barrier", "fencing", "enqueue-once"),
+    *("determinism", "order-key", "step-once", "group-keys"),
+)
+"""CI runs these, which need different checks. `make test-all` runs the others."""
+
+pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("mutation", variants(*SEEDS))
+@pytest.mark.parametrize(
+    "mutation", [*SAMPLE, *marked(pytest.mark.extended, sorted(SEEDS.keys() - SAMPLE))]
+)
 def test_mutation_is_caught(mutation: str) -> None:
     report = play(RunSpec(*SEEDS[mutation], mutation), first_only=True)
     hunt = f"`raftq sim --mutate {mutation}` finds another seed for SEEDS"
@@ -197,6 +205,12 @@ def test_mutation_is_caught(mutation: str) -> None:
     assert MUTATIONS[mutation].rule in ("", *report.rules), f"{report.violations}. {hunt}"
 
 
+@pytest.mark.parametrize("mutation", MUTATIONS)
+def test_mutation_patches_code_that_exists(mutation: str) -> None:
+    with mutated(mutation):
+        pass  # Entering raises if an attribute has been renamed or removed.
+
+
 def test_every_simulated_mutation_has_a_seed() -> None:
     assert set(SEEDS) == {name for name, known in MUTATIONS.items() if not known.not_shown_because}
     assert not set(SEEDS) & set(UNSEEN)
@@ -205,6 +219,7 @@ def test_every_simulated_mutation_has_a_seed() -> None:
 NOT_IN_RUNS = {name: known for name, known in MUTATIONS.items() if known.not_shown_because}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mutation", NOT_IN_RUNS)
 def test_mutation_that_no_simulation_reveals_fails_a_unit_test(mutation: str) -> None:
     command = [sys.executable, "-m", "pytest", "-q", "-p", "tests.support.faults.mutated"]

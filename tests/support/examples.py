@@ -17,5 +17,10 @@ def examples(usual: int) -> int:
 
 def variants(first, *others):
     """Return the cases of a slow test: `make test` runs the first, `make test-slow` the rest."""
-    spread = (each if isinstance(each, tuple) else (each,) for each in others)
-    return [first, *(pytest.param(*each, marks=pytest.mark.slow) for each in spread)]
+    return [first, *marked(pytest.mark.slow, others)]
+
+
+def marked(mark, cases):
+    """Return the cases of a test, each with a mark."""
+    spread = (case if isinstance(case, tuple) else (case,) for case in cases)
+    return [pytest.param(*values, marks=mark) for values in spread]

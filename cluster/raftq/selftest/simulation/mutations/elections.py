@@ -107,13 +107,13 @@ def _wall_max() -> list[Patch]:
 
 
 def _votes_once() -> list[Patch]:
-    def none_seen(self: Inside) -> set[tuple[int, str]]:
-        return set()
+    incoming: Inside = original(Guard, "incoming")
 
-    def discard(self: Inside, seen: object) -> None:
-        pass
+    def without_memory(self: Inside, peer: str, message: Inside) -> None:
+        self._votes_seen.clear()
+        incoming(self, peer, message)
 
-    return [(Guard, "_votes_seen", property(none_seen, discard))]
+    return [(Guard, "incoming", without_memory)]
 
 
 def _cluster_time() -> list[Patch]:

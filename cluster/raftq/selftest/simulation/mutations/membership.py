@@ -32,13 +32,7 @@ def _own_term_first() -> list[Patch]:
     def may_change(self: Inside) -> bool:
         return bool(self._engine.is_leader and self._membership.is_settled)
 
-    def leads(self: Inside) -> bool:
-        return bool(self._engine.is_leader)
-
-    return [
-        (Leadership, "may_change_members", may_change),
-        (Leadership, "is_leader", property(leads, lambda _self, _leads: None)),
-    ]
+    return [(Leadership, "may_change_members", may_change)]
 
 
 def _learners_count() -> list[Patch]:
@@ -163,6 +157,8 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "a new leader changes the members before an entry of its term is committed",
         _own_term_first,
         ("membership",),
+        not_shown_because="a new leader accepts no request before that entry is applied",
+        shown_by="tests/unit/consensus/test_new_leader.py::test_members_stay_fixed",
     ),
     "learners-count": Mutation(
         "a learner's answers count like a voter's", _learners_count, ("learners-word",)
