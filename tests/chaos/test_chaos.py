@@ -10,7 +10,6 @@ from typing import Any, Final
 
 import pytest
 from tests.support.documentation.manual import Page
-from tests.support.examples import variants
 from tests.support.real_nodes.clusters import ENVIRONMENT, raftq, wait_until
 
 from raftq.selftest.chaos.faults import FAULTS, SHORT
@@ -40,7 +39,16 @@ def skip_if_left_out(report: dict[str, Any]) -> None:
         pytest.skip(f"{name} {reason}")
 
 
-@pytest.mark.parametrize("fault", variants(*SHORT, "power-cut-compacted"))
+def test_killing_nodes_loses_no_task(tmp_path: Path) -> None:
+    code, report = chaos("--loopback", "--fault", "kill-leader", "--keep", str(tmp_path))
+    (played,) = report["rounds"]
+    assert (played["lost"], played["violations"], code) == (0, [], 0), played["evidence"]
+    assert played["enqueued"] > 0 and played["history_records"] > 0
+    assert played["history_gaps"] == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", sorted({*SHORT, "power-cut-compacted"} - {"kill-leader"}))
 def test_guarantees_hold_under_fault(fault: str, tmp_path: Path) -> None:
     code, report = chaos("--fault", fault, "--keep", str(tmp_path))
     skip_if_left_out(report)
@@ -51,7 +59,7 @@ def test_guarantees_hold_under_fault(fault: str, tmp_path: Path) -> None:
     assert played["history_gaps"] == 0
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_records_that_a_history_loses_silently_are_detected(tmp_path: Path) -> None:
     code, report = chaos("--fault", "history-lies", "--keep", str(tmp_path))
     assert (code, report["rounds"][0]["rules"]) == (1, ["history-missing"])
@@ -96,6 +104,7 @@ def test_lying_fsync_is_detected_and_evidence_is_kept(tmp_path: Path) -> None:
     assert list(evidence.glob("n1/data/journal/*.segment"))
 
 
+@pytest.mark.slow
 def test_faults_that_need_namespaces_are_skipped_with_a_reason() -> None:
     faults = ("partition-leader", "power-cut-all")
     ended = raftq("chaos", "--loopback", "--json", *(f"--fault={fault}" for fault in faults))
@@ -105,11 +114,13 @@ def test_faults_that_need_namespaces_are_skipped_with_a_reason() -> None:
     assert tuple(report["left_out"]) == faults
 
 
+@pytest.mark.slow
 def test_unknown_fault_is_rejected_by_name() -> None:
     ended = raftq("chaos", "--fault", "kill-laeder")
     assert ended.code == 2 and "kill-laeder" in ended.err
 
 
+@pytest.mark.slow
 def test_every_fault_is_explained() -> None:
     listed = raftq("chaos", "--list").out
     page = Page("development/chaos.md").text

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from raftq.protocol.groups import PreferLeader
 from raftq.selftest.simulation.harness.cluster import SimPlan, run_scenario
 from raftq.selftest.simulation.scenarios.cluster_faults import others, the_leader
@@ -9,6 +11,7 @@ from raftq.selftest.simulation.scenarios.operator import Operator
 from raftq.server import preferred_leader
 
 
+@pytest.mark.slow
 def test_the_preferred_member_leads_again_after_its_restart(monkeypatch):
     monkeypatch.setattr(preferred_leader, "HEALTHY_SECONDS", 1)
     led = []

@@ -6,9 +6,19 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.support.examples import variants
+from tests.support.examples import marked
 
 REPLAY = Path(__file__).with_name("replay.py")
+MORE_SCENARIOS = (
+    "flapping",
+    "lagging-power",
+    "rolling-restart",
+    "group-restored",
+    "group-answers",
+    "recalls",
+)
+
+pytestmark = pytest.mark.slow
 
 
 def replayed(scenario: str, seed: str, hash_seed: str, clock_rate: str = "1") -> bytes:
@@ -23,23 +33,13 @@ def replayed(scenario: str, seed: str, hash_seed: str, clock_rate: str = "1") ->
     return finished.stdout
 
 
-@pytest.mark.parametrize(
-    "scenario",
-    variants(
-        "mixed",
-        "flapping",
-        "lagging-power",
-        "rolling-restart",
-        "group-restored",
-        "group-answers",
-        "recalls",
-    ),
-)
+@pytest.mark.parametrize("scenario", ["mixed", *marked(pytest.mark.extended, MORE_SCENARIOS)])
 def test_a_seed_gives_the_same_run_in_every_process(scenario: str) -> None:
     first = replayed(scenario, "replay", "1")
     assert first.count(b"\n") > 1_000
     assert replayed(scenario, "replay", "2", clock_rate="1000") == first
 
 
+@pytest.mark.extended
 def test_another_seed_gives_another_run() -> None:
     assert replayed("calm", "one", "1") != replayed("calm", "two", "1")

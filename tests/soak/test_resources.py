@@ -46,7 +46,7 @@ def test_a_restarted_process_has_a_warm_up_of_its_own():
     assert verdicts(lambda minute: 5 * minute, start=30) == []
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="The sampler reads /proc.")
+@pytest.mark.only_if(sys.platform == "linux", reason="The sampler reads /proc.")
 def test_every_resource_of_a_leaking_process_is_found(tmp_path):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-c", LEAKING], cwd=tmp_path, **pipes) as process:

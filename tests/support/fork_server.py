@@ -24,6 +24,7 @@ import threading
 import time
 from contextlib import suppress
 from multiprocessing.connection import Connection, wait
+from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
 from setproctitle import setproctitle
@@ -314,7 +315,8 @@ def _execute(request):
         case [script, *_]:
             search(os.path.dirname(os.path.realpath(script)))
             sys.argv = request.program
-            runpy.run_path(os.path.abspath(script), run_name="__main__")
+            main.__file__ = os.path.abspath(script)
+            exec(compile(Path(script).read_bytes(), main.__file__, "exec"), vars(main))
 
 
 def _exit_quickly(status):

@@ -11,6 +11,11 @@ import sys
 from contextlib import suppress
 from functools import cache
 
+from raftq import local_cluster
+
+product_free_ports = local_cluster.free_ports
+"""The original, which `tests/conftest.py` replaces."""
+
 _PORTS = range(61_000, 65_536) if sys.platform == "linux" else range(33_000, 49_000)
 _RANGE_SIZE = 280
 

@@ -1,6 +1,7 @@
 """The generated pages of docs/reference are up to date."""
 
 import re
+from functools import cache
 
 import pytest
 import typer
@@ -10,24 +11,26 @@ from tests.tidy.reference import DIRECTORY, pages, readable
 from raftq.cli.commands import build
 from raftq.protocol.errors import ERRORS_BY_CODE
 
+made_pages = cache(pages)
 
-@pytest.mark.parametrize("name", sorted(pages()))
+
+@pytest.mark.parametrize("name", sorted(made_pages()))
 def test_a_generated_page_is_up_to_date(name: str) -> None:
     written = (DIRECTORY / name).read_text()
-    assert written == pages()[name], "stale: run `python -m tests.tidy.reference`"
+    assert written == made_pages()[name], "stale: run `python -m tests.tidy.reference`"
 
 
 def test_pages_do_not_depend_on_when_and_where_they_are_made() -> None:
-    assert pages() == pages()
-    assert "/home/" not in str(pages()) and not re.search(r"shell-\d", pages()["cli.md"])
+    assert pages() == made_pages()
+    assert "/home/" not in str(made_pages()) and not re.search(r"shell-\d", made_pages()["cli.md"])
 
 
 def test_every_error_and_command_is_explained() -> None:
-    text = pages()["errors.md"]
+    text = made_pages()["errors.md"]
     assert all(f"`{code}`" in text for code in ERRORS_BY_CODE)
     commands = typer.main.get_command(build()).commands
     for name, command in commands.items():
-        assert (f"## raftq {name}" in pages()["cli.md"]) != command.hidden, name
+        assert (f"## raftq {name}" in made_pages()["cli.md"]) != command.hidden, name
 
 
 @pytest.mark.parametrize(
@@ -44,5 +47,5 @@ def test_a_limit_is_shown_in_its_largest_exact_unit(name: str, value: int, shown
 
 
 def test_every_note_belongs_to_an_existing_route() -> None:
-    text = " ".join(pages()["http-api.md"].split())
+    text = " ".join(made_pages()["http-api.md"].split())
     assert [route for route, note in NOTES.items() if note not in text] == []
