@@ -38,6 +38,7 @@ WORLDS = st.builds(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(60), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.integers(0, 2**32), WORLDS)
 def test_a_correct_execution_breaks_no_rule(seed: int, world: Settings) -> None:
@@ -155,6 +156,7 @@ def _rules_found(rule: str) -> set[str]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sample_of(BROKEN, list(BROKEN)[::4]))
 def test_broken_state_machine_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, method, replacement, rule = BROKEN[name]

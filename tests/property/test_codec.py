@@ -46,6 +46,7 @@ def test_reply_survives_a_round_trip(reply: Reply) -> None:
     assert codec.decode_reply(codec.encode(reply)) == reply
 
 
+@pytest.mark.slow
 @given(entries)
 def test_entry_survives_a_round_trip(entry: Entry) -> None:
     ours = Entry(ENTRY_VERSION, entry.lease_advance_ms, entry.wall_at_ms, entry.commands)

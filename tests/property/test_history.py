@@ -106,6 +106,7 @@ def assert_equal(store, whole, *, with_counts):
         assert found[key] == expected[key], f"{key}: {found[key]}, expected {expected[key]}"
 
 
+@pytest.mark.slow
 @given_sample(
     st.lists(entries, min_size=12, max_size=25), st.integers(0, 2**32), sample=24, total=50
 )

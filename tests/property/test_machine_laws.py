@@ -3,6 +3,7 @@
 from contextlib import suppress
 
 import msgspec
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.examples import examples
@@ -66,11 +67,13 @@ def check_counts(play: Play) -> None:
         assert enqueued == play.machine.last_sequence
 
 
+@pytest.mark.slow
 @given_sample(st.data(), sample=40, total=80)
 def test_what_was_enqueued_is_the_sum_of_all_states_after_every_entry(data: st.DataObject) -> None:
     play_on(Play(check=check_counts), data, 25)
 
 
+@pytest.mark.slow
 @given_sample(st.data(), sample=40, total=80)
 def test_cancelled_or_expired_task_is_never_leased_and_has_no_result(data: st.DataObject) -> None:
     def check(play: Play) -> None:
@@ -93,6 +96,7 @@ def test_cancelled_or_expired_task_is_never_leased_and_has_no_result(data: st.Da
             gone.remove(each)
 
 
+@pytest.mark.slow
 @given_sample(st.data(), sample=30, total=60)
 def test_loaded_state_behaves_like_the_original(data: st.DataObject) -> None:
     play = play_in_any_role(data, 15)
@@ -219,6 +223,7 @@ def test_durable_work_continues_after_an_upgrade_and_a_restore(data: st.DataObje
 any_entry = messages_of(Entry)
 
 
+@pytest.mark.slow
 @given_sample(st.data(), sample=100, total=200)
 def test_applying_any_bytes_and_any_commands_returns(data: st.DataObject) -> None:
     machine = Machine()

@@ -1,5 +1,6 @@
 """Order keys: tasks run one at a time in FIFO order, without blocking other tasks."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.examples import examples
@@ -45,6 +46,7 @@ def check_one_at_a_time(play: Play) -> None:
     assert all(count == 1 for count in runs_of(play).values())
 
 
+@pytest.mark.slow
 @given_sample(st.data(), sample=30, total=60)
 def test_at_most_one_task_of_an_order_key_is_run(data: st.DataObject) -> None:
     play = Play(check=check_one_at_a_time)

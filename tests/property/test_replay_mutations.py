@@ -104,14 +104,16 @@ PROGRAMS = {
 
 
 SAMPLE = list(MUTATIONS)[::6]
-DISTINCT_PROGRAMS = {repr(program): name for name, program in PROGRAMS.items()}
+DISTINCT_PROGRAMS = list({repr(program): name for name, program in PROGRAMS.items()}.values())
 
 
 def test_every_mutation_has_a_program():
     assert set(MUTATIONS) == set(PROGRAMS)
 
 
-@pytest.mark.parametrize("name", DISTINCT_PROGRAMS.values())
+@pytest.mark.parametrize(
+    "name", sample_of(DISTINCT_PROGRAMS, DISTINCT_PROGRAMS[::2], pytest.mark.slow)
+)
 def test_the_oracle_passes_while_every_rule_is_enabled(name):
     in_memory.run_at_every_point(PROGRAMS[name])
 

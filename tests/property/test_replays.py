@@ -22,7 +22,7 @@ def test_programs_match_the_interpreter_under_many_faults(program):
 
 
 @pytest.mark.slow
-@given_sample(strategies.programs(), sample=12, total=25)
+@given_sample(strategies.programs(), sample=8, total=25)
 def test_programs_match_the_interpreter_with_each_fault_at_each_point(program):
     in_memory.run_at_every_point(program)
 

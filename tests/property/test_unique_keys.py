@@ -1,5 +1,6 @@
 """Unique keys: at most one live task of each, and what an enqueue of another does."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.examples import examples
@@ -29,6 +30,7 @@ def check_one_live(play: Play) -> None:
     assert len(keys) == len(set(keys))
 
 
+@pytest.mark.slow
 @given_sample(st.data(), sample=30, total=80)
 def test_at_most_one_live_task_has_a_unique_key(data: st.DataObject) -> None:
     play = Play(check=check_one_live)

@@ -654,6 +654,7 @@ def test_a_result_cannot_be_erased_while_its_join_waits_for_other_tasks():
         early.erase()
 
 
+@pytest.mark.slow
 def test_a_joined_result_cannot_be_erased_while_a_replay_needs_it():
     app = build(KINDS["offloaded"]())
     with app.testing() as testing:

@@ -121,6 +121,7 @@ def test_complete_backup_gets_its_final_name(node: Node, tmp_path: Path) -> None
     assert node.requests[0][0].startswith("/v1/backup?consistency=linearizable&timeout_ms=")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer", [cut, shortened, damaged, something_else])
 def test_incomplete_backup_is_downloaded_again_from_the_start(
     node: Node, tmp_path: Path, answer: Answer

@@ -241,6 +241,7 @@ assert client.enqueue("q", b"x").created
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "end",
     ["client.close()", "", "del client; gc.collect()", "raise SystemExit(0)"],

@@ -2,6 +2,7 @@
 
 import subprocess
 
+import pytest
 from tests.support.strict_python import STRICT_PYTHON, problems
 
 REJECTED = """
@@ -70,5 +71,6 @@ def test_forked_child_is_rejected_and_does_not_disturb_the_parent() -> None:
     assert run(REJECTED) == "this client was created before a fork; create one in each process\n"
 
 
+@pytest.mark.slow
 def test_forked_child_can_create_tasks_regardless_of_the_parents_threads() -> None:
     assert run(BUSY) == ""

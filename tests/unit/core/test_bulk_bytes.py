@@ -31,7 +31,11 @@ def tombstones(driver):
 
 @pytest.mark.parametrize(
     ("fill", "module"),
-    [(waiting_tasks, "packed_rows"), (outcomes, "packed_outcomes"), (tombstones, "tombstones")],
+    [
+        (waiting_tasks, "packed_rows"),
+        (outcomes, "packed_outcomes"),
+        pytest.param(tombstones, "tombstones", marks=pytest.mark.slow),
+    ],
 )
 def test_bulk_bytes_are_in_large_buffers(fill, module):
     driver = Driver()

@@ -229,6 +229,7 @@ def test_damaged_content_is_noticed(damage: Callable[[list[Chunk]], None]) -> No
         _load(chunks)
 
 
+@pytest.mark.slow
 def test_no_cut_or_flipped_byte_raises_anything_but_corrupt_record() -> None:
     chunks = list(varied().machine.dump())
     for position, chunk in enumerate(chunks):

@@ -121,6 +121,7 @@ def test_idle_time_leaves_nothing(driver: Driver) -> None:
     assert list(_table(driver).lease_requests) == []
 
 
+@pytest.mark.slow
 def test_an_entry_of_seventy_thousand_tasks_for_one_queue_loses_none(driver: Driver) -> None:
     size = 1_000
     commands = [

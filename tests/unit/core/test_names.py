@@ -115,6 +115,7 @@ def test_names_start_with_their_entry_version_and_stored_responses_survive_the_u
     assert answers[0] == answers[1]
 
 
+@pytest.mark.slow
 def test_a_name_costs_a_waiting_task_less_than_five_bytes():
     def held_bytes(options):
         driver = Driver()

@@ -238,6 +238,7 @@ def compare(seed, directory):
             assert_same_answers(each, reference, workload)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(1, 2))
 def test_blocks_and_rows_give_the_same_answers_also_after_copies_and_retention(seed, tmp_path):
     compare(seed, tmp_path)

@@ -150,6 +150,7 @@ def sample(tmp_path_factory):
     return Sample(tmp_path_factory.mktemp("sample"))
 
 
+@pytest.mark.slow
 def test_random_damage_is_recognized_or_harmless(sample, tmp_path):
     outcomes = [outcome_of(sample, sample.damaged(Random(x)), tmp_path / "h") for x in range(40)]
     assert "replaced" in outcomes

@@ -62,6 +62,7 @@ def read_within(size_bytes, db, request):
     return answer
 
 
+@pytest.mark.slow
 def test_only_the_most_frequent_errors_are_held(db):
     groups = read_within(400 * KIB, db, history.ErrorsCall(history.Span.WEEK)).groups
     assert [(x.group, x.count) for x in groups] == [

@@ -128,6 +128,7 @@ def test_the_run_times_of_a_release_are_not_the_usual_ones(open_store, recording
     assert slowdown.latest_ms == pytest.approx(9_000, rel=0.05)
 
 
+@pytest.mark.slow
 def test_random_run_times_are_no_finding_until_they_rise(open_store):
     db, random = open_store().db, Random(1)
     shapes = {

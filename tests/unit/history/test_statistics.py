@@ -164,6 +164,7 @@ def test_the_percentiles_of_very_unequal_groups_are_those_of_all_attempts(histor
         assert structs.astuple(row.run) == pytest.approx(expected, rel=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sort", list(StatisticsSort))
 def test_groups_add_up_to_what_one_history_of_all_attempts_returns(history, monkeypatch, sort):
     monkeypatch.setattr(statistics, "_NAMES_PER_PAGE", 4)

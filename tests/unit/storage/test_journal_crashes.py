@@ -79,6 +79,7 @@ def test_a_power_cut_while_recovering_leaves_the_same_log() -> None:
     assert search(_crash_while_recovering, outcomes=6) is None
 
 
+@pytest.mark.slow
 def test_the_next_start_rewrites_what_a_failed_sync_lost() -> None:
     models: list[ModelledJournal] = []
 

@@ -192,6 +192,7 @@ async def test_schedule_with_many_missed_ticks_does_not_starve_others() -> None:
     assert (bench.status("b").runs, bench.status("b").skipped) == (1, 699)
 
 
+@pytest.mark.slow
 @asynchronous
 async def test_unreadable_schedule_is_logged_once_and_blocks_no_other(
     caplog: pytest.LogCaptureFixture,

@@ -118,6 +118,7 @@ shop.error("background")
     assert lines == ["OWN neighbour", "OWN background"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "configure",
     [
