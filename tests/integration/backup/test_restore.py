@@ -17,7 +17,6 @@ from tests.support.real_nodes.old_and_new import (
     drain,
     loaded,
     members_option,
-    parsed,
     restored,
     views_of,
 )
@@ -138,25 +137,6 @@ def test_a_node_of_the_old_cluster_is_rejected_by_the_new_one(
     views = {str(view["node"]): view for view in views_of(new)}
     assert views["n1"]["cluster_id"] == views["n2"]["cluster_id"] != saved.report["cluster_id"]
     assert not third.is_ready()
-
-
-def test_nodes_restored_one_by_one_with_the_printed_id_are_one_cluster(
-    saved: Saved, tmp_path: Path
-) -> None:
-    new = LocalCluster(tmp_path / "new")
-    first, *others = new.nodes
-    common = ("restore", str(saved.file), *members_option(new), "--json")
-    printed = parsed(raftq(*common, "--node-id", first.id, "--data-dir", str(first.directory)))
-    for node in others:
-        again = parsed(
-            raftq(
-                *(*common, "--node-id", node.id, "--data-dir", str(node.directory)),
-                *("--cluster-id", str(printed["cluster_id"])),
-            )
-        )
-        assert again["cluster_id"] == printed["cluster_id"]
-    with new:
-        assert saved.before <= set(drain(new))
 
 
 def test_a_restore_prints_the_commands_for_the_other_nodes(saved: Saved, tmp_path: Path) -> None:

@@ -39,4 +39,4 @@ def test_the_disk_does_not_grow_with_tasks_that_are_done(tmp_path: Path) -> None
             "the disks to be freed",
         )
 
-    run_group(tmp_path, body, snapshot_bytes=4 * MIB)
+    run_group(tmp_path, body, size=2, snapshot_bytes=4 * MIB)

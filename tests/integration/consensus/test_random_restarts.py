@@ -128,4 +128,4 @@ async def check(group: Group, history: History) -> None:
     with pytest.raises((UnavailableError, OutcomeUnknown)):
         for member in list(group.members.values())[1:]:
             await member.stop()
-        await group.propose(Enqueue("q", [NewTask(b"z" * 16, b"")]), seconds=1.5)
+        await group.propose(Enqueue("q", [NewTask(b"z" * 16, b"")]), seconds=0.3)

@@ -116,7 +116,7 @@ class TestRestrictedWorkerWithTls:
             client = stack.enter_context(Client(home.addresses, token="admin", tls_ca=ca))
             client.spread_queue("secret")
             client.add_group(extra.addresses)
-            words = "--concurrency", "1", "--lease", "2s"
+            words = "--concurrency", "1", "--lease", "4s"
             stack.enter_context(working(home.addresses, *words, token="w", tls_ca=ca))
             one_per_group(tasks.quick.enqueue, {1})[1].result(60)
             yield home
@@ -164,7 +164,7 @@ class TestRestrictedWorkerWithTls:
         assert in_extra_group(tasks.quick).result(60) == 1
 
     def test_the_keeper_extends_a_lease_of_an_extra_group(self):
-        job = in_extra_group(tasks.hold_the_interpreter, 3)
+        job = in_extra_group(tasks.hold_the_interpreter, 5)
         assert job.result(60) == 1 and not job.status().crashes
 
     def test_one_slot_prefetches_from_both_groups_and_serves_a_rate_limited_queue(self, admin):

@@ -24,6 +24,12 @@ from raftq.protocol.auth.credentials import token_hash
 
 PAYLOAD = b"planted-payload-7f3a"
 RESULT = b"planted-result-91bc"
+EARLY_FOUNDING = """
+from raftq.node import main, process
+process._FOUNDING_SECONDS = 0.5
+main.main()
+"""
+"""A node that does not wait long for absent members before it founds a cluster."""
 
 
 @pytest.fixture(scope="module")
@@ -140,6 +146,7 @@ def test_client_without_a_valid_token_or_ca_is_rejected(
 def test_a_node_without_the_clusters_certificates_stays_alone(tmp_path: Path) -> None:
     """n3 has certificates from another CA. The others continue without it and log the reason."""
     cluster = SecuredCluster(tmp_path)
+    cluster.program = ("-c", EARLY_FOUNDING)
     make_certificates(tmp_path / "other", "n3")
     odd = cluster.secured[2]
     for suffix in ("crt", "key"):

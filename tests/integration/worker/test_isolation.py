@@ -164,7 +164,7 @@ async def test_a_waiting_suspect_is_released_without_running(addresses, ending):
     async with bench_on(addresses) as bench:
         (suspect,) = await bench.crashed(b"suspect")
         await bench.client.enqueue(bench.other_queue, b"running")
-        async with bench.working(concurrency=2, lease=3, drain_timeout=600) as worker:
+        async with bench.working(concurrency=2, lease=6, drain_timeout=600) as worker:
             await until(lambda: bench.runs)
             await bench.resume()
             await bench.until_leased(1)

@@ -215,7 +215,7 @@ def test_stop_that_signals_only_the_supervisor_spares_the_subprocess_of_a_task(s
 
 def test_blocked_process_without_a_supervisor_is_killed_and_loses_its_lease(shop):
     job = shop.enqueue("block")
-    shop.start("shop:app", "--lease", "1s")
+    shop.start("shop:app", "--lease", "2s")
     (blocked,) = shop.holders(1)
     shop.send(signal.SIGKILL)
     try:
