@@ -41,7 +41,7 @@ async def produce(
         reply = await group.propose(Enqueue("q", tasks))
         assert isinstance(reply, Enqueued)
         history.enqueued.update(task.id for task in reply.tasks)
-        await asyncio.sleep(0.002)
+        await asyncio.sleep(0.03)
 
 
 async def work(group: Group, history: History, name: str, stop: asyncio.Event) -> None:
@@ -62,7 +62,7 @@ async def work(group: Group, history: History, name: str, stop: asyncio.Event) -
                     history.acked[lease.task_id] = name.encode()
                 else:
                     history.rejected += 1
-        await asyncio.sleep(0.002)
+        await asyncio.sleep(0.03)
 
 
 async def disturb(group: Group, random: Random, rounds: int) -> None:
@@ -106,7 +106,7 @@ def test_random_restarts_lose_nothing_acknowledged(tmp_path: Path, seed: int) ->
                 task.cancel()
         await check(group, history)
 
-    run_group(tmp_path, body, times=SHORT_TIMES, snapshot_entries=300)
+    run_group(tmp_path, body, times=SHORT_TIMES, snapshot_entries=50)
 
 
 async def check(group: Group, history: History) -> None:
