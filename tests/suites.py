@@ -1,7 +1,8 @@
 """A pytest plugin that assigns each test to one of three suites; see docs/development/tests.md.
 
 A test is `extended` if it has that mark. Otherwise, it is `quick` if its file is listed here and it
-lacks the mark `slow`. All other tests are `slow`, so CI runs a new file without any registration.
+neither has the mark `slow` nor needs PostgreSQL. All other tests are `slow`, so CI runs a new file
+without any registration.
 """
 
 import pytest
@@ -56,7 +57,7 @@ def pytest_ignore_collect(collection_path, config):
 def pytest_collection_modifyitems(items, config):
     selected, deselected = [], []
     for item in items:
-        if not item.nodeid.startswith(QUICK):
+        if not item.nodeid.startswith(QUICK) or "postgres_server" in item.fixturenames:
             item.add_marker(pytest.mark.slow)
         applies = all(mark.args[0] for mark in item.iter_markers("only_if"))
         is_selected = applies and config.option.suite in (None, suite_of(item))

@@ -2,13 +2,14 @@
 
 from uuid import uuid4
 
-import psycopg
 import pytest
 from tests.support.postgres_server import NoPostgres, postgres_program, running_postgres
 
 
 def new_database(server_url):
     """Create an empty database, and return its URL for SQLAlchemy."""
+    import psycopg  # `make test` does not install it.
+
     name = f"test_{uuid4().hex}"
     with psycopg.connect(f"{server_url}/postgres", autocommit=True) as connection:
         connection.execute(f"CREATE DATABASE {name}")

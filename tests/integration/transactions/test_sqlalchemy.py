@@ -85,7 +85,7 @@ def sqlite(tmp_path):
         yield engine
 
 
-@pytest.fixture(params=["sqlite", "postgres"])
+@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.slow)])
 def engine(request):
     return request.getfixturevalue(request.param)
 
@@ -510,6 +510,24 @@ def test_stale_run_that_reads_a_later_fence_does_not_start(app, testing, sqlite,
     monkeypatch.setattr("raftq.app.testing.control.InlineControl.is_lost", False)
     job = saga(app, transactional(sqlite, fail_once))
     assert (outcome(testing, job), len(calls), entries(sqlite)) == ("Down", 1, [])
+
+
+def test_stale_run_does_not_start_while_another_worker_holds_the_lease(
+    app, testing, sqlite, monkeypatch
+):
+    monkeypatch.setattr("raftq.app.testing.control.InlineControl.is_lost", False)
+
+    @app.durable
+    def task():
+        with testing.client() as client:
+            client.requeue(job.status().token)
+            leases.extend(client.lease("default"))
+        current().step("debit", transactional(sqlite, debit))
+
+    job, leases = task.enqueue(), []
+    testing.run_one()
+    assert [lease.token for lease in leases] == [job.status().token]
+    assert entries(sqlite) == []
 
 
 # ---------------------------------------------------------------- concurrency
