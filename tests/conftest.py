@@ -30,8 +30,6 @@ settings.load_profile("default")
 settings.register_profile("thorough", max_examples=2_000, derandomize=False)
 settings.register_profile("quick", max_examples=20)
 
-STARTED_AS_INSTALLED = {"test_starting", "test_stopping", "test_upgrade", "test_rolling_restart"}
-
 
 @pytest.fixture(scope="session", autouse=True)
 def _release_files(request, tmp_path_factory):
@@ -61,10 +59,7 @@ def _clusters(request):
     By default, programs are forked, and nodes have a long election timeout.
     """
     with pytest.MonkeyPatch.context() as patch:
-        if (
-            not request.node.get_closest_marker("fresh_processes")
-            and request.path.stem not in STARTED_AS_INSTALLED
-        ):
+        if not request.node.get_closest_marker("fresh_processes"):
             is_steady = not request.node.get_closest_marker("failover")
             start = partialmethod(forked_nodes.start, has_steady_leader=is_steady)
             patch.setattr(local_cluster.NodeProcess, "start", start)

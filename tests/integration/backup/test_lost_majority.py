@@ -25,6 +25,8 @@ from tests.support.real_nodes.old_and_new import (
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster, NodeProcess
 
+pytestmark = pytest.mark.failover
+
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Generator[LocalCluster]:

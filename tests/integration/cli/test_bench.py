@@ -32,6 +32,8 @@ from raftq.selftest.bench.throttle import throttled
 from raftq.selftest.bench.worker_process import running_worker
 from raftq.worker.loop.settings import WorkerSettings
 
+pytestmark = pytest.mark.fresh_processes
+
 TINY = (
     *("--rounds", "1", "--seconds", "0.3", "--tasks", "500", "--disturbances", "1"),
     *("--set", "snapshot_entries=30", "--json"),

@@ -25,6 +25,8 @@ from raftq.client import (
 )
 from raftq.local_cluster import LocalCluster
 
+pytestmark = pytest.mark.failover
+
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Generator[LocalCluster]:

@@ -14,6 +14,8 @@ from tests.support.real_nodes.nodes import heal
 from raftq.client import AsyncClient, Client, TaskEvent, TaskState
 from raftq.local_cluster import LocalCluster, NodeProcess
 
+pytestmark = pytest.mark.failover
+
 TASKS = 300
 READY, LEASED, DONE = TaskState.READY, TaskState.LEASED, TaskState.DONE
 

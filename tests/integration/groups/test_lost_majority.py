@@ -10,6 +10,8 @@ from tests.support.real_nodes.installations import clusters
 
 from raftq import Client, UnavailableError
 
+pytestmark = pytest.mark.failover
+
 LONG, DEADLINE = 600, 60
 
 

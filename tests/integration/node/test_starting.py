@@ -15,6 +15,8 @@ from tests.support.real_nodes.nodes import call, raw_socket, wait_until
 
 from raftq.local_cluster import LocalCluster, NodeProcess, free_ports
 
+pytestmark = pytest.mark.fresh_processes
+
 ENVIRONMENT = {key: value for key, value in os.environ.items() if not key.startswith("RAFTQ_")}
 
 

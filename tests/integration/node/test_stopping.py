@@ -18,6 +18,8 @@ from tests.support.real_nodes.nodes import call, follower_of, new_queue
 
 from raftq.local_cluster import LocalCluster, NodeProcess
 
+pytestmark = pytest.mark.fresh_processes
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:

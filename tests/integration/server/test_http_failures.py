@@ -12,6 +12,8 @@ from tests.support.real_nodes.nodes import Answer, call, new_queue, wait_until
 
 from raftq.local_cluster import LocalCluster, NodeProcess
 
+pytestmark = pytest.mark.failover
+
 
 @pytest.fixture
 def fragile(tmp_path: Path) -> Iterator[LocalCluster]:

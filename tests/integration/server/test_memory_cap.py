@@ -8,7 +8,11 @@ from tests.support.benchmarks import slow_clients
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.only_if(sys.platform == "linux", reason="reads /proc")]
+pytestmark = [
+    pytest.mark.fresh_processes,
+    pytest.mark.slow,
+    pytest.mark.only_if(sys.platform == "linux", reason="reads /proc"),
+]
 
 CAPPED_NODE = """
 import resource, runpy

@@ -11,6 +11,8 @@ from tests.support.real_nodes.nodes import Answer, call, follower_of, new_queue,
 
 from raftq.local_cluster import LocalCluster, NodeProcess
 
+pytestmark = pytest.mark.failover
+
 
 @pytest.fixture
 def fragile(tmp_path: Path) -> Iterator[LocalCluster]:
