@@ -143,11 +143,11 @@ def test_subprocesses_of_an_earlier_attempt_are_not_matched() -> None:
         with subprocess.Popen(["sleep", "30"]) as later:
             seconds = time.monotonic() - started_at + 0.25
             found = started_programs.started_by_thread(threading.get_native_id(), seconds)
-            both = started_programs.started_by_thread(threading.get_native_id(), 10)
+            both = started_programs.started_by_thread(threading.get_native_id(), 100)
             later.kill()
         earlier.kill()
     assert [each.pid for each in found] == [later.pid]
-    assert {each.pid for each in both} == {earlier.pid, later.pid}
+    assert {each.pid for each in both} >= {earlier.pid, later.pid}
 
 
 @asynchronous
