@@ -65,7 +65,11 @@ test-all: ## Run all three suites, Celery's own tests and the soak test.
 	$(MAKE) --jobs 1 --keep-going test test-slow test-extended test-celery soak ARGS=
 
 # Replays, logging and interrupts depend on private parts of Python.
-PYTHON_INTERNALS := tests/unit/app tests/unit/worker tests/integration/parity tests/property/test_replays.py
+PYTHON_INTERNALS := tests/unit/app/test_*replay*.py tests/unit/app/test_*step*.py \
+	tests/unit/app/test_exception_records.py tests/unit/app/test_deferred_annotations.py \
+	tests/unit/worker/executors tests/unit/worker/supervision/test_log*.py tests/unit/*/test_*interrupt*.py \
+	tests/unit/client/test_blocking.py tests/unit/client/test_thread_bridge.py \
+	tests/integration/parity/test_durable_steps.py tests/integration/parity/test_sagas.py tests/property/test_replays.py
 test-newest-python: newest-python ## Test replays, logging and interrupts on the newest Python (needs micromamba).
 	.venv-newest/bin/pytest $(IN_PARALLEL) 2 --no-skips -m 'not extended' $(PYTHON_INTERNALS) $(ARGS)
 

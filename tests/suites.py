@@ -24,9 +24,15 @@ QUICK = (
     "tests/unit/",
 )
 """These paths may import only the packages of the extra `test`."""
+NOT_QUICK = ("tests/unit/app/test_collection_arguments.py", "tests/unit/app/test_numbers.py")
+"""These import other packages."""
 
 LONG = ("tests/chaos/", "tests/simulation/")
 """These start first, so that no process is left alone with one of them at the end."""
+
+
+def _is_quick(path):
+    return path.startswith(QUICK) and not path.startswith(NOT_QUICK)
 
 
 def suite_of(item):
@@ -49,7 +55,7 @@ def pytest_ignore_collect(collection_path, config):
     if config.option.suite != "quick":
         return None
     path = collection_path.relative_to(config.rootpath).as_posix()
-    is_needed = path.startswith(QUICK) or any(quick.startswith(f"{path}/") for quick in QUICK)
+    is_needed = _is_quick(path) or any(quick.startswith(f"{path}/") for quick in QUICK)
     return None if is_needed else True
 
 
@@ -57,7 +63,7 @@ def pytest_ignore_collect(collection_path, config):
 def pytest_collection_modifyitems(items, config):
     selected, deselected = [], []
     for item in items:
-        if not item.nodeid.startswith(QUICK) or "postgres_server" in item.fixturenames:
+        if not _is_quick(item.nodeid) or "postgres_server" in item.fixturenames:
             item.add_marker(pytest.mark.slow)
         applies = all(mark.args[0] for mark in item.iter_markers("only_if"))
         is_selected = applies and config.option.suite in (None, suite_of(item))

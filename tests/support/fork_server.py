@@ -320,17 +320,16 @@ def _execute(request):
 
 
 def _exit_quickly(status):
-    """Skip the teardown of the modules, which copies every page. All exit handlers have run."""
-    if status and not sys.flags.dev_mode:
-        with suppress(OSError, ValueError):
-            sys.stdout.flush()
-            sys.stderr.flush()
-            os._exit(*status)
+    """Exit as Python does, but skip the teardown of the modules, which copies every page."""
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    with suppress(OSError, ValueError):
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(status)
 
 
 def _main():
-    status = []
-    atexit.register(_exit_quickly, status)
     setproctitle("fork server")
     if not sys.flags.safe_path:
         del sys.path[0]
@@ -346,8 +345,8 @@ def _main():
         _execute(request)
         sys.exit(0)
     except SystemExit as end:
-        if isinstance(end.code, int):
-            status.append(end.code)
+        if isinstance(end.code, int) and not sys.flags.dev_mode:  # That mode reports leaks then.
+            _exit_quickly(end.code)
         raise
 
 

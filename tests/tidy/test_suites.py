@@ -32,7 +32,11 @@ def run_pytest(root, files, *options):
 
 
 def test_listed_paths_exist():
-    assert [path for path in (*suites.QUICK, *suites.LONG) if not (ROOT / path).exists()] == []
+    assert [
+        path
+        for path in (*suites.QUICK, *suites.NOT_QUICK, *suites.LONG)
+        if not (ROOT / path).exists()
+    ] == []
 
 
 @pytest.mark.parametrize(

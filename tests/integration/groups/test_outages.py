@@ -32,6 +32,8 @@ from raftq.protocol.commands import AckItem, FailItem
 from raftq.protocol.options import NewTask, WorkerDescription
 from raftq.protocol.placement import in_group
 
+pytestmark = pytest.mark.failover
+
 LONG, SHORT, DEADLINE = 600, 3, 60
 NAMES = ("home group", "group 1")
 NUMBERS = count()

@@ -18,7 +18,7 @@ from raftq import Client
 from raftq.local_cluster import LocalCluster
 
 ROOT = Path(__file__).parents[3]
-_PLACES = ("memory", "amemory", "cluster")
+_PLACES = ("memory", "amemory", pytest.param("cluster", marks=pytest.mark.slow))
 """`amemory` is testing mode through its async methods."""
 
 

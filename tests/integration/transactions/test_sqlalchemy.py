@@ -520,8 +520,8 @@ def test_stale_run_does_not_start_while_another_worker_holds_the_lease(
     @app.durable
     def task():
         with testing.client() as client:
-            client.requeue(job.status().token)
-            leases.extend(client.lease("default"))
+            client.requeue(client.task(job.id).token)
+            leases.extend(client.lease("default", worker="other", takes_steps=True))
         current().step("debit", transactional(sqlite, debit))
 
     job, leases = task.enqueue(), []

@@ -221,11 +221,12 @@ def sleep_in_process(seconds: float, mark: str = "") -> None:
 
 
 @app.task(execution="process")
-def ignore_in_process() -> None:
-    """Ignore every request to stop."""
+def ignore_in_process(marker: str = os.devnull) -> None:
+    """Create a file, and ignore every request to stop."""
     while True:
         try:
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
+            Path(marker).write_text("")
             time.sleep(60)
         except BaseException:
             continue
@@ -287,9 +288,10 @@ def wait_for_an_answer() -> None:
 
 
 @app.task(execution="process")
-def extend_when_ended_in_process() -> None:
-    """Request more time after the limit has passed, then hang."""
+def extend_when_ended_in_process(marker: str = os.devnull) -> None:
+    """Create a file, request more time after the limit has passed, and then hang."""
     try:
+        Path(marker).write_text("")
         time.sleep(60)
     finally:
         current().extend(30.0)
@@ -435,7 +437,7 @@ def kill_itself() -> None:
 def kill_itself_and_leave_a_child() -> None:
     """Die while a forked child survives and holds the same files."""
     if os.fork() == 0:
-        time.sleep(20)
+        time.sleep(120)  # This outlasts the test.
         os._exit(0)
     os.kill(os.getpid(), signal.SIGKILL)
 

@@ -9,7 +9,9 @@ import pytest
 from tests.support.fork_server import Program
 
 REPORT = """
-import atexit, os, sys
+import atexit, logging.handlers, os, sys
+logging.root.addHandler(logging.handlers.MemoryHandler(9, target=logging.StreamHandler()))
+logging.warning("buffered until the exit")
 atexit.register(print, "exit handler")
 print(__name__, sys.argv, sys.orig_argv, sys.path, os.getcwd(), os.environ["COLOR"], input())
 print(os.getsid(0) == os.getpid(), len(os.listdir("/dev/fd")), file=sys.stderr)

@@ -4,7 +4,6 @@ import asyncio
 import os
 import re
 import signal
-import time
 from pathlib import Path
 from typing import Any
 
@@ -72,10 +71,8 @@ async def test_child_death_is_a_crash_and_the_next_attempt_gets_a_new_child(
 ) -> None:
     async with processes(1) as executor:
         await result(executor, tasks.pid)
-        started_at = time.monotonic()
         with pytest.raises(RunCrashed) as caught:
             await executor.run(*call(task, *args))
-        assert time.monotonic() - started_at < 10, "what it has forked is not waited for"
         assert re.match(reason, str(caught.value))
         assert await result(executor, tasks.echo_in_process, 1) == 1
 

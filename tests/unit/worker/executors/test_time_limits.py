@@ -209,11 +209,13 @@ async def test_process_in_a_system_call_stops_promptly_at_its_limit() -> None:
 
 
 @asynchronous
-async def test_cancelled_process_that_ignores_interrupts_is_killed() -> None:
+async def test_cancelled_process_that_ignores_interrupts_is_killed(tmp_path: Path) -> None:
     async with executing("process", grace=SHORT_GRACE) as executor:
         await result(executor, tasks.echo_in_process, 1)
-        running = asyncio.create_task(executor.run(*call(tasks.ignore_in_process)))
-        await asyncio.sleep(0.1)
+        running = asyncio.create_task(
+            executor.run(*call(tasks.ignore_in_process, str(tmp_path / "started")))
+        )
+        await until((tmp_path / "started").exists)
         running.cancel()
         async with asyncio.timeout(20):
             with pytest.raises(asyncio.CancelledError):
@@ -303,15 +305,17 @@ async def test_attempt_stalled_by_another_task_does_not_exceed_its_limit() -> No
 
 
 @asynchronous
-async def test_deadline_cannot_be_extended_after_it_has_passed() -> None:
+async def test_deadline_cannot_be_extended_after_it_has_passed(tmp_path: Path) -> None:
     async with executing("process", grace=SHORT_GRACE) as executor:
         await result(executor, tasks.echo_in_process, 1)
         with pytest.raises(RunFailed, match=r"time limit of 0\.2 s"):
             await within(
                 15, executor.run(*call(tasks.extend_when_ended_in_process, timeout_ms=200))
             )
-        unwanted = asyncio.create_task(executor.run(*call(tasks.extend_when_ended_in_process)))
-        await asyncio.sleep(0.5)
+        unwanted = asyncio.create_task(
+            executor.run(*call(tasks.extend_when_ended_in_process, str(tmp_path / "started")))
+        )
+        await until((tmp_path / "started").exists)
         unwanted.cancel()
         with pytest.raises(asyncio.CancelledError):
             await within(15, unwanted)

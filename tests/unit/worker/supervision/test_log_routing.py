@@ -1,7 +1,6 @@
 """The application owns the root logger. Each test runs a process, because logging is global."""
 
 import json
-import subprocess
 import sys
 
 import pytest
@@ -39,9 +38,9 @@ if not logging.getLogger().hasHandlers():
 """
 
 
-def output(startup, later, earlier="", run=Program.run):
+def output(startup, later, earlier=""):
     program = f"{earlier}\n{PROGRAM}\n{startup}\nlogs.finish_startup()\n{later}"
-    ended = run([sys.executable, "-c", program], capture_output=True, text=True)
+    ended = Program.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert ended.returncode == 0, ended.stderr
     return ended.stderr.splitlines()
 
@@ -118,7 +117,6 @@ shop.error("background")
     assert lines == ["OWN neighbour", "OWN background"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "configure",
     [
@@ -135,11 +133,7 @@ import logging.handlers
 target = logging.FileHandler({str(file)!r}, "w")
 logging.basicConfig(handlers=[logging.handlers.MemoryHandler(100, target=target)])
 """
-    output(
-        startup,
-        f"with running_as(run): {configure}\n{FINISH}shop.info('flushed at exit')",
-        run=subprocess.run,
-    )
+    output(startup, f"with running_as(run): {configure}\n{FINISH}shop.info('flushed at exit')")
     assert file.read_text() == "flushed at exit\n"
 
 
