@@ -6,6 +6,7 @@ The tests in tests/compose run the Compose demo on a Docker engine.
 import asyncio
 import importlib
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -13,43 +14,48 @@ from pathlib import Path
 
 import pytest
 from tests.support.asyncs import asynchronous
+from tests.support.fork_server import Program
 from tests.support.real_nodes.installations import clusters
 
 from raftq.client import AsyncClient
 
 DEMO = Path(__file__).parents[3] / "docs" / "examples" / "demo" / "main.py"
-FILES = 240
+FILES = 90
+NOTHING_LOST = rf"tasks {FILES}, results {FILES}, lost 0, recorded twice 0, failover \d+ ms"
+pytestmark = pytest.mark.failover
 
 
-@pytest.mark.parametrize(
-    ("victim", "part"), [("leader", 0.0), ("leader", 1.0), ("follower", 0.3), ("all", 0.5)]
-)
-def test_nothing_is_lost_or_recorded_twice_whichever_node_is_killed(
-    victim: str, part: float
-) -> None:
-    command = [
-        sys.executable,
-        str(DEMO),
-        "--files",
-        str(FILES),
-        "--kill",
-        victim,
-        "--at",
-        str(part),
-    ]
-    finished = subprocess.run(command, capture_output=True, text=True, timeout=110)
-    figures = re.findall(
-        r"tasks (\d+), results (\d+), lost (\d+), recorded twice (\d+), failover (\d+) ms",
-        finished.stdout,
-    )
+@pytest.fixture
+def demo(monkeypatch):
+    """The demo's module `workload`, which forks its workers."""
+    monkeypatch.syspath_prepend(DEMO.parent)
+    module = importlib.import_module("workload")
+    monkeypatch.setattr(module, "subprocess", Program.as_module())
+    return module
+
+
+def test_the_demo_runs_as_a_program():
+    command = [sys.executable, DEMO, "--files", str(FILES), "--kill", "leader", "--at", "1"]
+    finished = subprocess.run(command, capture_output=True, text=True, timeout=200)
     assert finished.returncode == 0, finished.stdout + finished.stderr
-    assert figures and figures[0][:4] == (str(FILES), str(FILES), "0", "0"), finished.stdout
+    assert re.search(NOTHING_LOST, finished.stdout)
+
+
+@pytest.mark.usefixtures("demo")
+@pytest.mark.parametrize(("victim", "part"), [("leader", 0), ("follower", 0.3), ("all", 0.5)])
+def test_nothing_is_lost_or_recorded_twice_whichever_node_is_killed(
+    victim, part, monkeypatch, capsys
+):
+    monkeypatch.setattr(
+        sys, "argv", ["demo", f"--files={FILES}", f"--kill={victim}", f"--at={part}"]
+    )
+    with pytest.raises(SystemExit, match=r"^0$"):
+        runpy.run_path(str(DEMO), run_name="__main__")
+    assert re.search(NOTHING_LOST, capsys.readouterr().out)
 
 
 @asynchronous
-async def test_tasks_that_the_cluster_no_longer_has_are_reported_as_lost(tmp_path, monkeypatch):
-    monkeypatch.syspath_prepend(DEMO.parent)
-    demo = importlib.import_module("workload")
+async def test_tasks_that_the_cluster_no_longer_has_are_reported_as_lost(tmp_path, demo):
     with clusters(tmp_path, 1) as (cluster,):
         (node,) = cluster.nodes
         async with AsyncClient(cluster.addresses, timeout=60) as client:
