@@ -231,7 +231,7 @@ def test_a_profile_shows_leader_follower_and_clients_and_keeps_their_stacks(tmp_
     }
     leader = (kept / "enqueue-128-leader.folded").read_text()
     assert "raftq/server/" in leader or "raftq/consensus/" in leader  # There may be few samples.
-    assert "raftq/consensus/" in (kept / "enqueue-128-follower.folded").read_text()
+    assert "raftq/node/" in (kept / "enqueue-128-follower.folded").read_text()
     assert "raftq/client/" in (kept / "enqueue-128-clients.folded").read_text()
 
 
