@@ -2,6 +2,7 @@
 
 import re
 from contextlib import contextmanager
+from functools import cache
 
 from axe_playwright_python.base import AXE_SCRIPT, AxeResults
 from playwright.sync_api import expect
@@ -24,12 +25,11 @@ _REPORT_LIVE_UPDATES = """window.EventSource = class extends EventSource {
 _FIND_VIOLATIONS = "axe.run({resultTypes: ['violations']}).then(({violations}) => ({violations}))"
 
 
-@contextmanager
-def signed_in(browser, cluster, token=None, **options):
-    """Open the leader's dashboard, and check afterwards that the browser logged no error."""
-    page, asked = browser.new_page(ignore_https_errors=True, **options), set()
+@cache
+def _shared_page(browser, **options):
+    """Return a tab for many tests, because a new renderer process costs more than most tests."""
+    page = browser.new_page(ignore_https_errors=True, reduced_motion="reduce", **options)
     page.add_init_script(_REPORT_LIVE_UPDATES)
-    page.errors = []
     page.on(
         "console",
         lambda message: (
@@ -38,13 +38,27 @@ def signed_in(browser, cluster, token=None, **options):
         ),
     )
     page.on("pageerror", lambda error: page.errors.append(str(error)))
-    page.on("request", lambda request: asked.add(request.url.split("/")[2]))
-    with page:
+    page.on("request", lambda request: page.hosts.add(request.url.split("/")[2]))
+    return page
+
+
+@contextmanager
+def signed_in(browser, cluster, token=None, **options):
+    """Open the leader's dashboard, and check afterwards that the browser logged no error."""
+    page = _shared_page(browser, **options)
+    page.errors, page.hosts = [], set()
+    page.context.clear_cookies()
+    page.set_viewport_size({"width": 1_280, "height": 720})
+    page.emulate_media(color_scheme="light")
+    try:
         page.goto(f"https://{cluster.wait_leader().http}/")
         sign_in(page, token or cluster.token)
         yield page
-    assert not page.errors, page.errors
-    assert asked <= {node.http for node in cluster.nodes}
+        assert not page.errors, page.errors
+        assert page.hosts <= {node.http for node in cluster.nodes}
+    finally:
+        page.goto("about:blank")
+        page.unroute_all(behavior="ignoreErrors")
 
 
 def sign_in(page, token):

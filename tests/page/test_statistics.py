@@ -156,5 +156,4 @@ def test_a_group_that_is_down_is_named_and_the_rest_is_shown(page, clusters, req
     open_view(page, "statistics")
     expect_names(page, "send", "sync")
     expect(page.get_by_role("note")).to_contain_text("group 1")
-    page.close()  # Otherwise a request that is still in flight could log another error.
     ignore_errors(page, "status of 50[234]")
