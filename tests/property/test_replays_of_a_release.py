@@ -29,8 +29,8 @@ WRONG_REPLAYS = {
 
 
 @pytest.fixture(scope="module")
-def release(tmp_path_factory):
-    return unpack(tmp_path_factory.mktemp("release"), THIRD_COMMIT)
+def release():
+    return unpack(THIRD_COMMIT)
 
 
 def test_the_oracle_finds_the_wrong_replays_of_the_release(release):

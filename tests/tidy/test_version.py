@@ -18,8 +18,8 @@ def formats_in(root):
 
 
 @pytest.mark.parametrize("commit", RELEASES)
-def test_other_formats_than_those_of_a_release_need_another_version(commit, tmp_path):
-    release = unpack(tmp_path, commit)
+def test_other_formats_than_those_of_a_release_need_another_version(commit):
+    release = unpack(commit)
     current, released = formats_in(ROOT), formats_in(release.directory)
     assert {"ENTRY_VERSION", "SNAPSHOT_FORMAT_VERSION"} <= dict(current).keys() & dict(released)
     if release.version == VERSION:

@@ -11,14 +11,9 @@ from typing import Any
 
 import pytest
 from tests.support.fork_server import Program
+from tests.support.ports import free_base_port
 from tests.support.processes import children_of, exists
-from tests.support.real_nodes.clusters import (
-    free_base_port,
-    raftq,
-    raftq_inside,
-    start_raftq,
-    wait_until,
-)
+from tests.support.real_nodes.clusters import raftq, raftq_inside, start_raftq, wait_until
 
 from raftq.cli.commands.dev import NodeRestarter
 from raftq.cli.readiness import ask

@@ -6,8 +6,9 @@ import signal
 from pathlib import Path
 
 import pytest
+from tests.support.ports import free_base_port
 from tests.support.processes import exists
-from tests.support.real_nodes.clusters import free_base_port, raftq, start_raftq, wait_until
+from tests.support.real_nodes.clusters import raftq, start_raftq, wait_until
 
 from raftq import App
 

@@ -268,8 +268,8 @@ with Client(sys.argv[1]) as client:
 
 
 @pytest.fixture(scope="module")
-def release(tmp_path_factory):
-    return unpack(tmp_path_factory.mktemp("release"), THIRD_COMMIT)
+def release():
+    return unpack(THIRD_COMMIT)
 
 
 def test_a_released_client_sees_a_waiting_task_as_scheduled(cluster, client, release, tmp_path):

@@ -129,7 +129,7 @@ def test_spread_tasks_are_encoded_in_every_group(tmp_path):
 
 @pytest.mark.slow
 def test_a_released_worker_never_calls_a_task_with_encoded_values(addresses, tmp_path):
-    release = unpack(tmp_path / "release", THIRD_COMMIT)
+    release = unpack(THIRD_COMMIT)
     (tmp_path / "released.py").write_text(RELEASED_APP)
     with (
         app_for(addresses, keys=[NEW_KEY]) as encrypting,

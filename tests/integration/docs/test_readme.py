@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 from tests.support.documentation.manual import ROOT, Page, documented_output
-from tests.support.real_nodes.clusters import ENVIRONMENT, free_base_port, raftq_inside
+from tests.support.ports import free_base_port
+from tests.support.real_nodes.clusters import ENVIRONMENT, raftq_inside
 from tests.support.real_nodes.nodes import wait_until
 
 README = Page("../README.md")

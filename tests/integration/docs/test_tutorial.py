@@ -15,8 +15,9 @@ from urllib.request import urlopen
 
 import pytest
 from tests.support.documentation.manual import Page
+from tests.support.ports import free_base_port
 from tests.support.real_nodes import nodes
-from tests.support.real_nodes.clusters import ENVIRONMENT, free_base_port, raftq_inside, wait_until
+from tests.support.real_nodes.clusters import ENVIRONMENT, raftq_inside, wait_until
 
 from raftq.local_cluster import free_ports
 

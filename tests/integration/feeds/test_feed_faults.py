@@ -250,7 +250,7 @@ def test_one_client_writes_and_follows_feeds_in_several_groups(tmp_path):
 
 @pytest.mark.slow
 def test_old_nodes_reject_feeds(tmp_path):
-    release = unpack(tmp_path / "release", THIRD_COMMIT)
+    release = unpack(THIRD_COMMIT)
     cluster = LocalCluster(tmp_path / "nodes", size=1)
     cluster.nodes = [UpgradableNode(cluster, 1, release)]
     with cluster, Client(cluster.addresses, timeout=60) as client:

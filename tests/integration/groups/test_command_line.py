@@ -5,7 +5,8 @@ import signal
 from contextlib import ExitStack
 
 import pytest
-from tests.support.real_nodes.clusters import free_base_port, start_raftq, wait_until
+from tests.support.ports import free_base_port
+from tests.support.real_nodes.clusters import start_raftq, wait_until
 from tests.support.real_nodes.installations import clusters, installation, one_per_group
 from tests.support.real_nodes.shells import Shell
 

@@ -182,8 +182,8 @@ class TestRestrictedWorkerWithTls:
 
 
 @pytest.fixture(scope="module")
-def release(tmp_path_factory):
-    return unpack(tmp_path_factory.mktemp("old"), SECOND_COMMIT)
+def release():
+    return unpack(SECOND_COMMIT)
 
 
 def test_released_clients_and_workers_use_only_the_home_group(release, tmp_path):

@@ -33,7 +33,7 @@ with Client(sys.argv[1]) as client:
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     directory, now_ms = tmp_path_factory.mktemp("site"), round(time.time() * 1_000)
-    release = released.unpack(directory / "release", released.THIRD_COMMIT)
+    release = released.unpack(released.THIRD_COMMIT)
     old = LocalCluster(directory / "old", size=1)
     old.nodes[:] = [released.UpgradableNode(old, 1, release)]
     with old, clusters(directory, 2) as groups, Client(groups[0].addresses) as client:

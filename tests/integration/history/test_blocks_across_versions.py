@@ -41,7 +41,7 @@ def wait_for_new_snapshot(node, client):
 
 def test_a_release_fills_its_gap_from_blocks_and_its_file_is_migrated(tmp_path):
     cluster = LocalCluster(tmp_path / "nodes", size=2, settings={"snapshot-entries": "20"})
-    release = unpack(tmp_path / "old", THIRD_COMMIT)
+    release = unpack(THIRD_COMMIT)
     cluster.nodes[:] = old, new = [UpgradableNode(cluster, number, release) for number in (1, 2)]
     with cluster, Client(cluster.addresses, timeout=60) as client:
         new.upgrade()

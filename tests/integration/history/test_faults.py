@@ -241,7 +241,7 @@ def test_an_absent_or_rebuilt_node_answers_like_its_peer(tmp_path):
 
 
 def test_a_rolling_upgrade_starts_the_history_and_reports_what_came_before(tmp_path):
-    release = unpack(tmp_path / "release", SECOND_COMMIT)
+    release = unpack(SECOND_COMMIT)
     cluster = LocalCluster(tmp_path / "cluster", settings=SNAPSHOTS)
     cluster.nodes[:] = [UpgradableNode(cluster, each, release) for each in (1, 2, 3)]
     with cluster, Client(cluster.addresses, timeout=60) as client:

@@ -10,7 +10,7 @@ from raftq.local_cluster import LocalCluster
 
 def test_old_commands_work_and_new_ones_ask_for_an_upgrade(tmp_path):
     cluster = LocalCluster(tmp_path / "nodes", size=1)
-    cluster.nodes[:] = [UpgradableNode(cluster, 1, unpack(tmp_path / "old", SECOND_COMMIT))]
+    cluster.nodes[:] = [UpgradableNode(cluster, 1, unpack(SECOND_COMMIT))]
     with cluster, Client(cluster.addresses) as client:
         shell = Shell(cluster)
         task = client.enqueue("mail", payload("send", 1))

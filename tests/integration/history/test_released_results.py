@@ -151,7 +151,7 @@ def test_released_results_survive_the_faults_of_nodes(tmp_path):
 
 def test_old_nodes_store_a_result_as_a_plain_value_and_drop_reports(tmp_path):
     cluster = LocalCluster(tmp_path / "nodes", 1)
-    release = released.unpack(tmp_path / "old", released.SECOND_COMMIT)
+    release = released.unpack(released.SECOND_COMMIT)
     cluster.nodes = [released.UpgradableNode(cluster, 1, release)]
     with cluster, Client(cluster.addresses) as client:
         assert client.set_result("key", b"first", ttl="1h")

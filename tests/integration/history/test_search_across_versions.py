@@ -39,7 +39,7 @@ def ship(order: int) -> None: ...
 
 
 def test_a_release_reads_and_repeats_a_call_that_is_found_by_its_parameter(tmp_path):
-    release = released.unpack(tmp_path / "release", released.THIRD_COMMIT)
+    release = released.unpack(released.THIRD_COMMIT)
     program, second = tmp_path / "producer.py", uuid4()
     program.write_text(RELEASED_PROGRAM)
     with LocalCluster(tmp_path / "nodes", size=1) as cluster:
@@ -68,7 +68,7 @@ def test_a_release_reads_and_repeats_a_call_that_is_found_by_its_parameter(tmp_p
 
 
 def test_a_call_that_a_release_has_scheduled_can_be_scheduled_again(tmp_path):
-    release = released.unpack(tmp_path / "release", released.THIRD_COMMIT)
+    release = released.unpack(released.THIRD_COMMIT)
     (tmp_path / "shop.py").write_text(SHOP)
     with LocalCluster(tmp_path / "nodes", size=1) as cluster:
 

@@ -74,7 +74,7 @@ def payloads(client, queue):
 
 
 def test_released_cluster_with_a_diverged_node_and_a_dispute_is_upgraded_and_resolved(tmp_path):
-    release, cluster = unpack(tmp_path / "release", FOURTH_COMMIT), faulty_cluster(tmp_path)
+    release, cluster = unpack(FOURTH_COMMIT), faulty_cluster(tmp_path)
     cluster.nodes[:] = [UpgradableNode(cluster, number, release) for number in (1, 2, 3)]
     with cluster, Client(cluster.addresses, timeout=60) as client:
         marked = follower_of(cluster)

@@ -70,8 +70,8 @@ def current(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def releases(tmp_path_factory):
-    return {commit: released.unpack(tmp_path_factory.mktemp(commit), commit) for commit in COMMITS}
+def releases():
+    return {commit: released.unpack(commit) for commit in COMMITS}
 
 
 @pytest.mark.parametrize("reason", REJECTED)

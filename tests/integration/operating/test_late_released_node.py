@@ -15,7 +15,7 @@ def test_it_stops_if_it_starts_late_and_joins_once_it_is_upgraded(
     tmp_path: Path, commit: str
 ) -> None:
     cluster = LocalCluster(tmp_path / "cluster")
-    late = cluster.nodes[2] = UpgradableNode(cluster, 3, unpack(tmp_path / "release", commit))
+    late = cluster.nodes[2] = UpgradableNode(cluster, 3, unpack(commit))
     try:
         for node in cluster.nodes[:2]:
             node.start()

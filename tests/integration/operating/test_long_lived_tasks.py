@@ -25,8 +25,8 @@ with Client(sys.argv[1]) as client:
 
 
 @pytest.fixture(scope="module")
-def release(tmp_path_factory):
-    return unpack(tmp_path_factory.mktemp("released"), THIRD_COMMIT)
+def release():
+    return unpack(THIRD_COMMIT)
 
 
 def take(client):

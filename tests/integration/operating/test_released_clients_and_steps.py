@@ -23,7 +23,7 @@ with Client(sys.argv[1]) as client:
 
 
 def test_a_released_client_reads_durable_tasks_and_leases_none_with_steps(tmp_path):
-    release = unpack(tmp_path / "old", SECOND_COMMIT)
+    release = unpack(SECOND_COMMIT)
     (tmp_path / "program.py").write_text(PROGRAM)
     with LocalCluster(tmp_path / "nodes", 1) as cluster, Client(cluster.addresses) as client:
         client.enqueue_many("q", [b"with steps", b"suspended", b"dead"])
@@ -57,7 +57,7 @@ with Client(sys.argv[1]) as client:
 
 
 def test_a_released_client_reads_tasks_with_failed_steps_and_a_divergence(tmp_path):
-    release = unpack(tmp_path / "old", THIRD_COMMIT)
+    release = unpack(THIRD_COMMIT)
     (tmp_path / "program.py").write_text(READER)
     with LocalCluster(tmp_path / "nodes", 1) as cluster, Client(cluster.addresses) as client:
         dead, done = with_failed_steps(client, "dead"), with_failed_steps(client, "done")

@@ -24,7 +24,7 @@ class Versions:
     """Runs Python programs with each version of raftq."""
 
     def __init__(self, directory):
-        self.releases = {each: unpack(directory / each, each) for each in (FIRST, SECOND)}
+        self.releases = {each: unpack(each) for each in (FIRST, SECOND)}
         # A worker starts further processes, which must not find the present version either.
         venv.create(directory / "empty", symlinks=True)
         self._python = directory / "empty" / "bin" / "python"

@@ -39,8 +39,8 @@ def present():
 
 
 @pytest.fixture(scope="module")
-def releases(tmp_path_factory):
-    return {each: released.unpack(tmp_path_factory.mktemp(each), each) for each in COMMITS}
+def releases():
+    return {each: released.unpack(each) for each in COMMITS}
 
 
 @pytest.mark.parametrize("commit", COMMITS)

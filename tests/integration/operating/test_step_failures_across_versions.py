@@ -57,8 +57,8 @@ def order(path: str) -> None:
 
 
 @pytest.fixture(scope="module")
-def release(tmp_path_factory):
-    return unpack(tmp_path_factory.mktemp("released"), THIRD_COMMIT)
+def release():
+    return unpack(THIRD_COMMIT)
 
 
 @pytest.fixture(scope="module")

@@ -19,7 +19,7 @@ SECONDS = 60
 
 
 def old_cluster(directory, *commits):
-    releases = {commit: released.unpack(directory / commit, commit) for commit in set(commits)}
+    releases = {commit: released.unpack(commit) for commit in set(commits)}
     cluster = LocalCluster(directory / "nodes", len(commits))
     cluster.nodes[:] = [
         released.UpgradableNode(cluster, number, releases[commit])

@@ -42,8 +42,8 @@ def compare_states(nodes: list[UpgradableNode]) -> None:
 
 
 @pytest.fixture(scope="module", params=RELEASES)
-def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Release:
-    return unpack(tmp_path_factory.mktemp("released"), request.param)
+def release(request: pytest.FixtureRequest) -> Release:
+    return unpack(request.param)
 
 
 @contextmanager

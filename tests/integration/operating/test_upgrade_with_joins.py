@@ -34,8 +34,8 @@ class Node(UpgradableNode):
 
 
 @pytest.fixture(scope="module")
-def release(tmp_path_factory):
-    return unpack(tmp_path_factory.mktemp("released"), FOURTH_COMMIT)
+def release():
+    return unpack(FOURTH_COMMIT)
 
 
 @contextmanager

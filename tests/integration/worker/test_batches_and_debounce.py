@@ -26,8 +26,8 @@ def cluster(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def release(tmp_path_factory):
-    return unpack(tmp_path_factory.mktemp("release"), SECOND_COMMIT)
+def release():
+    return unpack(SECOND_COMMIT)
 
 
 @contextmanager

@@ -62,8 +62,8 @@ def shared(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def release(tmp_path_factory):
-    return unpack(tmp_path_factory.mktemp("released"), SECOND_COMMIT)
+def release():
+    return unpack(SECOND_COMMIT)
 
 
 def test_waiting_tasks_of_every_kind_hold_no_slot_and_repeat_nothing(shared):

@@ -118,7 +118,7 @@ async def test_a_prefetched_task_that_is_cancelled_while_it_waits_does_not_start
 
 def test_prefetch_is_off_until_a_rolling_upgrade_has_finished(tmp_path):
     cluster = LocalCluster(tmp_path / "nodes", 3)
-    release = unpack(tmp_path / "released")
+    release = unpack()
     cluster.nodes = [UpgradableNode(cluster, number + 1, release) for number in range(3)]
     with cluster, Client(cluster.addresses) as producer:
         producer.enqueue_many("q", [b""] * 1_000)

@@ -15,7 +15,7 @@ def test_programs_survive_killed_leaders_and_killed_terminated_and_stopped_worke
 
 @pytest.mark.slow
 def test_programs_survive_an_upgrade_of_workers_and_nodes(tmp_path):
-    release = unpack(tmp_path / "release", THIRD_COMMIT)
+    release = unpack(THIRD_COMMIT)
     report = real_nodes.run(strategies.sample("compatible", 0, 24), tmp_path, 0, release)
     for violation in report.violations:
         raise violation

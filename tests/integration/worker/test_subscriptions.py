@@ -27,7 +27,7 @@ def other() -> None: ...
 
 def test_a_worker_serves_other_tasks_until_a_released_node_is_upgraded(tmp_path):
     cluster = LocalCluster(tmp_path / "nodes", 1)
-    node = UpgradableNode(cluster, 1, unpack(tmp_path))
+    node = UpgradableNode(cluster, 1, unpack())
     cluster.nodes = [node]
     with cluster, Client(cluster.addresses) as client:
         (tmp_path / "shop.py").write_text(APP.format(addresses=cluster.addresses))

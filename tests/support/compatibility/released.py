@@ -62,12 +62,11 @@ class Release:
         )
 
 
-def unpack(directory: Path, commit: str = COMMIT) -> Release:
+def unpack(commit: str = COMMIT) -> Release:
     """Return a released version; skips the test where the repository has no such history.
 
     All tests share one copy in `build/releases`, so that its modules are compiled only once.
     """
-    directory.mkdir(parents=True, exist_ok=True)
     _UNPACKED.mkdir(parents=True, exist_ok=True)
     release = Release(_UNPACKED / commit)
     with (_UNPACKED / "lock").open("w") as lock:

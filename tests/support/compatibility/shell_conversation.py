@@ -17,13 +17,8 @@ import tempfile
 from pathlib import Path
 from typing import Any, Final, cast
 
-from tests.support.real_nodes.clusters import (
-    Ended,
-    free_base_port,
-    raftq,
-    raftq_inside,
-    start_raftq,
-)
+from tests.support.ports import free_base_port
+from tests.support.real_nodes.clusters import Ended, raftq, raftq_inside, start_raftq
 
 from raftq.local_cluster import LocalCluster
 

@@ -67,7 +67,7 @@ def _in_testing_mode(arguments):
 
 def _on_real_nodes(arguments):
     directory = Path(tempfile.mkdtemp(prefix="raftq-oracle-"))
-    release = unpack(directory / "release", THIRD_COMMIT) if arguments.where == "upgrade" else None
+    release = unpack(THIRD_COMMIT) if arguments.where == "upgrade" else None
     dialect = "compatible" if release else "current"
     programs = strategies.sample(dialect, arguments.seed, arguments.programs)
     report = real_nodes.run(programs, directory, arguments.seed, release)

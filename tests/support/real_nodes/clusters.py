@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from io import BytesIO, TextIOWrapper
 
 from tests.support.fork_server import Program
-from tests.support.ports import free_base_port as free_base_port
 
 from raftq.cli.commands import run
 

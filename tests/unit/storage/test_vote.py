@@ -177,7 +177,7 @@ def test_a_release_reads_the_vote_and_leaves_no_older_copy(tmp_path: Path, commi
         "print(stored.term, stored.voted_for)\n"
         "stored.store(6, 'n3')\n"
     )
-    with unpack(tmp_path / "release", commit).start(program, str(path)) as process:
+    with unpack(commit).start(program, str(path)) as process:
         assert process.communicate(timeout=60)[0] == "5 n2\n"
     assert not (tmp_path / COPY.name).exists()
     vote = VoteFile.open(RealFiles(), path)

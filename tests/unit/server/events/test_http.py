@@ -1,7 +1,6 @@
 """Events over HTTP: server-sent events and the WebSocket, as browsers and `curl` see them."""
 
 import asyncio
-import contextlib
 import json
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
@@ -273,7 +272,7 @@ async def socket(
         yield connection
     finally:
         connection.close()
-        with contextlib.suppress(TimeoutError):
+        if connection.close_code is None:
             await within(SECONDS, connection.read_message())
 
 
