@@ -358,6 +358,16 @@ def call_from_process(mark: str, deaf: str = "") -> None:
     os.system(_SHELL.format(mark=mark, deaf=deaf))
 
 
+@app.task(execution="process")
+def call_with_signal_blocked(marker: str) -> int:
+    """Return a subprocess's exit status, unless another thread receives the interrupt."""
+    with subprocess.Popen(["sleep", "120"]) as program:
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        Path(marker).touch()
+    time.sleep(0.1)
+    return program.returncode
+
+
 # ---------------------------------------------------------------- what runs can ask for
 
 

@@ -37,6 +37,7 @@ from raftq.app.running.durable.step_threads import stop_timed_steps
 from raftq.app.serialization.secrets import SecretMask
 from raftq.app.tasks.retry_rules import ALWAYS, RetryRules
 from raftq.client.groups import shared_views
+from raftq.common import started_programs
 from raftq.protocol.commands import RunEnd, WaitItem
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.options import NewTask
@@ -174,7 +175,7 @@ class Child:
             stop_timed_steps()
             # Subprocesses are signalled second, or the task would treat their exit as a result.
             if os.getpgrp() == os.getpid():
-                os.killpg(os.getpid(), signal.SIGTERM)
+                _terminate_subprocesses()
         if os.getpgrp() == os.getpid():
             os.killpg(os.getpid(), signal.SIGKILL)  # This includes the subprocesses of tasks.
         os._exit(_EXIT_ORPHANED)
@@ -257,6 +258,20 @@ def _failure(
 ) -> child_messages.RunFailure:
     recorded = failed(error, retrying, secrets)
     return child_messages.RunFailure(recorded.text, recorded.delay_ms, recorded.is_final)
+
+
+def _terminate_subprocesses() -> None:
+    """Send SIGTERM to the other processes of this one's group, parents first.
+
+    Any thread could receive a signal to the whole group. Python 3.11 may then postpone the handler
+    of the main thread, and the task would continue as if its subprocess had finished.
+    """
+    pid = os.getpid()
+    group = started_programs.find_all(lambda program: program.group == pid)
+    group.sort(key=lambda program: program.start_ticks)
+    started_programs.send([program for program in group if program.pid != pid], signal.SIGTERM)
+    if not group:  # Processes can be listed only on Linux.
+        os.killpg(pid, signal.SIGTERM)
 
 
 def _ignore(_signal: int, _frame: FrameType | None) -> None:

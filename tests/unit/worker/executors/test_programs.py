@@ -58,6 +58,16 @@ async def test_subprocesses_are_stopped_at_the_time_limit(
         assert len(lines(marker)) == 2 and running(marker) == []
 
 
+@asynchronous
+async def test_only_the_main_thread_of_a_child_receives_the_interrupt(tmp_path, monkeypatch):
+    """Otherwise, Python 3.11 sometimes lets the task continue after its subprocess was stopped."""
+    marker, task = tmp_path / "mark", tasks.call_with_signal_blocked
+    postpone_time_limits(monkeypatch, marker.exists)
+    async with executing("process", 1) as executor:
+        status = await executor.run(*call(task, str(marker), timeout_ms=50))
+    assert task.decode_result(status) == -signal.SIGTERM
+
+
 @pytest.mark.fresh_processes
 @pytest.mark.parametrize(("kind", "task"), KINDS)
 @asynchronous
