@@ -54,6 +54,9 @@ def _first_failure(mutations, paths=""):
 
 def _survives(mutation, paths):
     failure = _first_failure([mutation], paths)
+    if failure and failure != paths and not _first_failure([mutation], failure):
+        print(f"UNRELIABLE {failure} failed only once.", flush=True)
+        return True
     if failure:
         print(f"CAUGHT {mutation}\n    {failure}", flush=True)
     return not failure

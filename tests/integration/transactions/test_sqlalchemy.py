@@ -333,6 +333,33 @@ def test_outage_fails_the_attempt_without_reaching_handlers(app, testing, sqlite
     assert (outcome(testing, retry(testing, job)), entries(sqlite)) == (PAID, [5])
 
 
+def test_unrecorded_commit_of_a_cancelled_step_fails_the_attempt(app, testing, sqlite, monkeypatch):
+    committed, released = threading.Event(), threading.Event()
+
+    def stall(commit):
+        commit()
+        committed.set()
+        released.wait(SECONDS)
+
+    async def reject(*_):
+        raise Down
+
+    @app.durable
+    async def task():
+        step = asyncio.ensure_future(current().astep("debit", transactional(sqlite, debit)))
+        await wait_for(committed)
+        step.cancel()
+        await step
+
+    around_commit(monkeypatch, sqlite, stall)
+    monkeypatch.setattr(StepJournal, "record_value", reject)
+    job = task.enqueue()
+    testing.run_one()
+    released.set()
+    assert "Down" in "".join(job.status().errors)
+    assert entries(sqlite) == [5]
+
+
 def test_full_journal_after_the_commit_does_not_reach_handlers(app, testing, sqlite):
     half = bytes(limits.STEP_BYTES_MAX // 2)
 

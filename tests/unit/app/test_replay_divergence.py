@@ -8,7 +8,7 @@ from contextvars import copy_context
 import pytest
 from tests.support.replays import Calls, Down, retry, run_out
 
-from raftq import App, InvalidStep, InvalidTask, RetryLater, WaitTimeout, current
+from raftq import App, AsyncClient, InvalidStep, InvalidTask, RetryLater, WaitTimeout, current
 from raftq.app.running.durable import digests
 
 
@@ -82,6 +82,19 @@ def test_other_task_continues_and_reports_the_divergence(app, testing, child, ca
         testing.run_pending()
     assert (calls, caplog.messages) == (["new"], ["replay_diverged"])
     assert text in str(job.why().reasons)
+
+
+def test_divergence_is_sent_once_and_before_the_next_new_step(app, testing, child, monkeypatch):
+    calls, record_failures = Calls(), AsyncClient.record_failures
+
+    def recording(client, *arguments, **options):
+        calls.append("divergence" if options["divergence"] else "failure")
+        return record_failures(client, *arguments, **options)
+
+    changing(app.task, testing, child, "other arguments", calls)
+    monkeypatch.setattr(AsyncClient, "record_failures", recording)
+    testing.run_pending()
+    assert calls == ["divergence", "new"]
 
 
 def test_strict_task_cannot_return_without_its_recorded_steps(app, testing):

@@ -138,6 +138,24 @@ async def test_a_stopped_step_ends_its_own_subprocesses_only():
     assert (earlier.returncode, programs[1].returncode) == (-signal.SIGKILL, -signal.SIGTERM)
 
 
+@pytest.mark.only_if(sys.platform == "linux", reason="subprocesses are found through /proc")
+@asynchronous
+async def test_a_subprocess_that_ignores_sigterm_is_killed(monkeypatch, tmp_path):
+    monkeypatch.setattr(step_threads, "_KILL_SECONDS", SHORT)
+    programs = []
+
+    def step():
+        command = "trap '' TERM; touch ready; exec sleep 60"
+        programs.append(subprocess.Popen(command, shell=True, cwd=tmp_path))
+        while True:
+            time.sleep(0.001)
+
+    running = asyncio.create_task(through_acall(step, DEADLINE))
+    await until(lambda: programs and (tmp_path / "ready").exists())
+    running.cancel()
+    await until(lambda: programs[0].poll() == -signal.SIGKILL)
+
+
 @pytest.mark.parametrize(
     ("timeout", "events"), [(DEADLINE, ["ended"]), (None, ["continued", "ended"])]
 )

@@ -5,6 +5,7 @@ from tests.support.real_nodes.feeds import batch
 from tests.support.state_machine.machines import task_id
 from tests.support.state_machine.reloading import Cluster
 
+from raftq.core.machine import Machine
 from raftq.protocol import limits
 from raftq.protocol.commands import (
     Ack,
@@ -99,6 +100,15 @@ def test_another_round_keeps_positions_and_values_but_no_notes(cluster):
     cluster.one(EndRuns([AgainItem(token, b"next")]))
     feed = feed_of(cluster)
     assert (feed.position, feed.latest["token"].value, feed.notes) == (1, b"a", {})
+
+
+def test_dropping_many_notes_yields_to_the_event_loop(cluster, monkeypatch):
+    token, pauses = start(cluster), []
+    emit(cluster, batch(token, 0, b"a", notes={f"step-{n}": 1 for n in range(500)}))
+    cluster.machine = Machine.load(cluster.machine.dump(), pause=lambda: pauses.append(True))
+    monkeypatch.setattr(limits, "WORK_PER_TURN", 100)
+    cluster.apply(EndRuns([AgainItem(token, b"next")]))
+    assert pauses
 
 
 def test_the_oldest_finished_feeds_leave_their_values_to_the_history(cluster, monkeypatch):

@@ -78,6 +78,17 @@ def test_queues_that_come_and_go_never_use_up_the_numbers(monkeypatch):
     assert not running.enqueue(1_000, queue="first").tasks[0].created
 
 
+def test_entries_of_version_5_also_reuse_the_numbers_of_deleted_queues(monkeypatch):
+    monkeypatch.setattr("tests.support.state_machine.machines.ENTRY_VERSION", 5)
+    monkeypatch.setattr(limits, "QUEUES_MAX", 4)
+    monkeypatch.setattr(limits, "DELETIONS_PER_FORGETTING", 2)
+    driver = Driver()
+    for number in range(1, 10):
+        assert driver.enqueue(number, queue=f"q{number}").tasks[0].created
+        driver.apply(Cancel([task_id(number)]), DeleteQueue(f"q{number}"))
+        driver.forget()
+
+
 def test_a_value_keeps_its_time_when_the_clock_is_set_back():
     driver = Driver()
     driver.one(SetValue("before", 2 * limits.DAY_MS, b""))

@@ -172,6 +172,8 @@ def test_the_vote_is_damaged_only_if_its_copy_is_too(directory: Path) -> None:
 def test_a_missing_segment_is_shown(directory: Path) -> None:
     _segment(directory, 2).rename(_segment(directory, 3))
     assert _errors(directory) == {str(_segment(directory, 2)): 0, str(_segment(directory, 3)): 0}
+    sizes = {report["path"]: report["bytes"] for report in _report(directory, code=1)}
+    assert sizes[str(_segment(directory, 2))] == 0
 
 
 @pytest.mark.parametrize("name", ["photo.jpg", "missing", "empty"])

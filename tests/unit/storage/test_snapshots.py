@@ -31,6 +31,7 @@ from raftq.storage.record import (
     SNAPSHOT_CHUNK,
     SNAPSHOT_END,
     SNAPSHOT_META,
+    check_format,
     checksum_of,
     encode_record,
 )
@@ -498,3 +499,9 @@ def test_a_file_with_another_header_is_rejected(tag: bytes) -> None:
     disk.put(CURRENT, first + encode_record(checksum_of(first), SNAPSHOT_CHUNK, 1, 0))
     with pytest.raises(CorruptRecord, match=r"not a snapshot|no description"):
         load_all(SnapshotStore(disk, DIRECTORY))
+
+
+def test_unsupported_format_reports_the_newest_readable_one() -> None:
+    with pytest.raises(UnsupportedFormat, match="reads up to 5") as raised:
+        check_format(Path("snapshot"), 9, readable=(3, 4, 5))
+    assert (raised.value.facts["found"], raised.value.facts["expected"]) == (9, 5)

@@ -237,3 +237,13 @@ async def test_failed_process_start_is_retried(
         assert "temporarily unavailable" in str(
             [each.__dict__.get("error") for each in caplog.records]
         )
+
+
+@asynchronous
+async def test_reload_supervises_the_old_process_until_it_exits(tmp_path: Path) -> None:
+    async with working(tmp_path, "jobs:app") as worker:
+        await until(lambda: worker.events("worker_ready"))
+        worker.send(signal.SIGHUP)
+        await until(lambda: worker.events("worker_process_replaced"))
+        worker.send(signal.SIGTERM)
+        assert await code_of(worker) == 0
