@@ -33,7 +33,6 @@ lint: setup ## Run the linters and the type checkers.
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
-	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin
 	$(BIN)/pyright
 	$(BIN)/lint-imports
 

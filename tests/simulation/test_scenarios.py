@@ -21,26 +21,18 @@ ONLY_FIVE: Final = ("stale-acks", "stale-link")
 """These scenarios need five nodes."""
 
 QUICK: Final = ("mixed", "membership", "lagging-power", "transfer")
+AT_SCALE: Final = ("many-groups",)
+OTHERS: Final = [name for name in SCENARIOS if name not in QUICK + ONLY_FIVE + AT_SCALE]
+ALSO_FIVE: Final = (
+    *("blackout", "power-loss", "crashes", "partitions"),
+    *("lagging", "membership", "clock-steps"),
+)
 RUNS: Final = [
-    *((scenario, 3, 1) for scenario in QUICK),
-    *marked(
-        pytest.mark.slow, [(name, 3, 1) for name in SCENARIOS if name not in QUICK + ONLY_FIVE]
-    ),
-    *marked(pytest.mark.slow, [(name, 5, 1) for name in (*ONLY_FIVE, "mixed", "partitions")]),
-    *marked(
-        pytest.mark.extended,
-        [
-            (name, 5, 1)
-            for name in (
-                "blackout",
-                "power-loss",
-                "crashes",
-                "lagging",
-                "membership",
-                "clock-steps",
-            )
-        ],
-    ),
+    *((name, 3, 1) for name in QUICK),
+    *marked(pytest.mark.slow, [(name, 3, 1) for name in OTHERS]),
+    *marked(pytest.mark.slow, [(name, 5, 1) for name in (*ONLY_FIVE, "mixed")]),
+    *marked(pytest.mark.extended, [(name, 3, 1) for name in AT_SCALE]),
+    *marked(pytest.mark.extended, [(name, 5, 1) for name in ALSO_FIVE]),
 ]
 
 WITH_ALL_COMMANDS: Final = (

@@ -31,6 +31,13 @@ def _parse_arguments():
         default=45,
         help="How long faults are injected. A run lasts at least until each has occurred once.",
     )
+    parser.add_argument(
+        "--faults",
+        nargs="+",
+        choices=Faults.names(),
+        default=Faults.names(),
+        help="The faults to inject. All by default.",
+    )
     parser.add_argument("--seed", type=int, help="Random seed of the faults.")
     parser.add_argument(
         "--out",
@@ -45,8 +52,8 @@ def _parse_arguments():
     return arguments
 
 
-def _inject_faults(installation, faults, seconds, generator):
-    deadline, names = time.monotonic() + seconds, faults.names()
+def _inject_faults(installation, faults, names, seconds, generator):
+    deadline = time.monotonic() + seconds
     is_first_round = True
     while is_first_round or time.monotonic() < deadline:
         for name in generator.sample(names, len(names)):
@@ -116,7 +123,7 @@ def _check_encryption(installation):
         ledger.violated("encryption", "the search found no plain argument, or no offloaded value")
 
 
-def _soak(installation, seconds, generator):
+def _soak(installation, names, seconds, generator):
     """Run the application under faults, and return the samples of its resources."""
     sampler = resources.Sampler(installation.nodes | installation.programs)
     recorder = None
@@ -129,7 +136,7 @@ def _soak(installation, seconds, generator):
             recorder.wait_for_progress(group.number)
         faults = Faults(installation, recorder, generator)
         with sampler:
-            _inject_faults(installation, faults, seconds, generator)
+            _inject_faults(installation, faults, names, seconds, generator)
         _finish_work(installation, recorder)
         _kill_every_node(installation, faults.archived)
     except (Stalled, RaftqError) as error:
@@ -182,7 +189,9 @@ def main():
     ledger.note("run", seed=seed)
     print(f"seed {seed}; the picture, the ledger and the logs are written to {directory}")
     raise_keyboard_interrupts()
-    samples = _soak(Installation(directory), 60 * arguments.minutes, random.Random(seed))
+    samples = _soak(
+        Installation(directory), arguments.faults, 60 * arguments.minutes, random.Random(seed)
+    )
     if samples:
         picture.draw(directory / "resources.png", samples, f"Soak run with seed {seed}")
     return _report(ledger.read(directory / "ledger.jsonl"), resources.trends(samples))

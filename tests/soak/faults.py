@@ -41,7 +41,8 @@ class Faults:
         self.archived = []
         """Tasks that no worker takes, and that every later backup must therefore contain."""
 
-    def names(self):
+    @staticmethod
+    def names():
         return [name for name in vars(Faults) if not name.startswith("_") and name != "names"]
 
     def _group(self):
