@@ -29,11 +29,12 @@ setup: .venv/ready ## Create .venv with the pinned development tools.
 test: .venv/testable ## Run the quick tests, which need only Python; ARGS goes to pytest.
 	$(BIN)/pytest $(IN_PARALLEL) 4 --suite quick --no-skips $(ARGS)
 
+# Pyright is faster with a larger young generation.
 lint: setup ## Run the linters and the type checkers.
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
-	$(BIN)/pyright
+	NODE_OPTIONS=--max-semi-space-size=128 $(BIN)/pyright
 	$(BIN)/lint-imports
 
 format: setup ## Format the code and fix what the linter can fix.

@@ -163,10 +163,8 @@ def usable_cpus(system: Path = Path("/")) -> int:
     `system` is the directory that contains `proc` and `sys`. See cgroup-v2.rst (`cpu.max`) and
     sched-bwc.rst (`cpu.cfs_quota_us`) in the Linux documentation.
     """
-    if hasattr(os, "sched_getaffinity"):
-        allowed = len(os.sched_getaffinity(0))
-    else:
-        allowed = os.cpu_count() or 1
+    affinity = getattr(os, "sched_getaffinity", None)  # macOS lacks it.
+    allowed = len(affinity(0)) if affinity else os.cpu_count() or 1
     return max(1, min([allowed, *map(math.ceil, _quotas(system))]))
 
 
