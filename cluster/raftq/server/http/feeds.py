@@ -46,6 +46,8 @@ _SLICE_BYTES: Final = 8 * limits.KIB
 _JSON_FACTOR: Final = 4
 """An estimate of the size of items as JSON, relative to their packed size."""
 _KERNEL_UNSENT_BYTES: Final = 16 * limits.KIB
+_TCP_NOTSENT_LOWAT: Final[int] = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
+"""A Python that was built for old versions of Linux, such as conda-forge's, lacks the name."""
 _TRANSIENT: Final = (UnavailableError, OutcomeUnknown)
 _EMIT_BODY_BYTES_MAX: Final = 4 * limits.FEED_BATCH_BYTES_MAX
 _emit_decoder: Final = msgspec.json.Decoder(feed_bodies.EmitBody)
@@ -135,9 +137,7 @@ class FeedStreamHandler(_ReadHandler):
         connection = cast(Any, self.request.connection).stream.socket
         if connection is not None:
             with suppress(OSError):  # Not every kernel has this option.
-                connection.setsockopt(
-                    socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _KERNEL_UNSENT_BYTES
-                )
+                connection.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _KERNEL_UNSENT_BYTES)
 
     async def _follow(self, task_id: bytes, cursor: str) -> bytes:
         """Send slices until the feed ends or a read fails, and return the last event."""
