@@ -64,18 +64,19 @@ test-extended: setup ## Run the tests of the tests, and the tests at scale.
 test-all: ## Run all three suites, Celery's own tests and the soak test.
 	$(MAKE) --jobs 1 --keep-going test test-slow test-extended test-celery soak ARGS=
 
-# Replays, logging and interrupts depend on private parts of Python.
+# Replays, logging and interrupts depend on private parts of Python, and formats must not depend on it.
 PYTHON_INTERNALS := tests/unit/app/test_*replay*.py tests/unit/app/test_*step*.py \
 	tests/unit/app/test_exception_records.py tests/unit/app/test_deferred_annotations.py \
 	tests/unit/worker/executors tests/unit/worker/supervision/test_log*.py tests/unit/*/test_*interrupt*.py \
 	tests/unit/client/test_blocking.py tests/unit/client/test_thread_bridge.py \
-	tests/integration/parity/test_durable_steps.py tests/integration/parity/test_sagas.py tests/property/test_replays.py
-test-newest-python: newest-python ## Test replays, logging and interrupts on the newest Python (needs micromamba).
+	tests/integration/parity/test_sagas.py tests/property/test_replays.py tests/property/test_released_entries.py \
+	tests/unit/protocol/test_omitted_defaults.py tests/unit/node/test_formats.py tests/unit/server/test_feed_stream.py
+test-newest-python: newest-python ## Test replays, logging, interrupts and formats on the newest Python (needs micromamba).
 	.venv-newest/bin/pytest $(IN_PARALLEL) 2 --no-skips -m 'not extended' $(PYTHON_INTERNALS) $(ARGS)
 
 newest-python: setup
 	test -x .venv-newest/bin/python$(NEWEST_PYTHON) || $(CONDA_INSTALL) --prefix $(CURDIR)/.venv-newest python=$(NEWEST_PYTHON)
-	$(UV_INSTALL) --python .venv-newest --editable '.[test,django]'
+	$(UV_INSTALL) --python .venv-newest --editable '.[test,django]' httpx2
 
 test-mutations: .venv/testable ## Count how many of 40 random one-line bugs `make test` finds; ARGS=--help lists the options.
 	$(BIN)/python -m tests.mutations $(ARGS)

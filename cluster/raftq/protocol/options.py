@@ -4,7 +4,9 @@ Except for `NewTask`, they are encoded as maps without their defaults, because m
 options and names are easier to use from other languages.
 """
 
+import sys
 from collections.abc import Sequence
+from enum import IntEnum
 from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -41,6 +43,19 @@ _DOUBLINGS_MAX: Final = limits.BACKOFF_MS_MAX.bit_length()
 """After this many doublings, any delay exceeds the maximum."""
 
 
+class _Unshared(IntEnum):
+    SECOND_MS = 1_000
+
+    def __repr__(self) -> str:
+        return str(self.value)
+
+
+_DEFAULT_SECOND_MS: Final[int] = _Unshared.SECOND_MS if sys.version_info >= (3, 15) else 1_000
+"""msgspec omits a field only if it holds the very object that is its default. Python 3.15 has only
+one int object for 1,000, so it would also omit an explicit value. The state hash includes encoded
+options, and would then differ between replicas on different versions of Python."""
+
+
 class Backoff(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """The delay before a retry. It starts at `base_ms` and grows by `kind` up to `max_ms`.
 
@@ -49,7 +64,7 @@ class Backoff(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=Tru
     value.
     """
 
-    base_ms: BackoffMs = 1_000
+    base_ms: BackoffMs = _DEFAULT_SECOND_MS
     kind: BackoffKind = BackoffKind.EXPONENTIAL
     max_ms: BackoffMs = 10 * limits.MINUTE_MS
     jitter_percent: Annotated[int, Meta(ge=0, le=100)] = 20
@@ -127,7 +142,7 @@ class Rate(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """A token bucket that allows `count` starts per `per_ms`, and up to `burst` at once."""
 
     count: Annotated[int, Meta(ge=1, le=limits.RATE_MAX)]
-    per_ms: Annotated[int, Meta(ge=1, le=limits.RATE_PERIOD_MS_MAX)] = 1_000
+    per_ms: Annotated[int, Meta(ge=1, le=limits.RATE_PERIOD_MS_MAX)] = _DEFAULT_SECOND_MS
     burst: Annotated[int, Meta(ge=1, le=limits.BURST_MAX)] = 1
 
 
