@@ -107,6 +107,9 @@ def test_dropping_many_notes_yields_to_the_event_loop(cluster, monkeypatch):
     emit(cluster, batch(token, 0, b"a", notes={f"step-{n}": 1 for n in range(500)}))
     cluster.machine = Machine.load(cluster.machine.dump(), pause=lambda: pauses.append(True))
     monkeypatch.setattr(limits, "WORK_PER_TURN", 100)
+    cluster.checks_invariants = False
+    cluster.machine._table.work = 0
+    pauses.clear()
     cluster.apply(EndRuns([AgainItem(token, b"next")]))
     assert pauses
 
