@@ -20,7 +20,7 @@ from raftq.selftest.simulation.scenarios import SCENARIOS
 ONLY_FIVE: Final = ("stale-acks", "stale-link")
 """These scenarios need five nodes."""
 
-QUICK: Final = ("mixed", "membership", "lagging-power", "transfer")
+QUICK: Final = ("mixed", "membership", "lagging-power", "transfer", "resolved-dispute")
 AT_SCALE: Final = ("many-groups",)
 OTHERS: Final = [name for name in SCENARIOS if name not in QUICK + ONLY_FIVE + AT_SCALE]
 ALSO_FIVE: Final = (
