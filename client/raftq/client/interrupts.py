@@ -19,6 +19,7 @@ from collections.abc import Container
 from types import CodeType, FrameType
 from typing import Any, Final
 
+from raftq.client.gc_pause import garbage_collection_paused
 from raftq.client.thread_bridge import wait_for_lock
 from raftq.client.transport.direct_connection import wait_until_readable
 
@@ -80,20 +81,21 @@ def interrupt_thread(
         callers: The functions that call the user's code. Only what they call is interrupted.
     """
     for _ in range(_INSPECTIONS):
-        frame = _frame_of(thread_id)
-        if frame is None:
-            return False
-        offset = frame.f_lasti
-        # The other thread may resume at any call in here, but not between the last two comparisons
-        # and the call that follows them.
-        if (
-            _is_safe_to_interrupt(frame, callers)
-            and _frame_of(thread_id) is frame
-            and frame.f_lasti == offset
-        ):
-            _set_async_exception(thread_id, kind)
-            _reset_pending_flag()
-            return True
+        with garbage_collection_paused():
+            frame = _frame_of(thread_id)
+            if frame is None:
+                return False
+            offset = frame.f_lasti
+            # The other thread may resume at any call in here, but not between the last two
+            # comparisons and the call that follows them.
+            if (
+                _is_safe_to_interrupt(frame, callers)
+                and _frame_of(thread_id) is frame
+                and frame.f_lasti == offset
+            ):
+                _set_async_exception(thread_id, kind)
+                _reset_pending_flag()
+                return True
         _let_threads_run()
     return False
 
@@ -155,10 +157,13 @@ def _reset_pending_flag() -> None:
 
 
 def thread_traceback(thread_id: int) -> str:
-    frame = _frame_of(thread_id)
-    if frame is None:
-        return ""
-    return "Traceback (most recent call last):\n" + "".join(traceback.format_stack(frame))
+    with garbage_collection_paused():
+        frame = _frame_of(thread_id)
+        if frame is None:
+            return ""
+        stack = list(traceback.walk_stack(frame))
+    summary = traceback.StackSummary.extract(reversed(stack))
+    return "Traceback (most recent call last):\n" + "".join(summary.format())
 
 
 def _frame_of(thread_id: int) -> FrameType | None:

@@ -1,0 +1,97 @@
+"""Reading the stack of another thread is safe, and leaves the garbage collector as it was."""
+
+import gc
+import os
+import signal
+import subprocess
+import sys
+import threading
+
+import pytest
+
+from raftq.client.gc_pause import garbage_collection_paused
+from raftq.client.interrupts import thread_traceback
+
+PROGRAM = """
+import gc, queue, threading
+from raftq.client.interrupts import interrupt_thread, thread_traceback
+
+requests, replies = queue.SimpleQueue(), queue.SimpleQueue()
+
+def wait_at(depth):
+    if depth:
+        return wait_at(depth - 1)
+    replies.put(None)
+    return requests.get()
+
+def work(depth=0):
+    while True:
+        depth = wait_at(depth)
+
+def move_to(depth):
+    requests.put(depth)
+    replies.get()
+
+def unwind(*_):
+    # A finalizer that closes a file lets other threads run in the same way.
+    if threading.get_ident() != thread.ident:
+        gc.callbacks.clear()
+        move_to(0)
+
+thread = threading.Thread(target=work, daemon=True)
+thread.start()
+replies.get()
+gc.freeze()
+for allocations in range(1, 30):
+    move_to(500)  # The memory of so deep a stack is unmapped when it unwinds.
+    gc.set_threshold(allocations)
+    gc.collect()
+    gc.callbacks.append(unwind)
+    assert {inspection}
+    gc.callbacks.clear()
+"""
+
+
+@pytest.mark.parametrize(
+    "inspection",
+    [
+        "not interrupt_thread(thread.ident, KeyError, ())",
+        "'work' in thread_traceback(thread.ident)",
+    ],
+    ids=["interrupt", "traceback"],
+)
+def test_thread_that_returns_during_a_collection_does_not_crash_the_process(inspection):
+    command = [sys.executable, "-X", "faulthandler", "-c", PROGRAM.format(inspection=inspection)]
+    subprocess.run(command, check=True, timeout=60)
+
+
+@pytest.mark.parametrize("is_enabled", [False, True])
+def test_inspection_restores_the_garbage_collector(is_enabled):
+    try:
+        (gc.enable if is_enabled else gc.disable)()
+        assert __file__ in thread_traceback(threading.get_ident())
+        assert gc.isenabled() == is_enabled
+    finally:
+        gc.enable()
+
+
+def test_child_that_is_forked_during_an_inspection_collects_garbage_and_can_inspect():
+    pids = []
+
+    def fork():
+        if pid := os.fork():
+            pids.append(pid)
+            return
+        try:
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)
+            signal.alarm(30)
+            thread_traceback(threading.get_ident())
+            os._exit(0 if gc.isenabled() else 1)
+        finally:
+            os._exit(2)
+
+    with garbage_collection_paused():
+        thread = threading.Thread(target=fork)
+        thread.start()
+        thread.join()
+    assert os.waitpid(pids[0], 0)[1] == 0
