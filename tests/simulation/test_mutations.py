@@ -13,7 +13,7 @@ from tests.support.examples import marked
 from tests.support.faults.mutated import NAME_VARIABLE
 
 from raftq.selftest.simulation.mutations import MUTATIONS, UNSEEN, mutated
-from raftq.selftest.simulation.runner import RunSpec, play
+from raftq.selftest.simulation.runner import SCENARIO_FAILED, RunSpec, play
 
 SEEDS: dict[str, tuple[str, int, int]] = {
     "one-folder": ("twins", 3, 0),
@@ -201,6 +201,7 @@ def test_mutation_is_caught(mutation: str) -> None:
         f"{mutation} does not fit the code any more, or its seed does not reach it: "
         f"{'; '.join(report.stale_patches)}. Fix the mutation; then {hunt}"
     )
+    assert SCENARIO_FAILED not in report.rules, report.violations
     assert report.rules, f"nothing notices that {MUTATIONS[mutation].summary}. {hunt}"
     assert MUTATIONS[mutation].rule in ("", *report.rules), f"{report.violations}. {hunt}"
 

@@ -160,6 +160,7 @@ def hunt(mutation: str, *, budget: int, nodes: int | None = None) -> Hunt:
         report = play(RunSpec(scenario, size, seed, mutation), first_only=True)
         stale = report.stale_patches
         is_caught = known.rule in report.rules if known.rule else bool(report.rules)
+        is_caught &= SCENARIO_FAILED not in report.rules
         if is_caught and not stale and not play(RunSpec(scenario, size, seed)).rules:
             return Hunt(mutation, number + 1, report)
     return Hunt(mutation, budget, None, stale)

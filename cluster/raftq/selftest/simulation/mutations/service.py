@@ -1,6 +1,7 @@
 """Mutations of the state machine, the nodes' request handling and the client's retries."""
 
 from collections.abc import Awaitable, Callable, Sequence
+from itertools import count
 from typing import Final, cast
 
 from raftq.client.transport import retries as calling_module
@@ -198,10 +199,11 @@ def _whole_dump() -> list[Patch]:
 
 def _determinism() -> list[Patch]:
     grant = cast("Callable[..., None]", original(lease_module, "grant"))
+    grants_of_all_nodes = count()
 
     def varied(table: Inside, *rest: object) -> None:
         grant(table, *rest)
-        table.mix(id(table) & 1023)
+        table.mix(next(grants_of_all_nodes))
 
     return [(lease_module, "grant", varied)]
 
