@@ -39,19 +39,6 @@ def _release_files(request, tmp_path_factory):
         ram_disk.release(tmp_path_factory.getbasetemp())
 
 
-@pytest.fixture(scope="session", autouse=True)
-def _repeat_examples():
-    """Make a fixed seed generate the same examples in every run.
-
-    Hypothesis also draws constants from the source of the modules that are imported so far, which
-    depend on the test files that this process happened to run before. It has no setting for that.
-    """
-    with pytest.MonkeyPatch.context() as patch:
-        if settings().derandomize:
-            patch.setattr(providers, "_get_local_constants", providers.Constants)
-        yield
-
-
 @pytest.fixture(scope="module", autouse=True)
 def _clusters(request):
     """Set up every `LocalCluster` and `Program` of a module, according to the module's marks.
@@ -87,6 +74,17 @@ def pytest_configure():
     # `nohup` does the same to SIGHUP. Unlike an ignored signal, a handler is not inherited.
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
         signal.signal(signal.SIGHUP, lambda *_: None)
+
+
+def pytest_sessionstart():
+    """Make a fixed seed generate the same examples in every run.
+
+    Hypothesis also draws constants from the source of the modules that are imported so far, which
+    depend on the test files that this process happened to run before. It has no setting for that.
+    This must precede the collection, during which Hypothesis would parse all those modules.
+    """
+    if settings().derandomize:
+        pytest.MonkeyPatch().setattr(providers, "_get_local_constants", providers.Constants)
 
 
 @pytest.hookimpl(wrapper=True)
