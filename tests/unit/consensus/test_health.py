@@ -1,6 +1,7 @@
 """When a node yields leadership, and how it measures its lag."""
 
 import pytest
+from tests.unit.consensus.log_events import log_events
 
 from raftq.consensus.health.node_health import NodeHealth, ReplicaLag
 
@@ -92,3 +93,27 @@ def test_a_leader_was_up_to_date_until_it_lost_leadership() -> None:
     bench.lag.tick(leads=True, messages=0, commit_index=0, applied_index=3)
     bench.now += 0.5
     assert bench.tick(0, 0, 3) == 500
+
+
+@pytest.mark.parametrize("file", ["journal", "vote"])
+def test_full_disk_is_logged_once_and_only_a_vote_without_space_prevents_voting(file, caplog):
+    full = {file}
+    health = NodeHealth(float, float, TIMEOUT, lambda: "journal" in full, lambda: "vote" in full)
+    assert health.can_persist == (file == "journal")
+    assert not health.may_lead and "full" in health.problem
+    for _ in range(2):
+        health.tick()
+        health.tick()
+        full.clear()
+    assert health.may_lead and log_events(caplog) == ["disk_has_no_space", "disk_has_space_again"]
+
+
+def test_failed_takeover_costs_sixty_timeouts_and_the_next_one_is_timed_anew(node, caplog):
+    assert node.health.is_making_progress(1)
+    for timeouts in (6, 59):
+        node.now += timeouts * TIMEOUT
+        assert not node.health.is_making_progress(1) and not node.health.may_lead
+    node.now += TIMEOUT
+    node.health.end_takeover()
+    assert node.health.may_lead and node.health.is_making_progress(1)
+    assert log_events(caplog) == ["cannot_begin_to_lead"]
