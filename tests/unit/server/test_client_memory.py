@@ -1,5 +1,6 @@
 """Whatever clients make a node hold is bounded for all of them together, and released again."""
 
+import asyncio
 import json
 from contextlib import asynccontextmanager
 from uuid import UUID
@@ -62,6 +63,7 @@ async def node(payload_bytes=1):
         (lease,) = bench.replica.apply([Lease(*LEASE[:-1])]).replies[0].leases
         memory = bench.server.service.client_memory
         yield bench, memory, lease.token
+    await until(lambda: asyncio.all_tasks() == {asyncio.current_task()})
     await until(lambda: memory.connections == memory.call_bytes == memory.buffered_bytes == 0)
     assert not memory.large_buffers and not bench.server.http.context.buffers
 
