@@ -18,6 +18,8 @@ QUICK = (
     "tests/integration/parity/",
     "tests/integration/server/test_results_and_failover.py",
     "tests/integration/transactions/test_sqlalchemy.py",
+    "tests/integration/worker/test_durable_steps.py",
+    "tests/integration/worker/test_task_side_effects.py",
     "tests/integration/worker/test_workers.py",
     "tests/deploy/test_chart_backups.py",
     "tests/property/",

@@ -78,6 +78,7 @@ def test_waiting_tasks_of_every_kind_hold_no_slot_and_repeat_nothing(shared):
     assert not shared.worker.events("suspension_swallowed")
 
 
+@pytest.mark.slow
 def test_time_limit_interrupts_a_step_and_restarts_after_a_wait(shared):
     assert shared.error_of("spin_in_step").remote_type.endswith("TimeLimitExceeded")
     assert shared.enqueue("sleep_beyond_limit").result(SECONDS) > 2
@@ -136,6 +137,7 @@ def thread(word: str) -> str:
 """
 
 
+@pytest.mark.slow
 def test_released_worker_never_gets_a_task_with_steps(tmp_path, release):
     with site_of(tmp_path) as site:
         site.start_worker()
@@ -163,6 +165,7 @@ def test_released_worker_never_gets_a_task_with_steps(tmp_path, release):
                 old.terminate()
 
 
+@pytest.mark.slow
 def test_released_nodes_give_a_clear_error(tmp_path, release):
     with site_of(tmp_path, release) as site:
         site.start_worker()
