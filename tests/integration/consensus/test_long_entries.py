@@ -125,6 +125,7 @@ def test_a_purge_is_small_and_its_work_is_not(tmp_path: Path) -> None:
         assert turns > 10
         swept = await proposed
         assert isinstance(swept, Swept) and swept.tasks == TASKS
+        await group.equal()  # Python 3.15 warns when it collects a follower with a paused purge.
 
     run_group(tmp_path, body)
 
