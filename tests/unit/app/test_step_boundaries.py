@@ -2,6 +2,7 @@
 
 import enum
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from decimal import Decimal
@@ -272,3 +273,28 @@ def test_testing_mode_reports_an_outage_instead_of_waiting(app, testing, monkeyp
     app.durable(max_attempts=1)(atask if is_async else task).enqueue()
     with pytest.raises(NoLeader):
         testing.run_pending()
+
+
+def test_a_caught_failure_is_recorded_with_its_duration(testing, monkeypatch):
+    durations = []
+
+    def observe(original):
+        async def send(*arguments, **options):
+            durations.extend(options["durations"])
+            return await original(*arguments, **options)
+
+        return send
+
+    def fail():
+        time.sleep(0.02)
+        raise Down
+
+    def body(run):
+        with suppress(Down):
+            run.step("charge", fail)
+        run.step("refund", int)
+
+    for method in ("record_failures", "checkpoint"):
+        monkeypatch.setattr(AsyncClient, method, observe(getattr(AsyncClient, method)))
+    result_of(testing, body)
+    assert {position: length_ms for position, length_ms, _ in durations}[1] >= 20

@@ -21,7 +21,7 @@ from raftq.protocol.commands import (
 from raftq.protocol.fields import SweepAction
 from raftq.protocol.history import RetryTask
 from raftq.protocol.options import KeyLimit, TaskFilter
-from raftq.protocol.versions import ENTRY_VERSION, ENTRY_VERSION_6
+from raftq.protocol.versions import ENTRY_VERSION, ENTRY_VERSION_6, ENTRY_VERSION_7
 
 
 @pytest.fixture
@@ -214,3 +214,12 @@ def test_the_upgrade_outdates_the_dead_calls_of_older_entries(monkeypatch):
     use_entry_version(monkeypatch, ENTRY_VERSION)
     assert cluster.one(Sweep(SweepAction.REDRIVE, TaskFilter())).tasks == 2
     assert drain(cluster) == [3]
+
+
+@pytest.mark.parametrize("version", range(ENTRY_VERSION_7, ENTRY_VERSION + 1))
+def test_a_newer_call_outdates_a_dead_one_since_version_7(monkeypatch, version):
+    use_entry_version(monkeypatch, version)
+    cluster = Cluster(Machine())
+    die(cluster, 1, 2)
+    retry_one(cluster, 1)
+    assert drain(cluster) == []

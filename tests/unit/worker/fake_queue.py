@@ -148,7 +148,7 @@ def scene(
     concurrency: int = 4,
     lease: float = 30.0,
     drain_timeout: float = 10.0,
-    prefetch: int = 0,
+    prefetch: int | None = 0,
 ) -> None:
     """Run `body` next to a worker, and stop the worker afterwards if it is still running."""
 

@@ -330,3 +330,25 @@ async def test_a_call_that_cannot_be_stopped_counts_as_a_crash_of_each_item():
     handlers = [run_item(run, tasks.app.read(payload), stuck) for run in runs]
     errors = await asyncio.gather(*handlers, return_exceptions=True)
     assert [failure(*each).is_crash for each in zip(runs, errors, strict=True)] == [True, True]
+
+
+@asynchronous
+async def test_an_item_that_is_cancelled_between_two_calls_releases_its_order_key_at_once():
+    app, calls, gate = App(), [], threading.Event()
+
+    @app.batch(size=2, wait="5m", order_key="{item}")
+    async def only_singly(items: list[str]) -> None:
+        calls.append(items)
+        assert len(items) == 1
+        await until(gate.is_set)
+
+    async with working(app, lease_seconds=0.3, concurrency=1) as bench:
+        a, b, next_b = await bench.enqueue(only_singly, "a", "b", "b")
+        await until(lambda: len(calls) == 2)
+        await bench.client.cancel(b)
+        async with asyncio.timeout(20):
+            while (await bench.client.task(next_b)).state == "blocked":
+                await asyncio.sleep(0.01)
+        gate.set()
+        assert await bench.outcomes(only_singly, [a]) == [None]
+    assert calls == [["a", "b"], ["a"]]

@@ -4,6 +4,7 @@ import asyncio
 import signal
 
 import pytest
+from msgspec import structs
 from tests.support.asyncs import in_virtual_time
 from tests.support.fakes.fake_node import FakeCluster
 from tests.unit.worker.fake_queue import FakeQueue, scene, until
@@ -12,6 +13,7 @@ from tests.unit.worker.observing import signal_handlers
 from raftq import AsyncClient
 from raftq.protocol.calls import LeaseCall
 from raftq.protocol.errors import InvalidRequest
+from raftq.protocol.replies import Leased
 from raftq.worker import Worker, run_worker
 
 
@@ -77,3 +79,19 @@ async def test_run_worker_drains_at_the_first_signal_and_requeues_at_the_second(
         handlers[signal.SIGINT]()
         await running
     assert (list(queue.done), queue.requeued, handlers) == ([b"1"], [b"5"] * 15, {})
+
+
+def test_automatic_prefetch_grows_although_the_cluster_answers_slowly():
+    async def body(now):
+        async def slowly(received):
+            await asyncio.sleep(0.3)
+            reply = await now.queue(received)
+            return Leased([structs.replace(each, must_begin=False) for each in reply.leases])
+
+        now.cluster["n1"].fallback = lambda received: (
+            slowly if isinstance(received.call, LeaseCall) else now.queue
+        )(received)
+        await asyncio.sleep(3)
+        assert max(now.queue.counts_asked) >= 16
+
+    scene(body, take_seconds, [b"0.%06d" % n for n in range(200)], concurrency=1, prefetch=None)

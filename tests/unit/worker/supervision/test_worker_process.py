@@ -1,11 +1,14 @@
-"""A worker process that the system cannot start leaks no resources."""
+"""A worker process that fails to start or hangs does not harm its supervisor."""
 
+import signal
 import subprocess
 import warnings
 
 import pytest
+from tests.support.asyncs import asynchronous, until
 
 from raftq.worker.loop.settings import WorkerSettings
+from raftq.worker.supervision import link, worker_process
 from raftq.worker.supervision.worker_process import WorkerProcess
 
 
@@ -23,3 +26,14 @@ def test_a_process_that_cannot_be_started_leaves_nothing_open(
             process.start()
         assert not process.is_running
     assert [str(each.message) for each in left_open] == []
+
+
+@asynchronous
+async def test_a_process_that_reads_no_commands_does_not_block_the_supervisor(monkeypatch):
+    monkeypatch.setattr(worker_process, "module_command", lambda _: ["sh", "-c", "exec sleep 60"])
+    process = WorkerProcess(1, WorkerSettings(target="module:app"), lambda: None)
+    process.start()
+    for _ in range(20_000):  # The socket buffers fewer commands.
+        process.request_stop(link.DRAIN)
+    process.kill()
+    await until(lambda: process.poll() == -signal.SIGKILL)
