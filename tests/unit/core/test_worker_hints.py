@@ -1,4 +1,4 @@
-"""A lease tells its worker about the earlier crashes of the task."""
+"""A lease reports the earlier crashes of its task to the worker."""
 
 from tests.support.state_machine.reloading import Cluster
 
