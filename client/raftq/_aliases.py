@@ -15,8 +15,10 @@ from typing import TypeVar
 C = TypeVar("C", bound=type)
 
 MOVED_MODULES = {
-    "raftq.app.tasks.context": "raftq.app.running.context",
-    "raftq.app.tasks.durable_waits": "raftq.app.running.durable.waits",
+    "raftq.app.running": "raftq.app",
+    "raftq.app.running.emitting": "raftq.app.durable.emitting",
+    "raftq.app.tasks.context": "raftq.app.context",
+    "raftq.app.tasks.durable_waits": "raftq.app.durable.waits",
     "raftq.cli.bench": "raftq.selftest.bench",
     "raftq.cli.config_place": "raftq.cli.config_location",
     "raftq.cli.control": "raftq.cli.commands",

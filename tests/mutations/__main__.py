@@ -18,7 +18,7 @@ AREAS = {
     "storage/raftq/storage": "tests/unit/storage",
     "cluster/raftq/consensus": "tests/unit/consensus tests/integration/consensus",
     "client/raftq/worker": "tests/unit/worker",
-    "client/raftq/app/running/durable": "tests/integration/parity tests/unit/app",
+    "client/raftq/app/durable": "tests/integration/parity tests/unit/app",
 }
 """The source that is mutated in equal shares, and its closest tests."""
 COPY = Path("build/mutations")

@@ -19,6 +19,8 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from raftq.app.application.app import App
     from raftq.app.application.declarations import shared_task
+    from raftq.app.context import Context, current
+    from raftq.app.durable.waits import ReceivedSignal
     from raftq.app.errors import (
         ArgumentChangedWarning,
         CancelRequested,
@@ -43,8 +45,6 @@ if TYPE_CHECKING:
     from raftq.app.hooks import Failure, Hook, Outgoing
     from raftq.app.jobs.feeds import FeedItem, NotEmitted
     from raftq.app.jobs.job import Job, Jobs
-    from raftq.app.running.context import Context, current
-    from raftq.app.running.durable.waits import ReceivedSignal
     from raftq.app.serialization.secrets import Secret
     from raftq.app.tasks.batch import BatchTask
     from raftq.app.tasks.batch_item import BatchItem
@@ -97,10 +97,10 @@ _EXPORTS = {
     "raftq.app.jobs.job": "Job Jobs",
     "raftq.app.serialization.secrets": "Secret",
     "raftq.app.tasks.batch": "BatchTask",
-    "raftq.app.running.context": "Context current",
+    "raftq.app.context": "Context current",
     "raftq.app.tasks.batch_item": "BatchItem",
     "raftq.app.tasks.drafts": "Draft",
-    "raftq.app.running.durable.waits": "ReceivedSignal",
+    "raftq.app.durable.waits": "ReceivedSignal",
     "raftq.app.tasks.flows": "Chain Flow Group Signature Step",
     "raftq.app.tasks.task": "Task",
     "raftq.client": "AsyncClient Client TaskState backoff",

@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
 
+from raftq.app.context import Context
 from raftq.app.errors.remote_error import RemoteError, headline
 from raftq.app.hooks import Hook, Outgoing
-from raftq.app.running.context import Context
 from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
 from raftq.app.tasks.batch_item import BatchItem
 

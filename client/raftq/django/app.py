@@ -13,11 +13,11 @@ from django.db import DEFAULT_DB_ALIAS
 from django.utils import timezone
 from msgspec import structs
 
+from raftq.app.durable.ending import verdict_of
+from raftq.app.durable.journal import stop_for_upgrade
 from raftq.app.errors import UnstorableResult
 from raftq.app.errors.remote_error import RemoteError
 from raftq.app.execution.outcomes import Interrupted
-from raftq.app.running.durable.ending import verdict_of
-from raftq.app.running.durable.journal import stop_for_upgrade
 from raftq.app.serialization.envelope import Envelope
 from raftq.app.tasks.arguments import Arguments
 from raftq.app.tasks.decorated_arguments import arguments_of

@@ -17,7 +17,7 @@ from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django.core.cache import caches
 from django.db import close_old_connections
 
-from raftq.app.running.durable.step_threads import step_thread_scope
+from raftq.app.durable.step_threads import step_thread_scope
 from raftq.client.loop_thread import is_loop_running
 
 _idle: Final[deque[ThreadSensitiveContext]] = deque()

@@ -9,8 +9,7 @@ from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, IntegrityError, connections, transaction
 from msgspec import structs
 
-from raftq.app.errors import InvalidStep
-from raftq.app.running.durable.transaction_rows import (
+from raftq.app.durable.transaction_rows import (
     POSTGRESQL_LIMITS,
     PRUNE_BATCH_ROWS,
     Finish,
@@ -19,7 +18,8 @@ from raftq.app.running.durable.transaction_rows import (
     StepRow,
     cutoff_ms,
 )
-from raftq.app.running.durable.transactions import transactional_step
+from raftq.app.durable.transactions import transactional_step
+from raftq.app.errors import InvalidStep
 from raftq.client.arguments.times import Duration
 
 P = ParamSpec("P")

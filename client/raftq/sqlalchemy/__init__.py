@@ -1,6 +1,6 @@
 """Durable steps that run in a SQLAlchemy transaction; see docs/guide/sql-steps.md."""
 
-from raftq.app.running.durable.transactions import TransactionInDoubt
+from raftq.app.durable.transactions import TransactionInDoubt
 from raftq.sqlalchemy.rows import aprune, metadata, prune
 from raftq.sqlalchemy.steps import transactional
 

@@ -9,8 +9,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncEngine, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
-from raftq.app.errors import InvalidStep
-from raftq.app.running.durable.transaction_rows import (
+from raftq.app.durable.transaction_rows import (
     POSTGRESQL_LIMITS,
     PRUNE_BATCH_ROWS,
     RowChanged,
@@ -18,6 +17,7 @@ from raftq.app.running.durable.transaction_rows import (
     StepRow,
     cutoff_ms,
 )
+from raftq.app.errors import InvalidStep
 from raftq.client.arguments.times import Duration
 
 Handle: TypeAlias = sa.Connection | Session

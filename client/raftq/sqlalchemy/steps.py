@@ -10,9 +10,9 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
+from raftq.app.durable.transaction_rows import Finish, RowWrite, StepRow
+from raftq.app.durable.transactions import transactional_step
 from raftq.app.errors import InvalidStep
-from raftq.app.running.durable.transaction_rows import Finish, RowWrite, StepRow
-from raftq.app.running.durable.transactions import transactional_step
 from raftq.sqlalchemy import rows
 
 P = ParamSpec("P")

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING
 from raftq._aliases import MOVED_MODULES
 from raftq.app.application.app import App
 from raftq.app.application.declarations import shared_task
+from raftq.app.context import Context, current
 from raftq.app.errors import DoNotRetry, RetryLater, TimeLimitExceeded
 from raftq.app.execution.run import Handler, Run
 from raftq.app.hooks import Hook
 from raftq.app.jobs.job import Job, Jobs
-from raftq.app.running.context import Context, current
 from raftq.app.serialization.secrets import Secret
 from raftq.app.tasks.drafts import Draft
 from raftq.app.tasks.flows import Chain, Flow, Group, Step

@@ -17,8 +17,8 @@ from tests.support.postgres import new_database, postgres_server  # noqa: F401
 from tests.support.replays import Down, retry, run_out
 
 from raftq import App, DoNotRetry, InvalidStep, StepTimeout, TimeLimitExceeded, current
-from raftq.app.running.durable import transactions
-from raftq.app.running.durable.journal import StepJournal
+from raftq.app.durable import transactions
+from raftq.app.durable.journal import StepJournal
 from raftq.codecs import Encrypt, Offload
 from raftq.protocol import limits
 from raftq.sqlalchemy import aprune, prune, transactional
@@ -477,7 +477,7 @@ def test_interruption_after_the_commit_is_not_a_failure(app, postgres, monkeypat
             return "unpaid"
 
     unpaid = []
-    monkeypatch.setattr("raftq.app.running.durable.step_calls._Timeout.start", expire_after_commit)
+    monkeypatch.setattr("raftq.app.durable.step_calls._Timeout.start", expire_after_commit)
     around_commit(monkeypatch, postgres, stall)
     with app.testing(realistic=True) as testing:
         result = outcome(testing, task.enqueue())

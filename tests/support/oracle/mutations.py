@@ -10,14 +10,14 @@ from msgspec import structs
 
 from raftq.app.codecs.pipeline import Codecs
 from raftq.app.codecs.step_records import StepCodec
+from raftq.app.durable import digests, ending, escapes, feed_writer, rules, steps
+from raftq.app.durable.failures import Failures
+from raftq.app.durable.feed_writer import FeedWriter
+from raftq.app.durable.journal import StepJournal
+from raftq.app.durable.replay import Replay
+from raftq.app.durable.rest import RestDetector
+from raftq.app.durable.turns import Turn, Turns
 from raftq.app.jobs.feed_buffer import FeedBuffer
-from raftq.app.running.durable import digests, ending, escapes, feed_writer, rules, steps
-from raftq.app.running.durable.failures import Failures
-from raftq.app.running.durable.feed_writer import FeedWriter
-from raftq.app.running.durable.journal import StepJournal
-from raftq.app.running.durable.replay import Replay
-from raftq.app.running.durable.rest import RestDetector
-from raftq.app.running.durable.turns import Turn, Turns
 from raftq.app.testing.control import InlineControl
 from raftq.core.commands import lifecycle, waits
 

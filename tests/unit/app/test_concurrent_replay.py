@@ -17,7 +17,7 @@ from raftq import (
     WaitTimeout,
     current,
 )
-from raftq.app.running.durable import rest, turns
+from raftq.app.durable import rest, turns
 
 
 @pytest.fixture

@@ -33,10 +33,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftq import DoNotRetry, KeyTaken, RetryLater, StepTimeout, TaskFailed, TimeLimitExceeded
+from raftq.app.durable.exception_records import RECORD_BYTES_MAX, rebuild, record_of
+from raftq.app.durable.exceptions import loaded_classes
 from raftq.app.errors import LimitReached
 from raftq.app.errors.remote_error import RemoteError
-from raftq.app.running.durable.exception_records import RECORD_BYTES_MAX, rebuild, record_of
-from raftq.app.running.durable.exceptions import loaded_classes
 from raftq.protocol.fields import TaskState
 
 

@@ -9,7 +9,7 @@ import pytest
 from tests.support.replays import Calls, Down, retry, run_out
 
 from raftq import App, AsyncClient, InvalidStep, InvalidTask, RetryLater, WaitTimeout, current
-from raftq.app.running.durable import digests
+from raftq.app.durable import digests
 
 
 @pytest.fixture

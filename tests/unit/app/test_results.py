@@ -11,10 +11,10 @@ from tests.support.asyncs import asynchronous, in_virtual_time
 from tests.support.fakes.fake_access import FakeAccess
 from tests.support.fakes.run_control import Control
 
+from raftq.app.context import Context, running_as
 from raftq.app.errors import ResultTimeout, TaskFailed, UnreadableResult
 from raftq.app.jobs import waiting
 from raftq.app.jobs.job import Job
-from raftq.app.running.context import Context, running_as
 from raftq.app.tasks.task import Task
 from raftq.protocol.errors import Forbidden, InvalidRequest, NoLeader, UnknownTask
 from raftq.protocol.fields import TaskState

@@ -13,11 +13,11 @@ import pytest
 from tests.support.asyncs import asynchronous, until
 
 from raftq import App, StepTimeout, current
+from raftq.app.durable import step_threads
+from raftq.app.durable.step_calls import ATTEMPT_THREADS_MAX, acall, call
 from raftq.app.errors import LimitReached
 from raftq.app.execution.thread_interrupts import Limited, interrupt_run
 from raftq.app.jobs.run_control import current_run
-from raftq.app.running.durable import step_threads
-from raftq.app.running.durable.step_calls import ATTEMPT_THREADS_MAX, acall, call
 
 DEADLINE = 20
 SHORT = 0.05
@@ -271,7 +271,7 @@ def test_the_threads_survive_a_fork_and_do_not_keep_a_process_alive():
     program = """
 import os, time
 from raftq import StepTimeout
-from raftq.app.running.durable.step_calls import call
+from raftq.app.durable.step_calls import call
 
 call("before", int, (), {}, 20)
 if os.fork() == 0:

@@ -9,7 +9,7 @@ from uuid import UUID
 import msgspec
 from msgspec import structs
 
-from raftq.app.running.context import current
+from raftq.app.context import current
 from raftq.app.serialization import envelope
 from raftq.app.tasks.drafts import Draft
 from raftq.protocol.fields import OnParentFailure

@@ -9,6 +9,7 @@ from uuid import UUID
 import msgspec
 
 from raftq.app.codecs.pipeline import Codecs
+from raftq.app.context import Context
 from raftq.app.errors import (
     InvalidArguments,
     RunFailed,
@@ -23,7 +24,6 @@ from raftq.app.execution.outcomes import LeaseEnded, RequeueTask
 from raftq.app.execution.parent_results import with_results
 from raftq.app.execution.run import Run, default_retry_delay
 from raftq.app.jobs.run_control import RunControl
-from raftq.app.running.context import Context
 from raftq.app.serialization import envelope
 from raftq.app.serialization.envelope import Envelope
 from raftq.app.tasks.backoff import pause_ms

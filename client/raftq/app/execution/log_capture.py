@@ -12,8 +12,8 @@ from contextlib import suppress
 from functools import cache, wraps
 from typing import Final
 
+from raftq.app.context import Context
 from raftq.app.jobs.run_control import current_run
-from raftq.app.running.context import Context
 from raftq.app.serialization.secrets import SecretMask
 
 _STANDARD_FIELDS: Final = frozenset(

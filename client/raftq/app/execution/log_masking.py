@@ -9,8 +9,8 @@ import traceback
 from collections.abc import Callable
 from typing import Any, cast
 
+from raftq.app.context import Context
 from raftq.app.jobs.run_control import current_run
-from raftq.app.running.context import Context
 from raftq.app.serialization.secrets import SecretMask
 
 

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from functools import wraps
 from typing import Any, Final
 
+from raftq.app.context import Context
 from raftq.app.execution.log_capture import capture_attempt_logs, extra_fields
 from raftq.app.execution.log_masking import mask_log_records
 from raftq.app.execution.logs import (
@@ -29,7 +30,6 @@ from raftq.app.execution.logs import (
     fields_as_text,
 )
 from raftq.app.jobs.run_control import current_run
-from raftq.app.running.context import Context
 from raftq.protocol.wire.envelope import HIDDEN
 
 _ROOT: Final = logging.getLogger()

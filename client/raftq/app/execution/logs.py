@@ -15,10 +15,10 @@ from typing import Any, Final, Literal, TypeAlias
 
 import structlog
 
+from raftq.app.context import current
 from raftq.app.errors import NotRunning
 from raftq.app.execution.log_capture import capture_attempt_logs
 from raftq.app.execution.log_masking import mask_log_records
-from raftq.app.running.context import current
 
 Level: TypeAlias = Literal["debug", "info", "warning", "error"]
 Style: TypeAlias = Literal["auto", "json", "text"]

@@ -2,8 +2,8 @@
 
 from typing import Final
 
+from raftq.app.durable.journal import Suspension
 from raftq.app.errors import RunFailed
-from raftq.app.running.durable.journal import Suspension
 from raftq.protocol.commands import SuspendItem
 
 

@@ -11,14 +11,14 @@ from collections.abc import Coroutine, Generator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
+from raftq.app.context import Context, running_as
+from raftq.app.durable.drivers import run_blocking
+from raftq.app.durable.ending import end_run
+from raftq.app.durable.journal import stop_for_upgrade
+from raftq.app.durable.rounds import start_round
 from raftq.app.errors import UnstorableResult
 from raftq.app.execution.outcomes import RunStopped
 from raftq.app.hooks import Hook, entered
-from raftq.app.running.context import Context, running_as
-from raftq.app.running.durable.drivers import run_blocking
-from raftq.app.running.durable.ending import end_run
-from raftq.app.running.durable.journal import stop_for_upgrade
-from raftq.app.running.durable.rounds import start_round
 from raftq.app.serialization.round_trip import KEPT
 from raftq.app.tasks.task import Invocation
 from raftq.client.thread_bridge import wait_for_lock

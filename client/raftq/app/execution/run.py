@@ -12,6 +12,7 @@ from uuid import UUID
 from msgspec import structs
 
 from raftq._aliases import released_names
+from raftq.app.durable.journal import StepJournal
 from raftq.app.errors import (
     RetryLater,
     RunFailed,
@@ -20,7 +21,6 @@ from raftq.app.errors.remote_error import RemoteError, headline, type_name
 from raftq.app.execution.lease_group import LeaseGroup
 from raftq.app.execution.outcomes import RequeueTask, StillRunning
 from raftq.app.jobs.feed_buffer import FeedBuffer
-from raftq.app.running.durable.journal import StepJournal
 from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
 from raftq.app.tasks.drafts import in_parts
 from raftq.app.tasks.retry_rules import terms

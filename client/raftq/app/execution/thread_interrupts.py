@@ -5,9 +5,9 @@ from collections.abc import Coroutine, Generator
 from types import TracebackType
 from typing import Any, Final, TypeVar
 
+from raftq.app.durable.step_calls import acall, call
 from raftq.app.errors import LimitReached
 from raftq.app.execution.perform import aperform, perform
-from raftq.app.running.durable.step_calls import acall, call
 from raftq.app.tasks.batch import BatchCall
 from raftq.client.interrupts import interrupt_thread
 

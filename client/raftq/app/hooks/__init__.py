@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, TypeAlias
 from uuid import UUID
 
-from raftq.app.running.context import Context
+from raftq.app.context import Context
 from raftq.app.tasks.enqueue_hooks import Outgoing as Outgoing
 from raftq.app.tasks.enqueue_hooks import entered as entered
 

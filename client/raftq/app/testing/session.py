@@ -13,11 +13,11 @@ from msgspec import structs
 
 from raftq.app.codecs.payloads import decode_payload
 from raftq.app.codecs.pipeline import Codecs
+from raftq.app.context import current
 from raftq.app.errors import NotRunning
 from raftq.app.execution.failure_hooks import call_failed_hooks
 from raftq.app.hooks.lifespan import open_in_worker
 from raftq.app.jobs.connections import ClusterAccess
-from raftq.app.running.context import current
 from raftq.app.serialization import envelope
 from raftq.app.tasks.batch import batch_queues
 from raftq.app.tasks.limits import declared_limits, sync_limits

@@ -23,6 +23,7 @@ from msgspec import structs
 
 from raftq.app.application.app import App
 from raftq.app.application.loading import AppNotFound, load_app
+from raftq.app.durable.step_threads import stop_timed_steps
 from raftq.app.errors import LimitReached
 from raftq.app.execution.app_attempts import limit_seconds, make_context
 from raftq.app.execution.context_variables import isolated_context
@@ -33,7 +34,6 @@ from raftq.app.execution.perform import perform
 from raftq.app.execution.run import Run
 from raftq.app.hooks.lifespan import open_in_child
 from raftq.app.jobs.feed_buffer import FeedBuffer
-from raftq.app.running.durable.step_threads import stop_timed_steps
 from raftq.app.serialization.secrets import SecretMask
 from raftq.app.tasks.retry_rules import ALWAYS, RetryRules
 from raftq.client.groups import shared_views

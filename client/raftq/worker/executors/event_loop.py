@@ -14,6 +14,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final
 
+from raftq.app.context import current
 from raftq.app.errors import NotRunning
 from raftq.app.execution.app_attempts import limit_seconds, make_context
 from raftq.app.execution.context_variables import isolated_context
@@ -23,7 +24,6 @@ from raftq.app.execution.outcomes import Interrupted, RequeueTask, RunStopped
 from raftq.app.execution.perform import aperform, register_task_loop, unregister_task_loop
 from raftq.app.execution.run import Run
 from raftq.app.execution.thread_interrupts import Limited, interrupt_run
-from raftq.app.running.context import current
 from raftq.app.tasks.task import Invocation
 from raftq.client.interrupts import thread_traceback
 from raftq.common import started_programs

@@ -10,9 +10,9 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
+from raftq.app.durable.journal import UPGRADE_POLL_SECONDS, stop_for_upgrade
 from raftq.app.execution.outcomes import RequeueTask, RunStopped
 from raftq.app.execution.run import Run
-from raftq.app.running.durable.journal import UPGRADE_POLL_SECONDS, stop_for_upgrade
 from raftq.client.arguments.times import milliseconds
 from raftq.protocol.commands import RequeueItem
 from raftq.protocol.error_texts import ErrorReason, reason_in

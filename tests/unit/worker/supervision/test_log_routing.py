@@ -11,7 +11,7 @@ import logging, logging.config, sys
 from uuid import UUID
 from raftq.app.execution.log_routing import LogRouting, restore_root_logger
 from raftq.app.serialization.secrets import SecretMask
-from raftq.app.running.context import Context, running_as
+from raftq.app.context import Context, running_as
 
 worker, shop = logging.getLogger("raftq.worker"), logging.getLogger("shop")
 run = Context(UUID(int=1), "send", "mail", 2, 77, None, secrets=SecretMask(["hunter2-secret"]))

@@ -10,8 +10,8 @@ from uuid import UUID
 import pytest
 from tests.support.fakes.run_control import Control
 
+from raftq.app.context import Context, running_as
 from raftq.app.execution.logs import Style, configure_logs, keep_logs
-from raftq.app.running.context import Context, running_as
 
 CONTEXT = Context(UUID(int=1), "send", "mail", 2, 77, Control())
 

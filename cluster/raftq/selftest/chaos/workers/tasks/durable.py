@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Final
 from uuid import uuid4
 
+from raftq.app.context import current
 from raftq.app.errors import DoNotRetry
-from raftq.app.running.context import current
 from raftq.app.tasks.options import DeclarationOptions
 from raftq.selftest.chaos.workers.tasks.attempt_log import worker_directory
 from raftq.selftest.chaos.workers.tasks.registry import IN_BOTH, app

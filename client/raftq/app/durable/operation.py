@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from raftq.app.running.durable.notes import Note
-from raftq.app.running.durable.replay import StepRecord
+from raftq.app.durable.notes import Note
+from raftq.app.durable.replay import StepRecord
 from raftq.protocol.commands import WaitItem
 from raftq.protocol.options import NewTask
 from raftq.protocol.steps import RecordedStep

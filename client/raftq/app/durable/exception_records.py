@@ -12,10 +12,10 @@ from typing import Final
 
 import msgspec
 
-from raftq.app.running.durable.exceptions.format import Error
-from raftq.app.running.durable.exceptions.reader import read_error
-from raftq.app.running.durable.exceptions.unstored import OnUnstored, Origin, probing
-from raftq.app.running.durable.exceptions.writer import Detail, ErrorWriter
+from raftq.app.durable.exceptions.format import Error
+from raftq.app.durable.exceptions.reader import read_error
+from raftq.app.durable.exceptions.unstored import OnUnstored, Origin, probing
+from raftq.app.durable.exceptions.writer import Detail, ErrorWriter
 
 RECORD_BYTES_MAX: Final = 16 * 1024
 _EXPANDED_BYTES_MAX: Final = 4 * 1024 * 1024

@@ -6,13 +6,13 @@ from uuid import UUID
 
 import msgspec
 
+from raftq.app.durable import digests, notes, rules
+from raftq.app.durable.drivers import StepDriver
+from raftq.app.durable.journal import StepJournal
+from raftq.app.durable.notes import Note
+from raftq.app.durable.operation import DurableOperation
 from raftq.app.errors import InvalidStep
 from raftq.app.jobs.job import Job
-from raftq.app.running.durable import digests, notes, rules
-from raftq.app.running.durable.drivers import StepDriver
-from raftq.app.running.durable.journal import StepJournal
-from raftq.app.running.durable.notes import Note
-from raftq.app.running.durable.operation import DurableOperation
 from raftq.app.tasks.drafts import DraftBatch
 from raftq.app.tasks.flows import not_a_workflow
 from raftq.protocol.fields import OnConflict

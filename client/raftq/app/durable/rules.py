@@ -13,15 +13,15 @@ from typing import Final, NoReturn, TypeAlias, TypeVar
 
 from msgspec import structs
 
+from raftq.app.durable import exception_records, notes
+from raftq.app.durable.drivers import StepDriver
+from raftq.app.durable.journal import StepJournal, Stop
+from raftq.app.durable.notes import Note
+from raftq.app.durable.operation import DurableOperation
+from raftq.app.durable.replay import StepRecord
+from raftq.app.durable.turns import POLL_SECONDS, Turn
 from raftq.app.errors import InvalidStep, Suspended, TimeLimitExceeded
 from raftq.app.errors.groups import leaves
-from raftq.app.running.durable import exception_records, notes
-from raftq.app.running.durable.drivers import StepDriver
-from raftq.app.running.durable.journal import StepJournal, Stop
-from raftq.app.running.durable.notes import Note
-from raftq.app.running.durable.operation import DurableOperation
-from raftq.app.running.durable.replay import StepRecord
-from raftq.app.running.durable.turns import POLL_SECONDS, Turn
 from raftq.protocol import limits
 from raftq.protocol.commands import SuspendItem, WaitItem
 from raftq.protocol.steps import RecordedStep, StepKind

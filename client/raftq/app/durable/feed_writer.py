@@ -17,10 +17,10 @@ import zlib
 from collections.abc import Collection, Mapping
 from typing import Final
 
+from raftq.app.durable.operation import DurableOperation
 from raftq.app.errors import InvalidStep, NotRunning
 from raftq.app.jobs.feed_buffer import FeedBuffer
 from raftq.app.jobs.run_control import RunControl
-from raftq.app.running.durable.operation import DurableOperation
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest, LeaseLost, PayloadTooLarge
 from raftq.protocol.feeds import FeedEntry

@@ -15,17 +15,16 @@ from uuid import UUID
 from msgspec import Struct
 
 from raftq._aliases import released_names
+from raftq.app.durable import children, emitting, rounds, spawns, waits
+from raftq.app.durable.drivers import StepDriver, run_blocking
+from raftq.app.durable.journal import DurableRun, StepJournal
+from raftq.app.durable.operation import DurableOperation
+from raftq.app.durable.options import NO_OPTIONS, StepPolicy
+from raftq.app.durable.steps import StepCall, StepOptions
+from raftq.app.durable.waits import ReceivedSignal
 from raftq.app.errors import InvalidStep, NotRunning
 from raftq.app.jobs.job import Job, agather, gather
 from raftq.app.jobs.run_control import RunControl, Running, current_run
-from raftq.app.running import emitting
-from raftq.app.running.durable import children, rounds, spawns, waits
-from raftq.app.running.durable.drivers import StepDriver, run_blocking
-from raftq.app.running.durable.journal import DurableRun, StepJournal
-from raftq.app.running.durable.operation import DurableOperation
-from raftq.app.running.durable.options import NO_OPTIONS, StepPolicy
-from raftq.app.running.durable.steps import StepCall, StepOptions
-from raftq.app.running.durable.waits import ReceivedSignal
 from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
 from raftq.app.serialization.stored_results import pack_progress
 from raftq.app.tasks.batch_item import BatchItem

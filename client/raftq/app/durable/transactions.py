@@ -23,15 +23,13 @@ from uuid import UUID, uuid4, uuid5
 
 from msgspec import structs
 
-from raftq.app.errors import CodecError, InvalidStep
-from raftq.app.jobs.job import Job
-from raftq.app.running.durable import rules
-from raftq.app.running.durable.drivers import Call, Request
-from raftq.app.running.durable.journal import Stop, _check_size
-from raftq.app.running.durable.notes import Note
-from raftq.app.running.durable.operation import DurableOperation
-from raftq.app.running.durable.steps import StepCall, StepRunner
-from raftq.app.running.durable.transaction_rows import (
+from raftq.app.durable import rules
+from raftq.app.durable.drivers import Call, Request
+from raftq.app.durable.journal import Stop, _check_size
+from raftq.app.durable.notes import Note
+from raftq.app.durable.operation import DurableOperation
+from raftq.app.durable.steps import StepCall, StepRunner
+from raftq.app.durable.transaction_rows import (
     ANY_SEQUENCE,
     RowChanged,
     RowWrite,
@@ -40,7 +38,9 @@ from raftq.app.running.durable.transaction_rows import (
     is_conflict,
     now_ms,
 )
-from raftq.app.running.durable.turns import Turn
+from raftq.app.durable.turns import Turn
+from raftq.app.errors import CodecError, InvalidStep
+from raftq.app.jobs.job import Job
 from raftq.app.serialization.step_values import ValueType
 from raftq.protocol.errors import LeaseLost, RaftqError, UnknownTask
 from raftq.protocol.fields import TaskState
@@ -67,6 +67,8 @@ class TransactionInDoubt(RaftqError):
     The attempt fails with this error, but the task's handlers never receive it, because they could
     compensate for the wrong outcome. The next attempt asks the database again.
     """
+
+    __module__ = "raftq.app.running.durable.transactions"  # Stored errors contain this name.
 
 
 def transactional_step(

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
+from raftq.app.durable.failures import StepFailure
 from raftq.app.errors import DoNotRetry, InvalidStep, RetryLater, TaskFailed, WaitTimeout
 from raftq.app.errors.groups import leaves, paths
-from raftq.app.running.durable.failures import StepFailure
 from raftq.protocol.steps import FailedStep, RecordedStep, StepKind
 
 _RAISE: Final = dis.opmap["RAISE_VARARGS"]

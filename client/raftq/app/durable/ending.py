@@ -4,14 +4,14 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
+from raftq.app.durable import escapes, rules
+from raftq.app.durable.drivers import StepDriver
+from raftq.app.durable.journal import DurableRun, StepJournal, Stop, stop_for_upgrade
+from raftq.app.durable.notes import Note
+from raftq.app.durable.operation import DurableOperation
+from raftq.app.durable.turns import POLL_SECONDS, Turn
 from raftq.app.errors import CancelRequested, InvalidStep, Suspended
 from raftq.app.errors.groups import leaves
-from raftq.app.running.durable import escapes, rules
-from raftq.app.running.durable.drivers import StepDriver
-from raftq.app.running.durable.journal import DurableRun, StepJournal, Stop, stop_for_upgrade
-from raftq.app.running.durable.notes import Note
-from raftq.app.running.durable.operation import DurableOperation
-from raftq.app.running.durable.turns import POLL_SECONDS, Turn
 from raftq.protocol.commands import CancelledItem, SuspendItem
 from raftq.protocol.errors import RaftqError
 

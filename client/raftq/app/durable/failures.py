@@ -15,11 +15,11 @@ from typing import Any, Final
 
 from msgspec import structs
 
+from raftq.app.durable import exception_records, notes
+from raftq.app.durable.notes import Note
+from raftq.app.durable.operation import DurableOperation
 from raftq.app.errors import InvalidStep
 from raftq.app.errors.remote_error import headline, type_name
-from raftq.app.running.durable import exception_records, notes
-from raftq.app.running.durable.notes import Note
-from raftq.app.running.durable.operation import DurableOperation
 from raftq.app.serialization.secrets import SecretMask
 from raftq.protocol import limits
 from raftq.protocol.steps import FailedStep

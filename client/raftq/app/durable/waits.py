@@ -13,13 +13,13 @@ from datetime import datetime
 from functools import partial
 from typing import Any, Final, Generic, NoReturn, TypeVar
 
+from raftq.app.durable import children, rules
+from raftq.app.durable.drivers import StepDriver
+from raftq.app.durable.journal import StepJournal
+from raftq.app.durable.notes import Note
+from raftq.app.durable.operation import DurableOperation
 from raftq.app.errors import CancelRequested, CodecError, InvalidStep, WaitTimeout
 from raftq.app.jobs.job import Job
-from raftq.app.running.durable import children, rules
-from raftq.app.running.durable.drivers import StepDriver
-from raftq.app.running.durable.journal import StepJournal
-from raftq.app.running.durable.notes import Note
-from raftq.app.running.durable.operation import DurableOperation
 from raftq.app.serialization.step_values import signal_type
 from raftq.client.arguments.times import Duration, in_words, milliseconds, timestamp_ms
 from raftq.protocol import limits

@@ -19,12 +19,12 @@ from typing import Any, Final, Protocol
 
 from msgspec import Struct
 
+from raftq.app.durable.failures import Failures
+from raftq.app.durable.operation import DurableOperation
+from raftq.app.durable.replay import Replay, StepRecord
+from raftq.app.durable.rest import RestDetector
 from raftq.app.errors import TimeLimitExceeded
 from raftq.app.jobs.run_control import RunControl
-from raftq.app.running.durable.failures import Failures
-from raftq.app.running.durable.operation import DurableOperation
-from raftq.app.running.durable.replay import Replay, StepRecord
-from raftq.app.running.durable.rest import RestDetector
 
 OVERDUE_SECONDS = 5.0
 """How much later than in the original run a call or a cancellation may come."""

@@ -10,12 +10,12 @@ import threading
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final, Protocol, Self, TypeAlias, TypeVar
 
+from raftq.app.durable import step_calls
+from raftq.app.durable.operation import DurableOperation
+from raftq.app.durable.turns import Turn, Turns
 from raftq.app.jobs.connections import ClusterAccess
 from raftq.app.jobs.job import Job
 from raftq.app.jobs.run_control import WAITS_FOR_GROUP, RunControl
-from raftq.app.running.durable import step_calls
-from raftq.app.running.durable.operation import DurableOperation
-from raftq.app.running.durable.turns import Turn, Turns
 from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.outages import OUTAGE
 from raftq.client.direct_calls import Inline

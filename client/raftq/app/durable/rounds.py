@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from raftq.app.durable.journal import DurableRun, StepJournal, Stop
 from raftq.app.errors import InvalidStep
-from raftq.app.running.durable.journal import DurableRun, StepJournal, Stop
 from raftq.app.tasks.drafts import in_parts
 from raftq.app.tasks.task import Invocation
 from raftq.protocol.commands import AgainItem, EndRuns

@@ -6,10 +6,10 @@ from contextlib import suppress
 from enum import Enum, Flag
 from typing import Any, Final, cast
 
-from raftq.app.running.durable.exceptions import format as stored
-from raftq.app.running.durable.exceptions.format import Value
-from raftq.app.running.durable.exceptions.loaded_classes import find_classes, may_have_moved
-from raftq.app.running.durable.exceptions.unstored import (
+from raftq.app.durable.exceptions import format as stored
+from raftq.app.durable.exceptions.format import Value
+from raftq.app.durable.exceptions.loaded_classes import find_classes, may_have_moved
+from raftq.app.durable.exceptions.unstored import (
     NotStorable,
     Origin,
     Unstored,

@@ -6,13 +6,13 @@ from typing import Any, Final, NoReturn, ParamSpec, TypeVar, cast, overload
 
 from msgspec import Struct, structs
 
+from raftq.app.durable import digests, rules
+from raftq.app.durable.drivers import Call, StepDriver, run_blocking
+from raftq.app.durable.journal import StepJournal
+from raftq.app.durable.notes import Note
+from raftq.app.durable.operation import DurableOperation, running_step
+from raftq.app.durable.options import StepPolicy
 from raftq.app.errors import InvalidStep
-from raftq.app.running.durable import digests, rules
-from raftq.app.running.durable.drivers import Call, StepDriver, run_blocking
-from raftq.app.running.durable.journal import StepJournal
-from raftq.app.running.durable.notes import Note
-from raftq.app.running.durable.operation import DurableOperation, running_step
-from raftq.app.running.durable.options import StepPolicy
 from raftq.app.serialization.step_values import ValueType, step_type
 from raftq.protocol.commands import RecordFailures, WaitItem
 from raftq.protocol.steps import StepKind

@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 from typing import Any
 
+from raftq.app.durable.journal import StepJournal
 from raftq.app.errors import InvalidStep
 from raftq.app.jobs.job import Job
-from raftq.app.running.durable.journal import StepJournal
 from raftq.protocol import limits
 from raftq.protocol.fields import TaskState
 from raftq.protocol.replies import Cause, TaskStatus

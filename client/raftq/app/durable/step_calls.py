@@ -9,9 +9,9 @@ from types import TracebackType
 from typing import Final, cast
 from weakref import WeakValueDictionary
 
+from raftq.app.durable.step_threads import ThreadedCall
 from raftq.app.errors import LimitReached, StepTimeout
 from raftq.app.jobs.run_control import current_run
-from raftq.app.running.durable.step_threads import ThreadedCall
 from raftq.client.interrupts import acquire_within
 
 ATTEMPT_THREADS_MAX: Final = 64

@@ -9,10 +9,10 @@ from enum import Enum, Flag
 from types import FunctionType, MemberDescriptorType, ModuleType, UnionType
 from typing import Any, Final, NamedTuple, cast
 
-from raftq.app.running.durable.exceptions import format as stored
-from raftq.app.running.durable.exceptions.format import Opaque, Value
-from raftq.app.running.durable.exceptions.loaded_classes import name_of
-from raftq.app.running.durable.exceptions.unstored import (
+from raftq.app.durable.exceptions import format as stored
+from raftq.app.durable.exceptions.format import Opaque, Value
+from raftq.app.durable.exceptions.loaded_classes import name_of
+from raftq.app.durable.exceptions.unstored import (
     NotStorable,
     StandIn,
     Unstored,

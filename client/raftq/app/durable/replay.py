@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from itertools import compress
 from typing import Final
 
-from raftq.app.running.durable import notes
-from raftq.app.running.durable.notes import Note
+from raftq.app.durable import notes
+from raftq.app.durable.notes import Note
 from raftq.protocol.steps import FailedStep, RecordedStep, StepList
 
 

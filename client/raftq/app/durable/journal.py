@@ -18,17 +18,17 @@ from typing import Final, NoReturn, Protocol, TypeAlias, TypeVar
 from uuid import UUID, uuid5
 
 from raftq.app.codecs.step_records import StepCodec, has_encoded
+from raftq.app.durable import notes
+from raftq.app.durable.drivers import AsyncDriver, BlockingDriver, Request, StepDriver
+from raftq.app.durable.failures import Failures, StepFailure, shortened
+from raftq.app.durable.feed_writer import FeedWriter
+from raftq.app.durable.notes import Note
+from raftq.app.durable.operation import DurableOperation, running_step
+from raftq.app.durable.replay import Replay, StepRecord
+from raftq.app.durable.turns import Turns
 from raftq.app.errors import CodecError, InvalidStep, Suspended
 from raftq.app.errors.groups import leaves
 from raftq.app.jobs.run_control import RunControl
-from raftq.app.running.durable import notes
-from raftq.app.running.durable.drivers import AsyncDriver, BlockingDriver, Request, StepDriver
-from raftq.app.running.durable.failures import Failures, StepFailure, shortened
-from raftq.app.running.durable.feed_writer import FeedWriter
-from raftq.app.running.durable.notes import Note
-from raftq.app.running.durable.operation import DurableOperation, running_step
-from raftq.app.running.durable.replay import Replay, StepRecord
-from raftq.app.running.durable.turns import Turns
 from raftq.app.serialization.secrets import SecretMask
 from raftq.app.tasks.drafts import Producer, in_parts
 from raftq.client.methods.base import needing_new_nodes

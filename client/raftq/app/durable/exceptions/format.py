@@ -17,7 +17,7 @@ from zoneinfo import ZoneInfo
 
 from msgspec import Struct
 
-from raftq.app.running.durable.exceptions.loaded_classes import ClassName
+from raftq.app.durable.exceptions.loaded_classes import ClassName
 
 
 class _Tagged(Struct, array_like=True):

@@ -9,8 +9,8 @@ from typing import cast
 
 from msgspec import Struct
 
+from raftq.app.durable.exceptions.unstored import StandIn
 from raftq.app.errors import LimitReached
-from raftq.app.running.durable.exceptions.unstored import StandIn
 from raftq.common.scripts import MAIN_MODULES, importable_name
 
 

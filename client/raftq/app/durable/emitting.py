@@ -7,12 +7,12 @@ import threading
 import time
 from typing import Final
 
+from raftq.app.durable.drivers import run_blocking
+from raftq.app.durable.feed_writer import FeedWriter
+from raftq.app.durable.journal import StepJournal
+from raftq.app.durable.operation import DurableOperation, running_step
 from raftq.app.errors import InvalidStep, NotRunning
 from raftq.app.jobs.run_control import current_run
-from raftq.app.running.durable.drivers import run_blocking
-from raftq.app.running.durable.feed_writer import FeedWriter
-from raftq.app.running.durable.journal import StepJournal
-from raftq.app.running.durable.operation import DurableOperation, running_step
 from raftq.app.serialization.feed_values import encode_item
 from raftq.client.interrupts import acquire_within
 from raftq.protocol import limits
