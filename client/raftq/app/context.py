@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from raftq._aliases import released_names
 from raftq.app.durable import children, emitting, rounds, spawns, waits
+from raftq.app.durable.attempt import Attempt
 from raftq.app.durable.drivers import StepDriver, run_blocking
 from raftq.app.durable.journal import DurableRun, StepJournal
 from raftq.app.durable.operation import DurableOperation
@@ -201,7 +202,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
     @property
     def _emitter(self) -> StepJournal:
         run = self._run
-        if run is not None and (journal := run._journal) is not None and journal.feed is not None:
+        if run is not None and (journal := run._journal) is not None and journal.feed.writer:
             return journal
         self._reject_in_batch("emit")
         if run is None:
@@ -244,7 +245,10 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         """Return the jobs of a join, which must be in this task's Raft group."""
         wanted = children.as_jobs(jobs)
         for job in wanted:
-            if self._placement.may_be_apart(self, job.id) and job.id not in self._journal.spawned:
+            if (
+                self._placement.may_be_apart(self, job.id)
+                and job.id not in self._journal.children.spawned
+            ):
                 raise InvalidStep(
                     f"step {name!r} waits for task {job.id}, which may be in another group, "
                     "because one of the two is spread; start it with spawn"
@@ -664,7 +668,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         if run is None:
             raise InvalidStep("durable steps need a task that an App's worker runs on its own")
         if run._journal is None:
-            made = StepJournal(run, self._app, self._control, self.name, self.secrets)
+            made = StepJournal(Attempt(run, self._app, self._control, self.name, self.secrets))
             with _creating_journal:  # The task's threads may start their first steps together.
                 run._journal = run._journal or made
         return run._journal
@@ -672,7 +676,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
     @property
     def _running_step(self) -> DurableOperation | None:
         journal = None if self._run is None else self._run._journal
-        return journal.current_step if journal else None
+        return journal.attempt.current_step if journal else None
 
     def _reject_in_batch(self, feature: str, kind: type[Exception] = InvalidRequest) -> None:
         if self.batch:

@@ -14,7 +14,7 @@ from django.utils import timezone
 from msgspec import structs
 
 from raftq.app.durable.ending import verdict_of
-from raftq.app.durable.journal import stop_for_upgrade
+from raftq.app.durable.state import stop_for_upgrade
 from raftq.app.errors import UnstorableResult
 from raftq.app.errors.remote_error import RemoteError
 from raftq.app.execution.outcomes import Interrupted
@@ -189,7 +189,7 @@ def _positional_names(
 def _is_stopped(run: Context) -> bool:
     """Return whether a durable step has ended the run, even if the task swallowed `Suspended`."""
     journal = None if run._run is None else run._run._journal
-    return journal is not None and journal.stop is not None
+    return journal is not None and journal.state.stop is not None
 
 
 def _is_final(error: BaseException, run: Context, status: TaskStatus) -> bool:
@@ -202,5 +202,5 @@ def _is_final(error: BaseException, run: Context, status: TaskStatus) -> bool:
     journal = None if run._run is None else run._run._journal
     is_final = is_final or (journal is not None and verdict_of(journal, error).is_final)
     # The status is from the start of the attempt, and each recorded step resets the count.
-    failures = 0 if journal is not None and journal.has_new_steps else status.failures
+    failures = 0 if journal is not None and journal.recorder.has_new_steps else status.failures
     return is_final or failures + 1 >= status.attempts_max

@@ -18,7 +18,7 @@ from tests.support.replays import Down, retry, run_out
 
 from raftq import App, DoNotRetry, InvalidStep, StepTimeout, TimeLimitExceeded, current
 from raftq.app.durable import transactions
-from raftq.app.durable.journal import StepJournal
+from raftq.app.durable.recorder import Recorder
 from raftq.codecs import Encrypt, Offload
 from raftq.protocol import limits
 from raftq.sqlalchemy import aprune, prune, transactional
@@ -114,13 +114,13 @@ def testing(app):
 @pytest.fixture
 def lose_record(monkeypatch):
     """Simulate a worker that dies between the first commit and its record in the cluster."""
-    record_value = StepJournal.record_value
+    record_value = Recorder.record_value
 
-    async def die(journal, *_):
-        monkeypatch.setattr(StepJournal, "record_value", record_value)
-        journal.abandon("the test killed the worker")
+    async def die(recorder, *_):
+        monkeypatch.setattr(Recorder, "record_value", record_value)
+        recorder._state.abandon("the test killed the worker")
 
-    monkeypatch.setattr(StepJournal, "record_value", die)
+    monkeypatch.setattr(Recorder, "record_value", die)
 
 
 def saga(app, step, *args, **options):
@@ -352,7 +352,7 @@ def test_unrecorded_commit_of_a_cancelled_step_fails_the_attempt(app, testing, s
         await step
 
     around_commit(monkeypatch, sqlite, stall)
-    monkeypatch.setattr(StepJournal, "record_value", reject)
+    monkeypatch.setattr(Recorder, "record_value", reject)
     job = task.enqueue()
     testing.run_one()
     released.set()
@@ -523,7 +523,7 @@ def test_stale_run_that_reads_a_later_fence_does_not_start(app, testing, sqlite,
     async def stall(transaction, *arguments):
         monkeypatch.setattr(transactions._Transaction, "_ask", read)
         with testing.client() as client:
-            client.requeue(transaction._journal.token)
+            client.requeue(transaction._journal.attempt.token)
         with ThreadPoolExecutor(1) as other:
             other.submit(testing.run_one).result()
         return await read(transaction, *arguments)

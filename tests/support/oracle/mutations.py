@@ -8,12 +8,15 @@ from unittest.mock import patch
 
 from msgspec import structs
 
+from raftq import current
 from raftq.app.codecs.pipeline import Codecs
 from raftq.app.codecs.step_records import StepCodec
 from raftq.app.durable import digests, ending, escapes, feed_writer, rules, steps
 from raftq.app.durable.failures import Failures
+from raftq.app.durable.feed import RunFeed
 from raftq.app.durable.feed_writer import FeedWriter
 from raftq.app.durable.journal import StepJournal
+from raftq.app.durable.recorder import Recorder
 from raftq.app.durable.replay import Replay
 from raftq.app.durable.rest import RestDetector
 from raftq.app.durable.turns import Turn, Turns
@@ -48,10 +51,10 @@ async def failures_are_not_recorded_before_a_step(_original, *_args):
     pass
 
 
-@_replacing(StepJournal, "record_failures")
-async def failures_are_not_recorded_before_a_wait(original, journal, driver, held, *args):
-    is_step = any(operation.wait is None for operation in journal.open_operations)
-    return await original(journal, driver, held if is_step else [], *args)
+@_replacing(Recorder, "record_failures")
+async def failures_are_not_recorded_before_a_wait(original, recorder, driver, held, *args):
+    is_step = any(operation.wait is None for operation in current()._journal.calls.open)
+    return await original(recorder, driver, held if is_step else [], *args)
 
 
 @_replacing(Failures, "held_before")
@@ -74,14 +77,14 @@ def other_tasks_do_not_retry_a_handled_failure(original, received, error, _is_st
     return original(received, error, True)
 
 
-@_replacing(StepJournal, "forget")
+@_replacing(Recorder, "forget")
 def escaped_failures_are_not_forgotten(_original, *_args, **_kwargs):
     pass
 
 
-@_replacing(StepJournal, "forget")
-def the_steps_of_a_skipped_handler_stay_binding(original, journal, stored, has_dependents):
-    original(journal, stored, has_dependents=False)
+@_replacing(Recorder, "forget")
+def the_steps_of_a_skipped_handler_stay_binding(original, recorder, stored, has_dependents):
+    original(recorder, stored, has_dependents=False)
 
 
 @_replacing(escapes, "_replaced_by")
@@ -102,8 +105,8 @@ def cancellations_outlive_the_failure_that_caused_them(_original, forgotten, _re
 # ---------------------------------------------------------------- retries of a step
 
 
-@_replacing(StepJournal, "add_try")
-def tries_are_not_counted(_original, _journal, _stored):
+@_replacing(Recorder, "add_try")
+def tries_are_not_counted(_original, _recorder, _stored):
     pass
 
 
@@ -123,7 +126,7 @@ def children_are_matched_by_position(_original, planned, _recorded):
 
 @_replacing(StepJournal, "idempotency_key")
 def each_run_has_its_own_idempotency_keys(original, journal, step):
-    return original(journal, structs.replace(step, name=f"{step.name} {journal.token}"))
+    return original(journal, structs.replace(step, name=f"{step.name} {journal.attempt.token}"))
 
 
 # ---------------------------------------------------------------- concurrency
@@ -147,7 +150,7 @@ def operations_do_not_wait_for_rest(_original, _detector):
 
 @_replacing(rules, "_hold_interruption")
 def cancelled_operations_are_not_recorded(original, journal, operation, error):
-    if journal.is_unwanted:
+    if journal.attempt.is_unwanted:
         original(journal, operation, error)
 
 
@@ -169,8 +172,8 @@ def a_replay_repeats_its_items(_original, feed, name, value):
     feed.add(name, value, None, 0)
 
 
-@_replacing(StepJournal, "flush_feed")
-async def records_overtake_items(_original, _journal, _driver):
+@_replacing(RunFeed, "flush")
+async def records_overtake_items(_original, _feed, _driver):
     pass
 
 

@@ -141,14 +141,14 @@ async def test_a_task_that_emits_is_cancelled_without_waiting_for_an_extension()
 async def flood_async(blocks: int) -> int:
     for _ in range(blocks):
         await current().aemit("block", "x" * 60_000)
-    return current()._journal.feed.buffer.size_bytes
+    return current()._journal.feed.writer.buffer.size_bytes
 
 
 @app.task
 def flood_in_thread(blocks: int) -> int:
     for _ in range(blocks):
         current().emit("block", "x" * 60_000)
-    return current()._journal.feed.buffer.size_bytes
+    return current()._journal.feed.writer.buffer.size_bytes
 
 
 @pytest.mark.parametrize("task", [flood_async, flood_in_thread])

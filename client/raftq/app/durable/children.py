@@ -1,9 +1,12 @@
 """The jobs for which a task waits, and the outcomes that the cluster has copied from them."""
 
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+from uuid import UUID
 
-from raftq.app.durable.journal import StepJournal
+from raftq.app.codecs.step_records import StepCodec
+from raftq.app.durable.attempt import Attempt
+from raftq.app.durable.state import RunState
 from raftq.app.errors import InvalidStep
 from raftq.app.jobs.job import Job
 from raftq.protocol import limits
@@ -22,49 +25,77 @@ def as_jobs(jobs: Any) -> list[Job[Any]]:
     return listed
 
 
-def awaited_ids(journal: StepJournal, name: str, jobs: Sequence[Job[Any]]) -> list[bytes]:
-    """Return the distinct ids of some jobs, or raise InvalidStep if a task cannot wait for them."""
-    ids = dict.fromkeys([job.id.bytes for job in jobs])
-    if journal.task_id.bytes in ids:
-        raise InvalidStep(f"step {name!r} waits for its own task, which would never finish")
-    if any(job._is_debounced for job in jobs):
-        raise InvalidStep(
-            f"step {name!r} waits for a debounced task, which a newer call can replace; call the "
-            "job's result() inside a step instead"
-        )
-    if len(ids) > limits.STEP_CHILDREN_MAX:
-        raise InvalidStep(
-            f"step {name!r} waits for {len(ids)} tasks; the limit is {limits.STEP_CHILDREN_MAX}"
-        )
-    return list(ids)
+class Children:
+    def __init__(self, attempt: Attempt, state: RunState) -> None:
+        self._attempt: Final = attempt
+        self._state: Final = state
+        self._outcomes: dict[bytes, ChildOutcome] = {}
+        self._codec: StepCodec | None = None
+        self.spawned: Final[set[UUID]] = set()
+        """The ids of the children that `spawn` has returned in this run."""
+        self.joined: Final[set[bytes]] = set()
+        """The ids of the tasks whose outcomes a wait of this run has read."""
 
+    def load(self, outcomes: Sequence[ChildOutcome], codec: StepCodec | None) -> None:
+        self._outcomes, self._codec = {outcome.id: outcome for outcome in outcomes}, codec
 
-def fill_outcomes(journal: StepJournal, name: str, jobs: Sequence[Job[Any]]) -> None:
-    """Give each job the outcome that was copied into this task, which outlives its result TTL.
+    def note_spawned(self, ids: Iterable[UUID]) -> None:
+        self.spawned.update(ids)
 
-    A job without one reads its outcome from the cluster, which normally has pinned it. If not, a
-    strict task ends now instead of in a later replay. Any other task may finish in time.
-    """
-    unkept: ChildOutcome | None = None
-    for job in jobs:
-        outcome = journal.children.get(job.id.bytes)
-        if outcome is None:
+    def awaited_ids(self, name: str, jobs: Sequence[Job[Any]]) -> list[bytes]:
+        """Return the distinct ids of some jobs, or raise InvalidStep if they cannot be awaited."""
+        ids = dict.fromkeys([job.id.bytes for job in jobs])
+        if self._attempt.task_id.bytes in ids:
+            raise InvalidStep(f"step {name!r} waits for its own task, which would never finish")
+        if any(job._is_debounced for job in jobs):
             raise InvalidStep(
-                f"step {name!r} waited for other tasks than {job.id}, so this run has enqueued its "
-                "tasks again; start them with `spawn`, which does that once"
+                f"step {name!r} waits for a debounced task, which a newer call can replace; call "
+                "the job's result() inside a step instead"
             )
-        if journal.codec and (error := journal.codec.undecodable_children.get(outcome.id)):
-            journal.fail(error)
-        journal.joined.add(job.id.bytes)
-        if outcome.state is not None and not outcome.is_result_omitted:
-            job._end(_status_of(outcome, outcome.state, _cause_of(journal, job, outcome)))
-        elif not outcome.is_result_pinned:
-            unkept = unkept or outcome
-    if unkept is not None:
-        if journal.is_strict:
-            journal.fatal = InvalidStep(f"step {name!r} failed: {_not_kept(unkept)}")
-            raise journal.fatal
-        journal.warn("joined_result_not_kept", step=name, reason=_not_kept(unkept))
+        if len(ids) > limits.STEP_CHILDREN_MAX:
+            raise InvalidStep(
+                f"step {name!r} waits for {len(ids)} tasks; the limit is {limits.STEP_CHILDREN_MAX}"
+            )
+        return list(ids)
+
+    def fill_outcomes(self, name: str, jobs: Sequence[Job[Any]]) -> None:
+        """Give each job this task's copy of its outcome, which outlives its result TTL.
+
+        A job without one reads its outcome from the cluster, which normally has pinned it. If not,
+        a strict task ends now instead of in a later replay. Any other task may finish in time.
+        """
+        unkept: ChildOutcome | None = None
+        for job in jobs:
+            outcome = self._outcomes.get(job.id.bytes)
+            if outcome is None:
+                raise InvalidStep(
+                    f"step {name!r} waited for other tasks than {job.id}, so this run has enqueued "
+                    "its tasks again; start them with `spawn`, which does that once"
+                )
+            if self._codec and (error := self._codec.undecodable_children.get(outcome.id)):
+                self._state.fail(error)
+            self.joined.add(job.id.bytes)
+            if outcome.state is not None and not outcome.is_result_omitted:
+                job._end(_status_of(outcome, outcome.state, self._cause_of(job, outcome)))
+            elif not outcome.is_result_pinned:
+                unkept = unkept or outcome
+        if unkept is not None:
+            reason = _not_kept(unkept)
+            if self._attempt.is_strict:
+                self._state.end_strict_task(InvalidStep(f"step {name!r} failed: {reason}"))
+            self._attempt.warn("joined_result_not_kept", step=name, reason=reason)
+
+    def _cause_of(self, job: Job[Any], outcome: ChildOutcome) -> Cause | None:
+        """Return the task whose failure cancelled the rest of a child workflow."""
+        if outcome.state is TaskState.CANCELLED:
+            # The other members may still change, and older nodes do not name the cause.
+            members = (
+                [outcome.cause_id] if outcome.cause_id else [id_.bytes for id_ in job._flow_ids]
+            )
+            for member in map(self._outcomes.get, members):
+                if member and member.state and member.state in (TaskState.DEAD, TaskState.EXPIRED):
+                    return Cause(id=member.id, queue="", state=member.state, error=member.error)
+        return None
 
 
 def _not_kept(outcome: ChildOutcome) -> str:
@@ -81,17 +112,6 @@ def _not_kept(outcome: ChildOutcome) -> str:
         "large results elsewhere and return a reference, start the task with `spawn`, or call the "
         "job's result() inside a step"
     )
-
-
-def _cause_of(journal: StepJournal, job: Job[Any], outcome: ChildOutcome) -> Cause | None:
-    """Return the task whose failure cancelled the rest of a child workflow."""
-    if outcome.state is TaskState.CANCELLED:
-        # The other members may still change, and older nodes do not name the cause.
-        members = [outcome.cause_id] if outcome.cause_id else [id_.bytes for id_ in job._flow_ids]
-        for member in map(journal.children.get, members):
-            if member and member.state and member.state in (TaskState.DEAD, TaskState.EXPIRED):
-                return Cause(id=member.id, queue="", state=member.state, error=member.error)
-    return None
 
 
 def _status_of(outcome: ChildOutcome, state: TaskState, cause: Cause | None) -> TaskStatus:

@@ -31,7 +31,7 @@ _forked_tokens: Final[set[int]] = set()
 
 
 def emit(journal: StepJournal, name: str, value: object) -> None:
-    feed = journal.feed or journal.open_feed()
+    feed = journal.feed.writer or journal.feed.open()
     if asyncio._get_running_loop() is not None:
         _check_lead(journal, feed, name)
         _append(journal, feed, name, value)
@@ -51,7 +51,7 @@ def _check_lead(journal: StepJournal, feed: FeedWriter, name: str) -> None:
 
 def _wait(journal: StepJournal, feed: FeedWriter) -> None:
     if feed.buffer.size_bytes > UNCONFIRMED_BYTES_MAX:
-        run_blocking(journal.flush_feed(journal.blocking))
+        run_blocking(journal.feed.flush(journal.blocking))
     if _is_paced(journal):
         never_released = threading.Lock()
         never_released.acquire()
@@ -60,41 +60,43 @@ def _wait(journal: StepJournal, feed: FeedWriter) -> None:
 
 
 async def aemit(journal: StepJournal, name: str, value: object) -> None:
-    feed = journal.feed or journal.open_feed()
+    feed = journal.feed.writer or journal.feed.open()
     if _append(journal, feed, name, value):
         if feed.buffer.size_bytes > UNCONFIRMED_BYTES_MAX:
-            await journal.flush_feed(journal.async_driver())
+            await journal.feed.flush(journal.async_driver())
         if _is_paced(journal):
             await asyncio.sleep(feed.paced_until - time.monotonic())
 
 
 def _is_paced(journal: StepJournal) -> bool:
     """The rate limit protects a real cluster, and would only slow down a test."""
-    return journal.app._access.is_live
+    return journal.attempt.app._access.is_live
 
 
 def _append(journal: StepJournal, feed: FeedWriter, name: str, value: object) -> bool:
     """Add an item to the feed unless a replay drops it, and return whether the caller must wait."""
-    if journal.secrets or type(name) is not str or name not in feed.latest_bytes:
+    if journal.attempt.secrets or type(name) is not str or name not in feed.latest_bytes:
         name = _checked_name(journal, name)
-    if _forked_tokens and journal.token in _forked_tokens:
+    if _forked_tokens and journal.attempt.token in _forked_tokens:
         raise NotRunning("a process that a task has forked cannot emit; emit in the task itself")
     stored = _encoded(journal, name, value)
     step = running_step.get()
-    if step is None or step.token != journal.token:
-        is_own_context = (run := current_run.get()) is not None and run.token == journal.token
+    if step is None or step.token != journal.attempt.token:
+        is_own_context = (
+            run := current_run.get()
+        ) is not None and run.token == journal.attempt.token
         step = None if is_own_context else _step_of_other_thread(journal)
     if step is not None:
-        if step.settle is not None or not (step.is_running and step in journal.open_operations):
+        if step.settle is not None or not (step.is_running and step in journal.calls.open):
             raise _cannot_emit_in(step)
-    elif journal.stop is not None or journal.fatal is not None:
+    elif journal.state.stop is not None or journal.state.fatal is not None:
         return False  # The function is only being unwound, and gets here again in its next run.
-    elif journal.is_closed and not journal.is_caller:  # A hook may still emit.
+    elif journal.state.is_closed and not journal.attempt.is_caller:  # A hook may still emit.
         raise NotRunning("the task's function has ended, so code that outlives it cannot emit")
-    elif journal.replay.last_called is not None:
+    elif journal.feed.is_replaying:
         feed.hold(name, stored)
         return False
-    feed.add(name, stored, step, journal.calls)
+    feed.add(name, stored, step, journal.feed.stretch)
     is_early = feed.paced_until - time.monotonic() > _PAUSE_SECONDS_MIN
     return is_early or feed.buffer.size_bytes > UNCONFIRMED_BYTES_MAX
 
@@ -105,7 +107,7 @@ def _checked_name(journal: StepJournal, name: object) -> str:
             f"invalid item name {name!r}: expected a string of 1 to 128 characters without control "
             "characters"
         )
-    return journal.secrets.text(str.__str__(name))[:128]
+    return journal.attempt.secrets.text(str.__str__(name))[:128]
 
 
 def _is_encodable(text: str) -> bool:
@@ -113,9 +115,11 @@ def _is_encodable(text: str) -> bool:
 
 
 def _encoded(journal: StepJournal, name: str, value: object) -> bytes:
-    app = journal.app
+    app = journal.attempt.app
     stored = encode_item(
-        app.serializer, name, journal.secrets.value(value) if journal.secrets else value
+        app.serializer,
+        name,
+        journal.attempt.secrets.value(value) if journal.attempt.secrets else value,
     )
     if app._codecs.is_active:
         stored = app._codecs.encode_inline(stored)
@@ -133,7 +137,7 @@ def _step_of_other_thread(journal: StepJournal) -> DurableOperation | None:
     Libraries call back from threads of their own. If such an item did not belong to the running
     step, a replay would discard it although the step does not run again.
     """
-    running = [operation for operation in list(journal.open_operations) if operation.is_running]
+    running = [operation for operation in list(journal.calls.open) if operation.is_running]
     outers = [operation.outer for operation in running]
     innermost = [operation for operation in running if operation not in outers]
     if len(innermost) > 1:

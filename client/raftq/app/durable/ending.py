@@ -6,9 +6,11 @@ from typing import Final
 
 from raftq.app.durable import escapes, rules
 from raftq.app.durable.drivers import StepDriver
-from raftq.app.durable.journal import DurableRun, StepJournal, Stop, stop_for_upgrade
+from raftq.app.durable.failures import FailureState
+from raftq.app.durable.journal import DurableRun, StepJournal
 from raftq.app.durable.notes import Note
 from raftq.app.durable.operation import DurableOperation
+from raftq.app.durable.state import Milestone, Stop, stop_for_upgrade
 from raftq.app.durable.turns import POLL_SECONDS, Turn
 from raftq.app.errors import CancelRequested, InvalidStep, Suspended
 from raftq.app.errors.groups import leaves
@@ -31,59 +33,59 @@ async def end_run(run: DurableRun, error: BaseException | None) -> bool:
     """
     journal = run._journal
     assert journal is not None
-    driver = journal.callers_driver()
+    state, driver = journal.state, journal.callers_driver()
     try:
-        if error is None and not journal.has_ended and journal.replay.unreached:
+        if error is None and not state.has_ended and journal.replay.unreached:
             await _check_nothing_is_skipped(journal, driver)
-        if journal.feed is not None and error is None and not journal.has_ended:
-            journal.skip_records()
+        if journal.feed.writer is not None and error is None and not state.has_ended:
+            journal.feed.skip_records(journal.calls.open)
         await _close(journal, driver, error)
-        if journal.is_cancel_requested and _is_cancel_request(error) and journal.fatal is None:
-            journal.stop = journal.stop or Stop("the task is cancelled", CancelledItem(run.token))
-        if error is not None and journal.fatal is None:
-            journal.stop = journal.stop or stop_for_upgrade(error)
-        if not (journal.is_unwanted or (journal.stop and journal.stop.is_abandoned)):
+        if error is not None and state.fatal is None:
+            if state.has_reached(Milestone.CANCEL_REQUESTED) and _is_cancel_request(error):
+                state.request_stop(Stop("the task is cancelled", CancelledItem(run.token)))
+            elif stop := stop_for_upgrade(error):
+                state.request_stop(stop)
+        if not (journal.attempt.is_unwanted or (state.stop and state.stop.is_abandoned)):
             await _record_escapes(run, journal, driver, error)
     except Suspended:
         pass  # The lease was lost meanwhile.
     finally:
-        journal.close()
-        run.has_new_steps = journal.has_new_steps
-    if journal.stop is not None:
-        if journal.stop.error is not None and not _is_interrupt(error):
-            raise journal.stop.error
+        state.close()
+        run.has_new_steps = journal.recorder.has_new_steps
+    if state.stop is not None:
+        if state.stop.error is not None and not _is_interrupt(error):
+            raise state.stop.error
         return _absorbs(journal, error)
-    if journal.fatal is not None and journal.fatal is not error:
-        raise journal.fatal
+    if state.fatal is not None and state.fatal is not error:
+        raise state.fatal
     return False
 
 
 async def _check_nothing_is_skipped(journal: StepJournal, driver: StepDriver) -> None:
-    journal.check_may_continue()
-    if journal.is_strict and driver.turns is not None:
+    journal.state.check_may_continue()
+    if journal.attempt.is_strict and driver.turns is not None:
         # Coroutines that the function has left behind may not have reached their records yet.
-        end = DurableOperation("", Note(), journal.token, None, None, [], 0)
+        end = DurableOperation("", Note(), journal.attempt.token, None, None, [], 0)
         driver.turns.enter(end)
         try:
             await driver.wait(end, Turn.BEGIN)
         finally:
             driver.turns.leave(end)
-    with suppress(InvalidStep):  # It is in `journal.fatal`.
+    with suppress(InvalidStep):  # It is in `journal.state.fatal`.
         rules.check_skipped(journal, "returned")
 
 
 async def _close(journal: StepJournal, driver: StepDriver, error: BaseException | None) -> None:
     """Reject new calls, and let running steps be recorded, such as the siblings of a failed one."""
-    journal.close()
-    journal.has_failed = error is not None
+    journal.state.close(has_failed=error is not None)
     if driver.turns is None:
         return
     driver.turns.release_all()
-    if _is_interrupt(error) or (journal.stop is not None and journal.stop.is_abandoned):
+    if _is_interrupt(error) or (journal.state.stop is not None and journal.state.stop.is_abandoned):
         return
-    if journal.open_operations:
+    if journal.calls.open:
         await asyncio.sleep(0)  # That is enough for the operations that were only waiting.
-    while journal.open_operations:
+    while journal.calls.open:
         await asyncio.sleep(POLL_SECONDS)
 
 
@@ -92,32 +94,32 @@ async def _record_escapes(
 ) -> None:
     """Record which failed steps run again, and note whether the task is dead."""
     wait = None
-    if journal.stop is None and journal.fatal is None:
+    if journal.state.stop is None and journal.state.fatal is None:
         if error is None:
             return
         verdict = verdict_of(journal, error)
-        run._is_final = verdict.is_final or (journal.is_strict and journal.has_stepped_after_limit)
+        run._is_final = verdict.is_final or (
+            journal.attempt.is_strict and journal.state.has_reached(Milestone.STEPPED_AFTER_LIMIT)
+        )
         _explain(journal, verdict, error)
         for stored, has_dependents in verdict.forgotten_records():
-            journal.forget(stored, has_dependents=has_dependents)
-        wait = escapes.escaped_wait(journal.last_step, error)
+            journal.recorder.forget(stored, has_dependents=has_dependents)
+        wait = escapes.escaped_wait(journal.calls.last_step, error)
     try:
-        await journal.record_failures(driver, [], wait)
+        await journal.recorder.record_failures(driver, [], wait)
     except RaftqError as rejection:  # It must not hide the task's own error.
-        journal.warn("failure_not_recorded", error=str(rejection))
+        journal.attempt.warn("failure_not_recorded", error=str(rejection))
 
 
 def verdict_of(journal: StepJournal, error: BaseException) -> escapes.Verdict:
     journal.failures.contexts.restore()
-    return escapes.decide(journal.failures.received, error, journal.is_strict)
+    return escapes.decide(journal.failures.received, error, journal.attempt.is_strict)
 
 
 def _explain(journal: StepJournal, verdict: escapes.Verdict, error: BaseException) -> None:
-    if verdict.handled:
-        name = verdict.handled[0].stored.name
-        journal.warn("handled_failure_retried", step=name, advice=_RETRY_ADVICE)
-    if verdict.settled:
-        name = verdict.settled[0].stored.name
+    if name := verdict.first_step(FailureState.HANDLED):
+        journal.attempt.warn("handled_failure_retried", step=name, advice=_RETRY_ADVICE)
+    if name := verdict.first_step(FailureState.SETTLED):
         text = (
             f"The task is not retried, because it has gone on after step {name!r} failed. To run "
             "that step again, retry the task with --from-step, from that step or an earlier one."
@@ -128,22 +130,22 @@ def _explain(journal: StepJournal, verdict: escapes.Verdict, error: BaseExceptio
 
 def _absorbs(journal: StepJournal, error: BaseException | None) -> bool:
     """Return whether the stop is the outcome of a function that raised `error`, or returned."""
-    assert journal.stop is not None
+    assert journal.state.stop is not None
     if _is_interrupt(error):
         return False
     is_suspended = error is not None and all(isinstance(leaf, Suspended) for leaf in leaves(error))
-    if isinstance(journal.stop.suspension, SuspendItem) and not is_suspended:
-        journal.warn(
+    if isinstance(journal.state.stop.suspension, SuspendItem) and not is_suspended:
+        journal.attempt.warn(
             "suspension_swallowed",
-            step=journal.stop.suspension.name,
+            step=journal.state.stop.suspension.name,
             ended_with="a result" if error is None else type(error).__qualname__,
             advice="let raftq.Suspended propagate; the task is suspended anyway",
         )
     return True
 
 
-def _is_cancel_request(error: BaseException | None) -> bool:
-    return error is not None and all(isinstance(leaf, CancelRequested) for leaf in leaves(error))
+def _is_cancel_request(error: BaseException) -> bool:
+    return all(isinstance(leaf, CancelRequested) for leaf in leaves(error))
 
 
 def _is_interrupt(error: BaseException | None) -> bool:

@@ -4,11 +4,11 @@ import asyncio
 import dis
 import traceback
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from raftq.app.durable.failures import StepFailure
+from raftq.app.durable.failures import FailureState, StepFailure
 from raftq.app.errors import DoNotRetry, InvalidStep, RetryLater, TaskFailed, WaitTimeout
 from raftq.app.errors.groups import leaves, paths
 from raftq.protocol.steps import FailedStep, RecordedStep, StepKind
@@ -19,48 +19,57 @@ _WAIT_ERRORS: Final = {StepKind.TIMEOUT: WaitTimeout, StepKind.TASKS: TaskFailed
 
 @dataclass(slots=True)
 class Verdict:
-    forgotten: list[StepFailure] = field(default_factory=list[StepFailure])
-    """The failures whose steps run again in the next attempt."""
-    handled: list[StepFailure] = field(default_factory=list[StepFailure])
-    """Those of them after which the task ran other steps without asking for a retry."""
-    settled: list[StepFailure] = field(default_factory=list[StepFailure])
-    """The escaped failures that stay recorded, so that a retry would only raise them again."""
-    is_final: bool = False
+    states: list[tuple[StepFailure, FailureState]]
+    """The final states. A failure has several if it has escaped as several members of a group."""
+
+    @property
+    def is_final(self) -> bool:
+        return any(
+            state is FailureState.SETTLED or (state is FailureState.ESCAPED and x.note.is_final)
+            for x, state in self.states
+        )
+
+    def first_step(self, wanted: FailureState) -> str | None:
+        return next((x.stored.name for x, state in self.states if state is wanted), None)
+
+    def repeated(self) -> list[StepFailure]:
+        """Return the failures whose steps run again in the next attempt, in order."""
+        failures = {failure for failure, state in self.states if state is not FailureState.SETTLED}
+        return sorted(failures, key=lambda failure: failure.number)
 
     def forgotten_records(self) -> Iterator[tuple[FailedStep, bool]]:
         """Yield each record that is no longer replayed, and whether steps may depend on it."""
-        for failure in self.forgotten:
+        for failure in self.repeated():
             for record in failure.operation.tries:
                 assert isinstance(record.stored, FailedStep)
                 yield record.stored, False
-            if failure.is_recorded or not failure.is_cancellation:
-                yield failure.stored, failure.is_recorded
+            is_recorded = failure.state is FailureState.RECORDED
+            if is_recorded or not failure.is_cancellation:
+                yield failure.stored, is_recorded
 
 
 def decide(received: Sequence[StepFailure], error: BaseException, is_strict: bool) -> Verdict:
     """Apply the rules for each failure that has escaped as `error`, or as a part of it."""
-    verdict = Verdict()
-    search = _Search(received)
+    search, verdict = _Search(received), Verdict([])
     for raised in leaves(error):
         for failure in search.causes_of(raised):
-            is_replaced = raised not in leaves(failure.error)
-            if is_replaced and isinstance(raised, RetryLater):
-                verdict.forgotten.append(failure)
-            elif not failure.is_recorded:
-                verdict.forgotten.append(failure)
-                verdict.is_final |= failure.note.is_final
-            elif (
-                is_strict
-                or failure.note.is_final
-                or (is_replaced and isinstance(raised, DoNotRetry))
-            ):
-                verdict.settled.append(failure)
-                verdict.is_final = True
-            else:
-                verdict.forgotten.append(failure)
-                verdict.handled.append(failure)
-    verdict.forgotten = _with_consequences(verdict.forgotten, received)
+            verdict.states.append((failure, _final_state(failure, raised, is_strict)))
+    causes = verdict.repeated()
+    for failure in _with_consequences(causes, received):
+        if failure not in causes:
+            verdict.states.append((failure, FailureState.FORGOTTEN))
     return verdict
+
+
+def _final_state(failure: StepFailure, raised: BaseException, is_strict: bool) -> FailureState:
+    is_replaced = raised not in leaves(failure.error)
+    if is_replaced and isinstance(raised, RetryLater):
+        return FailureState.FORGOTTEN
+    if failure.state is FailureState.HELD:
+        return FailureState.ESCAPED
+    if is_strict or failure.note.is_final or (is_replaced and isinstance(raised, DoNotRetry)):
+        return FailureState.SETTLED
+    return FailureState.HANDLED
 
 
 def _with_consequences(

@@ -1,9 +1,4 @@
-"""The failures of operations that a task has received in this run.
-
-A failure is *held* at first. It is recorded before any other operation begins, because that
-operation may act on it. A failure that ends the attempt before then is never replayed, so the
-retry runs its step again.
-"""
+"""The failures of operations that a task has received in this run."""
 
 import asyncio
 import threading
@@ -11,6 +6,7 @@ import time
 from collections.abc import Sequence
 from contextvars import Context
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Any, Final
 
 from msgspec import structs
@@ -29,13 +25,44 @@ _DETAILED_BYTES_MAX: Final = 1 * limits.MIB
 """Once the failures of a task take this much, further ones keep only their classes."""
 
 
+class FailureState(Enum):
+    """What has become of a failure that the task has received.
+
+    A failure *escapes* if the attempt ends with it, or with an exception that its handler raised.
+    `escapes.decide` chooses among the four final states.
+
+        the step raises                       a replay raises it again
+              |                                          |
+              v        another operation begins          v
+            HELD ----------------------------------> RECORDED
+              | |                                    | |
+      escapes | '-----------> FORGOTTEN <------------' | escapes
+              v                                  .-------+-------.
+           ESCAPED                               v               v
+                                              HANDLED         SETTLED
+    """
+
+    HELD = auto()
+    """Nothing has acted on it yet, so a crash lets the step run again."""
+    RECORDED = auto()
+    """An operation may have acted on it, so every replay raises it."""
+    ESCAPED = auto()
+    """The next attempt runs the step again."""
+    FORGOTTEN = auto()
+    """The same, because of `RetryLater`, or because it followed from a step that runs again."""
+    HANDLED = auto()
+    """The same with a warning, because a lenient task has acted on it."""
+    SETTLED = auto()
+    """It stays recorded, and the task is dead, because a retry would only raise it again."""
+
+
 @dataclass(slots=True, eq=False)
 class StepFailure:
     operation: DurableOperation
     error: BaseException
     stored: FailedStep
     note: Note
-    is_recorded: bool
+    state: FailureState
     number: int
     """How many failures the task had received before this one."""
 
@@ -47,11 +74,10 @@ class StepFailure:
 class Failures:
     """The threads of a task may share this."""
 
-    def __init__(self, recorded: Sequence[FailedStep], secrets: SecretMask) -> None:
+    def __init__(self, secrets: SecretMask) -> None:
         self._secrets: Final = secrets
         self._lock: Final = threading.RLock()
-        self._count = len(recorded)
-        self._bytes = sum(map(_bytes_of, recorded))
+        self._count = self._bytes = 0
         self._held: list[StepFailure] = []
         self.received: Final[list[StepFailure]] = []
         """The held and the recorded failures, in the order in which the task received them."""
@@ -60,20 +86,23 @@ class Failures:
         """By position, when the new failures of this run began and ended."""
         self.contexts: Final = _ExceptionContexts()
 
+    def load(self, recorded: Sequence[FailedStep]) -> None:
+        self._count, self._bytes = len(recorded), sum(map(_bytes_of, recorded))
+
     def hold(self, operation: DurableOperation, error: BaseException, note: Note) -> None:
         """Hold a new failure, or raise InvalidStep if the task has too many."""
         with self._lock:
             if self._is_full:  # A loop that polls one step loses only its count of calls.
                 self._drop([held for held in self._held if held.stored.name == operation.name][-1:])
             stored = self.describe(operation, operation.position, error, note)
-            self._held.append(self._receive(operation, error, stored, note, is_recorded=False))
+            self._held.append(self._receive(operation, error, stored, note, FailureState.HELD))
 
     def note_replayed(self, operation: DurableOperation, error: BaseException) -> None:
         record = operation.record
         assert record is not None
         assert isinstance(record.stored, FailedStep)
         with self._lock:
-            self._receive(operation, error, record.stored, record.note, is_recorded=True)
+            self._receive(operation, error, record.stored, record.note, FailureState.RECORDED)
 
     def _receive(
         self,
@@ -81,10 +110,9 @@ class Failures:
         error: BaseException,
         stored: FailedStep,
         note: Note,
-        *,
-        is_recorded: bool,
+        state: FailureState,
     ) -> StepFailure:
-        failure = StepFailure(operation, error, stored, note, is_recorded, self.received_count)
+        failure = StepFailure(operation, error, stored, note, state, self.received_count)
         self.received.append(failure)
         self.received_count += 1
         if operation.task is not None and operation.note.is_branch:
@@ -135,8 +163,8 @@ class Failures:
     def note_recorded(self, failures: Sequence[StepFailure]) -> None:
         with self._lock:
             for failure in failures:
-                failure.is_recorded = True
-            self._held = [failure for failure in self._held if not failure.is_recorded]
+                failure.state = FailureState.RECORDED
+            self._held = [failure for failure in self._held if failure.state is FailureState.HELD]
 
     def drop_inner(self, outer: DurableOperation) -> None:
         """Drop the held failures inside a step that has ended. Its own outcome replaces them."""

@@ -44,6 +44,8 @@ class DurableOperation(Struct, eq=False):
     """When a new operation ran, by `time.monotonic`. Each is 0 until it is known."""
     follow_ups: list[tuple[str, NewTask]] = []
     """The tasks to enqueue when it is recorded."""
+    sent_signals: dict[object, int] = {}
+    """Counts the signals that this call of its function has sent, for their idempotency keys."""
     settle: "Callable[[DurableOperation], Awaitable[None]] | None" = None
     """For a new transaction, what must happen before its interruption reaches the task."""
 

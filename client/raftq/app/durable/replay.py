@@ -39,6 +39,7 @@ class Replay:
 
     def __init__(self, recorded: StepList, version: int) -> None:
         self._version: Final = version
+        self.restarts: Final = recorded.restarts
         self._pending: dict[str, deque[StepRecord]] = {}
         """By name, the records that this run has not received yet."""
         failures = [StepRecord(step, notes.decode(step.note)) for step in recorded.failures]
@@ -62,8 +63,7 @@ class Replay:
         positions = [max(record.position, record.note.forgotten_at) for record in failures + values]
         self.last_position: Final = max(positions, default=0)
         self.last_called: StepRecord | None = None
-        """The record whose operation was called last, until this run has called it too. Whatever
-        the task emits before then is already in its feed."""
+        """The record whose operation was called last."""
         self.last_call = 0
         """The number of that call."""
         for record in ordered:
@@ -92,6 +92,12 @@ class Replay:
                 return record, tries
             tries.append(record)
         return None, tries
+
+    def take_skipped(self) -> list[str]:
+        """Return the names of the unreached records, which are then no longer expected."""
+        names = list(dict.fromkeys([record.name for record in list(self.unreached)]))
+        self.unreached.clear()
+        return names
 
     def finish_call(self, name: str) -> None:
         """Drop the records that `look_up` returned, so that the next call gets the next ones."""

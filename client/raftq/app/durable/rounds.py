@@ -3,7 +3,8 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from raftq.app.durable.journal import DurableRun, StepJournal, Stop
+from raftq.app.durable.journal import DurableRun, StepJournal
+from raftq.app.durable.state import Milestone, Stop
 from raftq.app.errors import InvalidStep
 from raftq.app.tasks.drafts import in_parts
 from raftq.app.tasks.task import Invocation
@@ -21,12 +22,12 @@ class NextRound:
 def again(
     journal: StepJournal, args: tuple[object, ...], kwargs: Mapping[str, object]
 ) -> NextRound:
-    if (step := journal.current_step) is not None:
+    if (step := journal.attempt.current_step) is not None:
         raise InvalidStep(
             f"run.again cannot be used inside step {step.name!r}; return it from the task itself"
         )
-    journal.require_nodes_with(EndRuns, "run.again")
-    journal.has_called_again = True
+    journal.state.require_nodes_with(EndRuns, "run.again")
+    journal.state.reach(Milestone.CALLED_AGAIN)
     return NextRound(args, kwargs)
 
 
@@ -39,7 +40,7 @@ def start_round(run: DurableRun, invocation: Invocation, result: object) -> None
     """
     journal = run._journal
     assert journal is not None
-    if journal.stop is not None:
+    if journal.state.stop is not None:
         return
     if not isinstance(result, NextRound):
         raise InvalidStep(
@@ -54,4 +55,4 @@ def start_round(run: DurableRun, invocation: Invocation, result: object) -> None
         inherited_secrets=invocation.secret_places,
     )
     item = AgainItem(run.token, payload, in_parts(run.follow_ups))
-    journal.stop = Stop("the task starts a new round", item)
+    journal.state.request_stop(Stop("the task starts a new round", item))

@@ -15,17 +15,17 @@ from msgspec import structs
 
 from raftq.app.durable import exception_records, notes
 from raftq.app.durable.drivers import StepDriver
-from raftq.app.durable.journal import StepJournal, Stop
+from raftq.app.durable.journal import StepJournal
 from raftq.app.durable.notes import Note
 from raftq.app.durable.operation import DurableOperation
 from raftq.app.durable.replay import StepRecord
+from raftq.app.durable.state import Stop
 from raftq.app.durable.turns import POLL_SECONDS, Turn
 from raftq.app.errors import InvalidStep, Suspended, TimeLimitExceeded
 from raftq.app.errors.groups import leaves
 from raftq.protocol import limits
 from raftq.protocol.commands import SuspendItem, WaitItem
-from raftq.protocol.steps import RecordedStep, StepKind
-from raftq.protocol.wire.envelope import HIDDEN
+from raftq.protocol.steps import FailedStep, RecordedStep, StepKind
 
 T = TypeVar("T")
 Outcome: TypeAlias = RecordedStep | BaseException
@@ -58,15 +58,16 @@ async def operate(
     try:
         if operation.record is None:
             operation.settle = settle
-            if settle is not None and operation.task is not None:
-                journal.transactions[operation] = operation.task.cancelling()
-            if journal.transactions and operation.task is not None:
-                await _wait_for_cancelled_transactions(journal, operation)
+            if settle is not None:
+                journal.calls.add_transaction(operation)
+            while journal.calls.follows_cancelled_transaction(operation):
+                await asyncio.sleep(POLL_SECONDS)
+                operation.seen_failures = journal.failures.received_count
             await driver.wait(operation, Turn.BEGIN)
             if adopt is not None and (other := adopt()) is not None:
                 claim(journal, other)
                 operation.record, _ = journal.replay.look_up(other)
-                journal.pass_records([operation.record] if operation.record else [])
+                journal.feed.pass_records(operation)
         if operation.record is None:
             outcome = await _perform(journal, driver, operation, perform)
         else:
@@ -80,7 +81,9 @@ async def operate(
         _hold_interruption(journal, operation, error)
         raise
     finally:
-        _close(journal, driver, operation, outcome)
+        journal.calls.close(operation, outcome)
+        if driver.turns is not None:
+            driver.turns.leave(operation)
 
 
 def _open(
@@ -88,46 +91,38 @@ def _open(
 ) -> DurableOperation:
     """Reserve a name, and find the record of this call."""
     _check_is_open(journal)
-    outer = journal.current_step
-    note.version = journal.version
-    note.is_loose = outer is not None or not (driver.turns or journal.is_callers_thread)
-    if note.is_loose and outer is None and journal.is_strict:
+    outer = journal.attempt.current_step
+    note.version = journal.attempt.version
+    note.is_loose = outer is not None or not (driver.turns or journal.attempt.is_callers_thread)
+    if note.is_loose and outer is None and journal.attempt.is_strict:
         raise InvalidStep(
             f"step {name!r} is a blocking call from a coroutine or another thread, whose order a "
             "replay cannot repeat; use the async methods, such as `await run.astep(…)`"
         )
     record, tries = journal.replay.look_up(name)
     seen_failures = journal.failures.received_count
-    operation = DurableOperation(name, note, journal.token, outer, record, tries, seen_failures)
+    operation = DurableOperation(
+        name, note, journal.attempt.token, outer, record, tries, seen_failures
+    )
     _check_may_call(journal, operation, kinds)
-    claim(journal, name, operation)
-    journal.open_operations[operation] = None
-    if outer is None and journal.replay.last_called is None:
-        journal.calls = note.call = journal.calls + 1
-    elif outer is None and (journal.feed or tries or record is journal.replay.last_called):
-        journal.pass_records([*tries, record] if record else tries)
+    journal.calls.claim(name, operation)
+    if outer is None:
+        journal.feed.note_call(operation)
     if driver.turns is not None:
         driver.turns.enter(operation)
     return operation
 
 
 def _check_is_open(journal: StepJournal) -> None:
-    journal.check_may_continue()
-    if journal.is_closed:
+    journal.state.check_may_continue()
+    if journal.state.is_closed:
         raise Suspended(_ENDED)
 
 
-def claim(journal: StepJournal, name: str, operation: DurableOperation | None = None) -> None:
-    """Reserve a name for an operation, or for a call that needs none."""
-    if operation is None:
-        _check_is_open(journal)
-    owner = operation or object()
-    if journal.claims.setdefault(name, owner) is not owner:
-        masked = " after secrets are masked" if journal.secrets and HIDDEN in name else ""
-        raise InvalidStep(
-            f"the step name {name!r} is used twice in one run{masked}; give each step its own "
-            "name, for example with the loop's counter in it"
-        )
+def claim(journal: StepJournal, name: str) -> None:
+    """Reserve a name for a call that needs no operation."""
+    _check_is_open(journal)
+    journal.calls.claim(name)
 
 
 def _check_may_call(
@@ -143,27 +138,11 @@ def _check_may_call(
             f"step {operation.name!r} was recorded as another kind of step ({stored.kind}); give "
             "the new step a new name"
         )
-    if stored is None and journal.step_count >= limits.STEPS_MAX:
+    if stored is None and journal.recorder.step_count >= limits.STEPS_MAX:
         raise InvalidStep(
             f"step {operation.name!r} was not run, because a task can have {limits.STEPS_MAX} "
             "steps: continue with run.again"
         )
-
-
-def _close(
-    journal: StepJournal, driver: StepDriver, operation: DurableOperation, outcome: Outcome | None
-) -> None:
-    """End a call. Unless it has returned a value, the task may call the same name again."""
-    journal.open_operations.pop(operation, None)
-    if operation.settle is not None:
-        journal.transactions.pop(operation, None)
-    if isinstance(outcome, RecordedStep):
-        journal.claims[operation.name] = None
-        journal.last_step = outcome
-    else:
-        journal.claims.pop(operation.name, None)
-    if driver.turns is not None:
-        driver.turns.leave(operation)
 
 
 # ---------------------------------------------------------------- recorded operations
@@ -173,11 +152,13 @@ async def _replay(
     journal: StepJournal, driver: StepDriver, operation: DurableOperation, record: StepRecord
 ) -> Outcome:
     await wait_for_order(driver, operation, record.position)
-    journal.check_may_continue()
+    journal.state.check_may_continue()
     if record.is_cancellation:
         _check_is_open(journal)
-        journal.discard(
-            record, f"the task cancelled step {record.name!r} in an earlier run, but not this time"
+        _discard(
+            journal,
+            record,
+            f"the task cancelled step {record.name!r} in an earlier run, but not this time",
         )
     check_arguments(journal, operation, record)
     journal.replay.finish_call(record.name)
@@ -198,13 +179,28 @@ async def wait_for_order(driver: StepDriver, operation: DurableOperation, positi
 def check_arguments(journal: StepJournal, operation: DurableOperation, record: StepRecord) -> None:
     digests = operation.note.arguments, record.note.arguments
     if digests[0] != digests[1] and None not in digests and journal.replay.is_binding(record):
-        journal.diverge(f"step {operation.name!r} was recorded with other arguments")
+        journal.state.diverge(f"step {operation.name!r} was recorded with other arguments")
+
+
+def _discard(journal: StepJournal, record: StepRecord, why: str) -> NoReturn:
+    """Discard a failure that cannot be replayed: end a strict task, or run the step again."""
+    assert isinstance(record.stored, FailedStep)
+    journal.state.check_may_continue()
+    if journal.attempt.is_strict:
+        journal.state.note_divergence(why)
+        journal.state.end_strict_task(InvalidStep(why))
+    journal.attempt.warn(
+        "failure_not_replayed", step=record.name, advice=f"{why}; the step runs again"
+    )
+    journal.recorder.forget(record.stored, has_dependents=True)
+    journal.state.halt(Stop(why))
 
 
 def _on_unstored(journal: StepJournal, record: StepRecord, attribute: str) -> NoReturn:
-    if journal.is_closed:
+    if journal.state.is_closed:
         raise AttributeError(f"the attribute {attribute!r} was not recorded with the exception")
-    journal.discard(
+    _discard(
+        journal,
         record,
         f"the exception of step {record.name!r} cannot be replayed, because `{attribute}` is "
         "missing. If that is a class, import it or keep an alias under its old name; otherwise "
@@ -215,34 +211,19 @@ def _on_unstored(journal: StepJournal, record: StepRecord, attribute: str) -> No
 # ---------------------------------------------------------------- new operations
 
 
-async def _wait_for_cancelled_transactions(
-    journal: StepJournal, operation: DurableOperation
-) -> None:
-    """`gather` raises a cancellation as soon as one child has ended, while another may still be
-    finding out whether it has committed. The handler's operations must wait for that."""
-    while any(
-        other.task is not None and other.task.cancelling() > cancellations
-        for other, cancellations in list(journal.transactions.items())
-        if other is not operation and other is not operation.outer
-    ):
-        await asyncio.sleep(POLL_SECONDS)
-        operation.seen_failures = journal.failures.received_count
-
-
 async def _perform(
     journal: StepJournal, driver: StepDriver, operation: DurableOperation, perform: Perform
 ) -> Outcome:
-    if not (journal.keeps_failures or journal.step_count):
-        await journal.require_steps(driver)
+    if not (journal.attempt.keeps_failures or journal.recorder.step_count):
+        await journal.recorder.require_steps(driver)
     _check_may_begin(journal)
     if journal.replay.unreached and not operation.note.is_loose:
         check_skipped(journal, f"reached the new step {operation.name!r}")
-    if journal.replay.last_called is not None and operation.outer is None:
-        journal.skip_records()
-    if operation.seen_failures or journal.has_unsent:
+    if journal.feed.is_replaying and operation.outer is None:
+        journal.feed.skip_records(journal.calls.open)
+    if operation.seen_failures or journal.recorder.has_unsent:
         await record_seen_failures(journal, driver, operation)
-    journal.last_step = None
-    operation.began_at = time.monotonic()
+    journal.calls.begin(operation)
     try:
         outcome = await perform(operation)
     except Exception as error:
@@ -252,9 +233,9 @@ async def _perform(
     if isinstance(outcome, RecordedStep):
         operation.new_step = outcome
     else:
-        journal.check_may_continue()  # The worker's interruption may have caused the failure.
-        journal.halt_if_too_old(outcome)
-    await wait_for_order(driver, operation, operation.position or journal.next_position())
+        journal.state.check_may_continue()  # The worker's interruption may have caused the failure.
+        journal.state.halt_if_too_old(outcome)
+    await wait_for_order(driver, operation, operation.position or journal.recorder.next_position())
     if not isinstance(outcome, RecordedStep):
         hold_failure(journal, operation, outcome, operation.note)
     journal.replay.finish_call(operation.name)
@@ -263,20 +244,18 @@ async def _perform(
 
 def _check_may_begin(journal: StepJournal) -> None:
     """A call that the function made before it returned still begins, unless it has failed."""
-    journal.check_may_continue()
-    if journal.has_failed:
+    journal.state.check_may_continue()
+    if journal.state.has_failed:
         raise Suspended(_ENDED)
 
 
 def check_skipped(journal: StepJournal, event: str) -> None:
     """Report the records that the replay has passed without calling their operations."""
-    if unreached := journal.replay.unreached:
-        names = list(dict.fromkeys([record.name for record in list(unreached)]))
-        unreached.clear()
+    if names := journal.replay.take_skipped():
         shown = ", ".join(map(repr, names[:_SKIPPED_SHOWN_MAX]))
         more = len(names) - _SKIPPED_SHOWN_MAX
         shown += f" and {more} more" if more > 0 else ""
-        journal.diverge(f"the task {event} without calling the recorded {shown}")
+        journal.state.diverge(f"the task {event} without calling the recorded {shown}")
 
 
 async def record_seen_failures(
@@ -286,7 +265,7 @@ async def record_seen_failures(
     held = journal.failures.held_before(operation)
     if all(failure.stored.name == operation.name for failure in held):
         held = []
-    if await journal.record_failures(driver, held):
+    if await journal.recorder.record_failures(driver, held):
         _check_may_begin(journal)
 
 
@@ -301,10 +280,10 @@ def _hold_interruption(
     journal: StepJournal, operation: DurableOperation, error: BaseException
 ) -> None:
     """Hold a cancellation or a time limit like a failure, because the task may catch it."""
-    if journal.is_unwanted:
+    if journal.attempt.is_unwanted:
         reason = "the worker has stopped the attempt"
-        journal.stop = journal.stop or Stop(reason, is_abandoned=True)
-    if journal.has_ended or any(isinstance(leaf, Suspended) for leaf in leaves(error)):
+        journal.state.request_stop(Stop(reason, is_abandoned=True))
+    if journal.state.has_ended or any(isinstance(leaf, Suspended) for leaf in leaves(error)):
         return
     task, record, note = operation.task, operation.record, operation.note
     is_cancelled = (
@@ -321,8 +300,8 @@ def _hold_interruption(
         journal.failures.note_replayed(operation, error)
         return
     if is_cancelled:
-        note = structs.replace(note, cancelled_ms=journal.elapsed_ms)
-    operation.position = journal.next_position()
+        note = structs.replace(note, cancelled_ms=journal.attempt.elapsed_ms)
+    operation.position = journal.recorder.next_position()
     hold_failure(journal, operation, error, note)
 
 
@@ -334,18 +313,18 @@ async def suspend(
     while True:
         await driver.wait(operation, Turn.SUSPEND)
         _check_is_open(journal)
-        if (running := journal.running_step_name()) is not None:
+        if (running := journal.calls.running_step_name()) is not None:
             raise InvalidStep(
                 f"a task cannot sleep or wait while step {running!r} is running; let it finish "
                 "first, or use the async methods, which wait for it"
             )
-        if not await journal.record_failures(driver, journal.failures.held()):
+        if not await journal.recorder.record_failures(driver, journal.failures.held()):
             break
     suspension = SuspendItem(*structs.astuple(item)[: len(SuspendItem.__struct_fields__)])
-    if journal.keeps_failures:
-        position, note = journal.next_position(), notes.encode(operation.note)
+    if journal.attempt.keeps_failures:
+        position, note = journal.recorder.next_position(), notes.encode(operation.note)
         suspension = structs.replace(item, position=position, note=note)
-    journal.halt(Stop(f"the task is suspended at {item.name!r}", suspension))
+    journal.state.halt(Stop(f"the task is suspended at {item.name!r}", suspension))
 
 
 def returned(outcome: T | BaseException) -> T:

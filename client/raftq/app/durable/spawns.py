@@ -28,7 +28,7 @@ def check_work(name: str, work: object) -> None:
 
 
 async def spawn(journal: StepJournal, driver: StepDriver, name: str, plan: DraftBatch[J]) -> J:
-    name, planned = journal.checked_name(name), plan.outcome()
+    name, planned = journal.attempt.checked_name(name), plan.outcome()
     jobs = cast("list[Job[Any]]", planned if isinstance(planned, list) else [planned])
     _check_plan(name, plan, jobs)
     drafts = {draft.id: draft for draft in plan.drafts}
@@ -39,7 +39,7 @@ async def spawn(journal: StepJournal, driver: StepDriver, name: str, plan: Draft
         step.is_running = True
         step.follow_ups += [(draft.queue, draft._new_task) for draft in plan.drafts]
         ids = [[job.id, *(job._flow_ids if len(job._flow_ids) > 1 else ())] for job in jobs]
-        return await journal.record_value(driver, step, msgspec.msgpack.encode(ids))
+        return await journal.recorder.record_value(driver, step, msgspec.msgpack.encode(ids))
 
     note = Note(children=children)
     step = rules.returned(
@@ -50,9 +50,9 @@ async def spawn(journal: StepJournal, driver: StepDriver, name: str, plan: Draft
     for at, index in enumerate(_match_children(journal, step, children, len(recorded))):
         # A replay's plan has new ids, and only supplies the types of the results.
         job_id, *flow_ids = recorded[index]
-        job = jobs[min(at, len(jobs) - 1)] if jobs else journal.app.job(job_id)
+        job = jobs[min(at, len(jobs) - 1)] if jobs else journal.attempt.app.job(job_id)
         started.append(job._with_id(job_id, flow_ids))
-        journal.spawned.update(recorded[index])
+        journal.children.note_spawned(recorded[index])
     return cast(J, started if isinstance(planned, list) else started[0])
 
 
@@ -64,8 +64,8 @@ def _match_children(
     if note.children is None or note.children == planned:
         return range(count)
     indexes, is_match = digests.pair_jobs(planned, note.children)
-    if not is_match and note.version == journal.version:
-        journal.diverge(f"step {step.name!r} was recorded with other child tasks")
+    if not is_match and note.version == journal.attempt.version:
+        journal.state.diverge(f"step {step.name!r} was recorded with other child tasks")
     return indexes
 
 

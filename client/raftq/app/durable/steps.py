@@ -12,6 +12,7 @@ from raftq.app.durable.journal import StepJournal
 from raftq.app.durable.notes import Note
 from raftq.app.durable.operation import DurableOperation, running_step
 from raftq.app.durable.options import StepPolicy
+from raftq.app.durable.state import Milestone
 from raftq.app.errors import InvalidStep
 from raftq.app.serialization.step_values import ValueType, step_type
 from raftq.protocol.commands import RecordFailures, WaitItem
@@ -58,10 +59,10 @@ class StepCall(Struct):
     def of(
         cls, journal: StepJournal, driver: StepDriver, name: str, call: Call, policy: StepPolicy
     ) -> "StepCall":
-        name = journal.checked_name(name)
-        kind = step_type(journal.app.serializer, name, _checked_function(name, call[0]))
+        name = journal.attempt.checked_name(name)
+        kind = step_type(journal.attempt.app.serializer, name, _checked_function(name, call[0]))
         if policy.attempts_max is not None:
-            journal.require_nodes_with(RecordFailures, "a step with max_attempts")
+            journal.state.require_nodes_with(RecordFailures, "a step with max_attempts")
         return cls(journal, driver, name, call, policy, kind)
 
     def run(self) -> Coroutine[Any, Any, rules.Outcome]:
@@ -78,14 +79,14 @@ class StepCall(Struct):
         return self.value_type.decode(rules.returned(outcome).value, "step", self.name)
 
     async def _perform(self, step: DurableOperation) -> rules.Outcome:
-        journal, is_after_limit = self.journal, self.journal.is_past_limit
+        journal, is_after_limit = self.journal, self.journal.attempt.is_past_limit
         if step.note.is_loose and (self.policy.attempts_max or 1) > 1:
             raise InvalidStep(
                 f"step {self.name!r} cannot have retries, because a task cannot wait for a backoff "
                 "inside another step or in another thread"
             )
-        if journal.feed is not None:
-            journal.feed.discard_step(self.name)
+        if journal.feed.writer is not None:
+            journal.feed.writer.discard_step(self.name)
         step.is_running = True
         outer = running_step.set(step)
         try:
@@ -101,11 +102,13 @@ class StepCall(Struct):
                 f"the function of step {self.name!r} is async: write `await run.astep(…)` in an "
                 "`async def` task"
             )
+        attempt, bytes_max = journal.attempt, journal.recorder.value_bytes_max
         stored = self.value_type.encode(
-            self.name, value, journal.task_name, journal.secrets, journal.value_bytes_max
+            self.name, value, attempt.task_name, attempt.secrets, bytes_max
         )
-        recorded = await journal.record_value(self.driver, step, stored)
-        journal.has_stepped_after_limit |= is_after_limit
+        recorded = await journal.recorder.record_value(self.driver, step, stored)
+        if is_after_limit:
+            journal.state.reach(Milestone.STEPPED_AFTER_LIMIT)
         return recorded
 
     async def _retry(self, step: DurableOperation, error: Exception) -> None:
@@ -113,19 +116,19 @@ class StepCall(Struct):
         journal, policy, tries = self.journal, self.policy, len(step.tries) + 1
         if policy.attempts_max is None:
             return
-        journal.halt_if_too_old(error)
+        journal.state.halt_if_too_old(error)
         if (delay_ms := policy.delay_ms(error, tries)) is None:
             step.note.is_final = True
             return
-        journal.check_may_continue()
+        journal.state.check_may_continue()
         journal.failures.drop_inner(step)
         note = structs.replace(step.note, is_try=True)
         prefix = f"try {tries} of {policy.attempts_max}: "
-        journal.add_try(
-            journal.failures.describe(step, journal.next_position(), error, note, prefix)
+        journal.recorder.add_try(
+            journal.failures.describe(step, journal.recorder.next_position(), error, note, prefix)
         )
-        await journal.record_failures(self.driver, journal.failures.held_before(step))
-        backoff = WaitItem(journal.token, self.name, delay_ms, is_backoff=True)
+        await journal.recorder.record_failures(self.driver, journal.failures.held_before(step))
+        backoff = WaitItem(journal.attempt.token, self.name, delay_ms, is_backoff=True)
         await rules.suspend(journal, self.driver, step, backoff)
 
 

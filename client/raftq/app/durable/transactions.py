@@ -25,9 +25,10 @@ from msgspec import structs
 
 from raftq.app.durable import rules
 from raftq.app.durable.drivers import Call, Request
-from raftq.app.durable.journal import Stop, _check_size
 from raftq.app.durable.notes import Note
 from raftq.app.durable.operation import DurableOperation
+from raftq.app.durable.recorder import check_size
+from raftq.app.durable.state import Stop
 from raftq.app.durable.steps import StepCall, StepRunner
 from raftq.app.durable.transaction_rows import (
     ANY_SEQUENCE,
@@ -143,21 +144,25 @@ class _Transaction:
         If it has committed, the run stops instead, and the next one receives the value.
         """
         self._step, self._has_given_up, journal = step, True, self._journal
-        if journal.is_unwanted or journal.stop is not None or journal.fatal is not None:
+        if (
+            journal.attempt.is_unwanted
+            or journal.state.stop is not None
+            or journal.state.fatal is not None
+        ):
             return  # The task can no longer act.
         step.is_running = True
         try:
             await self._fence()
             if self._committed is not None and step.new_step is None:
-                await journal.record_value(self._driver, step, self._committed)
+                await journal.recorder.record_value(self._driver, step, self._committed)
         except Exception as error:
             self._fail_attempt(error)
         except BaseException:
             in_doubt = self._in_doubt("it was interrupted again")
-            journal.stop = journal.stop or Stop(in_doubt.message, error=in_doubt)
+            journal.state.request_stop(Stop(in_doubt.message, error=in_doubt))
             raise
         if self._committed is not None:
-            journal.halt(Stop(f"step {step.name!r} had committed when it was interrupted"))
+            journal.state.halt(Stop(f"step {step.name!r} had committed when it was interrupted"))
 
     # ------------------------------------------------------------ as a driver
 
@@ -167,7 +172,7 @@ class _Transaction:
         """Return the encoded value if the step has committed, and otherwise its failure."""
         tries = 0
         while True:
-            self._journal.check_may_continue()
+            self._journal.state.check_may_continue()
             row = await self._persist(self._read)
             if self._committed is not None:
                 return self._committed, None
@@ -178,12 +183,12 @@ class _Transaction:
             if tries == CONFLICT_TRIES_MAX or not is_conflict(error):
                 break
             await self._pause(tries)
-        self._journal.check_may_continue()
+        self._journal.state.check_may_continue()
         await self._fence()
         if self._committed is None:
             return None, error
-        details = {"task_id": str(self._journal.task_id), "step": name}
-        text = self._journal.secrets.text(f"{type(error).__qualname__}: {error}")
+        details = {"task_id": str(self._journal.attempt.task_id), "step": name}
+        text = self._journal.attempt.secrets.text(f"{type(error).__qualname__}: {error}")
         _log.warning("transaction_committed_despite_error", extra={**details, "error": text})
         return self._committed, None
 
@@ -204,7 +209,7 @@ class _Transaction:
         values: list[bytes] = []
 
         def finish(value: object) -> RowWrite:
-            if self._has_given_up or self._journal.is_unwanted:
+            if self._has_given_up or self._journal.attempt.is_unwanted:
                 raise RowChanged(self._step.name)  # It is about to, so do not compete for it.
             values.append(self._encode(value))
             return self._replacing(row, values[0])
@@ -229,9 +234,11 @@ class _Transaction:
                 f"step {name!r} cannot enqueue a follow-up, which a crash after its commit would "
                 "lose; call spawn or follow_up after the step"
             )
-        bytes_max = journal.value_bytes_max
-        stored = value_type.encode(name, value, journal.task_name, journal.secrets, bytes_max)
-        _check_size(self._step, stored, bytes_max)
+        bytes_max = journal.recorder.value_bytes_max
+        stored = value_type.encode(
+            name, value, journal.attempt.task_name, journal.attempt.secrets, bytes_max
+        )
+        check_size(self._step, stored, bytes_max)
         value_type.decode(stored, "step", name)
         return stored
 
@@ -255,7 +262,7 @@ class _Transaction:
         row: StepRow | None = await self._ask(self._database.read, self._row_id)
         if row is not None and row.value is not None:
             _check_is_same_task(row, status)
-            self._committed = self._journal.app._codecs.decode_inline(row.value)
+            self._committed = self._journal.attempt.app._codecs.decode_inline(row.value)
             self._check_arguments(row)
         elif row is not None:
             await self._check_lease()  # The row may be the fence of a later attempt.
@@ -269,18 +276,18 @@ class _Transaction:
         """
         journal = self._journal
         try:
-            status = await self._driver.send(lambda client: client.task(journal.task_id))
+            status = await self._driver.send(lambda client: client.task(journal.attempt.task_id))
         except (LeaseLost, UnknownTask) as error:
-            journal.abandon(error.message)
-        if status.token != journal.token or status.state is not TaskState.LEASED:
-            journal.abandon("the attempt has lost its lease")
+            journal.state.abandon(error.message)
+        if status.token != journal.attempt.token or status.state is not TaskState.LEASED:
+            journal.state.abandon("the attempt has lost its lease")
         return status
 
     @property
     def _row_id(self) -> UUID:
         """In-memory clusters all generate the same task ids, and the database may outlive them."""
         key = self._journal.idempotency_key(self._step)
-        session_id: UUID | None = getattr(self._journal.app._access, "session_id", None)
+        session_id: UUID | None = getattr(self._journal.attempt.app._access, "session_id", None)
         return UUID(key) if session_id is None else uuid5(session_id, key)
 
     def _replacing(self, old: StepRow | None, value: bytes | None) -> RowWrite:
@@ -288,27 +295,27 @@ class _Transaction:
         assert status is not None
         row = StepRow(
             id=self._row_id,
-            task_id=journal.task_id,
+            task_id=journal.attempt.task_id,
             step=self._step.name,
             revision=uuid4(),
             sequence=status.sequence,
             enqueued_at_ms=status.enqueued_at_ms,
             written_at_ms=now_ms(),
             arguments=self._arguments,
-            value=value and journal.app._codecs.encode_inline(value),
+            value=value and journal.attempt.app._codecs.encode_inline(value),
         )
         return RowWrite(row, None if old is None else old.revision)
 
     @property
     def _arguments(self) -> str:
         digest = self._step.note.arguments
-        return "" if digest is None else f"{self._journal.version}:{digest.hex()}"
+        return "" if digest is None else f"{self._journal.attempt.version}:{digest.hex()}"
 
     def _check_arguments(self, row: StepRow) -> None:
         """Treat a committed row like a recorded step, which a replay must call in the same way."""
         is_comparable = row.arguments.split(":")[0] == self._arguments.split(":")[0]
         if is_comparable and row.arguments != self._arguments and not self._step.note.is_loose:
-            self._journal.diverge(f"step {row.step!r} has committed with other arguments")
+            self._journal.state.diverge(f"step {row.step!r} has committed with other arguments")
 
     async def _ask(self, method: Callable[..., object], argument: object) -> Any:
         timeout_seconds = None if self.turns is None else _ROW_SECONDS_MAX
@@ -345,7 +352,9 @@ class _Transaction:
         )
 
     def _fail_attempt(self, error: Exception) -> NoReturn:
-        self._journal.halt(Stop(f"the attempt fails at step {self._step.name!r}", error=error))
+        self._journal.state.halt(
+            Stop(f"the attempt fails at step {self._step.name!r}", error=error)
+        )
 
 
 def _check_is_same_task(row: StepRow, status: TaskStatus) -> None:

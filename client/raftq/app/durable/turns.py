@@ -15,16 +15,18 @@ import time
 from contextvars import Context
 from enum import Enum, auto
 from itertools import count
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from msgspec import Struct
 
+from raftq.app.durable.attempt import Attempt
+from raftq.app.durable.calls import Calls
 from raftq.app.durable.failures import Failures
 from raftq.app.durable.operation import DurableOperation
 from raftq.app.durable.replay import Replay, StepRecord
 from raftq.app.durable.rest import RestDetector
+from raftq.app.durable.state import RunState
 from raftq.app.errors import TimeLimitExceeded
-from raftq.app.jobs.run_control import RunControl
 
 OVERDUE_SECONDS = 5.0
 """How much later than in the original run a call or a cancellation may come."""
@@ -39,26 +41,6 @@ class Turn(Enum):
     RETURN = auto()
     BEGIN = auto()
     SUSPEND = auto()
-
-
-class OrderedRun(Protocol):
-    """The part of a journal that its turns depend on."""
-
-    @property
-    def replay(self) -> Replay: ...
-    @property
-    def failures(self) -> Failures: ...
-    @property
-    def control(self) -> RunControl: ...
-    @property
-    def is_strict(self) -> bool: ...
-    @property
-    def has_ended(self) -> bool: ...
-    @property
-    def is_interrupted(self) -> bool: ...
-    @property
-    def elapsed_ms(self) -> int: ...
-    def running_step_name(self) -> str | None: ...
 
 
 class _Ticket(Struct, eq=False):
@@ -83,12 +65,18 @@ class _Ticket(Struct, eq=False):
 class Turns:
     """The async operations of one run on one event loop."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, run: OrderedRun, root: object) -> None:
-        self._loop: Final = loop
-        self._run: Final = run
-        self._root: Final = root
+    def __init__(
+        self, attempt: Attempt, state: RunState, calls: Calls, replay: Replay, failures: Failures
+    ) -> None:
+        self._loop: Final = asyncio.get_running_loop()
+        self._attempt: Final = attempt
+        self._state: Final = state
+        self._calls: Final = calls
+        self._replay: Final = replay
+        self._failures: Final = failures
+        self._root: Final = attempt.caller
         """The asyncio task that runs the task's function."""
-        self._rest: Final = RestDetector(loop, run.control)
+        self._rest: Final = RestDetector(self._loop, attempt.control)
         self._numbers: Final = count()
         self._tickets: dict[DurableOperation, _Ticket] = {}
         self._outcomes: list[tuple[int, int, _Ticket]] = []
@@ -96,7 +84,7 @@ class Turns:
         self._beginning: list[_Ticket] = []
         self._suspending: dict[_Ticket, None] = {}
         self._root_operations = 0
-        self._expected: Final = list(reversed(run.replay.unreached))
+        self._expected: Final = list(reversed(replay.unreached))
         """The records for whose calls the replay may still stall, with the next one last."""
         self._deferred: set[asyncio.Task[Any] | None] = set()
         """The asyncio tasks whose cancellation came early; see `_is_early`."""
@@ -104,7 +92,7 @@ class Turns:
         self._is_stalled = False
         self._received_until = 0
         self._returned_at = self._active_at = time.monotonic()
-        self._late_ms = run.elapsed_ms if run.elapsed_ms > _PROMPT_SECONDS * 1_000 else 0
+        self._late_ms = attempt.elapsed_ms if attempt.elapsed_ms > _PROMPT_SECONDS * 1_000 else 0
         """The `Note.late_ms` of the calls that are made before the next rest."""
         self._callback: asyncio.Handle | None = None
 
@@ -118,7 +106,7 @@ class Turns:
         else:
             operation.note.is_branch = True
         if self._is_at_rest or now - self._active_at > _PROMPT_SECONDS:
-            self._late_ms = max(self._run.elapsed_ms, 1)
+            self._late_ms = max(self._attempt.elapsed_ms, 1)
         operation.note.late_ms, operation.note.after = self._late_ms, self._received_until
         self._active_at = now
         self._tickets[operation] = _Ticket(
@@ -184,8 +172,8 @@ class Turns:
         then, as `asyncio.timeout` does at its exit. A recorded cancellation is early if it
         overtakes an earlier outcome, and is deferred to its own turn.
         """
-        record, replay = operation.record, self._run.replay
-        if record is None or isinstance(error, TimeLimitExceeded) or self._run.is_interrupted:
+        record, replay = operation.record, self._replay
+        if record is None or isinstance(error, TimeLimitExceeded) or self._attempt.is_interrupted:
             return False
         if record.is_cancellation:
             return replay.is_binding(record) and self._overtakes(record)
@@ -194,10 +182,8 @@ class Turns:
 
     def _overtakes(self, record: StepRecord) -> bool:
         head = self._next_outcome()
-        earlier = None if head is None or self._run.has_ended else head.operation.record
-        return (
-            earlier is not None and earlier is not record and self._run.replay.is_binding(earlier)
-        )
+        earlier = None if head is None or self._state.has_ended else head.operation.record
+        return earlier is not None and earlier is not record and self._replay.is_binding(earlier)
 
     def leave(self, operation: DurableOperation) -> None:
         ticket = self._tickets.pop(operation)
@@ -245,13 +231,13 @@ class Turns:
     def _advance(self) -> None:
         """Grant the next turn, if there is one. An operation that leaves asks for another."""
         self._cancel_callback()
-        if self._run.has_ended:
+        if self._state.has_ended:
             return self.release_all()
         if not self._is_at_rest:
             if not self._rest.check():
                 return self._schedule()
             self._is_at_rest = True
-            if self._run.failures.received:
+            if self._failures.received:
                 self._note_cancellations()
         head = self._next_outcome()
         seconds = self._stall_seconds(head)
@@ -308,7 +294,7 @@ class Turns:
         """
         if not all(ticket.is_waiting_for(Turn.SUSPEND) for ticket in self._tickets.values()):
             return
-        if self._run.running_step_name() is not None:  # It runs in another thread.
+        if self._calls.running_step_name() is not None:  # It runs in another thread.
             self._schedule(POLL_SECONDS)
             return
         ticket = min(self._suspending, key=_suspension_order)
@@ -321,7 +307,7 @@ class Turns:
         """Return how much longer the next record may take to be called or cancelled."""
         expected, now = self._expected, time.monotonic()
         while expected and (head is None or expected[-1].position < head.position):
-            if expected[-1] in self._run.replay.unreached:
+            if expected[-1] in self._replay.unreached:
                 seconds = self._returned_at + self._call_timeout(expected[-1]) - now
                 if seconds > 0:
                     return seconds
@@ -338,7 +324,7 @@ class Turns:
         if not record.note.is_branch and self._root_operations:
             return 0.0  # The coroutine that made the call is waiting for another operation.
         late_seconds = record.note.late_ms / 1_000
-        if self._run.is_strict:
+        if self._attempt.is_strict:
             return late_seconds + OVERDUE_SECONDS
         return late_seconds and min(late_seconds + _LENIENT_SECONDS, OVERDUE_SECONDS)
 

@@ -13,11 +13,12 @@ from datetime import datetime
 from functools import partial
 from typing import Any, Final, Generic, NoReturn, TypeVar
 
-from raftq.app.durable import children, rules
+from raftq.app.durable import rules
 from raftq.app.durable.drivers import StepDriver
 from raftq.app.durable.journal import StepJournal
 from raftq.app.durable.notes import Note
 from raftq.app.durable.operation import DurableOperation
+from raftq.app.durable.state import Milestone
 from raftq.app.errors import CancelRequested, CodecError, InvalidStep, WaitTimeout
 from raftq.app.jobs.job import Job
 from raftq.app.serialization.step_values import signal_type
@@ -31,10 +32,6 @@ V = TypeVar("V")
 _NAMES_CHARACTERS_MAX: Final = 100
 """The part of a generated step name that lists the signals. A longer list ends with its hash."""
 _GENERATED: Final = re.compile(r"signal:(.*?)(?:#\d+)?")
-_CONCURRENT_ADVICE: Final = (
-    "these waits are numbered in the order of their calls, which I/O outside of steps can change; "
-    "name each one with step="
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +49,7 @@ async def sleep(
 ) -> None:
     if duration is None:
         raise InvalidStep(f"the sleep {name!r} needs a duration or a datetime, but got None")
-    item = WaitItem(journal.token, journal.checked_name(name), *_limit(duration))
+    item = WaitItem(journal.attempt.token, journal.attempt.checked_name(name), *_limit(duration))
     await _wait(journal, driver, item, (StepKind.SLEEP,))
 
 
@@ -69,10 +66,12 @@ async def for_signal(
     if is_closing:
         if timeout is None:
             raise InvalidStep("a wait with close=True needs a timeout, at which the task closes")
-        journal.require_nodes_with(EndRuns, "a wait with close=True")
-    name = _signal_step_name(journal, signals) if step is None else journal.checked_name(step)
+        journal.state.require_nodes_with(EndRuns, "a wait with close=True")
+    name = (
+        _signal_step_name(journal, signals) if step is None else journal.attempt.checked_name(step)
+    )
     kind = ClosingWaitItem if is_closing else WaitItem
-    item = kind(journal.token, name, *_limit(timeout), signals=signals)
+    item = kind(journal.attempt.token, name, *_limit(timeout), signals=signals)
     adopt = partial(_adopted_name, journal, signals) if step is None else None
     ended = await _wait(journal, driver, item, (StepKind.SIGNAL, StepKind.TIMEOUT), adopt)
     return _received(journal, ended, annotation)
@@ -86,20 +85,20 @@ async def join(
     timeout: Duration | datetime | None,
 ) -> list[Any]:
     """Wait for the jobs that this run has not joined yet, and return the results of all."""
-    name = journal.checked_name(name)
-    ids = children.awaited_ids(journal, name, jobs)
-    awaited = [id_ for id_ in ids if id_ not in journal.joined]
-    item = WaitItem(journal.token, name, *_limit(timeout), tasks=awaited)
+    name = journal.attempt.checked_name(name)
+    ids = journal.children.awaited_ids(name, jobs)
+    awaited = [id_ for id_ in ids if id_ not in journal.children.joined]
+    item = WaitItem(journal.attempt.token, name, *_limit(timeout), tasks=awaited)
     if awaited or journal.replay.has_record(name):
         await _wait(journal, driver, item, (StepKind.TASKS, StepKind.TIMEOUT))
     else:
         _check_may_wait(journal)
         rules.claim(journal, name)
-    children.fill_outcomes(journal, name, jobs)
+    journal.children.fill_outcomes(name, jobs)
     try:
         return [await driver.result(job) for job in jobs]
     except CodecError as error:  # A result that the cluster has not copied is read only now.
-        journal.fail(error)
+        journal.state.fail(error)
 
 
 async def first(
@@ -111,12 +110,12 @@ async def first(
     timeout: Duration | datetime | None,
     annotation: Any,
 ) -> ReceivedSignal[Any] | Job[Any]:
-    name, signals = journal.checked_name(name), _checked_signals(journal, names, 0)
+    name, signals = journal.attempt.checked_name(name), _checked_signals(journal, names, 0)
     if not (signals or jobs):
         raise InvalidStep(f"step {name!r} needs a signal's name or a job to wait for")
-    ids = children.awaited_ids(journal, name, jobs)
-    item = WaitItem(journal.token, name, *_limit(timeout), signals, ids, is_first=True)
-    journal.require_nodes_with(StartWaits, "run.first")
+    ids = journal.children.awaited_ids(name, jobs)
+    item = WaitItem(journal.attempt.token, name, *_limit(timeout), signals, ids, is_first=True)
+    journal.state.require_nodes_with(StartWaits, "run.first")
     ended = await _wait(journal, driver, item, (StepKind.SIGNAL, StepKind.TASKS, StepKind.TIMEOUT))
     if ended.kind is StepKind.SIGNAL:
         return _received(journal, ended, annotation)
@@ -126,7 +125,7 @@ async def first(
             f"step {name!r} was recorded for other tasks; start them with `spawn`, which does that "
             "once, or give the step a new name"
         )
-    children.fill_outcomes(journal, name, [winner])
+    journal.children.fill_outcomes(name, [winner])
     return winner
 
 
@@ -147,11 +146,16 @@ async def _wait(
         await rules.operate(journal, driver, item.name, kinds, Note(), suspend, adopt)
     )
     may_raise = ended.kind is StepKind.TIMEOUT or ended.kind is StepKind.TASKS
-    if may_raise and driver.turns and not journal.is_caller and (task := asyncio.current_task()):
+    if (
+        may_raise
+        and driver.turns
+        and not journal.attempt.is_caller
+        and (task := asyncio.current_task())
+    ):
         journal.failures.contexts.watch(task)  # Its handler must not be taken for an outer one.
     if ended.kind is StepKind.TIMEOUT:
         if ended.is_cancel_request:
-            journal.is_cancel_requested = True
+            journal.state.reach(Milestone.CANCEL_REQUESTED)
             if driver.turns is not None:
                 # `gather` leaves the other branches running, and they must not block the handler.
                 driver.turns.postpone_open_waits()
@@ -168,7 +172,7 @@ def _missing_event(item: WaitItem) -> str:
 
 
 def _check_may_wait(journal: StepJournal) -> None:
-    if (step := journal.current_step) is not None:
+    if (step := journal.attempt.current_step) is not None:
         raise InvalidStep(
             f"a task cannot sleep or wait inside step {step.name!r}, whose function would run "
             "again; wait between two steps"
@@ -176,7 +180,7 @@ def _check_may_wait(journal: StepJournal) -> None:
 
 
 def _checked_signals(journal: StepJournal, names: Sequence[str], count_min: int) -> list[str]:
-    signals = sorted({journal.checked_name(name, "signal") for name in names})
+    signals = sorted({journal.attempt.checked_name(name, "signal") for name in names})
     if not count_min <= len(signals) <= limits.SIGNALS_PER_WAIT_MAX:
         raise InvalidStep(
             f"a wait names {len(signals)} signals; expected {count_min} to "
@@ -187,17 +191,11 @@ def _checked_signals(journal: StepJournal, names: Sequence[str], count_min: int)
 
 def _signal_step_name(journal: StepJournal, signals: Sequence[str]) -> str:
     """Name a wait after its signals, as in "signal:yes|no", and number its repeats in one run."""
-    listed = journal.secrets.text("|".join(signals))
+    listed = journal.attempt.secrets.text("|".join(signals))
     if len(listed) > _NAMES_CHARACTERS_MAX:
         digest = hashlib.sha256(listed.encode(errors="replace")).hexdigest()[:12]
         listed = f"{listed[:_NAMES_CHARACTERS_MAX]}~{digest}"
-    number = journal.wait_numbers.get(listed, 1)
-    while (name := f"signal:{listed}" + f"#{number}" * (number > 1)) in journal.claims:
-        if isinstance(journal.claims.get(name), DurableOperation):
-            journal.warn("concurrent_signal_waits", step=name, advice=_CONCURRENT_ADVICE)
-        number += 1
-    journal.wait_numbers[listed] = number
-    return name
+    return journal.calls.numbered_name(f"signal:{listed}")
 
 
 def _adopted_name(journal: StepJournal, signals: Sequence[str]) -> str | None:
@@ -208,7 +206,7 @@ def _adopted_name(journal: StepJournal, signals: Sequence[str]) -> str | None:
     candidates = [
         step
         for step in journal.replay.unread_steps()
-        if step.name not in journal.claims
+        if not journal.calls.is_claimed(step.name)
         and (generated := _GENERATED.fullmatch(step.name))
         and not set(signals).isdisjoint(
             generated[1].split("|") if step.kind is StepKind.TIMEOUT else [step.signal]
@@ -218,7 +216,7 @@ def _adopted_name(journal: StepJournal, signals: Sequence[str]) -> str | None:
 
 
 def _received(journal: StepJournal, step: RecordedStep, annotation: Any) -> ReceivedSignal[Any]:
-    kind = signal_type(journal.app.serializer, annotation)
+    kind = signal_type(journal.attempt.app.serializer, annotation)
     return ReceivedSignal(step.signal, kind.decode(step.value, "signal", step.signal))
 
 

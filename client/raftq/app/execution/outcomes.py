@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from raftq.app.durable.journal import Suspension
+from raftq.app.durable.state import Suspension
 from raftq.app.errors import RunFailed
 from raftq.protocol.commands import SuspendItem
 

@@ -54,6 +54,10 @@ class RunControl(Protocol):
         ...
 
 
+class RunningStep(Protocol):
+    sent_signals: dict[object, int]
+
+
 class Running(Protocol):
     """The part of `Context` that jobs and placement need."""
 
@@ -67,6 +71,10 @@ class Running(Protocol):
     def queue(self) -> str: ...
     @property
     def token(self) -> int: ...
+    @property
+    def idempotency_key(self) -> str: ...
+    @property
+    def _running_step(self) -> RunningStep | None: ...
 
 
 current_run: Final[ContextVar[Running | None]] = ContextVar("raftq_run", default=None)

@@ -28,7 +28,7 @@ def calls_of(attempts: Sequence[InlineAttempt], new_call: NewCall) -> Iterator[I
             continue
         call = new_call([attempt.run], attempt.invocation)
         if attempt.dies_after_step:
-            call.context._journal.stops_after_step = True
+            call.context._journal.recorder.die_after_step()
         yield call
         attempt.end(call.result, call.error, call.ending)
     for batch in batches.values():

@@ -1,0 +1,88 @@
+"""The operations that one run has called: their names, and which of them are still open."""
+
+import time
+from typing import Final
+
+from raftq.app.durable.attempt import Attempt
+from raftq.app.durable.operation import DurableOperation
+from raftq.app.errors import InvalidStep
+from raftq.protocol.steps import RecordedStep
+from raftq.protocol.wire.envelope import HIDDEN
+
+_CONCURRENT_ADVICE: Final = (
+    "these waits are numbered in the order of their calls, which I/O outside of steps can change; "
+    "name each one with step="
+)
+
+
+class Calls:
+    """The threads of a task may share this: it changes only by single dict operations."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt: Final = attempt
+        self._claims: Final[dict[str, object]] = {}
+        """The names of the operations that are open, or have returned a value."""
+        self._numbers: Final[dict[str, int]] = {}
+        """By the stem of generated names, the latest number."""
+        self._transactions: Final[dict[DurableOperation, int]] = {}
+        """The open async operations that have `settle`, with the count of their asyncio task's
+        cancellations at the call."""
+        self.open: Final[dict[DurableOperation, None]] = {}
+        self.last_step: RecordedStep | None = None
+        """The step that the task received last, unless another operation has begun since."""
+
+    def claim(self, name: str, operation: DurableOperation | None = None) -> None:
+        """Reserve a name for an operation, which is then open, or for a call that needs none."""
+        owner = operation or object()
+        if self._claims.setdefault(name, owner) is not owner:
+            masked = " after secrets are masked" if self._attempt.secrets and HIDDEN in name else ""
+            raise InvalidStep(
+                f"the step name {name!r} is used twice in one run{masked}; give each step its own "
+                "name, for example with the loop's counter in it"
+            )
+        if operation is not None:
+            self.open[operation] = None
+
+    def is_claimed(self, name: str) -> bool:
+        return name in self._claims
+
+    def numbered_name(self, stem: str) -> str:
+        """Return the next free one of the names "stem", "stem#2" and so on, for a signal wait."""
+        number = self._numbers.get(stem, 1)
+        while (name := stem + f"#{number}" * (number > 1)) in self._claims:
+            if isinstance(self._claims.get(name), DurableOperation):
+                self._attempt.warn("concurrent_signal_waits", step=name, advice=_CONCURRENT_ADVICE)
+            number += 1
+        self._numbers[stem] = number
+        return name
+
+    def begin(self, operation: DurableOperation) -> None:
+        self.last_step, operation.began_at = None, time.monotonic()
+
+    def close(self, operation: DurableOperation, outcome: object) -> None:
+        """End a call. Unless it has returned a value, the task may call the same name again."""
+        self.open.pop(operation, None)
+        self._transactions.pop(operation, None)
+        if isinstance(outcome, RecordedStep):
+            self._claims[operation.name] = None
+            self.last_step = outcome
+        else:
+            self._claims.pop(operation.name, None)
+
+    def running_step_name(self) -> str | None:
+        return next((step.name for step in list(self.open) if step.is_running), None)
+
+    def add_transaction(self, operation: DurableOperation) -> None:
+        if operation.task is not None:
+            self._transactions[operation] = operation.task.cancelling()
+
+    def follows_cancelled_transaction(self, operation: DurableOperation) -> bool:
+        """`gather` raises a cancellation as soon as one child has ended, while another may still be
+        finding out whether it has committed. The handler's operations must wait for that."""
+        if not self._transactions or operation.task is None:
+            return False
+        return any(
+            other.task is not None and other.task.cancelling() > cancellations
+            for other, cancellations in list(self._transactions.items())
+            if other is not operation and other is not operation.outer
+        )

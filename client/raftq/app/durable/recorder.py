@@ -1,0 +1,218 @@
+"""The requests that read the records of a task, and that add the outcomes of this run."""
+
+import time
+from collections.abc import Sequence
+from itertools import count
+from typing import Final, TypeVar
+
+from raftq.app.codecs.step_records import StepCodec, has_encoded
+from raftq.app.durable import notes
+from raftq.app.durable.attempt import Attempt
+from raftq.app.durable.drivers import Request, StepDriver
+from raftq.app.durable.failures import Failures, StepFailure
+from raftq.app.durable.feed import RunFeed
+from raftq.app.durable.notes import Note
+from raftq.app.durable.operation import DurableOperation
+from raftq.app.durable.state import RunState
+from raftq.app.errors import InvalidStep
+from raftq.app.tasks.drafts import in_parts
+from raftq.client.methods.base import needing_new_nodes
+from raftq.protocol import limits
+from raftq.protocol.errors import Conflict, LeaseLost, RequestError, UnknownTask
+from raftq.protocol.steps import FailedStep, RecordedStep, StepDuration, StepList
+
+T = TypeVar("T")
+
+
+class Recorder:
+    def __init__(
+        self, attempt: Attempt, state: RunState, failures: Failures, feed: RunFeed
+    ) -> None:
+        self._attempt: Final = attempt
+        self._state: Final = state
+        self._failures: Final = failures
+        self._feed: Final = feed
+        codecs = attempt.app._codecs
+        self.value_bytes_max: Final = codecs.step_bytes_max
+        self.codec = StepCodec(codecs, attempt.task_id.bytes) if codecs.is_active else None
+        self.step_count = 0
+        self.has_new_steps = False
+        self._dies_after_step = False
+        self._positions = count(1)
+        self._unsent: Final[list[FailedStep]] = []
+        self._reported_divergence = ""
+
+    async def read(self, driver: StepDriver) -> StepList:
+        """Return the decoded records of earlier runs."""
+        try:
+            recorded = await driver.send(lambda client: client.steps(self._attempt.task_id))
+        except (LeaseLost, UnknownTask) as error:
+            self._state.abandon(error.message)
+        if not (recorded.steps or recorded.failures or recorded.restarts):
+            self._state.abandon(
+                "the task has finished since it was leased"
+            )  # Its steps are dropped.
+        if self.codec is not None or has_encoded(recorded):
+            self.codec = self.codec or StepCodec(
+                self._attempt.app._codecs, self._attempt.task_id.bytes
+            )
+            may_block = driver.turns is None
+            recorded = await self._state.unless_codecs_fail(
+                self.codec.decode(recorded, may_block=may_block)
+            )
+        self.step_count, self._reported_divergence = len(recorded.steps), recorded.divergence
+        return recorded
+
+    def continue_after(self, position: int) -> None:
+        self._positions = count(position + 1)
+
+    def next_position(self) -> int:
+        return next(self._positions)
+
+    def die_after_step(self) -> None:
+        """For a test, simulate a worker that dies as soon as it has recorded a step."""
+        self._dies_after_step = True
+
+    @property
+    def has_unsent(self) -> bool:
+        return bool(self._unsent) or self._state.divergence is not None
+
+    async def require_steps(self, driver: StepDriver) -> None:
+        """Find out before a step runs whether old nodes have steps, which no lease shows."""
+        try:
+            with needing_new_nodes("durable steps"):
+                await driver.send(lambda client: client.steps(self._attempt.task_id))
+        except RequestError as error:  # Recording the step reports the other errors.
+            self._state.halt_if_too_old(error)
+
+    async def record_value(
+        self, driver: StepDriver, step: DurableOperation, value: bytes
+    ) -> RecordedStep:
+        """Record a step with its follow-ups and its earlier failures. The first value is kept."""
+        ended_at = time.monotonic()
+        check_size(step, value, self.value_bytes_max)
+        codec, stored, follow_ups = self.codec, value, step.follow_ups
+        if codec is not None:
+            encoding = codec.encode(step.name, value, follow_ups, may_block=driver.turns is None)
+            stored, follow_ups = await self._state.unless_codecs_fail(encoding)
+        children = in_parts(follow_ups) if follow_ups else ()
+        if self._failures.received:
+            self._failures.drop_inner(step)
+        step.position = self.next_position()
+        if driver.turns is not None:
+            driver.turns.line_up(step)
+        held = (
+            self._failures.held_before(step)
+            if step.seen_failures and self._attempt.keeps_failures
+            else []
+        )
+        note = notes.encode(step.note) if self._attempt.keeps_failures else b""
+        periods = self._periods_of([failure.stored for failure in held]) if held else {}
+        periods[step.position] = step.began_at or ended_at, ended_at
+        reply = await self._send(
+            driver,
+            f"step {step.name!r}",
+            lambda client: client.checkpoint(
+                self._attempt.token,
+                step.name,
+                stored,
+                children=children,
+                position=step.position if self._attempt.keeps_failures else 0,
+                note=note if codec is None else codec.note_for(stored, note),
+                failures=[failure.stored for failure in held] if held else (),
+                durations=self._durations(periods),
+            ),
+        )
+        if held:
+            self._failures.note_recorded(held)
+        self.step_count += reply.is_new
+        self.has_new_steps = True
+        if self._dies_after_step:
+            self._state.abandon(f"the test killed the worker after step {step.name!r}")
+        if codec is None:
+            return reply.step
+        decoding = codec.decode_reply(reply.step, stored, value, may_block=driver.turns is None)
+        return await self._state.unless_codecs_fail(decoding)
+
+    def forget(self, stored: FailedStep, *, has_dependents: bool) -> None:
+        """Let a failed step run again. The next `record_failures` sends this."""
+        note = notes.encode(Note(forgotten_at=self.next_position())) if has_dependents else b""
+        self._unsent.append(FailedStep(stored.name, stored.position, stored.error, False, note))
+
+    def add_try(self, stored: FailedStep) -> None:
+        """Count a failed try of a step. The next `record_failures` sends it."""
+        self._unsent.append(stored)
+
+    async def record_failures(
+        self, driver: StepDriver, held: Sequence[StepFailure], escaped_wait: str | None = None
+    ) -> bool:
+        """Record held failures with everything unsent, and return whether there was anything."""
+        divergence = self._state.divergence
+        if divergence == self._reported_divergence:
+            divergence = None
+        if not (held or self._unsent or escaped_wait or divergence):
+            return False
+        if not self._attempt.keeps_failures:
+            if held:
+                advice = "upgrade the nodes; until then, a replay runs a failed step again"
+                self._attempt.warn("failure_not_recorded", step=held[0].stored.name, advice=advice)
+            return False
+        unsent = list(self._unsent)
+        failures = [*unsent, *[failure.stored for failure in held]]
+        await self._send(
+            driver,
+            "the failure of a step",
+            lambda client: client.record_failures(
+                self._attempt.token,
+                failures,
+                escaped_wait=escaped_wait,
+                divergence=divergence,
+                durations=self._durations(self._periods_of(failures)),
+            ),
+        )
+        self._failures.note_recorded(held)
+        for failure in unsent:
+            if failure in self._unsent:
+                self._unsent.remove(failure)
+        self._reported_divergence = divergence or self._reported_divergence
+        return True
+
+    def _periods_of(self, failures: Sequence[FailedStep]) -> dict[int, tuple[float, float]]:
+        periods = self._failures.periods
+        return {x.position: period for x in failures if (period := periods.get(x.position))}
+
+    def _durations(self, periods: dict[int, tuple[float, float]]) -> list[StepDuration]:
+        """Return times that are relative to now, because the cluster has another clock."""
+        if not self._attempt.keeps_feeds:  # Durations came with the same entry version.
+            return []
+        now = time.monotonic()
+        return [
+            (position, round(1_000 * (ended_at - began_at)), round(1_000 * (now - ended_at)))
+            for position, (began_at, ended_at) in periods.items()
+        ]
+
+    async def _send(self, driver: StepDriver, what: str, request: Request[T]) -> T:
+        if self._feed.writer is not None:
+            await self._feed.flush(driver)  # A replay relies on the items before a record.
+        try:
+            return await driver.send(request)
+        except LeaseLost as error:
+            self._state.abandon(error.message)
+        except RequestError as error:
+            self._state.halt_if_too_old(error)
+            if isinstance(error, Conflict):
+                raise  # A child's unique key is taken, which may change.
+            raise InvalidStep(f"{what} was not recorded: {error.message}") from None
+
+
+def check_size(step: DurableOperation, value: bytes, bytes_max: int) -> None:
+    if len(value) > bytes_max:
+        raise InvalidStep(
+            f"the value of step {step.name!r} takes {len(value)} bytes, and a task's steps "
+            f"may take {bytes_max}: store it elsewhere and return a reference"
+        )
+    if len(step.follow_ups) > limits.FOLLOW_UPS_MAX:
+        raise InvalidStep(
+            f"step {step.name!r} starts {len(step.follow_ups)} tasks, and the limit is "
+            f"{limits.FOLLOW_UPS_MAX}: start them in several steps"
+        )

@@ -1,0 +1,148 @@
+"""Whether a run may continue, and if not, how it ends.
+
+A task runs from the top after every suspension, failure or crash. A wait that has no record *stops*
+the run: `Suspended` unwinds the function, and the worker then settles the lease according to
+`stop`. Stopping is permanent, so code that swallows the exception can neither run another step nor
+complete the task.
+"""
+
+from collections.abc import Awaitable
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final, NoReturn, TypeAlias, TypeVar
+
+from raftq.app.durable.attempt import Attempt
+from raftq.app.durable.failures import shortened
+from raftq.app.errors import CodecError, InvalidStep, Suspended
+from raftq.app.errors.groups import leaves
+from raftq.protocol.commands import AgainItem, CancelledItem, SuspendItem
+from raftq.protocol.operations import LOGGED
+from raftq.protocol.upgrades import needs_newer_nodes, nodes_too_old
+from raftq.protocol.versions import ENTRY_VERSION_8, ENTRY_VERSION_10
+
+T = TypeVar("T")
+UPGRADE_POLL_SECONDS: Final = 10.0
+Suspension: TypeAlias = SuspendItem | AgainItem | CancelledItem
+
+
+@dataclass(frozen=True, slots=True)
+class Stop:
+    """Why a run must not continue. Without a suspension, the task is requeued."""
+
+    reason: str
+    suspension: Suspension | None = None
+    """How the lease ends: with a wait, a new round, or the task's cancellation."""
+    delay_seconds: float = 0.0
+    is_abandoned: bool = False
+    """Whether the run must record nothing more, for example because it has lost its lease."""
+    error: Exception | None = None
+    """The error with which the attempt fails instead. The task's handlers never receive it."""
+
+
+def stop_for_upgrade(error: BaseException) -> Stop | None:
+    """Return how a run stops if an exception means nothing but that the nodes are too old."""
+    errors = leaves(error)
+    if not all(map(needs_newer_nodes, errors)):
+        return None
+    return Stop(str(errors[0]), delay_seconds=UPGRADE_POLL_SECONDS)
+
+
+class Milestone(Enum):
+    """An event that affects how the run ends."""
+
+    CANCEL_REQUESTED = auto()
+    """A wait has raised `CancelRequested`."""
+    CALLED_AGAIN = auto()
+    STEPPED_AFTER_LIMIT = auto()
+    """A step was recorded that began after the attempt's time limit."""
+
+
+class RunState:
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt: Final = attempt
+        self._milestones: Final[set[Milestone]] = set()
+        self.stop: Stop | None = None
+        self.fatal: InvalidStep | None = None
+        """The error that ends a strict task, even if the task catches it."""
+        self.is_closed = False
+        """Whether the task's function has ended. Only code that outlives it can still call."""
+        self.has_failed = False
+        self.divergence: str | None = None
+        """The first divergence of this run."""
+
+    @property
+    def has_ended(self) -> bool:
+        return self.is_closed or self.stop is not None or self.fatal is not None
+
+    def reach(self, milestone: Milestone) -> None:
+        self._milestones.add(milestone)
+
+    def has_reached(self, milestone: Milestone) -> bool:
+        return milestone in self._milestones
+
+    def close(self, *, has_failed: bool = False) -> None:
+        self.is_closed = True
+        self.has_failed |= has_failed
+
+    def request_stop(self, stop: Stop) -> Stop:
+        """Stop the run without unwinding the caller. The first stop is kept, and returned."""
+        self.stop = self.stop or stop
+        return self.stop
+
+    def check_may_continue(self) -> None:
+        """Raise unless the task may act on what it has seen."""
+        if self.stop is not None:
+            raise Suspended(self.stop.reason) from None
+        if self._attempt.is_unwanted:
+            self.abandon("the worker is stopping the attempt, or has lost its lease")
+        if self.fatal is not None:
+            raise self.fatal
+
+    def halt(self, stop: Stop) -> NoReturn:
+        raise Suspended(self.request_stop(stop).reason) from None
+
+    def abandon(self, reason: str) -> NoReturn:
+        self.halt(Stop(reason, is_abandoned=True))
+
+    def fail(self, error: CodecError) -> NoReturn:
+        """Fail the attempt as a crash would end it, so that the task cannot act on the error."""
+        self.halt(Stop(error.message, is_abandoned=True, error=error))
+
+    async def unless_codecs_fail(self, work: Awaitable[T]) -> T:
+        try:
+            return await work
+        except CodecError as error:
+            self.fail(error)
+
+    def require_nodes_with(self, command: type, feature: str) -> None:
+        """Wait for an upgrade unless the lease shows that the gates of a command are open."""
+        version = ENTRY_VERSION_8 if self._attempt.keeps_failures else 0
+        version = ENTRY_VERSION_10 if self._attempt.keeps_feeds else version
+        if any(gate.version > version for gate in LOGGED[command].gates):
+            if self.is_closed:  # The caller is a hook, and nothing would catch `Suspended`.
+                raise nodes_too_old(feature)
+            self.halt_if_too_old(nodes_too_old(feature))
+
+    def halt_if_too_old(self, error: BaseException) -> None:
+        """Wait for an upgrade, instead of recording a failure that every replay would repeat."""
+        if stop := stop_for_upgrade(error):
+            self.halt(stop)
+
+    def end_strict_task(self, error: InvalidStep) -> NoReturn:
+        self.fatal = self.fatal or error
+        raise self.fatal
+
+    def note_divergence(self, how: str) -> None:
+        self.divergence = self.divergence or shortened(how)
+
+    def diverge(self, how: str) -> None:
+        """Report that the replay differs from the recorded run. A strict task ends here."""
+        self.note_divergence(how)
+        if self._attempt.is_strict:
+            message = (
+                f"the replay diverged: {how}. Code outside of steps must do the same in every run, "
+                "so move what varies into a step. If you have changed the code on purpose, raise "
+                "`version` in @app.durable; if you have edited the arguments, use --from-step"
+            )
+            self.end_strict_task(InvalidStep(message))
+        self._attempt.warn("replay_diverged", divergence=how)
