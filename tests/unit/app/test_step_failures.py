@@ -49,6 +49,21 @@ def reraise(_error):
     raise
 
 
+def translate(error):
+    raise RuntimeError from error
+
+
+def raise_another(_error):
+    raise RuntimeError from None
+
+
+def have_a_bug(_error):
+    return {}["missing"]
+
+
+ESCAPES = [reraise, translate, raise_another, have_a_bug]
+
+
 @pytest.mark.parametrize("crashes", [False, True])
 def test_saga_takes_one_branch(testing, declare, crashes):
     def survey(error):
@@ -75,9 +90,10 @@ def test_failure_that_escapes_directly_is_retried(testing, declare):
     assert (run_out(testing, job), calls) == ("done", ["ship"] * 3)
 
 
-def test_strict_task_is_dead_once_a_handled_failure_escapes(app, testing):
+@pytest.mark.parametrize("then", ESCAPES)
+def test_strict_task_is_dead_once_a_handled_failure_escapes(app, testing, then):
     calls = Calls(ship=1)
-    job = app.durable(saga(calls, reraise)).enqueue()
+    job = app.durable(saga(calls, then)).enqueue()
     assert (run_out(testing, job), job.status().failures) == ("dead", 1)
     assert "--from-step" in job.status().errors[-1]
     assert run_out(testing, retry(testing, job)) == "dead"
@@ -86,11 +102,7 @@ def test_strict_task_is_dead_once_a_handled_failure_escapes(app, testing):
     assert (run_out(testing, job), calls[3:]) == ("done", ["charge", "ship"])
 
 
-def translate(error):
-    raise RuntimeError from error
-
-
-@pytest.mark.parametrize("then", [reraise, translate])
+@pytest.mark.parametrize("then", ESCAPES)
 def test_other_task_retries_a_handled_failure_that_escapes_and_warns(app, testing, caplog, then):
     calls = Calls(ship=2)
     job = app.task(saga(calls, then)).enqueue()
@@ -119,10 +131,21 @@ def give_up(_error):
     raise DoNotRetry
 
 
-@pytest.mark.parametrize("then", [give_up, lambda _: {}["a bug in the handler"]])
-def test_failure_stays_if_the_handler_gives_up_or_breaks(testing, declare, then):
+@pytest.mark.parametrize("ending", ["gives up", "timeout", "child", "signal", "repeated name"])
+def test_failure_stays_if_the_handler_gives_up_or_its_operation_fails(
+    app, testing, declare, ending
+):
+    child = app.task(give_up)
+    then = {
+        "gives up": give_up,
+        "timeout": lambda _: current().wait_signal("never", timeout="1m"),
+        "child": lambda _: current().join("join", current().spawn("spawn", child.s(None))),
+        "signal": lambda _: current().wait_signal("count", type=int, timeout="1m"),
+        "repeated name": lambda _: calls.step(current(), "charge"),
+    }[ending]
     calls = Calls(ship=1)
     job = declare(saga(calls, then)).enqueue()
+    job.signal("count", "not a number")
     assert run_out(testing, job) == "dead"
     assert run_out(testing, retry(testing, job)) == "dead"
     assert calls == ["charge", "ship", "refund"]

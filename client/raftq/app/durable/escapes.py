@@ -1,7 +1,6 @@
 """Decides what happens to the failures of steps when an exception ends an attempt."""
 
 import asyncio
-import dis
 import traceback
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -9,11 +8,20 @@ from math import inf
 from typing import Final
 
 from raftq.app.durable.failures import FailureState, StepFailure
-from raftq.app.errors import DoNotRetry, InvalidStep, RetryLater, TaskFailed, WaitTimeout
+from raftq.app.errors import (
+    CancelRequested,
+    DoNotRetry,
+    InvalidStep,
+    RetryLater,
+    TaskFailed,
+    UnreadableResult,
+    WaitTimeout,
+)
 from raftq.app.errors.groups import leaves, paths
 from raftq.protocol.steps import FailedStep, RecordedStep, StepKind
 
-_RAISE: Final = dis.opmap["RAISE_VARARGS"]
+_OPERATION_ERRORS: Final = (WaitTimeout, TaskFailed, CancelRequested, UnreadableResult, InvalidStep)
+"""What an operation raises, other than the failure of a step's function."""
 _WAIT_ERRORS: Final = {StepKind.TIMEOUT: WaitTimeout, StepKind.TASKS: TaskFailed}
 
 
@@ -171,28 +179,11 @@ def _has_ended_its_task(failure: StepFailure) -> bool:
 
 
 def _replaced_by(error: BaseException, context: BaseException | None) -> BaseException | None:
-    """Return the exception in whose place `error` was raised on purpose.
+    """Return the exception in whose place `error` was raised.
 
-    An exception that merely occurred in a handler replaces nothing: the task has caught the failure
-    and must see it again.
+    If an operation of a handler fails, the handler is unfinished, so a retry must reach it again.
     """
-    if isinstance(error, InvalidStep):
-        return None
-    if error.__cause__ is not None or context is None:
-        return error.__cause__
-    is_timeout = isinstance(error, TimeoutError) and isinstance(context, asyncio.CancelledError)
-    is_request = isinstance(error, RetryLater | DoNotRetry)
-    return context if is_timeout or is_request or _is_raised_by_handler(error, context) else None
-
-
-def _is_raised_by_handler(error: BaseException, caught: BaseException) -> bool:
-    """Return whether `error` comes from a `raise` statement of the function that has `caught`."""
-    origin = error.__traceback__
-    while origin is not None and origin.tb_next is not None:
-        origin = origin.tb_next
-    if origin is None or origin.tb_frame.f_code.co_code[origin.tb_lasti] != _RAISE:
-        return False
-    return any(frame is origin.tb_frame for frame, _ in traceback.walk_tb(caught.__traceback__))
+    return None if isinstance(error, _OPERATION_ERRORS) else error.__cause__ or context
 
 
 def escaped_wait(last_step: RecordedStep | None, error: BaseException) -> str | None:
