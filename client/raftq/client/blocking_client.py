@@ -273,6 +273,7 @@ class Client:
     checkpoint = _blocking(AsyncClient.checkpoint)
     record_failures = _blocking(AsyncClient.record_failures)
     suspend_many = _blocking(AsyncClient.suspend_many)
+    end_wait = _blocking(AsyncClient.end_wait)
     end_runs = _blocking(AsyncClient.end_runs)
     signal = _blocking(AsyncClient.signal)
     signal_with_start = _blocking(AsyncClient.signal_with_start)

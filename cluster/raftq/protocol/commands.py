@@ -306,11 +306,45 @@ class ClosingWaitItem(WaitItem, tag=3, frozen=True):
     """A `WaitItem` after whose timeout the task rejects signals, until it waits for one again."""
 
 
-RunEnd: TypeAlias = AgainItem | CancelledItem | ClosingWaitItem
+class OpenWait(MaskedRepr, Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """One wait of an `AnyWaitItem`, with the fields of a `WaitItem`."""
+
+    name: StepName
+    timeout_ms: DelayMs | None = None
+    until_ms: Timestamp = 0
+    signals: Annotated[list[SignalName], Meta(max_length=limits.SIGNALS_PER_WAIT_MAX)] = []
+    tasks: Annotated[list[TaskId], Meta(max_length=limits.STEP_CHILDREN_MAX)] = []
+    note: StepNote = b""
+    is_first: bool = False
+    is_closing: bool = False
+    value_type: Annotated[str, Meta(max_length=limits.SIGNAL_TYPE_CHARACTERS_MAX)] = ""
+    """The type that the task expects of a signal's value. It is only displayed."""
+
+    @property
+    def has_timeout(self) -> bool:
+        return self.timeout_ms is not None or self.until_ms > 0
+
+
+class AnyWaitItem(SuspendItem, tag=4, frozen=True):
+    """One lease to end until any of `waits` ends, which is then recorded (entry version 11).
+
+    `name` is the wait that is displayed, and that receives a graceful cancellation. The other
+    inherited fields keep their defaults. The timers of the waits that lose keep running.
+    """
+
+    position: StepPosition = 0
+    waits: Annotated[list[OpenWait], Meta(max_length=limits.STEPS_MAX)] = []
+
+
+class EndWait(AnyWaitItem, tag=95, frozen=True):
+    """End a wait and keep the lease, if the item would end at once. Otherwise nothing changes."""
+
+
+RunEnd: TypeAlias = AgainItem | CancelledItem | ClosingWaitItem | AnyWaitItem
 
 
 class EndRuns(Struct, array_like=True, frozen=True, tag=92, forbid_unknown_fields=True):
-    """End leases in the ways that entry version 10 adds. A rejected item's lease continues."""
+    """End leases as entry versions 10 and 11 allow. A rejected item's lease continues."""
 
     items: Annotated[list[RunEnd], Meta(min_length=1, max_length=limits.SETTLEMENTS_PER_CALL_MAX)]
 
@@ -519,7 +553,9 @@ def swept_states(action: SweepAction, wanted: TaskFilter) -> list[FilterState]:
 
 
 Settlement: TypeAlias = Ack | Fail | Requeue | Extend | Suspend | StartWaits | EndRuns
-StepCommand: TypeAlias = Checkpoint | RecordStep | RecordFailures | TimedStep | TimedFailures
+StepCommand: TypeAlias = (
+    Checkpoint | RecordStep | RecordFailures | TimedStep | TimedFailures | EndWait
+)
 GroupCommand: TypeAlias = (
     PutGroup | JoinGroup | RetireGroup | SpreadQueue | CopySettings | PreferLeader
 )
@@ -593,6 +629,14 @@ def checked_follow_ups(parts: list[EnqueuePart]) -> list[EnqueuePart]:
             "one of them enqueue the others"
         )
     return parts
+
+
+def waits_of(item: SuspendItem) -> list[OpenWait]:
+    if isinstance(item, AnyWaitItem):
+        return item.waits
+    note, is_first = (item.note, item.is_first) if isinstance(item, WaitItem) else (b"", False)
+    events = (item.timeout_ms, item.until_ms, item.signals, item.tasks)
+    return [OpenWait(item.name, *events, note, is_first, isinstance(item, ClosingWaitItem))]
 
 
 def follow_ups_of(command: Ack | EndRuns) -> list[EnqueuePart]:

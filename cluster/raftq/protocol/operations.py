@@ -59,6 +59,7 @@ _POSITIONS: Final = VersionGate(8, "recording the positions and failures of step
 _ROUNDS: Final = VersionGate(10, "run.again, or a wait with close=True", NotReady)
 _DURATIONS: Final = VersionGate(10, "recording the durations of steps", NotReady)
 _FEEDS: Final = VersionGate(10, "a feed", NotReady)
+OPEN_WAITS: Final = VersionGate(11, "combining waits", NotReady)
 # fmt: off
 OPERATIONS: Final = (
     # Enqueueing and leases
@@ -123,9 +124,13 @@ OPERATIONS: Final = (
         Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.TOKENS, Work.WAITS,
         Logged(Admission.ACK, [_POSITIONS])),
     Operation("end_runs", commands.EndRuns, replies.Settled,
-        "End a lease for a new round, for a closing wait, or after a graceful cancellation",
+        "End a lease for a new round, for closing or combined waits, or after a clean-up",
         Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.TOKENS, Work.WAITS,
         Logged(Admission.ACK, [_ROUNDS])),
+    Operation("end_wait", commands.EndWait, steps.WaitEnded,
+        "End a wait whose event has already happened, and keep the lease",
+        Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.TOKEN, Work.WAITS,
+        Logged(Admission.STEP, [OPEN_WAITS])),
 
     # Tasks
     Operation("tasks", calls.TasksCall, replies.TaskPage, "List tasks, oldest first",
@@ -467,7 +472,11 @@ TASK_ID_FIELD: Final[Mapping[type[Call], str]] = {
     if row.routing is Routing.TASK or row.scoping is Scoping.TASK
 }
 """The calls about one task, and the field that has its id."""
-NEEDS_IDEMPOTENCY_KEY: Final = (commands.Extend, *get_args(commands.ControlCommand))
+NEEDS_IDEMPOTENCY_KEY: Final = (
+    commands.Extend,
+    commands.EndWait,
+    *get_args(commands.ControlCommand),
+)
 """The calls that need an idempotency key, because their content does not identify a retry."""
 _check_rows()
 METHODS: Final[Mapping[str, type[Call]]] = {METHOD_OF[call]: call for call in get_args(Call)}

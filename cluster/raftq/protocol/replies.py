@@ -18,7 +18,7 @@ from raftq.protocol.options import (
     WorkerDescription,
 )
 from raftq.protocol.readable import TimeOf, UuidOf
-from raftq.protocol.steps import FailedStep, Recorded, RecordedStep, StepList
+from raftq.protocol.steps import FailedStep, Recorded, RecordedStep, StepList, WaitEnded
 from raftq.protocol.topics import BindingList, Published
 from raftq.protocol.values import Sum, ValueList
 from raftq.protocol.waiting import ShownStateOf, TaskWait, with_waiting
@@ -64,6 +64,8 @@ class LeasedTask(Struct, array_like=True, frozen=True, gc=False):
     """Whether the cluster accepts `Emit`."""
     feed_position: int = 0
     """The last position of the task's feed, or 0 if it has emitted nothing."""
+    combines_waits: bool = False
+    """Whether the cluster accepts `AnyWaitItem` and `EndWait`."""
 
     uuid = UuidOf("task_id")
 
@@ -470,7 +472,7 @@ class ChangeList(Struct, array_like=True, frozen=True, tag=126):
     changes: list[Change]
 
 
-StoredReply: TypeAlias = Enqueued | Settled | Rejected | Done | Swept | Published | Sum
+StoredReply: TypeAlias = WaitEnded | Enqueued | Settled | Rejected | Done | Swept | Published | Sum
 """The replies that are stored for retries."""
 CommandReply: TypeAlias = StoredReply | Leased | Founded | Recorded
 ReadReply: TypeAlias = (

@@ -120,7 +120,8 @@ class Wait(Struct, array_like=True, frozen=True, gc=False):
     """The step at which a task is suspended.
 
     Without signals and tasks it is a sleep, or with `is_backoff` the delay before the next try of
-    a failed step. With `is_first`, the earliest of the signals and tasks ends it.
+    a failed step. With `is_first`, the earliest of the signals and tasks ends it. If several waits
+    are open, this has the signals, the tasks and the earliest timer of all of them.
     """
 
     name: str
@@ -132,6 +133,8 @@ class Wait(Struct, array_like=True, frozen=True, gc=False):
     """Whether the earliest of the signals and tasks ends the wait."""
     is_backoff: bool = False
     """Whether this is the delay before the failed step `name` is tried again."""
+    value_types: dict[str, str] | None = None
+    """The types that the task expects of the signals' values, by the name of the signal."""
 
 
 class ChildOutcome(Struct, array_like=True, frozen=True, gc=False):
@@ -193,3 +196,9 @@ class Recorded(Struct, array_like=True, frozen=True, tag=51):
 
     step: RecordedStep
     is_new: bool
+
+
+class WaitEnded(Struct, array_like=True, frozen=True, tag=95):
+    """The step that has ended one of the waits of an `EndWait`, or None if all are still open."""
+
+    step: RecordedStep | None

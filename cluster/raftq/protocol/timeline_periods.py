@@ -268,7 +268,10 @@ class _Life:
             kind = _KIND_OF_STEP.get(step.kind, "signal")
             began_at_ms, ended_at_ms = self._times_of(step)
             run = None if step.kind is StepKind.VALUE else waits.get((step.name, True))
-            if run is not None and run.ended_at_ms is not None:
+            ran = self._ran.get((step.position, step.at_ms))
+            if ran is not None and step.kind is not StepKind.VALUE:
+                began_at_ms = ran.began_at_ms  # It may have been open during several runs.
+            elif run is not None and run.ended_at_ms is not None:
                 kind, began_at_ms = run.end, min(run.ended_at_ms, step.at_ms)
             row = Bar(kind, step.name, began_at_ms, ended_at_ms, _outcome(step), step=index)
             row.task = step.value if step.kind is StepKind.TASKS and step.value else None

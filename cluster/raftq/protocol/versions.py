@@ -38,6 +38,8 @@ ENTRY_VERSION_WITH_EXACT_SNAPSHOTS: Final = 11
 """From this version on, no rule depends on state that a snapshot omits."""
 ENTRY_VERSION_WITH_MEMORY_COMMANDS: Final = 11
 """This version adds `ChosenLease` and `EvictOutcomes`."""
+ENTRY_VERSION_WITH_OPEN_WAITS: Final = 11
+"""This version adds `AnyWaitItem`, `EndWait` and the idempotency keys of signals."""
 
 DATA_FORMAT_VERSION: Final = 1
 """It is written when a data directory is created, and checked before anything else is read."""

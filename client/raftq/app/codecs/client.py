@@ -21,8 +21,10 @@ from raftq.protocol.commands import (
     Ack,
     AckItem,
     AgainItem,
+    AnyWaitItem,
     Checkpoint,
     EndRuns,
+    EndWait,
     Enqueue,
     EnqueuePart,
     EnqueueParts,
@@ -214,6 +216,8 @@ def _with_encoded_values(codecs: Codecs, call: Call) -> Call:
     def run_end(item: RunEnd) -> RunEnd:
         if isinstance(item, AgainItem):
             return replace(item, payload=payloads.encode_inline(codecs, item.payload))
+        if isinstance(item, AnyWaitItem):
+            return replace(item, waits=[replace(x, note=value(x.note)) for x in item.waits])
         return replace(item, note=value(item.note)) if isinstance(item, WaitItem) else item
 
     match call:
@@ -237,6 +241,8 @@ def _with_encoded_values(codecs: Codecs, call: Call) -> Call:
             return replace(call, items=reports)
         case EndRuns():
             return replace(call, items=[*map(run_end, call.items)])
+        case EndWait():
+            return cast(EndWait, run_end(call))
         case SetSchedule():  # It is never offloaded, because it would outlive the store's expiry.
             payload = payloads.encode_inline(codecs, call.schedule.payload)
             return replace(call, schedule=replace(call.schedule, payload=payload))

@@ -59,6 +59,11 @@ class StepCodec:
             else recorded.children,
         )
 
+    async def decode_step(self, step: RecordedStep, *, may_block: bool) -> RecordedStep:
+        """Decode the step of a wait that ends during the run, and count its size."""
+        self._count(step.value)
+        return (await self._decode_steps([step], may_block=may_block))[0]
+
     async def _decode_steps(
         self, steps: Sequence[RecordedStep], *, may_block: bool
     ) -> list[RecordedStep]:

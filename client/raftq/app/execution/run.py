@@ -129,6 +129,8 @@ class Run:
     """The asyncio task, or the id of the thread, that calls an App's function."""
     _keeps_feeds: bool = False
     """Whether the cluster accepts feed items."""
+    _combines_waits: bool = False
+    """Whether the cluster accepts `AnyWaitItem` and `end_wait`."""
     _feed_position: int = 0
     """The end of the task's feed when the lease was granted."""
     _feed: FeedBuffer | None = field(default=None, repr=False)
@@ -196,6 +198,7 @@ class Run:
             has_steps=lease.has_steps or lease.has_failures,
             _keeps_failures=lease.keeps_failures,
             _keeps_feeds=lease.keeps_feeds,
+            _combines_waits=lease.combines_waits,
             _feed_position=lease.feed_position,
         )
 

@@ -34,6 +34,7 @@ from raftq.client.methods.base import single
 from raftq.protocol.commands import (
     AckItem,
     AgainItem,
+    AnyWaitItem,
     CancelledItem,
     ClosingWaitItem,
     FailItem,
@@ -205,7 +206,7 @@ async def _send(client: AsyncClient, item: Settlement) -> SettledTask:
             return (await client.ack_many([item]))[0]
         case FailItem():
             return (await client.fail_many([item]))[0]
-        case AgainItem() | CancelledItem() | ClosingWaitItem():
+        case AgainItem() | CancelledItem() | ClosingWaitItem() | AnyWaitItem():
             return (await client.end_runs([item]))[0]
         case SuspendItem():
             return (await client.suspend_many([item]))[0]

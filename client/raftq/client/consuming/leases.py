@@ -28,7 +28,7 @@ from raftq.protocol.commands import (
     RequeueItem,
     RunEnd,
     SuspendItem,
-    WaitItem,
+    waits_of,
 )
 from raftq.protocol.errors import ErrorReason, RaftqError, RequestError
 from raftq.protocol.placement import token_group
@@ -507,5 +507,7 @@ def _end_bytes(item: RunEnd) -> int:
 
 
 def _suspend_bytes(item: SuspendItem) -> int:
-    note_bytes = len(item.note) if isinstance(item, WaitItem) else 0
-    return note_bytes + 18 * len(item.tasks) + 4 * sum(map(len, (item.name, *item.signals)))
+    return sum(
+        len(x.note) + 18 * len(x.tasks) + 4 * sum(map(len, (x.name, x.value_type, *x.signals))) + 30
+        for x in waits_of(item)
+    )

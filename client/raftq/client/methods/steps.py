@@ -2,13 +2,17 @@
 
 from collections.abc import Sequence
 
+from msgspec import structs
+
 from raftq.client.arguments.ids import AnyId, task_id
 from raftq.client.arguments.iterables import listed
 from raftq.client.arguments.times import Duration
 from raftq.client.methods.base import ClientBase, needing_new_nodes
 from raftq.protocol.commands import (
+    AnyWaitItem,
     Checkpoint,
     EndRuns,
+    EndWait,
     EnqueuePart,
     RecordFailures,
     RecordStep,
@@ -25,7 +29,15 @@ from raftq.protocol.commands import (
 from raftq.protocol.fields import Consistency
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import Done, Enqueued, EnqueuedTask, Settled, SettledTask
-from raftq.protocol.steps import FailedStep, Recorded, StepDuration, StepList, StepsCall
+from raftq.protocol.steps import (
+    FailedStep,
+    Recorded,
+    RecordedStep,
+    StepDuration,
+    StepList,
+    StepsCall,
+    WaitEnded,
+)
 
 
 class StepMethods(ClientBase):
@@ -128,8 +140,22 @@ class StepMethods(ClientBase):
     async def end_runs(
         self, items: Sequence[RunEnd], *, timeout: Duration | None = None
     ) -> list[SettledTask]:
-        """End leases for a new round, for a closing wait, or after a graceful cancellation."""
+        """End leases for a new round, for closing or combined waits, or after a clean-up."""
         return (await self._call(EndRuns(listed("items", items)), Settled, timeout)).items
+
+    async def end_wait(
+        self, item: AnyWaitItem, *, timeout: Duration | None = None
+    ) -> RecordedStep | None:
+        """End a wait whose event has already happened, keep the lease, and return the step.
+
+        If all waits of the item are still open, nothing changes and the result is None. The call is
+        idempotent. Use it only if the lease has `combines_waits` set.
+
+        Raises:
+            LeaseLost: The lease has ended, or the task was cancelled.
+            InvalidRequest, PayloadTooLarge: The task has too many steps, or they are too large.
+        """
+        return (await self._call(EndWait(*structs.astuple(item)), WaitEnded, timeout)).step
 
     async def signal_with_start(
         self,

@@ -117,6 +117,7 @@ class Child:
             has_steps=request.has_steps,
             _keeps_failures=request.keeps_failures,
             _keeps_feeds=request.keeps_feeds,
+            _combines_waits=request.combines_waits,
             _feed_position=request.feed_position,
         )
         self._log_owner = (os.getpid(), run.token)

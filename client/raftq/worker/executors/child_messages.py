@@ -41,6 +41,7 @@ class RunRequest(Struct, array_like=True, frozen=True):
     keeps_failures: bool = False
     keeps_feeds: bool = False
     feed_position: int = 0
+    combines_waits: bool = False
 
 
 class ChildReady(Struct, array_like=True, frozen=True, tag=1):

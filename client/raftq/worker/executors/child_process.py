@@ -137,6 +137,7 @@ class ChildProcess:
             run._keeps_failures,
             run._keeps_feeds,
             run._feed_position,
+            run._combines_waits,
         )
         self._writer.write(child_messages.frame(request))
         timed.start_clock()

@@ -21,8 +21,9 @@ from raftq.core.tasks.durable import Arrival, Durable
 from raftq.core.tasks.outcomes import outcome_bytes
 from raftq.core.tasks.task import CANCELLED, DONE, TaskRecord
 from raftq.protocol import limits
+from raftq.protocol.commands import OpenWait
 from raftq.protocol.fields import FINISHED_STATES
-from raftq.protocol.steps import ChildOutcome, StepKind
+from raftq.protocol.steps import ChildOutcome, StepKind, Wait
 from raftq.protocol.versions import ENTRY_VERSION_8, ENTRY_VERSION_10
 from raftq.protocol.wire.encoded import is_offloaded
 
@@ -129,6 +130,14 @@ def unpin(table: Table, task_id: bytes) -> None:
     for sequence in sorted(table.durable.pins.pop(task_id, ())):
         with changing(table, table.tasks.objects[sequence]) as durable:
             durable.set_pinned(task_id, 0)
+
+
+def satisfy(table: Table, task: TaskRecord, durable: Durable, wait: Wait | OpenWait) -> bool:
+    """Return whether the outcomes of tasks end a wait."""
+    if not wait.is_first:
+        return bool(wait.tasks) and have_finished(table, task, durable, wait.tasks)
+    table.work += len(wait.tasks) // 20
+    return any((durable.children or {})[each] is not None for each in wait.tasks)
 
 
 def have_finished(table: Table, task: TaskRecord, durable: Durable, ids: Sequence[bytes]) -> bool:

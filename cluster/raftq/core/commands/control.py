@@ -109,6 +109,10 @@ def _place_again(table: Table, task: TaskRecord, priority: int, at_ms: int) -> N
     extras = task.extras
     blocked_by = None if extras is None else extras.blocked_by
     table.take_out(task)
+    if task.durable is not None and (timer := task.durable.next_timer()):
+        timer.until_ms = at_ms  # The timers of the task's other waits stay as they are.
+        table.mix(at_ms)
+        at_ms = task.durable.wake_at_ms(at_ms)
     task.priority, task.not_before_at_ms = priority, at_ms
     table.mix(task.priority, task.not_before_at_ms)
     if blocked_by is Blocked.LIMIT_KEY:

@@ -40,6 +40,7 @@ from raftq.protocol.commands import (
     DeleteSchedule,
     Edit,
     EndRuns,
+    EndWait,
     Enqueue,
     EnqueueParts,
     Extend,
@@ -68,7 +69,7 @@ from raftq.protocol.groups import JoinGroup, PreferLeader, PutGroup, RetireGroup
 from raftq.protocol.history import Erase, ReportAttempts, RetryTask
 from raftq.protocol.recall import EvictOutcomes, RecallTasks
 from raftq.protocol.replies import Done, Founded, Rejected, Settled, SettledTask
-from raftq.protocol.steps import Recorded
+from raftq.protocol.steps import Recorded, WaitEnded
 from raftq.protocol.topics import Bind, Publish, Unbind
 from raftq.protocol.values import AddToValue, DeleteValues, ReleaseResults, SetResult, SetValue
 from raftq.protocol.versions import ENTRY_VERSION_6
@@ -176,6 +177,8 @@ def _execute_once(
         if isinstance(reply, Rejected) and reply.retry_after_ms:
             return reply  # The caller is asked to retry later, and does so with the same key.
         answers.used_keys.add(key.id, table.lease_now_ms)
+    if isinstance(reply, WaitEnded) and reply.step is not None:
+        return reply  # A retry finds the step itself, which may be large.
     if not isinstance(reply, Granted | Founded | Recorded):
         answer = reply.enqueued() if isinstance(reply, Created) else reply
         answers.remember(key.id, codec.encode(codec.compact(answer)), table.lease_now_ms)
@@ -224,6 +227,8 @@ def execute(table: Table, command: Command) -> AppliedReply:
             return _each(table, waits.suspend, command.items)
         case Signal():
             return waits.signal(table, command)
+        case EndWait():
+            return waits.end_wait(table, command)
         case EndRuns():
             return _each(table, lifecycle.end_run, command.items)
         case RequestCancel():

@@ -32,7 +32,7 @@ from raftq.core.tasks.task import (
 from raftq.protocol import limits
 from raftq.protocol.commands import Lease, ReplayLease, WorkerLease
 from raftq.protocol.replies import LeasedTask
-from raftq.protocol.versions import ENTRY_VERSION_8, ENTRY_VERSION_10
+from raftq.protocol.versions import ENTRY_VERSION_8, ENTRY_VERSION_10, ENTRY_VERSION_WITH_OPEN_WAITS
 
 
 def lease(table: Table, command: Lease, sequences: list[int] | None = None) -> Granted:
@@ -205,6 +205,7 @@ def add_worker_hints(table: Table, leases: Iterable[LeasedTask], *, isolates: bo
     for each in leases:
         force_setattr(each, "keeps_failures", keeps_failures)
         force_setattr(each, "keeps_feeds", keeps_feeds)
+        force_setattr(each, "combines_waits", table.entry_version >= ENTRY_VERSION_WITH_OPEN_WAITS)
         task = table.by_token.get(each.token)
         if task is None:
             continue

@@ -5,6 +5,7 @@ it holds its order key, checked in this order. Its limit key is checked only whe
 leased. A suspended task stays scheduled until its wait ends, and is checked then.
 """
 
+from raftq.core.commands import open_waits
 from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Durable
 from raftq.core.tasks.task import SCHEDULED, Blocked, TaskExtras, TaskRecord, is_suspended
@@ -18,7 +19,7 @@ def place(table: Table, task: TaskRecord, *, at_front: bool = False) -> None:
     With `at_front`, a ready task counts as returned and goes before the others in its line.
     """
     if task.durable is not None and task.not_before_at_ms <= table.wall_now_ms:
-        _time_out(table, task, task.durable)
+        time_out(table, task, task.durable)
     if (blocked_by := _blocked_by(task)) is not None:
         table.put_blocked(task, blocked_by)
         # A task that waits again may be ahead of its retried parent, which would deadlock both.
@@ -36,11 +37,14 @@ def place(table: Table, task: TaskRecord, *, at_front: bool = False) -> None:
     table.set_wait_timer(task)
 
 
-def _time_out(table: Table, task: TaskRecord, durable: Durable) -> None:
+def time_out(table: Table, task: TaskRecord, durable: Durable) -> None:
     """End the wait of a task whose start time has come. One without a timeout starts again."""
-    if (wait := durable.wait) is None:
+    if durable.wait is None:
         return
     table.durable.size_bytes -= durable.size_bytes
+    if durable.open_waits and (timer := durable.next_timer()):
+        open_waits.narrow(table, task, durable, timer)
+    wait = durable.wait
     if wait.has_timeout and not wait.is_backoff:
         kind = StepKind.TIMEOUT if wait.signals or wait.tasks else StepKind.SLEEP
         table.add_step(task, durable.step_of_wait(kind, table.wall_now_ms))

@@ -32,7 +32,7 @@ _FailureChanges: TypeAlias = dict[int, FailedStep | None]
 
 def checkpoint(table: Table, command: Checkpoint) -> Recorded | Rejected:
     """Record a step and enqueue its children. The first value of a name is kept."""
-    task = _leased_task(table, command.token)
+    task = leased_task(table, command.token)
     if isinstance(task, Rejected):
         return task
     known = task.durable or NO_STEPS
@@ -52,7 +52,7 @@ def checkpoint(table: Table, command: Checkpoint) -> Recorded | Rejected:
         return rejection
     if rejection := _size_rejection(table, known, changes, step_bytes, len(note)):
         return rejection
-    if task.durable is not None and not (changes or children):
+    if task.durable is not None and not (changes or children or known.open_waits):
         # Most steps take this path. `changing` would double its cost.
         table.work += 20
         table.add_step(task, step)
@@ -81,7 +81,7 @@ def checkpoint(table: Table, command: Checkpoint) -> Recorded | Rejected:
 
 def record_failures(table: Table, command: RecordFailures) -> Done | Rejected:
     """Record failed steps. Unlike a step's value, they do not restart the count of attempts."""
-    task = _leased_task(table, command.token)
+    task = leased_task(table, command.token)
     if isinstance(task, Rejected):
         return task
     known = task.durable or NO_STEPS
@@ -100,7 +100,7 @@ def record_failures(table: Table, command: RecordFailures) -> Done | Rejected:
     return Done(True, table.index)
 
 
-def _leased_task(table: Table, token: int) -> TaskRecord | Rejected:
+def leased_task(table: Table, token: int) -> TaskRecord | Rejected:
     """Return the task whose steps the holder of a token may record."""
     task = table.by_token.get(token)
     if task is not None and task.state is CANCELLED and task.lease is not None:
@@ -215,5 +215,6 @@ def restart_from(table: Table, task: TaskRecord, name: str) -> None:
         durable.keep_steps(kept)
         durable.drop_failures_from(first)
         durable.escaped_wait, durable.divergence = None, ""
+        durable.open_waits = ()
         durable.restarts += 1
         table.mix(task.sequence, len(durable.steps))

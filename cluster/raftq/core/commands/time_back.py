@@ -85,6 +85,12 @@ def _set_task_back(table: Table, task: TaskRecord, step: _Step) -> None:
     if request is not None and request.by_ms - request.grace_ms > step.to_ms:
         table.set_grace_timer(task, step.moved(request.by_ms))
     start_ms = (step.moved if is_duration else step.kept)(task.not_before_at_ms)
+    if task.durable is not None:
+        for wait in task.durable.open_waits:
+            is_moved = wait.since_ms > step.to_ms and not wait.is_timestamp
+            wait.until_ms = wait.until_ms and (step.moved if is_moved else step.kept)(wait.until_ms)
+            wait.since_ms = step.moved(wait.since_ms)
+        start_ms = task.durable.wake_at_ms(start_ms)
     if task.state is SCHEDULED and start_ms != task.not_before_at_ms:
         table.start_timers.remove(task.not_before_at_ms, task.sequence)
         table.start_timers.add(start_ms, task.sequence)

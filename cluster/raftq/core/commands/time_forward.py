@@ -78,6 +78,12 @@ def _shift_task(table: Table, task: TaskRecord, by_ms: int) -> None:
     if task.durable is not None and (request := task.durable.cancellation) and request.by_ms:
         table.set_grace_timer(task, request.by_ms + by_ms, may_extend=True)
     start_ms = shifted_start(task.not_before_at_ms, is_fixed=is_fixed)
+    if task.durable is not None:
+        for wait in task.durable.open_waits:
+            wait.since_ms += by_ms
+            if wait.until_ms and not (wait.is_timestamp or wait.has_expired(table.wall_now_ms)):
+                wait.until_ms += by_ms
+        start_ms = task.durable.wake_at_ms(start_ms)
     if task.state is SCHEDULED and start_ms != task.not_before_at_ms:
         table.start_timers.remove(task.not_before_at_ms, task.sequence)
         table.start_timers.add(start_ms, task.sequence)

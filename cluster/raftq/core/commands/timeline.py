@@ -5,8 +5,7 @@ from collections.abc import Collection, Sequence
 from raftq.core.state.history_events import Started, Timed
 from raftq.core.state.table import Table
 from raftq.core.tasks.task import TaskRecord, due_since_ms
-from raftq.protocol.commands import WaitItem
-from raftq.protocol.steps import StepDuration
+from raftq.protocol.steps import StepDuration, Wait
 from raftq.protocol.timeline import RunEnded, StepRan
 
 
@@ -26,9 +25,14 @@ def note_lease(table: Table, task: TaskRecord, end: str, wait: str = "") -> None
     note_run(table, task, task.lease.granted_at_ms, task.lease.worker, end, wait)
 
 
-def note_suspension(table: Table, task: TaskRecord, item: WaitItem) -> None:
-    kind = "signal" if item.signals else "join" if item.tasks else "sleep"
-    note_lease(table, task, "backoff" if item.is_backoff else kind, item.name)
+def note_suspension(table: Table, task: TaskRecord, wait: Wait) -> None:
+    kind = "signal" if wait.signals else "join" if wait.tasks else "sleep"
+    note_lease(table, task, "backoff" if wait.is_backoff else kind, wait.name)
+
+
+def note_wait(table: Table, task: TaskRecord, position: int, since_ms: int) -> None:
+    """Report a wait that ends now, and that need not have begun when the latest lease ended."""
+    note_steps(table, task, [(position, table.wall_now_ms - since_ms, 0)], (position,))
 
 
 def note_steps(

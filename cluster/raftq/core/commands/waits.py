@@ -5,7 +5,7 @@ from typing import Final
 from google_crc32c import value as crc32c
 from msgspec import structs
 
-from raftq.core.commands import child_outcomes, readiness, settle, timeline
+from raftq.core.commands import child_outcomes, open_waits, readiness, settle, steps, timeline
 from raftq.core.commands.durable_rules import (
     ALL_FULL,
     NO_STEPS,
@@ -19,7 +19,16 @@ from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Durable, shared
 from raftq.core.tasks.task import LEASED, SCHEDULED, SettledBy, TaskRecord, is_closed, is_final
 from raftq.protocol import limits
-from raftq.protocol.commands import WAITING, ClosingWaitItem, Signal, SuspendItem, WaitItem
+from raftq.protocol.commands import (
+    WAITING,
+    AnyWaitItem,
+    EndWait,
+    OpenWait,
+    Signal,
+    SuspendItem,
+    WaitItem,
+    waits_of,
+)
 from raftq.protocol.errors import (
     Conflict,
     InvalidRequest,
@@ -27,11 +36,22 @@ from raftq.protocol.errors import (
 )
 from raftq.protocol.fields import FINISHED_STATES
 from raftq.protocol.replies import Done, Rejected, SettledTask
-from raftq.protocol.steps import CANCEL_REQUEST, StepKind, UnreadSignal, Wait
+from raftq.protocol.steps import (
+    CANCEL_REQUEST,
+    RecordedStep,
+    StepKind,
+    UnreadSignal,
+    Wait,
+    WaitEnded,
+)
 from raftq.protocol.versions import ENTRY_VERSION_8
 
 _OUTCOME_CHANGES: Final = (*FINISHED_STATES, *WAITING)
 """The states in which a task finishes, or comes back after it has failed."""
+_MALFORMED: Final = Rejected(
+    InvalidRequest.code,
+    "each wait needs its own name and something that can end it, other than the task itself",
+)
 
 
 def suspend(table: Table, item: SuspendItem) -> SettledTask:
@@ -41,69 +61,120 @@ def suspend(table: Table, item: SuspendItem) -> SettledTask:
         return settle.answer_retry(table, task, item.token, SettledBy.REQUEUE)
     if is_being_checked(task):
         return SettledTask(None, InvalidRequest.code)
-    if not isinstance(item, WaitItem):
-        item = WaitItem(*structs.astuple(item))
-    known = task.durable or NO_STEPS
-    is_new = item.is_backoff or known.step(item.name) is None
-    if is_new and (code := _error_code(task, known, item)):
-        return SettledTask(None, code)
+    known, waits = task.durable or NO_STEPS, waits_of(item)
+    if _is_malformed(item):
+        return SettledTask(None, _MALFORMED.code, _MALFORMED.message)
+    wait = open_waits.union(item.name, waits)
+    if isinstance(item, WaitItem) and item.is_backoff:
+        wait = structs.replace(wait, is_backoff=True)
+    is_new = wait.is_backoff or _recorded(known, waits) is None
+    if is_new and (rejection := _rejection(task, wait, waits)):
+        message = rejection.message if isinstance(item, AnyWaitItem) else ""
+        return SettledTask(None, rejection.code, message)
     has_new_rules = table.entry_version >= ENTRY_VERSION_8
-    if is_new and has_new_rules and (deadlock := deadlock_of(table, task, item)):
+    if is_new and has_new_rules and (deadlock := deadlock_of(table, task, waits)):
         return SettledTask(None, Conflict.code, deadlock)
     if is_new:
-        timeline.note_suspension(table, task, item)
+        timeline.note_suspension(table, task, wait)
     else:
         timeline.note_lease(table, task, "requeued")
     settle.release(table, task, SettledBy.REQUEUE)
     if is_new:
-        _start_wait(table, task, item)
+        position = item.position if isinstance(item, WaitItem | AnyWaitItem) else 0
+        _start_wait(table, task, wait, waits, position)
     assert task.durable is not None
     task.durable.is_resuming = has_new_rules
     readiness.place(table, task, at_front=True)
     return settle.answer(table, task, item.token, SettledBy.REQUEUE)
 
 
-def _has_timeout(item: WaitItem) -> bool:
-    return item.timeout_ms is not None or item.until_ms > 0
+def end_wait(table: Table, command: EndWait) -> WaitEnded | Rejected:
+    """End a wait as a suspension would at once, but keep the lease."""
+    task = _MALFORMED if _is_malformed(command) else steps.leased_task(table, command.token)
+    if isinstance(task, Rejected):
+        return task
+    known, waits, position = task.durable or NO_STEPS, command.waits, command.position
+    if (earlier := _recorded(known, waits)) is not None:
+        return WaitEnded(earlier)
+    wait = open_waits.union(command.name, waits)
+    if rejection := _rejection(task, wait, waits):
+        return rejection
+    if _is_outdated(known, command) or not open_waits.would_end(table, known, waits):
+        return WaitEnded(None)
+    timeline.note_wait(table, task, position, table.wall_now_ms)
+    due_at_ms = task.not_before_at_ms
+    _start_wait(table, task, wait, waits, position)
+    assert task.durable is not None and task.not_before_at_ms <= table.wall_now_ms
+    readiness.time_out(table, task, task.durable)
+    task.not_before_at_ms = due_at_ms
+    return WaitEnded(task.durable.steps[-1])
 
 
-def _error_code(task: TaskRecord, known: Durable, item: WaitItem) -> str:
-    """Return the code of the error that rejects a new wait, or an empty string."""
-    if item.is_backoff:  # It records no step, so no limit applies.
-        is_valid = _has_timeout(item) and not (item.signals or item.tasks or item.is_first)
-        return "" if is_valid else InvalidRequest.code
-    unwatched = len(set(item.tasks) - (known.children or {}).keys())
-    rejection = limit_rejection(known, len(item.name), unwatched)
-    if rejection := rejection or note_rejection(known, len(item.note)):
-        return rejection.code
-    is_endless = not (_has_timeout(item) or item.signals or item.tasks)
-    is_mixed = item.signals and item.tasks and not item.is_first
-    if is_endless or is_mixed or task.id in item.tasks:
-        return InvalidRequest.code
-    return ""
+def _is_outdated(known: Durable, command: EndWait) -> bool:
+    """Return whether the run has since used a command's position, or cancelled one of its waits."""
+    at, failures, names = command.position, known.failures or {}, {x.name for x in command.waits}
+    is_used = at in failures or (at > 0 and at in [each.position for each in known.steps])
+    return is_used or any([x.position > at and x.name in names for x in failures.values()])
 
 
-def _start_wait(table: Table, task: TaskRecord, item: WaitItem) -> None:
-    has_timeout = _has_timeout(item)
+def _recorded(known: Durable, waits: list[OpenWait]) -> RecordedStep | None:
+    names = {each.name for each in waits}
+    return next((step for step in known.steps if step.name in names), None)
+
+
+def _is_malformed(item: SuspendItem) -> bool:
+    if not isinstance(item, AnyWaitItem):
+        return False
+    names = {each.name for each in item.waits}
+    has_events = bool(item.timeout_ms is not None or item.until_ms or item.signals or item.tasks)
+    return has_events or item.name not in names or len(names) < len(item.waits)
+
+
+def _rejection(task: TaskRecord, wait: Wait, waits: list[OpenWait]) -> Rejected | None:
+    """Check new waits, whose union is `wait`."""
+    if wait.is_backoff:  # It records no step, so no limit applies.
+        is_valid = wait.has_timeout and not (wait.signals or wait.tasks or wait.is_first)
+        return None if is_valid else _MALFORMED
+    known = task.durable or NO_STEPS
+    unwatched = len(set(wait.tasks) - (known.children or {}).keys())
+    rejection = limit_rejection(known, max([len(each.name) for each in waits]), unwatched)
+    if rejection := rejection or note_rejection(known, sum([len(each.note) for each in waits])):
+        return rejection
+    is_endless = not all([each.has_timeout or each.signals or each.tasks for each in waits])
+    is_mixed = any([each.signals and each.tasks and not each.is_first for each in waits])
+    return _MALFORMED if is_endless or is_mixed or task.id in wait.tasks else None
+
+
+def _start_wait(
+    table: Table, task: TaskRecord, wait: Wait, waits: list[OpenWait], position: int
+) -> None:
+    first = waits[0]
     now_ms, latest_ms = table.wall_now_ms, table.wall_now_ms + limits.DELAY_MS_MAX
-    until_ms = max(now_ms + (item.timeout_ms or 0), item.until_ms) if has_timeout else latest_ms
+    until_ms = max(now_ms + (first.timeout_ms or 0), first.until_ms)
+    until_ms = until_ms if first.has_timeout else latest_ms
     task.not_before_at_ms = min(until_ms, latest_ms)
-    wait = Wait(item.name, item.signals, item.tasks, has_timeout, item.is_first, item.is_backoff)
     with changing(table, task) as durable:
         durable.wait = shared(wait)
-        durable.wait_since_ms = 0 if until_ms == item.until_ms else now_ms
-        table.mix_string(item.name)
-        if item.is_first or item.is_backoff:
+        durable.wait_since_ms = 0 if until_ms == first.until_ms else now_ms
+        table.mix_string(wait.name + "".join((wait.value_types or {}).values()))
+        if wait.is_first or wait.is_backoff:
             durable.has_raced_or_backed_off = True
-            table.mix(item.is_first, item.is_backoff)
-        if not item.is_backoff:
-            task.failures = task.crashes = 0
-            durable.wait_position, durable.wait_note = item.position, item.note
-            if item.signals and (durable.lifecycle or isinstance(item, ClosingWaitItem)):
-                durable.note_signal_wait(item.name, is_closing=isinstance(item, ClosingWaitItem))
-                table.mix(isinstance(item, ClosingWaitItem))
-            child_outcomes.watch(table, task, durable, item.tasks, is_first=item.is_first)
-            _end_wait_if_satisfied(table, task, durable)
+            table.mix(wait.is_first, wait.is_backoff)
+        if wait.is_backoff:
+            return
+        task.failures = task.crashes = 0
+        durable.wait_position = position
+        if len(waits) > 1 or wait.name in [each.name for each in durable.open_waits]:
+            open_waits.start(table, durable, waits)
+            task.not_before_at_ms = durable.wake_at_ms(latest_ms)
+        else:
+            durable.wait_note = first.note
+            if wait.signals and (durable.lifecycle or first.is_closing):
+                durable.note_signal_wait(wait.name, is_closing=first.is_closing)
+                table.mix(first.is_closing)
+        for each in waits:
+            child_outcomes.watch(table, task, durable, each.tasks, is_first=each.is_first)
+        _end_wait_if_satisfied(table, task, durable)
 
 
 def signal(table: Table, command: Signal) -> Done | Rejected:
@@ -179,17 +250,21 @@ def _notify(table: Table, task: TaskRecord, child_id: bytes) -> None:
 
 def _is_satisfied(table: Table, task: TaskRecord, durable: Durable) -> bool:
     """Return whether the outcomes of tasks end the current wait."""
-    wait = durable.wait
-    if wait is None or not wait.tasks:
-        return False
-    if not wait.is_first:
-        return child_outcomes.have_finished(table, task, durable, wait.tasks)
-    table.work += len(wait.tasks) // 20
-    return any((durable.children or {})[each] is not None for each in wait.tasks)
+    if durable.open_waits and durable.awaited():
+        return open_waits.winner(table, task, durable) is not None
+    return durable.wait is not None and child_outcomes.satisfy(table, task, durable, durable.wait)
 
 
 def _end_wait_if_satisfied(table: Table, task: TaskRecord, durable: Durable) -> None:
     """Record what ends the wait of a task without a place, if it has happened."""
+    if durable.open_waits and durable.awaited():
+        won, is_timer = open_waits.winner(table, task, durable) or (None, False)
+        if won is None:
+            return
+        open_waits.narrow(table, task, durable, won)
+        if is_timer:  # The caller places the task, which records the timeout.
+            task.not_before_at_ms = table.wall_now_ms
+            return
     wait, now_ms = durable.wait, table.wall_now_ms
     assert wait is not None
     at = next((at for at, each in enumerate(durable.signals) if each.name in wait.signals), None)
@@ -204,7 +279,7 @@ def _end_wait_if_satisfied(table: Table, task: TaskRecord, durable: Durable) -> 
     elif at is not None and found is not None:
         durable.take_signal(at)
         step = durable.step_of_wait(StepKind.SIGNAL, now_ms, found.value, found.name)
-    elif _is_satisfied(table, task, durable):
+    elif child_outcomes.satisfy(table, task, durable, wait):
         child_outcomes.mark_read(table, task, durable, wait.tasks, wait.name)
         step = durable.step_of_wait(StepKind.TASKS, now_ms)
     else:
@@ -220,13 +295,10 @@ def _winning_task(durable: Durable, wait: Wait, signal: UnreadSignal | None) -> 
     Outcomes are copied at the end of an entry, so a signal of the same entry wins. Among the tasks
     of one entry, the order of the wait's list decides.
     """
-
-    def moment(task_id: bytes) -> tuple[int, int]:
-        arrival = durable.arrival(task_id)
-        return (0, 0) if arrival is None else (arrival.at_ms, arrival.index)
-
     finished = [each for each in wait.tasks if (durable.children or {})[each] is not None]
-    first = min(finished, key=moment, default=None)
-    if first is None or (signal is not None and (signal.at_ms, signal.index) <= moment(first)):
+    first = min(finished, key=durable.moment, default=None)
+    if first is None or (
+        signal is not None and (signal.at_ms, signal.index) <= durable.moment(first)
+    ):
         return None
     return first

@@ -10,17 +10,23 @@ from uuid import UUID
 
 from raftq.core.state.table import Table
 from raftq.core.tasks.task import TaskRecord
-from raftq.protocol.commands import WAITING, WaitItem
+from raftq.protocol.commands import WAITING, OpenWait
 
 _LINKS_MAX: Final = 50_000
 """The links that one search follows. Beyond them, the wait is accepted."""
 
 
-def deadlock_of(table: Table, task: TaskRecord, item: WaitItem) -> str:
-    """Return why nothing but its timeout could end a new wait, or an empty string."""
-    if item.signals:
+def deadlock_of(table: Table, task: TaskRecord, waits: Sequence[OpenWait]) -> str:
+    """Return why nothing but a timeout could end any of some new waits, or an empty string."""
+    if any([wait.signals or not wait.tasks for wait in waits]):
         return ""
-    search, reason = _Search(table, task), ""
+    search = _Search(table, task)
+    reasons = [_reason(search, task, wait) for wait in waits]
+    return reasons[0] if all(reasons) else ""
+
+
+def _reason(search: "_Search", task: TaskRecord, item: OpenWait) -> str:
+    reason = ""
     for task_id in item.tasks:
         arrival = None if task.durable is None else task.durable.arrival(task_id)
         is_fixed = arrival is not None and bool(arrival.read_by)
@@ -65,7 +71,7 @@ class _Search:
         durable, extras = task.durable, task.extras
         if durable is not None and (wait := durable.wait) is not None:
             has_alternative = wait.is_first and len(wait.tasks) + len(wait.signals) > 1
-            if not (wait.has_timeout or has_alternative):
+            if not (wait.has_timeout or has_alternative or len(durable.awaited()) > 1):
                 unfinished = [x for x in wait.tasks if (durable.children or {})[x] is None]
                 yield from ((each, "") for each in self._sequences(unfinished))
         if extras is None:

@@ -22,6 +22,7 @@ from raftq.core.tasks.task import (
     state_of,
 )
 from raftq.protocol import limits
+from raftq.protocol.commands import OpenWait
 from raftq.protocol.fields import FINISHED_STATES, TaskState
 from raftq.protocol.replies import Cause, Reason
 from raftq.protocol.requeue_reason import from_progress
@@ -41,6 +42,11 @@ def reasons(table: Table, task: TaskRecord) -> list[Reason]:
     if task.durable is not None and (request := task.durable.cancellation) and request.by_ms:
         left_ms = max(request.by_ms - table.wall_now_ms, 0)
         text = f"it was asked to clean up, and its grace period ends in {left_ms // 1_000} s"
+        if not request.is_delivered and (wait := task.durable.wait) and wait.is_backoff:
+            text += (
+                f"; the request is not delivered until the tries of the step {wait.name!r} end, "
+                "and no clean-up runs if the grace period ends first"
+            )
         found.append(Reason("cancel_requested", text, {"cancel_by_ms": request.by_ms}))
     if task.durable is not None and (divergence := task.durable.divergence):
         text = f"a replay diverged from its recorded steps: {divergence}"
@@ -49,8 +55,13 @@ def reasons(table: Table, task: TaskRecord) -> list[Reason]:
 
 
 def _state_reasons(table: Table, task: TaskRecord) -> list[Reason]:
-    if task.durable is not None and task.durable.wait is not None:
-        return [_suspended(task, task.durable, task.durable.wait)]
+    if (durable := task.durable) is not None and durable.wait is not None:
+        waits = durable.awaited()
+        found = [_suspended(durable, wait, x.until_ms or 0) for x, wait in waits[:_SHOWN_MAX]]
+        if len(waits) > 1:
+            text = f"it continues when any of its {len(waits)} open waits ends"
+            found.append(Reason("open_waits", text, {"waits": len(waits)}))
+        return found or [_suspended(durable, durable.wait, task.not_before_at_ms)]
     if task.state is SCHEDULED:
         return [_not_before(task), *_unreadable(task)]
     if task.state is LEASED:
@@ -98,7 +109,7 @@ def finished_reason(
     return Reason("over", text, {**details, "cause": cause_id})
 
 
-def _suspended(task: TaskRecord, durable: Durable, wait: Wait) -> Reason:
+def _suspended(durable: Durable, wait: Wait | OpenWait, until_ms: int) -> Reason:
     details: dict[str, int | str | list[str]] = {"step": wait.name}
     signals = f"the signal {' or '.join(map(repr, wait.signals))}"
     unfinished = [each for each in wait.tasks if (durable.children or {})[each] is None]
@@ -106,7 +117,7 @@ def _suspended(task: TaskRecord, durable: Durable, wait: Wait) -> Reason:
         details["signals"] = list(wait.signals)
     if wait.tasks:
         details["tasks"] = [str(UUID(bytes=each)) for each in unfinished[:_SHOWN_MAX]]
-    if wait.is_backoff:
+    if isinstance(wait, Wait) and wait.is_backoff:
         rule, text = "backoff", f"it waits for the next try of the step {wait.name!r}"
     elif wait.is_first and wait.tasks:
         tasks = f"any of {len(wait.tasks)} tasks" if len(wait.tasks) > 1 else "1 task"
@@ -120,11 +131,11 @@ def _suspended(task: TaskRecord, durable: Durable, wait: Wait) -> Reason:
         rule, text = "sleep", f"it sleeps in the step {wait.name!r}"
     if not wait.has_timeout:
         return Reason(rule, f"{text}, without a timeout", details)
-    until = _EPOCH + timedelta(milliseconds=min(task.not_before_at_ms, _LATEST_MS))
+    until = _EPOCH + timedelta(milliseconds=min(until_ms, _LATEST_MS))
     text += f" until {until:%Y-%m-%d %H:%M:%S} UTC"
-    if wait.is_backoff and (failure := _last_failure(durable, wait.name)):
+    if rule == "backoff" and (failure := _last_failure(durable, wait.name)):
         text += f"; the last error was: {failure.error.partition(chr(10))[0]}"
-    return Reason(rule, text, {**details, "until_ms": task.not_before_at_ms})
+    return Reason(rule, text, {**details, "until_ms": until_ms})
 
 
 def _last_failure(durable: Durable, name: str) -> FailedStep | None:

@@ -26,8 +26,12 @@ DurableRow: TypeAlias = tuple[
 
 
 def as_stored(durable: Durable) -> Durable:
-    """Return what is encoded like `durable`, but without the field of format 11 if it is unused."""
-    return durable if durable.lifecycle else cast(Durable, structs.astuple(durable)[:-1])
+    """Return what is encoded like `durable`, without the unused fields of formats 11 and 12."""
+    steps, wait, *rest = structs.astuple(durable)
+    if wait is not None and wait.value_types is None:
+        wait = structs.astuple(wait)[:-1]
+    end = None if durable.open_waits else -1 if durable.lifecycle else -2
+    return cast(Durable, (steps, wait, *rest[:end]))
 
 
 def durable_row(durable: Durable) -> DurableRow:

@@ -307,9 +307,14 @@ def _check_durable(table: Table, tasks: list[TaskRecord]) -> None:
             assert task.state is SCHEDULED, "a task waits and is not suspended"
             assert all(x.name not in wait.signals for x in durable.signals), "a signal was missed"
             children = durable.children or {}
-            unfinished = [children[x] is None for x in wait.tasks]
-            is_waiting = all(unfinished) if wait.is_first else any(unfinished)
-            assert is_waiting or not wait.tasks, "a missed wake-up"
+            for part in [each for _, each in durable.awaited()] or [wait]:
+                unfinished = [children[x] is None for x in part.tasks]
+                is_waiting = all(unfinished) if part.is_first else any(unfinished)
+                assert is_waiting or not part.tasks, "a missed wake-up"
+        names = {x.name for x in durable.open_waits} - {x.name for x in durable.steps}
+        assert len(names) == len(durable.open_waits), "an open wait is repeated or has ended"
+        assert wait or not durable.awaited(), "a task that is not suspended awaits something"
+        assert durable.wake_at_ms(task.not_before_at_ms) == task.not_before_at_ms, "a missed timer"
     requests = [task.durable.cancellation for task in tasks if task.durable is not None]
     graces = sum(1 for request in requests if request is not None and request.by_ms)
     assert table.grace_timers.live == graces, "a grace period has no timer"

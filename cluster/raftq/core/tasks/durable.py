@@ -11,6 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from raftq.protocol import limits
+from raftq.protocol.commands import OpenWait
 from raftq.protocol.fields import TaskState
 from raftq.protocol.steps import (
     ChildOutcome,
@@ -57,6 +58,30 @@ class Lifecycle(Struct, array_like=True, gc=False):
     cancellation: Cancellation | None = None
 
 
+class StartedWait(Struct, array_like=True, gc=False):
+    """A wait that was open together with others. It stays until a record has its name."""
+
+    name: str
+    since_ms: int
+    index: int
+    """The log index at which it began."""
+    until_ms: int | None
+    is_timestamp: bool
+    wait: OpenWait | None
+    """None unless the task is suspended at it."""
+
+    def has_expired(self, at_ms: int) -> bool:
+        return self.until_ms is not None and self.until_ms <= at_ms
+
+    @property
+    def size_bytes(self) -> int:
+        size_bytes = 2 * ITEM_BYTES + len(self.name)
+        if (wait := self.wait) is not None:
+            size_bytes += ITEM_BYTES * (2 + len(wait.signals) + len(wait.tasks) // 2)
+            size_bytes += len(wait.note) + len(wait.value_type)
+        return size_bytes
+
+
 class Durable(Struct, array_like=True, gc=False, eq=False):
     """The durable state of one task. Tuples keep a sleeping task small."""
 
@@ -80,7 +105,7 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
     note_bytes: int = 0
     """The size of the failures and of the notes of the steps."""
     has_raced_or_backed_off: bool = False
-    """Whether the task has used a wait with `is_first` or `is_backoff`."""
+    """Whether the task has used several open waits, `is_first` or `is_backoff`."""
     escaped_wait: str | None = None
     """The wait whose error ended the latest attempt."""
     divergence: str = ""
@@ -91,6 +116,22 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
     is_resuming: bool = False
     """Whether the next lease continues after a wait, so that it spends no rate token."""
     lifecycle: Lifecycle | None = None
+    open_waits: tuple[StartedWait, ...] = ()
+
+    def awaited(self) -> list[tuple[StartedWait, OpenWait]]:
+        """Return the waits whose union is `wait`. The list is empty for an ordinary wait."""
+        return [(each, each.wait) for each in self.open_waits if each.wait is not None]
+
+    def next_timer(self) -> StartedWait | None:
+        timers = [each for each, wait in self.awaited() if wait.has_timeout]
+        return min(timers, key=lambda each: each.until_ms or 0, default=None)
+
+    def wake_at_ms(self, default_ms: int) -> int:
+        timer = self.next_timer() if self.open_waits else None
+        return default_ms if timer is None else timer.until_ms or 0
+
+    def _drop_open_wait(self, name: str) -> None:
+        self.open_waits = tuple([each for each in self.open_waits if each.name != name])
 
     def step(self, name: str) -> RecordedStep | None:
         for each in self.steps:
@@ -107,6 +148,8 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
         result_bytes = self.result_bytes + self.pinned_bytes
         if self.lifecycle is not None:
             items, result_bytes = items + 1, result_bytes + len(self.lifecycle.payload)
+        if self.open_waits:
+            note_bytes += sum([each.size_bytes for each in self.open_waits])
         return ITEM_BYTES * items + self.step_bytes + result_bytes + signal_bytes + note_bytes
 
     @property
@@ -146,6 +189,8 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
         self.steps += (step,)
         self.step_bytes += bytes_of(step)
         self.note_bytes += len(step.note)
+        if self.open_waits:
+            self._drop_open_wait(step.name)
 
     def keep_steps(self, steps: Iterable[RecordedStep]) -> None:
         self.note_bytes -= sum([len(each.note) for each in self.steps])
@@ -165,6 +210,8 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
         if (earlier := failures.pop(position, None)) is not None:
             self.note_bytes -= failure_bytes(earlier)
             self.replayed_failures -= earlier.is_replayed
+        elif failure is not None and self.open_waits:
+            self._drop_open_wait(failure.name)
         if failure is not None:
             failures[position] = failure
             self.note_bytes += failure_bytes(failure)
@@ -185,6 +232,8 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
 
     def clear_wait(self) -> None:
         self.wait, self.wait_position, self.wait_note = None, 0, b""
+        for each in self.open_waits:
+            each.wait = None
 
     def set_child(self, task_id: bytes, outcome: ChildOutcome | None) -> None:
         if self.children is None:
@@ -200,6 +249,10 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
 
     def arrival(self, task_id: bytes) -> Arrival | None:
         return None if self.arrivals is None else self.arrivals.get(task_id)
+
+    def moment(self, task_id: bytes) -> tuple[int, int]:
+        arrival = self.arrival(task_id)
+        return (0, 0) if arrival is None else (arrival.at_ms, arrival.index)
 
     def set_arrival(self, task_id: bytes, arrival: Arrival | None) -> None:
         if arrival is not None:
@@ -226,14 +279,21 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
 
 def shared(wait: Wait) -> Wait:
     """Return an equal wait that other tasks may use too, which saves 200 bytes for each one."""
-    if wait.tasks or wait.is_first:
+    if wait.tasks or wait.is_first or len(wait.signals) > limits.SIGNALS_PER_WAIT_MAX:
         return wait
-    return _shared(wait.name, tuple(wait.signals), wait.has_timeout, wait.is_backoff)
+    types = tuple((wait.value_types or {}).items())
+    return _shared(wait.name, tuple(wait.signals), wait.has_timeout, wait.is_backoff, *types)
 
 
 @lru_cache(maxsize=1_024)
-def _shared(name: str, signals: tuple[str, ...], has_timeout: bool, is_backoff: bool) -> Wait:
-    return Wait(name, list(signals), [], has_timeout, is_backoff=is_backoff)
+def _shared(
+    name: str,
+    signals: tuple[str, ...],
+    has_timeout: bool,
+    is_backoff: bool,
+    *types: tuple[str, str],
+) -> Wait:
+    return Wait(name, list(signals), [], has_timeout, False, is_backoff, dict(types) or None)
 
 
 def bytes_of(step: RecordedStep) -> int:

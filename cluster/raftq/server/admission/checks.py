@@ -11,6 +11,7 @@ from raftq.protocol import limits
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import (
     Ack,
+    AnyWaitItem,
     Checkpoint,
     ControlCommand,
     Edit,
@@ -43,7 +44,7 @@ from raftq.protocol.errors import (
 from raftq.protocol.feeds import Emit
 from raftq.protocol.fields import TERMINAL_STATES
 from raftq.protocol.groups import SpreadQueue
-from raftq.protocol.operations import LOGGED, calls_with
+from raftq.protocol.operations import LOGGED, OPEN_WAITS, calls_with
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.replies import Enqueued, EnqueuedTask
 from raftq.protocol.topics import Bind, Binding, Copy, Publish, Published, copy_for, matches
@@ -186,6 +187,8 @@ def _gates_of_fields(command: ClientCommand) -> Iterator[VersionGate]:
         yield VersionGate(4, "choosing tasks by name")
     if isinstance(command, Sweep) and (criteria := command.filter.newest_criteria):
         yield VersionGate(10, f"choosing tasks by {criteria[0]}")
+    if isinstance(command, EndRuns) and any(isinstance(x, AnyWaitItem) for x in command.items):
+        yield OPEN_WAITS
     # Tasks are batched with those of other callers, so they fail instead of being retried.
     if any(options.name is not None for options in _options(command)):
         yield VersionGate(4, "naming a task")

@@ -22,6 +22,7 @@ from raftq.protocol.commands import (
     Confirm,
     Edit,
     EndRuns,
+    EndWait,
     Enqueue,
     EnqueueParts,
     RecordStep,
@@ -30,8 +31,10 @@ from raftq.protocol.commands import (
     SignalWithStart,
     StartWaits,
     Suspend,
+    SuspendItem,
     TimedStep,
     new_tasks,
+    waits_of,
 )
 from raftq.protocol.errors import (
     CommitTimeout,
@@ -60,15 +63,14 @@ Propose: TypeAlias = Callable[
     [ClientCommand, float, IdempotencyKey | None], "asyncio.Future[Reply]"
 ]
 _ByIds: TypeAlias = Cancel | RequestCancel | Confirm | Edit
+_WithWaits: TypeAlias = Suspend | StartWaits | EndRuns | EndWait
 
 _RECALL_SECONDS: Final = limits.RECALL_MS / 2_000
 """A recall must end well before the first tasks that it holds are released."""
 _WITH_PARENTS: Final = frozenset(
     {Enqueue, EnqueueParts, SignalWithStart, Publish, Checkpoint, RecordStep, TimedStep}
 )
-_WITH_IDS: Final = (
-    calls_with(Routing.TASK, Routing.TASKS) | _WITH_PARENTS | {Ack, EndRuns, Suspend, StartWaits}
-)
+_WITH_IDS: Final = calls_with(Routing.TASK, Routing.TASKS) | _WITH_PARENTS | {Ack}
 _ACTIONS: Final[dict[type, str]] = {Signal: "receive a signal", RetryTask: "be retried"}
 _NOT_READY: Final = SettledTask(None, NotReady.code)
 
@@ -103,10 +105,15 @@ class EvictedTasks:
         self, command: ClientCommand, deadline: float, key: IdempotencyKey | None
     ) -> "asyncio.Future[Reply]":
         """Propose a command. Only one that meets an unknown task costs an asyncio task."""
-        if type(command) not in _WITH_IDS:
-            return self._propose(command, deadline, key)
-        if isinstance(command, Suspend | StartWaits):
+        if type(command) in _WITH_IDS:
+            return self._propose_with_ids(command, deadline, key)
+        if isinstance(command, _WithWaits):
             return self._propose_waits(command, deadline, key)
+        return self._propose(command, deadline, key)
+
+    def _propose_with_ids(
+        self, command: ClientCommand, deadline: float, key: IdempotencyKey | None
+    ) -> "asyncio.Future[Reply]":
         proposed: asyncio.Future[Reply]
         try:
             proposed = self._propose(command, deadline, key)
@@ -123,19 +130,24 @@ class EvictedTasks:
         return _unless_unknown(proposed, lambda: self._correct(command, deadline, key, proposed))
 
     def _propose_waits(
-        self, command: Suspend | StartWaits, deadline: float, key: IdempotencyKey | None
+        self, command: _WithWaits, deadline: float, key: IdempotencyKey | None
     ) -> "asyncio.Future[Reply]":
         """Recall first, because a wait is not rejected: it treats an unknown task as finished."""
         machine = self._replica.machine
-        awaited = [x for y in command.items if y.tasks for x in machine.unwatched(y.token, y.tasks)]
+        propose = self._propose_with_ids if isinstance(command, EndRuns) else self._propose
+        items = [command] if isinstance(command, EndWait) else command.items
+        waits = [
+            (x.token, y.tasks) for x in items if isinstance(x, SuspendItem) for y in waits_of(x)
+        ]
+        awaited = [x for token, ids in waits if ids for x in machine.unwatched(token, ids)]
         can_recall = machine.entry_version >= ENTRY_VERSION_9
         # The entry of the wait could itself evict a finished task that is still in memory.
         if not can_recall or all(x and not is_final(x) for x in map(machine.record_of, awaited)):
-            return self._propose(command, deadline, key)
+            return propose(command, deadline, key)
 
         async def recall_and_propose() -> Reply:
             await self._recall(list(dict.fromkeys(awaited)), deadline)
-            return await self._propose(command, deadline, key)
+            return await propose(command, deadline, key)
 
         return self._loop.create_task(recall_and_propose())
 

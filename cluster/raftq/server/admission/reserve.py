@@ -23,6 +23,7 @@ from raftq.protocol.commands import (
     Checkpoint,
     Edit,
     EndRuns,
+    EndWait,
     Extend,
     Fail,
     RecordFailures,
@@ -279,7 +280,7 @@ def _stored_bytes(item: AckItem | RunEnd | SuspendItem) -> int:
 
 def _step_bytes(command: StepCommand) -> int:
     """Return the same for a step, its children and its failures."""
-    size_bytes = 0
+    size_bytes = _stored_bytes(command) if isinstance(command, EndWait) else 0
     if isinstance(command, RecordStep | RecordFailures):
         size_bytes = sum(map(failure_bytes, command.failures))
     if isinstance(command, RecordStep):

@@ -117,7 +117,7 @@ class _ScopeCheck:
                 return structs.replace(call, items=[self._item(item) for item in call.items])
             case commands.Cancel() | commands.Confirm():
                 return structs.replace(call, ids=[self._task(id) for id in call.ids])
-            case commands.Checkpoint() | commands.RecordFailures():
+            case commands.Checkpoint() | commands.RecordFailures() | commands.EndWait():
                 scoped: Call = self._item(call)
                 return scoped
             case FeedsCall():
@@ -172,6 +172,9 @@ class _ScopeCheck:
             item = structs.replace(item, token=_NEVER_GRANTED)
         if isinstance(item, _WITH_FOLLOW_UPS) and item.follow_ups:
             return structs.replace(item, follow_ups=[self._part(part) for part in item.follow_ups])
+        if isinstance(item, commands.AnyWaitItem):
+            waits = [structs.replace(x, tasks=[*map(self._task, x.tasks)]) for x in item.waits]
+            return structs.replace(item, waits=waits)
         if isinstance(item, commands.SuspendItem) and item.tasks:
             return structs.replace(item, tasks=[self._task(id) for id in item.tasks])
         return item

@@ -1,0 +1,122 @@
+"""Several open waits of one task. See docs/decisions/0070-several-open-waits.md.
+
+While the task is suspended, `Durable.wait` is their union. The first event narrows it to the wait
+that has won, which then ends by the rules of a single wait.
+"""
+
+from collections.abc import Sequence
+
+from google_crc32c import value as crc32c
+
+from raftq.core.commands import child_outcomes, timeline
+from raftq.core.state.table import Table
+from raftq.core.tasks.durable import Durable, StartedWait
+from raftq.core.tasks.task import TaskRecord
+from raftq.protocol import limits
+from raftq.protocol.commands import OpenWait
+from raftq.protocol.fields import FINISHED_STATES
+from raftq.protocol.steps import Wait
+
+
+def union(name: str, waits: Sequence[OpenWait]) -> Wait:
+    signals, tasks = waits[0].signals, waits[0].tasks
+    if len(waits) > 1:
+        signals = list(dict.fromkeys([x for wait in waits for x in wait.signals]))
+        tasks = list(dict.fromkeys([x for wait in waits for x in wait.tasks]))
+    has_timeout = any([wait.has_timeout for wait in waits])
+    is_first = all([wait.is_first for wait in [x for x in waits if x.tasks] or waits])
+    # The first wait that lists a signal receives it.
+    types = {x: wait.value_type for wait in reversed(waits) for x in wait.signals}
+    value_types = {signal: text for signal, text in sorted(types.items()) if text}
+    return Wait(name, signals, tasks, has_timeout, is_first, value_types=value_types or None)
+
+
+def started(table: Table, known: Durable, waits: Sequence[OpenWait]) -> list[StartedWait]:
+    """Return waits with their timers. A wait that was open before continues its earlier one."""
+    now_ms, kept = table.wall_now_ms, {each.name: each for each in known.open_waits}
+    result: list[StartedWait] = []
+    for wait in waits:
+        old = kept.get(wait.name)
+        if old is not None and (old.until_ms is not None) is wait.has_timeout:
+            timer = (old.since_ms, old.index, old.until_ms, old.is_timestamp)
+        else:
+            until_ms = max(now_ms + (wait.timeout_ms or 0), wait.until_ms)
+            end_ms = min(until_ms, now_ms + limits.DELAY_MS_MAX) if wait.has_timeout else None
+            timer = (now_ms, table.index, end_ms, until_ms == wait.until_ms)
+        result.append(StartedWait(wait.name, *timer, wait))
+    return result
+
+
+def start(table: Table, durable: Durable, waits: Sequence[OpenWait]) -> None:
+    names, kept = {x.name for x in waits}, {x.name for x in durable.open_waits}
+    # A listener that was open when the task closed reopens it only if nothing else can wake it.
+    if all([x.signals for x in waits]) or any([x.signals and x.name not in kept for x in waits]):
+        durable.note_signal_wait("", is_closing=False)
+    others = [each for each in durable.open_waits if each.name not in names]
+    durable.open_waits = (*others, *started(table, durable, waits))[-limits.STEPS_MAX :]
+    durable.has_raced_or_backed_off = True
+    table.work += 10 * len(waits)
+    for each, wait in durable.awaited():
+        table.mix(each.until_ms or 0, wait.is_closing, crc32c(wait.name.encode() + wait.note))
+
+
+def would_end(table: Table, known: Durable, waits: Sequence[OpenWait]) -> bool:
+    """Return whether one of some waits would end as soon as it starts. This changes nothing."""
+
+    def has_finished(task_id: bytes) -> bool:
+        table.work += 1
+        if (known.children or {}).get(task_id, True) is None:
+            return False
+        child, arrival = table.tasks.get_by_id(task_id), known.arrival(task_id)
+        return child is None or child.state in FINISHED_STATES or bool(arrival and arrival.read_by)
+
+    unread = {each.name for each in known.signals}
+    return (
+        any(not unread.isdisjoint(wait.signals) for wait in waits)
+        or (known.cancellation is not None and not known.cancellation.is_delivered)
+        or any(each.has_expired(table.wall_now_ms) for each in started(table, known, waits))
+        or any(x.tasks and (any if x.is_first else all)(map(has_finished, x.tasks)) for x in waits)
+    )
+
+
+def winner(table: Table, task: TaskRecord, durable: Durable) -> tuple[StartedWait, bool] | None:
+    """Return the wait whose event came first, and whether that event is its timer."""
+    assert durable.wait is not None
+    awaited, names = durable.awaited(), set(durable.wait.signals)
+    table.work += len(awaited)
+    request = durable.cancellation
+    is_cancelling = request is not None and not request.is_delivered
+    unread = durable.signals[: request.signals_before if request and is_cancelling else None]
+    signal = next((each for each in unread if each.name in names), None)
+    if is_cancelling and signal is None:
+        return next(each for each, _ in awaited if each.name == durable.wait.name), False
+    # Joins are checked before races, because they may find that a failed task has been retried.
+    checked = [] if is_cancelling else sorted([x for _, x in awaited], key=lambda x: x.is_first)
+    satisfied = {x.name for x in checked if child_outcomes.satisfy(table, task, durable, x)}
+    events: list[tuple[tuple[int, int], StartedWait]] = []
+    for each, wait in awaited:
+        if signal is not None and signal.name in wait.signals:
+            events.append(((signal.at_ms, signal.index), each))
+        if wait.name in satisfied:
+            moments = [durable.moment(x) for x in wait.tasks if (durable.children or {})[x]]
+            events.append((min(moments) if wait.is_first else max(moments), each))
+    no_event = ((table.wall_now_ms, table.index + 1), None)
+    (at_ms, index), first = min(events, key=lambda event: event[0]) if events else no_event
+    at_ms = min(at_ms, table.wall_now_ms)
+    # A timer never beats an event that preceded its start, or closes a task that has a signal.
+    timers = [x for x, wait in awaited if x.index < index and not (wait.is_closing and signal)]
+    if expired := [each for each in timers if each.has_expired(at_ms)]:
+        return min(expired, key=lambda each: each.until_ms or 0), True
+    return None if first is None else (first, False)
+
+
+def narrow(table: Table, task: TaskRecord, durable: Durable, won: StartedWait) -> None:
+    """Make one of the open waits the task's only wait, which the caller then ends."""
+    assert won.wait is not None
+    wait = won.wait
+    for each in durable.open_waits:
+        each.wait = None
+    durable.wait, durable.wait_note = union(won.name, [wait]), wait.note
+    if wait.is_closing and wait.signals:
+        durable.note_signal_wait(won.name, is_closing=True)
+    timeline.note_wait(table, task, durable.wait_position, won.since_ms)
