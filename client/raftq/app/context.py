@@ -17,6 +17,7 @@ from msgspec import Struct
 from raftq._aliases import released_names
 from raftq.app.durable import children, emitting, rounds, spawns, waits
 from raftq.app.durable.attempt import Attempt
+from raftq.app.durable.boundary import Boundary
 from raftq.app.durable.drivers import StepDriver, run_blocking
 from raftq.app.durable.journal import DurableRun, StepJournal
 from raftq.app.durable.operation import DurableOperation
@@ -286,11 +287,13 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
 
         Raises:
             InvalidStep: The name is used twice, the value cannot be stored, a limit is exceeded,
-                or the replay of an `@app.durable` task has diverged.
-            UnreadableResult: The recorded value does not match the return annotation.
+                or the replay has diverged. It stops an `@app.durable` task even if that catches it.
+            UnreadableResult: The recorded value does not match the return annotation. The same
+                applies.
         """
-        call = StepCall.of(*self._blocking, name, (function, args, kwargs), NO_OPTIONS)
-        return cast(R, call.value(run_blocking(call.run())))
+        with Boundary(self._journal):
+            call = StepCall.of(*self._blocking, name, (function, args, kwargs), NO_OPTIONS)
+            return cast(R, call.value(run_blocking(call.run())))
 
     @overload
     async def astep(
@@ -304,8 +307,9 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         self, name: str, function: Callable[..., object], /, *args: Any, **kwargs: Any
     ) -> Any:
         """Async version of `step`. A plain `def` runs in a thread. Steps may run concurrently."""
-        call = StepCall.of(*self._async, name, (function, args, kwargs), NO_OPTIONS)
-        return call.value(await call.run())
+        with Boundary(self._journal):
+            call = StepCall.of(*self._async, name, (function, args, kwargs), NO_OPTIONS)
+            return call.value(await call.run())
 
     def options(
         self,
@@ -349,9 +353,10 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         Raises:
             InvalidStep: A value is invalid, or an option about retries lacks `max_attempts`.
         """
-        journal, default = self._journal, self._app.backoff
-        policy = StepPolicy.of(max_attempts, backoff, timeout, retry_for, fail_on, default)
-        return StepOptions(journal, policy)
+        with Boundary(self._journal):
+            journal, default = self._journal, self._app.backoff
+            policy = StepPolicy.of(max_attempts, backoff, timeout, retry_for, fail_on, default)
+            return StepOptions(journal, policy)
 
     @property
     def idempotency_key(self) -> str:
@@ -388,11 +393,13 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         Raises:
             InvalidStep: The name is used twice, a step is running, or a limit is exceeded.
         """
-        run_blocking(waits.sleep(*self._blocking, name, duration))
+        with Boundary(self._journal):
+            run_blocking(waits.sleep(*self._blocking, name, duration))
 
     async def asleep(self, name: str, duration: Duration | datetime) -> None:
         """Async version of `sleep`. It first lets the task's running steps finish."""
-        await waits.sleep(*self._async, name, duration)
+        with Boundary(self._journal):
+            await waits.sleep(*self._async, name, duration)
 
     @overload
     def wait_signal(
@@ -447,9 +454,13 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         Raises:
             WaitTimeout: No signal arrived in time.
             UnreadableResult: The value does not match `type`. The next wait gets the next signal.
+                If this ends the attempt, the retry takes a correct signal in its place.
             InvalidStep: A step is running, or a limit is exceeded.
         """
-        return run_blocking(waits.for_signal(*self._blocking, names, step, timeout, type, close))
+        with Boundary(self._journal):
+            return run_blocking(
+                waits.for_signal(*self._blocking, names, step, timeout, type, close)
+            )
 
     @overload
     async def await_signal(
@@ -478,7 +489,8 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         close: bool = False,
     ) -> ReceivedSignal[Any]:
         """Async version of `wait_signal`. It first lets the task's running steps finish."""
-        return await waits.for_signal(*self._async, names, step, timeout, type, close)
+        with Boundary(self._journal):
+            return await waits.for_signal(*self._async, names, step, timeout, type, close)
 
     def again(self, *args: Any, **kwargs: Any) -> Any:
         """Continue this task in a new round with other arguments. Return the value of this call.
@@ -500,7 +512,8 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             InvalidStep: It is called inside a step. The task also ends with this error if it does
                 not return the value, or if the arguments exceed 1 MiB.
         """
-        return rounds.again(self._journal, args, kwargs)
+        with Boundary(self._journal):
+            return rounds.again(self._journal, args, kwargs)
 
     def spawn(self, name: str, work: "FollowUp[J]") -> J:
         """Start child tasks exactly once, as a step. Later runs of this task get the same jobs.
@@ -530,13 +543,15 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             KeyTaken: Another unfinished task has a child's unique key. Nothing was started.
             InvalidStep: The name is used twice, or a limit is exceeded.
         """
-        spawns.check_work(name, work)
-        return run_blocking(spawns.spawn(*self._blocking, name, self._plan(work)))
+        with Boundary(self._journal):
+            spawns.check_work(name, work)
+            return run_blocking(spawns.spawn(*self._blocking, name, self._plan(work)))
 
     async def aspawn(self, name: str, work: "FollowUp[J]") -> J:
         """Async version of `spawn`."""
-        spawns.check_work(name, work)
-        return await spawns.spawn(*self._async, name, self._plan(work))
+        with Boundary(self._journal):
+            spawns.check_work(name, work)
+            return await spawns.spawn(*self._async, name, self._plan(work))
 
     @overload
     def join(self, name: str, jobs: Job[R], *, timeout: Duration | datetime | None = None) -> R: ...
@@ -564,9 +579,12 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             WaitTimeout: The jobs did not finish in time.
             InvalidStep: The name is used twice, a step is running, or a limit is exceeded.
         """
-        wanted = self._joinable(name, jobs)
-        results = run_blocking(waits.join(*self._blocking, name, wanted, timeout)) if wanted else []
-        return results[0] if isinstance(jobs, Job) else results
+        with Boundary(self._journal):
+            wanted = self._joinable(name, jobs)
+            results = (
+                run_blocking(waits.join(*self._blocking, name, wanted, timeout)) if wanted else []
+            )
+            return results[0] if isinstance(jobs, Job) else results
 
     @overload
     async def ajoin(
@@ -584,9 +602,10 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         timeout: Duration | datetime | None = None,
     ) -> Any:
         """Async version of `join`. It first lets the task's running steps finish."""
-        wanted = self._joinable(name, jobs)
-        results = await waits.join(*self._async, name, wanted, timeout) if wanted else []
-        return results[0] if isinstance(jobs, Job) else results
+        with Boundary(self._journal):
+            wanted = self._joinable(name, jobs)
+            results = await waits.join(*self._async, name, wanted, timeout) if wanted else []
+            return results[0] if isinstance(jobs, Job) else results
 
     def first(
         self,
@@ -625,8 +644,9 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             WaitTimeout: Nothing happened in time.
             InvalidStep: The name is used twice, a step is running, or a limit is exceeded.
         """
-        signals, jobs = self._events(name, events)
-        return run_blocking(waits.first(*self._blocking, name, signals, jobs, timeout, type))
+        with Boundary(self._journal):
+            signals, jobs = self._events(name, events)
+            return run_blocking(waits.first(*self._blocking, name, signals, jobs, timeout, type))
 
     async def afirst(
         self,
@@ -636,8 +656,9 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         type: Any = Any,
     ) -> ReceivedSignal[Any] | Job[R]:
         """Async version of `first`. It first lets the task's running steps finish."""
-        signals, jobs = self._events(name, events)
-        return await waits.first(*self._async, name, signals, jobs, timeout, type)
+        with Boundary(self._journal):
+            signals, jobs = self._events(name, events)
+            return await waits.first(*self._async, name, signals, jobs, timeout, type)
 
     def _events(self, name: str, events: Sequence[object]) -> tuple[list[str], list[Job[Any]]]:
         """Split the events of `first` into signal names and jobs."""

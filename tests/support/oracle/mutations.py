@@ -105,7 +105,7 @@ def cancellations_outlive_the_failure_that_caused_them(_original, forgotten, _re
 # ---------------------------------------------------------------- retries of a step
 
 
-@_replacing(Recorder, "add_try")
+@_replacing(Recorder, "add_unsent")
 def tries_are_not_counted(_original, _recorder, _stored):
     pass
 

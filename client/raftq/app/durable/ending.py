@@ -29,7 +29,7 @@ async def end_run(run: DurableRun, error: BaseException | None) -> bool:
     This is called inside the hooks' contexts, so that they see a suspension as a normal exit.
 
     Raises:
-        InvalidStep: A strict task has diverged, even if it has caught that error.
+        Exception: A strict task has received an error of raftq's own, even if it has caught it.
     """
     journal = run._journal
     assert journal is not None
@@ -57,7 +57,7 @@ async def end_run(run: DurableRun, error: BaseException | None) -> bool:
             raise state.stop.error
         return _absorbs(journal, error)
     if state.fatal is not None and state.fatal is not error:
-        raise state.fatal
+        raise state.fatal from state.fatal.__cause__
     return False
 
 
@@ -105,6 +105,11 @@ async def _record_escapes(
         for stored, has_dependents in verdict.forgotten_records():
             journal.recorder.forget(stored, has_dependents=has_dependents)
         wait = escapes.escaped_wait(journal.calls.last_step, error)
+        journal.signals.note_failed_attempt(journal.calls.last_step)
+    else:
+        for failure in journal.failures.held():
+            if failure.error is journal.state.fatal:  # Operators can then see its step.
+                journal.recorder.forget(failure.stored, has_dependents=False)
     try:
         await journal.recorder.record_failures(driver, [], wait)
     except RaftqError as rejection:  # It must not hide the task's own error.

@@ -13,6 +13,7 @@ from raftq.app.durable.feed import RunFeed
 from raftq.app.durable.operation import DurableOperation
 from raftq.app.durable.recorder import Recorder
 from raftq.app.durable.replay import Replay
+from raftq.app.durable.signals import Signals
 from raftq.app.durable.state import RunState
 from raftq.app.durable.turns import Turns
 from raftq.protocol.commands import RecordStep
@@ -43,6 +44,7 @@ class StepJournal:
         self.children: Final = Children(attempt, self.state)
         self.feed: Final = RunFeed(attempt, self.state)
         self.recorder: Final = Recorder(attempt, self.state, self.failures, self.feed)
+        self.signals: Final = Signals(attempt, self.recorder)
         self.replay = Replay(StepList(attempt.task_id.bytes), 0)
         self.blocking: Final = BlockingDriver(attempt.app._access, attempt.control)
         self._async_drivers: Final[dict[asyncio.AbstractEventLoop, AsyncDriver]] = {}
@@ -57,6 +59,7 @@ class StepJournal:
             self.replay = Replay(recorded, version)
             self.recorder.continue_after(self.replay.last_position)
             self.failures.load(recorded.failures)
+            self.signals.load(recorded.signals, self.replay.malformed)
             self.children.load(recorded.children, self.recorder.codec)
         if run.has_steps or run._feed_position:
             await self.feed.load(self.callers_driver(), self.replay, run._feed_position)

@@ -1,9 +1,17 @@
 """What a worker stores with a step or a failure in order to replay it."""
 
+from enum import Enum
 from typing import Final
 
 import msgspec
 from msgspec import Struct, field
+
+
+class Malformed(Enum):
+    """What has become of a signal whose value did not match the wait's type; see `signals.py`."""
+
+    ESCAPED = 1
+    SKIPPED = 2
 
 
 class Note(Struct, omit_defaults=True, gc=False):
@@ -37,6 +45,7 @@ class Note(Struct, omit_defaults=True, gc=False):
     """If the task cancelled the operation, how long the run had lasted by then."""
     forgotten_at: int = field(default=0, name="g")
     """For a failure that is no longer replayed, the last position that may have depended on it."""
+    malformed: Malformed | None = field(default=None, name="m")
 
 
 encode: Final = msgspec.msgpack.Encoder().encode

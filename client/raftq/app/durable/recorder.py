@@ -63,6 +63,12 @@ class Recorder:
         self.step_count, self._reported_divergence = len(recorded.steps), recorded.divergence
         return recorded
 
+    async def decoded(self, driver: StepDriver, step: RecordedStep) -> RecordedStep:
+        """Decode a signal, whose sender may have used codecs that this App lacks."""
+        codec = self.codec or StepCodec(self._attempt.app._codecs, self._attempt.task_id.bytes)
+        decoding = codec._decode_steps([step], may_block=driver.turns is None)
+        return (await self._state.unless_codecs_fail(decoding))[0]
+
     def continue_after(self, position: int) -> None:
         self._positions = count(position + 1)
 
@@ -139,8 +145,8 @@ class Recorder:
         note = notes.encode(Note(forgotten_at=self.next_position())) if has_dependents else b""
         self._unsent.append(FailedStep(stored.name, stored.position, stored.error, False, note))
 
-    def add_try(self, stored: FailedStep) -> None:
-        """Count a failed try of a step. The next `record_failures` sends it."""
+    def add_unsent(self, stored: FailedStep) -> None:
+        """Let the next `record_failures` send a record, such as a failed try of a step."""
         self._unsent.append(stored)
 
     async def record_failures(

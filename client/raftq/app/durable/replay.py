@@ -7,7 +7,7 @@ from itertools import compress
 from typing import Final
 
 from raftq.app.durable import notes
-from raftq.app.durable.notes import Note
+from raftq.app.durable.notes import Malformed, Note
 from raftq.protocol.steps import FailedStep, RecordedStep, StepList
 
 
@@ -40,6 +40,9 @@ class Replay:
     def __init__(self, recorded: StepList, version: int) -> None:
         self._version: Final = version
         self.restarts: Final = recorded.restarts
+        self.has_pending_cancel: Final = recorded.is_cancel_requested and not any(
+            step.is_cancel_request for step in recorded.steps
+        )
         self._pending: dict[str, deque[StepRecord]] = {}
         """By name, the records that this run has not received yet."""
         failures = [StepRecord(step, notes.decode(step.note)) for step in recorded.failures]
@@ -62,6 +65,13 @@ class Replay:
         """The task is known to have received the outcomes up to this position."""
         positions = [max(record.position, record.note.forgotten_at) for record in failures + values]
         self.last_position: Final = max(positions, default=0)
+        self.malformed: Final = {
+            record.name: mark
+            for record in failures
+            if (mark := record.note.malformed)
+            and (mark is Malformed.SKIPPED or record.position == self.last_position)
+        }
+        """By wait, the mark of its signal. An escape counts until the task records more."""
         self.last_called: StepRecord | None = None
         """The record whose operation was called last."""
         self.last_call = 0

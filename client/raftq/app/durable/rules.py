@@ -25,12 +25,12 @@ from raftq.app.errors import InvalidStep, Suspended, TimeLimitExceeded
 from raftq.app.errors.groups import leaves
 from raftq.protocol import limits
 from raftq.protocol.commands import SuspendItem, WaitItem
+from raftq.protocol.errors import Conflict
 from raftq.protocol.steps import FailedStep, RecordedStep, StepKind
 
 T = TypeVar("T")
 Outcome: TypeAlias = RecordedStep | BaseException
 Perform: TypeAlias = Callable[[DurableOperation], Awaitable[Outcome]]
-_ENDED: Final = "the task's function has already ended"
 _SKIPPED_SHOWN_MAX: Final = 3
 
 
@@ -49,7 +49,8 @@ async def operate(
     Args:
         name: The checked name.
         kinds: The kinds of step that the operation can end in.
-        perform: Carries out a new operation.
+        perform: Carries out a new operation. It returns the failure of a step's function, and
+            raises the errors of raftq's own.
         adopt: Returns the name of another record that a call without one takes instead.
         settle: Called when a new operation is interrupted. It may stop the run.
     """
@@ -90,7 +91,7 @@ def _open(
     journal: StepJournal, driver: StepDriver, name: str, kinds: Collection[StepKind], note: Note
 ) -> DurableOperation:
     """Reserve a name, and find the record of this call."""
-    _check_is_open(journal)
+    journal.state.check_is_open()
     outer = journal.attempt.current_step
     note.version = journal.attempt.version
     note.is_loose = outer is not None or not (driver.turns or journal.attempt.is_callers_thread)
@@ -113,15 +114,9 @@ def _open(
     return operation
 
 
-def _check_is_open(journal: StepJournal) -> None:
-    journal.state.check_may_continue()
-    if journal.state.is_closed:
-        raise Suspended(_ENDED)
-
-
 def claim(journal: StepJournal, name: str) -> None:
     """Reserve a name for a call that needs no operation."""
-    _check_is_open(journal)
+    journal.state.check_is_open()
     journal.calls.claim(name)
 
 
@@ -154,7 +149,7 @@ async def _replay(
     await wait_for_order(driver, operation, record.position)
     journal.state.check_may_continue()
     if record.is_cancellation:
-        _check_is_open(journal)
+        journal.state.check_is_open()
         _discard(
             journal,
             record,
@@ -226,8 +221,10 @@ async def _perform(
     journal.calls.begin(operation)
     try:
         outcome = await perform(operation)
+        own_error = _invalid_step_in(outcome)
     except Exception as error:
-        outcome = error
+        is_key_taken = isinstance(error, Conflict) and operation.note.children is not None
+        outcome, own_error = error, None if is_key_taken else error
     operation.ended_at = time.monotonic()
     operation.is_running = False
     if isinstance(outcome, RecordedStep):
@@ -235,6 +232,8 @@ async def _perform(
     else:
         journal.state.check_may_continue()  # The worker's interruption may have caused the failure.
         journal.state.halt_if_too_old(outcome)
+        if own_error is not None:
+            journal.state.reject(own_error)
     await wait_for_order(driver, operation, operation.position or journal.recorder.next_position())
     if not isinstance(outcome, RecordedStep):
         hold_failure(journal, operation, outcome, operation.note)
@@ -242,11 +241,16 @@ async def _perform(
     return outcome
 
 
+def _invalid_step_in(outcome: Outcome) -> Exception | None:
+    errors = () if isinstance(outcome, RecordedStep) else leaves(outcome)
+    return next((error for error in errors if isinstance(error, InvalidStep)), None)
+
+
 def _check_may_begin(journal: StepJournal) -> None:
     """A call that the function made before it returned still begins, unless it has failed."""
     journal.state.check_may_continue()
     if journal.state.has_failed:
-        raise Suspended(_ENDED)
+        journal.state.check_is_open()
 
 
 def check_skipped(journal: StepJournal, event: str) -> None:
@@ -312,7 +316,7 @@ async def suspend(
     operation.wait, operation.is_running = item, False
     while True:
         await driver.wait(operation, Turn.SUSPEND)
-        _check_is_open(journal)
+        journal.state.check_is_open()
         if (running := journal.calls.running_step_name()) is not None:
             raise InvalidStep(
                 f"a task cannot sleep or wait while step {running!r} is running; let it finish "

@@ -22,6 +22,10 @@ from raftq.protocol.versions import ENTRY_VERSION_8, ENTRY_VERSION_10
 
 T = TypeVar("T")
 UPGRADE_POLL_SECONDS: Final = 10.0
+_REJECTED_ADVICE: Final = (
+    "this error is raftq's own, and the step may have had its effect, so do not handle it like a "
+    "failure of the step; @app.durable stops the task here"
+)
 Suspension: TypeAlias = SuspendItem | AgainItem | CancelledItem
 
 
@@ -62,7 +66,7 @@ class RunState:
         self._attempt: Final = attempt
         self._milestones: Final[set[Milestone]] = set()
         self.stop: Stop | None = None
-        self.fatal: InvalidStep | None = None
+        self.fatal: Exception | None = None
         """The error that ends a strict task, even if the task catches it."""
         self.is_closed = False
         """Whether the task's function has ended. Only code that outlives it can still call."""
@@ -95,8 +99,13 @@ class RunState:
             raise Suspended(self.stop.reason) from None
         if self._attempt.is_unwanted:
             self.abandon("the worker is stopping the attempt, or has lost its lease")
-        if self.fatal is not None:
-            raise self.fatal
+        if self.fatal is not None:  # Raising it again would not end a loop that catches it.
+            raise Suspended(f"the attempt has failed: {self.fatal}") from None
+
+    def check_is_open(self) -> None:
+        self.check_may_continue()
+        if self.is_closed:
+            raise Suspended("the task's function has already ended")
 
     def halt(self, stop: Stop) -> NoReturn:
         raise Suspended(self.request_stop(stop).reason) from None
@@ -127,6 +136,14 @@ class RunState:
         """Wait for an upgrade, instead of recording a failure that every replay would repeat."""
         if stop := stop_for_upgrade(error):
             self.halt(stop)
+
+    def reject(self, error: Exception) -> None:
+        """Note that the task is about to receive an error of raftq's own; see `boundary.py`."""
+        if self._attempt.is_strict:
+            self.fatal = self.fatal or error
+        else:
+            text = self._attempt.secrets.text(str(error))
+            self._attempt.warn("operation_rejected", error=text, advice=_REJECTED_ADVICE)
 
     def end_strict_task(self, error: InvalidStep) -> NoReturn:
         self.fatal = self.fatal or error

@@ -7,6 +7,7 @@ from typing import Any, Final, NoReturn, ParamSpec, TypeVar, cast, overload
 from msgspec import Struct, structs
 
 from raftq.app.durable import digests, rules
+from raftq.app.durable.boundary import Boundary
 from raftq.app.durable.drivers import Call, StepDriver, run_blocking
 from raftq.app.durable.journal import StepJournal
 from raftq.app.durable.notes import Note
@@ -20,6 +21,10 @@ from raftq.protocol.steps import StepKind
 
 P = ParamSpec("P")
 R = TypeVar("R")
+_CANCEL_ADVICE: Final = (
+    "the retries of a step do not receive a graceful cancellation, so no clean-up runs if they "
+    "outlast the grace period; poll in a loop with run.sleep instead"
+)
 
 
 class StepRunner:
@@ -124,10 +129,12 @@ class StepCall(Struct):
         journal.failures.drop_inner(step)
         note = structs.replace(step.note, is_try=True)
         prefix = f"try {tries} of {policy.attempts_max}: "
-        journal.recorder.add_try(
+        journal.recorder.add_unsent(
             journal.failures.describe(step, journal.recorder.next_position(), error, note, prefix)
         )
         await journal.recorder.record_failures(self.driver, journal.failures.held_before(step))
+        if journal.replay.has_pending_cancel:
+            journal.attempt.warn("cancel_not_delivered", step=self.name, advice=_CANCEL_ADVICE)
         backoff = WaitItem(journal.attempt.token, self.name, delay_ms, is_backoff=True)
         await rules.suspend(journal, self.driver, step, backoff)
 
@@ -141,9 +148,12 @@ class StepOptions:
 
     def step(self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Like `Context.step`, with these options."""
-        journal = self._journal
-        call = StepCall.of(journal, journal.blocking, name, (function, args, kwargs), self._policy)
-        return cast(R, call.value(run_blocking(call.run())))
+        with Boundary(self._journal):
+            journal = self._journal
+            call = StepCall.of(
+                journal, journal.blocking, name, (function, args, kwargs), self._policy
+            )
+            return cast(R, call.value(run_blocking(call.run())))
 
     @overload
     async def astep(
@@ -157,9 +167,10 @@ class StepOptions:
         self, name: str, function: Callable[..., object], /, *args: Any, **kwargs: Any
     ) -> Any:
         """Like `Context.astep`, with these options."""
-        driver = self._journal.async_driver()
-        call = StepCall.of(self._journal, driver, name, (function, args, kwargs), self._policy)
-        return call.value(await call.run())
+        with Boundary(self._journal):
+            driver = self._journal.async_driver()
+            call = StepCall.of(self._journal, driver, name, (function, args, kwargs), self._policy)
+            return call.value(await call.run())
 
 
 def _checked_function(name: str, function: object) -> Callable[..., object]:

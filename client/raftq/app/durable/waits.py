@@ -13,11 +13,14 @@ from datetime import datetime
 from functools import partial
 from typing import Any, Final, Generic, NoReturn, TypeVar
 
+from msgspec import structs
+
 from raftq.app.durable import rules
 from raftq.app.durable.drivers import StepDriver
 from raftq.app.durable.journal import StepJournal
 from raftq.app.durable.notes import Note
 from raftq.app.durable.operation import DurableOperation
+from raftq.app.durable.signals import SKIPPED
 from raftq.app.durable.state import Milestone
 from raftq.app.errors import CancelRequested, CodecError, InvalidStep, WaitTimeout
 from raftq.app.jobs.job import Job
@@ -73,8 +76,10 @@ async def for_signal(
     kind = ClosingWaitItem if is_closing else WaitItem
     item = kind(journal.attempt.token, name, *_limit(timeout), signals=signals)
     adopt = partial(_adopted_name, journal, signals) if step is None else None
-    ended = await _wait(journal, driver, item, (StepKind.SIGNAL, StepKind.TIMEOUT), adopt)
-    return _received(journal, ended, annotation)
+    kinds = StepKind.SIGNAL, StepKind.TIMEOUT
+    received = await _receive(journal, driver, item, kinds, annotation, adopt)
+    assert isinstance(received, ReceivedSignal)
+    return received
 
 
 async def join(
@@ -116,9 +121,10 @@ async def first(
     ids = journal.children.awaited_ids(name, jobs)
     item = WaitItem(journal.attempt.token, name, *_limit(timeout), signals, ids, is_first=True)
     journal.state.require_nodes_with(StartWaits, "run.first")
-    ended = await _wait(journal, driver, item, (StepKind.SIGNAL, StepKind.TASKS, StepKind.TIMEOUT))
-    if ended.kind is StepKind.SIGNAL:
-        return _received(journal, ended, annotation)
+    kinds = StepKind.SIGNAL, StepKind.TASKS, StepKind.TIMEOUT
+    ended = await _receive(journal, driver, item, kinds, annotation)
+    if isinstance(ended, ReceivedSignal):
+        return ended
     winner = next((job for job in jobs if job.id.bytes == ended.value), None)
     if winner is None:
         raise InvalidStep(
@@ -129,11 +135,34 @@ async def first(
     return winner
 
 
+async def _receive(
+    journal: StepJournal,
+    driver: StepDriver,
+    item: WaitItem,
+    kinds: Sequence[StepKind],
+    annotation: Any,
+    adopt: Callable[[], str | None] | None = None,
+) -> ReceivedSignal[Any] | RecordedStep:
+    """Like `_wait`, but decode a signal. After one that is skipped, wait again as "NAME (2)"."""
+    ended = await _wait(journal, driver, item, kinds, annotation, adopt)
+    name, number = ended.name, 1
+    while ended.kind is StepKind.SIGNAL:
+        kind = signal_type(journal.attempt.app.serializer, annotation)
+        value = await journal.signals.value_of(driver, ended, item.signals, kind)
+        if value is not SKIPPED:
+            return ReceivedSignal(ended.signal, value)
+        number += 1
+        item = structs.replace(item, name=f"{_abbreviated(name)} ({number})")
+        ended = await _wait(journal, driver, item, kinds, annotation)
+    return ended
+
+
 async def _wait(
     journal: StepJournal,
     driver: StepDriver,
     item: WaitItem,
     kinds: Sequence[StepKind],
+    annotation: Any = Any,
     adopt: Callable[[], str | None] | None = None,
 ) -> RecordedStep:
     """Return what ended a wait, or raise its error. If it has not ended, suspend the task."""
@@ -191,11 +220,15 @@ def _checked_signals(journal: StepJournal, names: Sequence[str], count_min: int)
 
 def _signal_step_name(journal: StepJournal, signals: Sequence[str]) -> str:
     """Name a wait after its signals, as in "signal:yes|no", and number its repeats in one run."""
-    listed = journal.attempt.secrets.text("|".join(signals))
-    if len(listed) > _NAMES_CHARACTERS_MAX:
-        digest = hashlib.sha256(listed.encode(errors="replace")).hexdigest()[:12]
-        listed = f"{listed[:_NAMES_CHARACTERS_MAX]}~{digest}"
+    listed = _abbreviated(journal.attempt.secrets.text("|".join(signals)))
     return journal.calls.numbered_name(f"signal:{listed}")
+
+
+def _abbreviated(text: str) -> str:
+    if len(text) <= _NAMES_CHARACTERS_MAX:
+        return text
+    digest = hashlib.sha256(text.encode(errors="replace")).hexdigest()[:12]
+    return f"{text[:_NAMES_CHARACTERS_MAX]}~{digest}"
 
 
 def _adopted_name(journal: StepJournal, signals: Sequence[str]) -> str | None:
@@ -213,11 +246,6 @@ def _adopted_name(journal: StepJournal, signals: Sequence[str]) -> str | None:
         )
     ]
     return min(candidates, key=lambda step: step.position).name if candidates else None
-
-
-def _received(journal: StepJournal, step: RecordedStep, annotation: Any) -> ReceivedSignal[Any]:
-    kind = signal_type(journal.attempt.app.serializer, annotation)
-    return ReceivedSignal(step.signal, kind.decode(step.value, "signal", step.signal))
 
 
 def _limit(limit: Duration | datetime | None) -> tuple[int | None, int]:

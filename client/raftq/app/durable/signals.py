@@ -1,0 +1,88 @@
+"""Decodes the signals of a task, and lets it recover from a malformed one.
+
+The wait raises `UnreadableResult`, which the task may catch. If the error escapes instead, the
+signal is marked as such. Either the sender or the task's code may be wrong, so each retry reads it
+again. A retry skips it only if a readable signal has arrived since, or if the retry is manual.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from raftq.app.durable import notes
+from raftq.app.durable.attempt import Attempt
+from raftq.app.durable.drivers import StepDriver
+from raftq.app.durable.failures import shortened
+from raftq.app.durable.notes import Malformed, Note
+from raftq.app.durable.recorder import Recorder
+from raftq.app.errors import UnreadableResult
+from raftq.app.serialization.step_values import ValueType
+from raftq.protocol.steps import FailedStep, RecordedStep, StepKind, UnreadSignal
+
+SKIPPED: Final = object()
+
+
+class Signals:
+    def __init__(self, attempt: Attempt, recorder: Recorder) -> None:
+        self._attempt: Final = attempt
+        self._recorder: Final = recorder
+        self._unread: Sequence[UnreadSignal] = ()
+        self._marks: dict[str, Malformed] = {}
+        self._raised: Final[dict[str, UnreadableResult]] = {}
+
+    def load(self, unread: Sequence[UnreadSignal], marks: dict[str, Malformed]) -> None:
+        self._unread, self._marks = unread, marks
+
+    def had_arrived(self, names: Sequence[str]) -> bool:
+        """Return whether one of these signals was unread when the run began."""
+        return any(signal.name in names for signal in self._unread)
+
+    def has_raised(self, error: BaseException) -> bool:
+        return error in self._raised.values()
+
+    async def value_of(
+        self, driver: StepDriver, step: RecordedStep, names: Sequence[str], kind: ValueType
+    ) -> object:
+        """Return the value of the signal that has ended a wait for `names`, or `SKIPPED`."""
+        mark = self._marks.get(step.name)
+        if mark is Malformed.SKIPPED:
+            return SKIPPED
+        try:
+            return kind.decode(step.value, "signal", step.signal)
+        except UnreadableResult as error:
+            # After a failed attempt, only a manual retry restarts the count of attempts.
+            if mark and (
+                self._attempt.number == 1 or await self._has_readable(driver, names, kind)
+            ):
+                self._mark(step.name, Malformed.SKIPPED, error)
+                self._attempt.warn("malformed_signal_skipped", step=step.name)
+                return SKIPPED
+            self._raised[step.name] = error
+            raise
+
+    async def _has_readable(
+        self, driver: StepDriver, names: Sequence[str], kind: ValueType
+    ) -> bool:
+        for signal in self._unread:
+            if signal.name in names:
+                step = RecordedStep("", StepKind.SIGNAL, 0, signal.value)
+                step = await self._recorder.decoded(driver, step)
+                with suppress(UnreadableResult):
+                    kind.decode(step.value, "signal", signal.name)
+                    return True
+        return False
+
+    def note_failed_attempt(self, last_step: RecordedStep | None) -> None:
+        """Mark a malformed signal, unless the task has gone on to another operation after it."""
+        for name, error in self._raised.items():
+            if last_step is not None and last_step.name == name:
+                self._mark(name, Malformed.ESCAPED, error)
+                error.add_note("Send a correct signal, and retry the task if it is dead.")
+            else:
+                error.add_note(f"Send a correct signal, and retry with --from-step {name!r}.")
+
+    def _mark(self, name: str, mark: Malformed, error: UnreadableResult) -> None:
+        prefix = "skipped: " if mark is Malformed.SKIPPED else ""
+        text = shortened(prefix + self._attempt.secrets.text(error.message))
+        note, position = notes.encode(Note(malformed=mark)), self._recorder.next_position()
+        self._recorder.add_unsent(FailedStep(name, position, text, False, note))
