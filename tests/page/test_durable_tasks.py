@@ -14,6 +14,7 @@ from tests.page.actions import (
 )
 from tests.page.browser import CHROMIUM
 from tests.support.real_nodes.durable_tasks import (
+    DECISION,
     dead_group,
     dead_with_steps,
     debounced,
@@ -21,6 +22,7 @@ from tests.support.real_nodes.durable_tasks import (
     suspended,
     waiting_for_first,
     with_failed_steps,
+    with_open_waits,
 )
 from tests.support.real_nodes.secured import SecuredCluster, token_line
 
@@ -142,3 +144,16 @@ def test_a_replaced_call_links_to_the_newer_one(page, client):
     open_view(page, f"task?id={first}")
     click(page, second)
     expect(page.locator("h1")).to_contain_text("scheduled")
+
+
+def test_the_signal_form_shows_the_type_of_the_chosen_signal(page, client):
+    open_view(page, f"task?id={with_open_waits(client, 'shop.typed')}")
+    press(page, "Send signal")
+    page.get_by_label("Signal", exact=True).fill("stop")
+    expect(page.get_by_label("optional")).to_be_visible()
+    page.get_by_label("Signal", exact=True).fill("decided")
+    page.get_by_label(DECISION).fill('{"by": "Ada", "ok": true}')
+    expect(page.get_by_label("optional")).to_have_count(0)
+    page.screenshot(path="/tmp/wa_shot.png", full_page=True)
+    press(page, "Confirm")
+    expect(row(page, "signal decided")).to_contain_text("Ada")

@@ -21,6 +21,7 @@ from tests.support.state_machine.command_strategies import (
     OF_GROUPS,
     OF_HISTORY,
     OF_LIFECYCLE,
+    OF_OPEN_WAITS,
     OF_STEPS,
     OF_TOPICS,
 )
@@ -59,6 +60,7 @@ SINCE: Final = {
     Emit: 10,
     ChosenSweep: 10,
     RecallTasks: 9,
+    **dict.fromkeys(OF_OPEN_WAITS, 11),
     ChosenLease: 11,
     EvictOutcomes: 11,
 }

@@ -148,6 +148,8 @@ SEEDS: dict[str, tuple[str, int, int]] = {
     "round-payload": ("rounds", 3, 1),
     "signal-once": ("rounds", 3, 1),
     "start-once": ("rounds", 3, 1),
+    "signal-keys": ("open-waits", 3, 1),
+    "losing-timers": ("open-waits", 3, 1),
     "cancel-order": ("graceful-cancel", 3, 1),
     "cancel-deadline": ("graceful-cancel", 3, 1),
     "chosen-lease": ("held-backlog", 3, 1),

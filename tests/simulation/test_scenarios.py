@@ -37,6 +37,7 @@ RUNS: Final = [
 
 WITH_ALL_COMMANDS: Final = (
     *("task-model", "topics", "schedules", "durable-steps", "administration"),
+    "open-waits",
     *("feeds", "rounds", "graceful-cancel", "recalls", "corrected-clocks", "time-reset"),
     *("group-mixed", "group-retires", "group-deletion", "held-backlog"),
 )

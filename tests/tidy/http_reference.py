@@ -224,9 +224,11 @@ FailBody.delay_ms: The delay before the retry, instead of the backoff.
 PurgeBody.tasks_max: The maximum number of tasks that this request changes.
 Rate.count: The number of tasks per period.
 ScheduleBody.paused: While this is true, the schedule enqueues nothing.
+SignalBody.idempotency_key: A repeat with this task, name and key has no effect.
 SignalBody.name: The name of the signal.
 SignalBody.value: Any JSON value, of up to 64 KiB as MessagePack.
 SignalBody.value_base64: The stored bytes in Base64, instead of `value`.
+SignalWithStartBody.idempotency_key: A repeat with this task, name and key has no effect.
 SignalWithStartBody.name: The name of the signal.
 SignalWithStartBody.task: The task, whose payload and options only matter if it is created.
 SignalWithStartBody.value: Any JSON value, of up to 64 KiB as MessagePack.

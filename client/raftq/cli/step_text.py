@@ -21,8 +21,10 @@ def signal_names(wait: Wait) -> str:
 def wait_fields(steps: StepList, wait: Wait) -> dict[str, object]:
     """Return the fields that describe what a suspended task waits for, and until when."""
     until_ms = steps.wait_until_ms
+    types = "; ".join(f"{name}: {text}" for name, text in (wait.value_types or {}).items())
     return {
         "waits for": _awaited(steps, wait),
+        **({"expects": safe(types)} if types else {}),
         "until": "no timeout" if until_ms is None else times.timestamp(until_ms, times.now_ms()),
     }
 

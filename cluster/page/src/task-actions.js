@@ -1,5 +1,5 @@
 // The buttons of a task's view.
-import { useRef } from "preact/hooks";
+import { useRef, useState } from "preact/hooks";
 import { call, get, may } from "./api.js";
 import { BulkAction, Descendants } from "./bulk.js";
 import { Action, Field, html } from "./components.js";
@@ -69,32 +69,40 @@ function RetrySteps({ record }) {
   return html`<${Action} needs="retry_task" label="Retry" ask=${ask} act=${act} />`;
 }
 
-function SendSignal({ path, wait }) {
+function SignalFields({ wait }) {
   const awaited = wait?.signals ?? [];
   const about = awaited.length
     ? `The task waits for ${awaited.join(" or ")}. Other signals are kept for later.`
     : "The signal is kept until the task waits for it.";
   // With several choices there is no default, so that nothing is approved by accident.
-  const ask = () =>
-    html`<p class="dim">${about}</p>
-      <${Field}
-        label="Signal"
-        name="name"
-        list="awaited"
-        required
-        autocomplete="off"
+  const [chosen, setChosen] = useState(awaited.length === 1 ? awaited[0] : "");
+  const types = new Map(Object.entries(wait?.value_types ?? {}));
+  const type = types.get(chosen);
+  const hint = type ? ` for ${type}` : chosen || !types.size ? ", optional" : "";
+  return html`<p class="dim">${about}</p>
+    <${Field}
+      label="Signal"
+      name="name"
+      list="awaited"
+      required
+      autocomplete="off"
+      autocapitalize="off"
+      value=${chosen}
+      onInput=${(event) => setChosen(event.target.value)}
+    />
+    <datalist id="awaited">${awaited.map((name) => html`<option value=${name} />`)}</datalist>
+    <label
+      >Value (JSON${hint})<textarea
+        name="value"
+        rows="3"
+        spellcheck=${false}
         autocapitalize="off"
-        value=${awaited.length === 1 ? awaited[0] : ""}
       />
-      <datalist id="awaited">${awaited.map((name) => html`<option value=${name} />`)}</datalist>
-      <label
-        >Value (JSON, optional)<textarea
-          name="value"
-          rows="3"
-          spellcheck=${false}
-          autocapitalize="off"
-        />
-      </label>`;
+    </label>`;
+}
+
+function SendSignal({ path, wait }) {
+  const ask = () => html`<${SignalFields} wait=${wait} />`;
   async function act({ name, value }) {
     const more = value.trim() && `,"value":${validated("The value", value)}`;
     await call("POST", `${path}/signals`, null, {
@@ -110,7 +118,7 @@ function RunNow({ path, wait }) {
   if (wait && !wait.has_timeout) return null;
   const isTimeout = wait && wait.signals.length + wait.tasks.length > 0;
   const ask = () =>
-    html`<p>${`The step ${wait.name} will time out, and the task will continue.`}</p>`;
+    html`<p>The wait with the earliest deadline will time out, and the task will continue.</p>`;
   return html`<${Action}
     needs="edit"
     label=${isTimeout ? "Time out now" : "Run now"}

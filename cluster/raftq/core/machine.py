@@ -578,6 +578,9 @@ class Machine:
         """Return whether a durable task has started a task or waits for it."""
         return task_id in self._table.durable.watchers
 
+    def has_signal_key(self, key: bytes) -> bool:
+        return self._table.signal_keys.receiver(key) is not None
+
     def durable_bytes_of(self, token: int) -> int:
         """Return the size of the steps and signals of the task with a fencing token."""
         task = self._table.by_token.get(token)

@@ -374,6 +374,18 @@ class Signal(Struct, array_like=True, frozen=True, tag=53, forbid_unknown_fields
     value: SignalValue
 
 
+class KeyedSignal(Signal, tag=96, frozen=True):
+    """A `Signal` that succeeds without effect if it was accepted before (entry version 11)."""
+
+    idempotency_key: Key
+
+
+class KeyedSignalWithStart(SignalWithStart, tag=97, frozen=True):
+    """The same for a `SignalWithStart`. A duplicate returns the first receiver."""
+
+    idempotency_key: Key
+
+
 class FoundCluster(Struct, array_like=True, frozen=True, tag=7, forbid_unknown_fields=True):
     """Assign the cluster its id. Only the first such command has an effect.
 
@@ -583,6 +595,8 @@ ControlCommand: TypeAlias = (
     | RetryTask
     | Signal
     | SignalWithStart
+    | KeyedSignal
+    | KeyedSignalWithStart
     | RequestCancel
     | GroupCommand
     | GroupSweep

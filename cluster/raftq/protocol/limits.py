@@ -177,6 +177,8 @@ SIGNALS_UNREAD_MAX: Final = 100
 """Signals that one task has received and not yet waited for."""
 SIGNALS_PER_WAIT_MAX: Final = 16
 """Signal names for which a task waits at a time."""
+SIGNAL_KEYS_MAX: Final = 512_000
+"""Idempotency keys of signals in one Raft group. A key outlasts at least 350,000 newer ones."""
 SIGNAL_TYPE_CHARACTERS_MAX: Final = 200
 """The description of the type that a wait expects of a signal's value."""
 STEP_CHILDREN_MAX: Final = 10_000

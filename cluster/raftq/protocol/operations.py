@@ -59,6 +59,7 @@ _POSITIONS: Final = VersionGate(8, "recording the positions and failures of step
 _ROUNDS: Final = VersionGate(10, "run.again, or a wait with close=True", NotReady)
 _DURATIONS: Final = VersionGate(10, "recording the durations of steps", NotReady)
 _FEEDS: Final = VersionGate(10, "a feed", NotReady)
+_SIGNAL_KEYS: Final = VersionGate(11, "a signal with an idempotency key")
 OPEN_WAITS: Final = VersionGate(11, "combining waits", NotReady)
 # fmt: off
 OPERATIONS: Final = (
@@ -175,6 +176,14 @@ OPERATIONS: Final = (
         Roles.PRODUCE, Scoping.QUEUES, Auditing.OPERATORS, Routing.NEW_TASKS, Work.ADDS,
         Logged(Admission.NEW_TASKS, [VersionGate(10, "a signal that starts a task")]),
         [HttpRoute("POST /v1/signals")]),
+    Operation("keyed_signal", commands.KeyedSignal, replies.Done,
+        "Send a signal unless its idempotency key is known",
+        Roles.PRODUCE, Scoping.TASK, Auditing.OPERATORS, Routing.TASK, Work.ADDS,
+        Logged(Admission.SIGNAL, [_SIGNAL_KEYS])),
+    Operation("keyed_signal_with_start", commands.KeyedSignalWithStart, replies.Enqueued,
+        "Send a signal that may start its task, unless its idempotency key is known",
+        Roles.PRODUCE, Scoping.QUEUES, Auditing.OPERATORS, Routing.NEW_TASKS, Work.ADDS,
+        Logged(Admission.NEW_TASKS, [_SIGNAL_KEYS])),
     Operation("resumes", calls.ResumesCall, replies.Resumes,
         "Count the cancelled tasks that a retry would resume",
         Roles.VIEW, Scoping.QUEUES, Auditing.NEVER, Routing.ALL, Work.NONE,

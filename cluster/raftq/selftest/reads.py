@@ -70,6 +70,7 @@ def read_everything(machine: Machine, sample_size: int) -> None:
         with suppress(Conflict):  # The task may have another payload.
             machine.existing_task(task.queue, NewTask(task.id, b""))
         machine.is_awaited(task.id)
+        machine.has_signal_key(task.id)
         machine.durable_bytes_of(task.token)
         machine.is_lease_held(task.token)
         machine.unwatched(task.token, [task.id])

@@ -5,12 +5,14 @@ import json
 import pytest
 from tests.support.compatibility.released import THIRD_COMMIT, UpgradableNode, unpack
 from tests.support.real_nodes.clusters import raftq_inside
+from tests.support.real_nodes.durable_tasks import with_open_waits
 from tests.support.real_nodes.old_and_new import back_up, members_option
 
 from raftq import Client, Conflict, ForgottenTask
 from raftq.local_cluster import LocalCluster
 from raftq.protocol.commands import AgainItem, CancelledItem, WaitItem
 from raftq.protocol.options import NewTask
+from raftq.protocol.upgrades import needs_newer_nodes
 
 SECONDS = 60
 RELEASED_PROGRAM = """
@@ -52,6 +54,15 @@ def test_a_released_client_reads_such_a_task_and_never_leases_it(tmp_path, relea
     assert json.loads(output) == [0, ["period"], "cancel_requested"]
 
 
+def test_a_released_client_reads_a_task_with_several_waits(tmp_path, release):
+    (tmp_path / "program.py").write_text(RELEASED_PROGRAM)
+    with LocalCluster(tmp_path / "nodes", 1) as cluster, Client(cluster.addresses) as client:
+        id = with_open_waits(client, "q")
+        with release.start(tmp_path / "program.py", cluster.addresses, id) as program:
+            output, _ = program.communicate(timeout=SECONDS)
+    assert json.loads(output) == [0, ["reserve", "charge"], "open_waits"]
+
+
 def test_released_nodes_reject_the_new_calls_and_change_nothing(tmp_path, release):
     cluster = LocalCluster(tmp_path, 1)
     cluster.nodes[:] = [UpgradableNode(cluster, 1, release)]
@@ -61,6 +72,9 @@ def test_released_nodes_reject_the_new_calls_and_change_nothing(tmp_path, releas
             client.cancel(task.id, grace="1h")
         with pytest.raises(Conflict, match="upgrade"):
             client.signal_with_start("q", NewTask(client.new_id(), b""), "note")
+        with pytest.raises(Conflict, match="upgrade") as raised:
+            client.signal(task.id, "note", idempotency_key="key")
+        assert needs_newer_nodes(raised.value)
         assert client.queue("q").counts["ready"] == 1
 
 

@@ -159,3 +159,17 @@ async def chat(run, idle):
     except WaitTimeout:
         await run.sleep("archive", "1d")
     return messages
+
+
+def send_numbers(receiver):
+    is_repeated = "sent" in effects()
+    for number in [3, 2, 2] if is_repeated else [1, 2, 2]:
+        app.job(receiver).signal("number", number)
+    add.options(id=receiver).draft(1, 2).signal("number", 0)
+    if not is_repeated:
+        raise OSError(effect("sent"))
+
+
+@durable
+async def send_in_a_repeated_step(run, receiver):
+    await run.step("send", send_numbers, receiver)

@@ -159,3 +159,13 @@ def test_a_closed_task_rejects_signals_and_its_unique_key_starts_a_successor(sit
     site.client.edit(first.id, delay=0)
     assert site.result(first) == ["hello"]
     assert task.draft("1d").signal("message", "later").id == second.id
+
+
+def test_a_repeated_step_sends_only_the_signals_that_are_new(site, execution):
+    name = new_name()
+    receiver = tasks.add.options(id=name, delay="1d").enqueue(1, 2)
+    sender = tasks.send_in_a_repeated_step[execution].options(id=new_name())
+    site.result(sender.enqueue(name))
+    for _ in range(2):
+        receiver.signal("number", 4, idempotency_key="four")
+    assert [each.value[-1] for each in receiver.steps().signals] == [1, 2, 2, 0, 3, 4]

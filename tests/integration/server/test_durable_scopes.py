@@ -8,7 +8,15 @@ from tests.support.real_nodes.secured import token_line
 
 from raftq.client import Client, RaftqError
 from raftq.local_cluster import LocalCluster
-from raftq.protocol.commands import AgainItem, CancelledItem, EnqueuePart, SuspendItem, WaitItem
+from raftq.protocol.commands import (
+    AgainItem,
+    AnyWaitItem,
+    CancelledItem,
+    EnqueuePart,
+    OpenWait,
+    SuspendItem,
+    WaitItem,
+)
 from raftq.protocol.fields import OnConflict
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.steps import FailedStep, StepList
@@ -140,3 +148,11 @@ def test_a_round_has_follow_ups_only_in_the_queues_of_the_token(mail):
     parts = [EnqueuePart("pay", [NewTask(mail.new_id(), b"")])]
     item = AgainItem(running(mail, "mail.loops").token, b"next", parts)
     assert code_of(mail.end_runs, [item]) == "forbidden"
+
+
+def test_an_open_wait_treats_a_task_of_another_queue_as_unknown(admin, mail):
+    foreign, own = running(admin, "pay.open"), running(admin, "mail.open")
+    waits = [OpenWait("join", tasks=[foreign.task_id])]
+    assert code_of(mail.end_wait, AnyWaitItem(foreign.token, "join", waits=waits)) == "lease_lost"
+    mail.end_runs([AnyWaitItem(own.token, "join", waits=waits)])
+    assert [child.state for child in mail.steps(own.task_id).children] == [None]

@@ -1,6 +1,11 @@
 """Graceful cancellation, signals that start a task, and rounds, over HTTP and in the CLI."""
 
-from tests.support.real_nodes.durable_tasks import dead_with_steps, suspended
+from tests.support.real_nodes.durable_tasks import (
+    DECISION,
+    dead_with_steps,
+    suspended,
+    with_open_waits,
+)
 from tests.support.real_nodes.http_api import Api
 from tests.support.real_nodes.shells import Shell
 
@@ -57,3 +62,20 @@ def test_a_looping_task_shows_its_round_and_its_current_arguments(cluster):
             client.end_runs([AgainItem(lease.token, call_payload("bill", [period], {}))])
     shown = shell.words("task", "show", str(id))
     assert "bill(2)" in shown and "2 calls of run.again" in shown
+
+
+def test_a_typed_wait_is_shown_and_a_key_is_shared_by_http_and_the_command_line(cluster, node):
+    api, shell = Api(node), Shell(cluster)
+    with Client(cluster.addresses) as client:
+        id = with_open_waits(client, api.queue)
+    assert api("GET", STEPS, id=id)["wait"]["value_types"] == {"decided": DECISION}
+    assert DECISION in shell.words("task", "show", id)
+    shell.words("task", "signal", id, "decided", "--idempotency-key", "k")
+    body = {"name": "decided", "idempotency_key": "k"}
+    assert not api("POST", "/v1/tasks/{id}/signals", body, id=id)["changed"]
+    body |= {"queue": api.queue, "task": {"id": api.queue}}
+    api("POST", "/v1/signals", body), api("POST", "/v1/signals", body)
+    assert len(api("GET", STEPS, id=api.queue)["signals"]) == 1
+    rows = api("GET", "/v1/tasks/{id}/record", id=id)["timeline"]["rows"]
+    (row,) = [row for row in rows if row["name"] == "decision"]
+    assert row["kind"] == "signal" and row["began_at_ms"]

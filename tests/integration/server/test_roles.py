@@ -58,6 +58,14 @@ TABLE = [
     (commands.TimedStep(10**9, "start", b"", [PART], 1), "wa!"),
     (commands.TimedFailures(10**9, []), "wa"),
     (commands.StartWaits([commands.WaitItem(10**9, "nap", 1)]), "wa"),
+    (commands.EndWait(10**9, "nap", waits=[commands.OpenWait("nap", 1)]), "wa"),
+    (commands.KeyedSignal(ID, "yes", b"", "key"), "pwoa"),
+    (
+        commands.KeyedSignalWithStart(
+            [commands.EnqueuePart("q", [NewTask(ID, b"")])], "yes", b"", "key"
+        ),
+        "pwoa",
+    ),
     (commands.Signal(ID, "yes", b""), "pwoa"),
     (
         commands.SignalWithStart([commands.EnqueuePart("q", [NewTask(ID, b"")])], "yes", b""),

@@ -3,10 +3,16 @@
 import msgspec
 from tests.support.real_nodes.history import payload
 
-from raftq.protocol.commands import SuspendItem, WaitItem
+from raftq.protocol.commands import (
+    AnyWaitItem,
+    OpenWait,
+    SuspendItem,
+    WaitItem,
+)
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.steps import FailedStep
 
+DECISION = "Decision(by: str, ok: bool)"
 NOTE = b"secret-note!"
 
 
@@ -78,3 +84,18 @@ def debounced(client, queue, delay_ms=3_600_000):
     options = TaskOptions(debounce_key=queue)
     task = NewTask(client.new_id(), payload("index"), delay_ms=delay_ms, options=options)
     return str(client.enqueue_many(queue, [task])[0].uuid)
+
+
+def with_open_waits(client, queue):
+    """Return the id of a task that sleeps, and waits for the signals `decided` and `stop`."""
+    lease = with_steps(client, queue)
+    assert lease.combines_waits
+    waits = [
+        OpenWait("listen", signals=["stop"]),
+        OpenWait("remind", 3_600_000),
+        OpenWait("decision", signals=["decided"], value_type=DECISION),
+    ]
+    item = AnyWaitItem(lease.token, "listen", position=3, waits=waits)
+    assert client.end_wait(item) is None
+    client.end_runs([item])
+    return str(lease.uuid)

@@ -18,9 +18,11 @@ from raftq.protocol import limits
 from raftq.protocol.commands import (
     AckItem,
     AgainItem,
+    AnyWaitItem,
     EnqueuePart,
     ExtendItem,
     FailItem,
+    OpenWait,
     RequeueItem,
     SuspendItem,
     WaitItem,
@@ -226,6 +228,21 @@ async def signals(client, filler):
     task = client.new_task(b"x")
     await client.signal_with_start("q", task, "news", b"")
     await gather(client.signal(task.id, "news", bytes(10 * KIB)) for _ in range(90))
+
+
+@kind("keyed_signal keyed_signal_with_start")
+async def keyed_signals(client, filler):
+    task, value = client.new_task(b"x"), bytes(10 * KIB)
+    await client.signal_with_start("q", task, "news", b"", idempotency_key="first")
+    await gather(client.signal(task.id, "news", value, idempotency_key=str(n)) for n in range(90))
+
+
+@kind("end_wait")
+async def open_waits(client, filler):
+    waits = [OpenWait(str(n), n * DAY_MS) for n in range(200)]
+    leases = await filler.leases(20)
+    await gather(client.end_wait(AnyWaitItem(x.token, "0", waits=waits)) for x in leases)
+    await client.end_runs([AnyWaitItem(x.token, "1", waits=waits[1:]) for x in leases])
 
 
 @kind("emit")

@@ -15,8 +15,10 @@ from raftq.app.application.topics import Topic
 from raftq.protocol.commands import (
     AckItem,
     AgainItem,
+    AnyWaitItem,
     ExtendItem,
     FailItem,
+    OpenWait,
     RequeueItem,
     SuspendItem,
 )
@@ -125,6 +127,7 @@ CLIENT = {
     "report_attempts": leased(lambda m, s: m([AttemptReport(s.id.bytes, s.token, s.queue, "x")])),
     "signal": task(lambda m, s: m(s.id, "go"), waits=True),
     "signal_with_start": task(lambda m, s: m("spread", s.new_task, "go"), waits=True),
+    "end_wait": leased(lambda m, s: m(AnyWaitItem(s.token, "nap", waits=[OpenWait("nap", 0)]))),
     "end_runs": leased(lambda m, s: m([AgainItem(s.token, b"x")])),
     "cancel": task(by_id),
     "cancel_many": task(lambda m, s: m([s.id])),

@@ -16,6 +16,7 @@ from raftq.protocol.commands import (
     Ack,
     AckItem,
     AgainItem,
+    AnyWaitItem,
     Cancel,
     CancelledItem,
     Checkpoint,
@@ -28,6 +29,7 @@ from raftq.protocol.commands import (
     DeleteSchedule,
     Edit,
     EndRuns,
+    EndWait,
     Enqueue,
     EnqueuePart,
     EnqueueParts,
@@ -40,6 +42,8 @@ from raftq.protocol.commands import (
     GroupDeleteQueue,
     GroupSetQueue,
     GroupSweep,
+    KeyedSignal,
+    KeyedSignalWithStart,
     Lease,
     RecordFailures,
     RecordStep,
@@ -63,6 +67,7 @@ from raftq.protocol.commands import (
     TimedStep,
     WaitItem,
     WorkerLease,
+    waits_of,
 )
 from raftq.protocol.feeds import Emit, FeedBatch, FeedEntry, pack_entries
 from raftq.protocol.fields import (
@@ -558,6 +563,29 @@ OF_LIFECYCLE: Final[Kinds] = {
         _signal_names,
     ),
 }
+_open_waits = st.builds(
+    lambda item, name, is_closing, value_type: replace(
+        waits_of(item)[0], name=name, is_closing=is_closing, value_type=value_type
+    ),
+    _wait_items,
+    st.sampled_from("stuvwx"),
+    _rarely,
+    st.sampled_from(["", "int"]),
+)
+_any_waits = st.builds(
+    lambda token, at, waits: AnyWaitItem(token, waits[-1].name, position=at, waits=waits),
+    _tokens,
+    _positions,
+    st.lists(_open_waits, min_size=1, max_size=3, unique_by=lambda wait: wait.name),
+)
+any_waits = _any_waits.map(lambda item: EndRuns([item]))
+OF_OPEN_WAITS: Final[Kinds] = {
+    EndWait: _any_waits.map(lambda item: EndWait(*astuple(item))),
+    KeyedSignal: OF_STEPS[Signal].map(lambda x: KeyedSignal(*astuple(x), f"key {x.value}")),
+    KeyedSignalWithStart: OF_LIFECYCLE[SignalWithStart].map(
+        lambda x: KeyedSignalWithStart(*astuple(x), "key")
+    ),
+}
 _newest_filters = some(
     TaskFilter,
     states=st.lists(
@@ -705,6 +733,7 @@ KINDS: Final[Kinds] = {
     **OF_STEPS,
     **OF_FAILURES,
     **OF_LIFECYCLE,
+    **OF_OPEN_WAITS,
     **OF_TOPICS,
     **OF_HISTORY,
     **_enqueues(new_tasks),
@@ -777,6 +806,8 @@ class Scene:
                 return replace(drawn, token=self._token(drawn.token), follow_ups=children)
             case RecordFailures():
                 return replace(drawn, token=self._token(drawn.token))
+            case EndWait():
+                return self._suspension(drawn)
             case Suspend() | StartWaits():
                 return replace(drawn, items=[self._suspension(item) for item in drawn.items])
             case Enqueue():
@@ -834,6 +865,9 @@ class Scene:
         return AckItem(self._token(item.token), item.result, self._parts(item.follow_ups))
 
     def _suspension(self, item: SuspendItem) -> SuspendItem:
+        if isinstance(item, AnyWaitItem):
+            waits = [replace(x, tasks=[*map(self._id, x.tasks)]) for x in item.waits]
+            item = replace(item, waits=waits)
         return replace(item, token=self._token(item.token), tasks=[*map(self._id, item.tasks)])
 
     def _run_end(self, item):

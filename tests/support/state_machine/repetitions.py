@@ -26,6 +26,7 @@ from raftq.protocol.commands import (
     DeleteSchedule,
     Edit,
     EndRuns,
+    EndWait,
     Enqueue,
     EnqueuePart,
     EnqueueParts,
@@ -38,7 +39,10 @@ from raftq.protocol.commands import (
     GroupDeleteQueue,
     GroupSetQueue,
     GroupSweep,
+    KeyedSignal,
+    KeyedSignalWithStart,
     Lease,
+    OpenWait,
     RecordFailures,
     RecordStep,
     ReplayLease,
@@ -202,6 +206,15 @@ STORIES: Final[Mapping[type[Command], Story]] = {
     ),
     Signal: Story([_TASK], Signal(task_id(1), "yes", b"")),
     SignalWithStart: Story([], SignalWithStart([EnqueuePart("q", [_new(1)])], "yes", b"")),
+    KeyedSignal: Story([_TASK], KeyedSignal(task_id(1), "yes", b"", "key")),
+    KeyedSignalWithStart: Story(
+        [], KeyedSignalWithStart([EnqueuePart("q", [_new(1)])], "yes", b"", "key")
+    ),
+    EndWait: Story(
+        _LEASED,
+        EndWait(1, "approval", waits=[OpenWait("approval", signals=["yes"])]),
+        [Signal(task_id(1), "yes", b"")],
+    ),
     RequestCancel: Story(_LEASED, RequestCancel(task_id(1), 1_000), [Cancel([task_id(1)])]),
     EndRuns: Story(
         _LEASED,

@@ -51,6 +51,7 @@ record_failures     wa    hidden -         8:wait reserve   by_token  waits
 timed_step          wa    denied -         10:wait reserve   by_token  evicted waits adds
 timed_failures      wa    hidden -         10:wait reserve   by_token  waits
 start_waits         wa    hidden -         8:wait free      by_tokens evicted waits
+end_wait            wa    hidden -         11:wait reserve   by_token  key evicted waits
 end_runs            wa    denied -         10:wait reserve   by_tokens evicted waits adds
 emit                wa    hidden -         10:wait reserve   by_tokens waits
 feed                vpwoa hidden -         -      -         one_task  safe resend waits
@@ -66,6 +67,8 @@ why                 vpwoa hidden -         -      -         one_task  read safe 
 payload             vpwoa hidden -         -      -         one_task  read safe resend
 steps               vpwoa hidden -         -      -         one_task  read safe resend
 signal              pwoa  hidden operators 6:fail disk      one_task  key evicted waits adds
+keyed_signal        pwoa  hidden operators 11:fail disk      one_task  key evicted waits adds
+keyed_signal_with_start pwoa denied operators 11:fail cluster enqueue  key evicted waits adds
 signal_with_start   pwoa  denied operators 10:fail cluster   enqueue   key evicted waits adds
 resumes             voa   hidden -         -      -         all       read list safe resend
 cancel              pwoa  hidden all       -      free      by_ids    key evicted

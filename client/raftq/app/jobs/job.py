@@ -14,6 +14,7 @@ from raftq.app.jobs.bulk import cancel_all, ids_of_flow, statuses_of
 from raftq.app.jobs.connections import ClusterAccess
 from raftq.app.jobs.feeds import JobFeed
 from raftq.app.jobs.run_control import waiting_for
+from raftq.app.jobs.signal_keys import Sender, with_key
 from raftq.app.jobs.waiting import OutcomeWaiter, TaskOutcome, wait_seconds
 from raftq.app.serialization.serializer import Serializer
 from raftq.app.serialization.step_values import encode_signal
@@ -183,26 +184,39 @@ class Job(JobFeed, Generic[R_co]):
 
     # ------------------------------------------------------------ control
 
-    def signal(self, name: str, value: object = None) -> None:
+    def signal(
+        self, name: str, value: object = None, *, idempotency_key: str | None = None
+    ) -> None:
         """Send a signal to the task. It is kept until the task's `wait_signal` receives it.
 
         Args:
             name: The signal's name.
             value: Any value that can be an argument, of up to 64 KiB unless the App offloads
                 values. Defaults to None.
+            idempotency_key: If the task has received a signal with this name and key, the call
+                succeeds and sends nothing, even if the task has finished. In a step's function, it
+                defaults to a key that is derived from the step and the value.
 
         Raises:
             Conflict: The task has finished, or has 100 signals that it has not waited for.
             UnknownTask: The task does not exist.
             InvalidArguments, PayloadTooLarge: The value cannot be encoded, or is too large.
         """
-        stored = encode_signal(self._serializer, name, value, self._codecs.signal_bytes_max)
-        self._access.run(lambda client: client.signal(self.id, name, stored))
+        self._access.run(self._signal(name, value, idempotency_key))
 
-    async def asignal(self, name: str, value: object = None) -> None:
+    async def asignal(
+        self, name: str, value: object = None, *, idempotency_key: str | None = None
+    ) -> None:
         """Async version of `signal`."""
+        await self._signal(name, value, idempotency_key)(await self._access.client())
+
+    def _signal(self, name: str, value: object, key: str | None) -> Sender[None]:
         stored = encode_signal(self._serializer, name, value, self._codecs.signal_bytes_max)
-        await (await self._access.client()).signal(self.id, name, stored)
+
+        async def send(client: AsyncClient, key: str | None) -> None:
+            await client.signal(self.id, name, stored, idempotency_key=key)
+
+        return with_key(send, key, self._codecs, f"{self.id} {name!r}".encode(), stored)
 
     def cancel(self, *, grace: Duration | None = None) -> TaskState:
         """Cancel the task, or its whole workflow if this job came from one. This is idempotent.

@@ -12,6 +12,7 @@ from msgspec import structs
 from raftq._aliases import released_names
 from raftq.app.jobs.connections import ClusterAccess
 from raftq.app.jobs.job import Job, JobOwner
+from raftq.app.jobs.signal_keys import Sender, with_key
 from raftq.app.serialization import envelope
 from raftq.app.serialization.step_values import encode_signal
 from raftq.app.tasks.enqueue_hooks import EnqueueHook, entered
@@ -108,12 +109,15 @@ class Draft(Generic[R_co]):
         with around_sending(self._app, self.queue):
             return await self._asend()
 
-    def signal(self, name: str, value: object = None) -> Job[R_co]:
+    def signal(
+        self, name: str, value: object = None, *, idempotency_key: str | None = None
+    ) -> Job[R_co]:
         """Send a signal to this task, and enqueue it in the same log entry unless it exists.
 
         The task is found by its id, or by its unique key with `on_conflict="existing"`. Its
         arguments only matter if it is created. With a unique key, a task that has finished or is
-        ending gets a successor.
+        ending gets a successor. `idempotency_key` works as in `Job.signal`: a duplicate starts
+        nothing, and returns the job of the first receiver.
 
         Example:
             >>> @app.durable
@@ -129,23 +133,29 @@ class Draft(Generic[R_co]):
                 has not waited for. Nothing was enqueued or sent.
             InvalidArguments, PayloadTooLarge: The value cannot be encoded, or is too large.
         """
-        stored = encode_signal(
-            self._app.serializer, name, value, self._app._codecs.signal_bytes_max
-        )
+        send = self._signal(name, value, idempotency_key)
         with around_sending(self._app, self.queue):
-            return self._app._access.run(lambda client: self._signal(client, name, stored))
+            return self._app._access.run(send)
 
-    async def asignal(self, name: str, value: object = None) -> Job[R_co]:
+    async def asignal(
+        self, name: str, value: object = None, *, idempotency_key: str | None = None
+    ) -> Job[R_co]:
         """Async version of `signal`."""
-        stored = encode_signal(
-            self._app.serializer, name, value, self._app._codecs.signal_bytes_max
-        )
+        send = self._signal(name, value, idempotency_key)
         with around_sending(self._app, self.queue):
-            return await self._signal(await self._app._access.client(), name, stored)
+            return await send(await self._app._access.client())
 
-    async def _signal(self, client: AsyncClient, name: str, stored: bytes) -> Job[R_co]:
-        self._place(None)
-        return self._job(await client.signal_with_start(self.queue, self._new_task, name, stored))
+    def _signal(self, name: str, value: object, key: str | None) -> Sender[Job[R_co]]:
+        codecs, options = self._app._codecs, self._new_task.options
+        stored = encode_signal(self._app.serializer, name, value, codecs.signal_bytes_max)
+
+        async def send(client: AsyncClient, key: str | None) -> Job[R_co]:
+            self._place(None)
+            signal = (self.queue, self._new_task, name, stored)
+            return self._job(await client.signal_with_start(*signal, idempotency_key=key))
+
+        target = (options and options.unique_key) or self._new_task.id
+        return with_key(send, key, codecs, repr((self.queue, target, name)).encode(), stored)
 
     def _send(self) -> Job[R_co]:
         """Enqueue the task without entering the `sending` hooks, which the caller has done."""

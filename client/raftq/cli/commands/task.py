@@ -1,6 +1,7 @@
 """`raftq task`: inspect and change tasks, selected by id or by filter."""
 
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from typing import Annotated, Any, TypeVar
 from uuid import UUID
 
@@ -140,6 +141,10 @@ def signal(
         str | None,
         typer.Argument(metavar="[VALUE]", help="A JSON value, or - to read it from stdin."),
     ] = None,
+    idempotency_key: Annotated[
+        str | None,
+        typer.Option(metavar="KEY", help="Send nothing if a signal of this name had this key."),
+    ] = None,
     address: Addresses = "",
     timeout: Timeout = "10s",
     as_json: AsJson = False,
@@ -152,8 +157,10 @@ def signal(
         data = b"" if value is None else _signal_data(value)
 
     async def send(client: AsyncClient, id: UUID) -> Wait | None:
-        wait = (await client.steps(id)).wait
-        await client.signal(id, name, data)
+        wait = None
+        with suppress(UnknownTask):  # A duplicate succeeds even after the task has been evicted.
+            wait = (await client.steps(id)).wait
+        await client.signal(id, name, data, idempotency_key=idempotency_key)
         return wait
 
     advice = {
@@ -168,7 +175,8 @@ def signal(
     print(f"{name} sent")
     if not is_awaited:
         other = f"; it waits for {signal_names(wait)}" if wait and wait.signals else ""
-        output.notify(f"the signal is kept, because the task was not waiting for it{other}")
+        kept = "kept unless it is a duplicate" if idempotency_key else "kept"
+        output.notify(f"the signal is {kept}, because the task was not waiting for it{other}")
 
 
 def _signal_data(text: str) -> bytes:

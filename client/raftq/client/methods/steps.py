@@ -1,6 +1,7 @@
 """Methods for durable tasks: recording steps, suspending a task, and signals."""
 
 from collections.abc import Sequence
+from typing import Final
 
 from msgspec import structs
 
@@ -14,6 +15,8 @@ from raftq.protocol.commands import (
     EndRuns,
     EndWait,
     EnqueuePart,
+    KeyedSignal,
+    KeyedSignalWithStart,
     RecordFailures,
     RecordStep,
     RunEnd,
@@ -38,6 +41,8 @@ from raftq.protocol.steps import (
     StepsCall,
     WaitEnded,
 )
+
+_KEYED: Final = "a signal with an idempotency key"
 
 
 class StepMethods(ClientBase):
@@ -164,12 +169,14 @@ class StepMethods(ClientBase):
         name: str,
         value: bytes = b"",
         *,
+        idempotency_key: str | None = None,
         timeout: Duration | None = None,
     ) -> EnqueuedTask:
         """Send a signal to a task, and enqueue it in the same log entry unless it exists.
 
         The task is found by its id, or by its unique key with `on_conflict="existing"`. The payload
-        and the options only matter if it is created.
+        and the options only matter if it is created. A repeated `idempotency_key` starts and sends
+        nothing, and returns the first receiver, whose state is `done` once it has been evicted.
 
         Raises:
             Conflict: The task with this id has finished or is ending, has another name or queue,
@@ -177,11 +184,19 @@ class StepMethods(ClientBase):
                 example because its parent was cancelled, is stored without the signal.
         """
         call = SignalWithStart([EnqueuePart(queue, [task])], name, value)
-        with needing_new_nodes("a signal that starts a task"):
+        if idempotency_key is not None:
+            call = KeyedSignalWithStart(call.parts, name, value, idempotency_key)
+        with needing_new_nodes(_KEYED if idempotency_key else "a signal that starts a task"):
             return (await self._call(call, Enqueued, timeout)).tasks[0]
 
     async def signal(
-        self, id: AnyId, name: str, value: bytes = b"", *, timeout: Duration | None = None
+        self,
+        id: AnyId,
+        name: str,
+        value: bytes = b"",
+        *,
+        idempotency_key: str | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         """Send a signal to a task. It is kept until the task waits for it.
 
@@ -189,13 +204,18 @@ class StepMethods(ClientBase):
             id: The task, which must be unfinished or dead.
             name: The signal's name.
             value: Up to 64 KiB. An App's task reads it as MessagePack, and no bytes as None.
+            idempotency_key: If the task has received a signal with this name and key, the call
+                succeeds and sends nothing, even if the task has finished. None by default.
 
         Raises:
             Conflict: The task has finished, or has 100 signals that it has not waited for.
             UnknownTask: No task has this id.
         """
-        with needing_new_nodes("signals"):
-            await self._call(Signal(task_id(id), name, value), Done, timeout)
+        call = Signal(task_id(id), name, value)
+        if idempotency_key is not None:
+            call = KeyedSignal(call.id, name, value, idempotency_key)
+        with needing_new_nodes(_KEYED if idempotency_key else "signals"):
+            await self._call(call, Done, timeout)
 
     async def steps(
         self,

@@ -47,6 +47,8 @@ from raftq.protocol.commands import (
     Fail,
     FireSchedule,
     FoundCluster,
+    KeyedSignal,
+    KeyedSignalWithStart,
     Lease,
     RecordFailures,
     RequestCancel,
@@ -225,6 +227,8 @@ def execute(table: Table, command: Command) -> AppliedReply:
             return steps.record_failures(table, command)
         case Suspend() | StartWaits():
             return _each(table, waits.suspend, command.items)
+        case KeyedSignal() | KeyedSignalWithStart():
+            return lifecycle.signal_once(table, command)
         case Signal():
             return waits.signal(table, command)
         case EndWait():

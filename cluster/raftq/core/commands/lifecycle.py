@@ -11,11 +11,13 @@ from raftq.core.commands import control, feeds, readiness, settle, task_end, tim
 from raftq.core.commands.durable_rules import ALL_FULL, changing, is_being_checked
 from raftq.core.commands.enqueue import enqueue_parts
 from raftq.core.commands.enqueue_plan import rejection_of
+from raftq.core.state.signal_keys import key_of
 from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Durable, Lifecycle
 from raftq.core.tasks.names import function_of
 from raftq.core.tasks.task import (
     DEAD,
+    DONE,
     LEASED,
     SettledBy,
     TaskRecord,
@@ -27,6 +29,8 @@ from raftq.protocol import limits
 from raftq.protocol.commands import (
     AgainItem,
     CancelledItem,
+    KeyedSignal,
+    KeyedSignalWithStart,
     RequestCancel,
     RunEnd,
     Signal,
@@ -35,7 +39,7 @@ from raftq.protocol.commands import (
 from raftq.protocol.errors import Conflict, InvalidRequest, KeyTaken, PayloadTooLarge, UnknownTask
 from raftq.protocol.fields import FINISHED_STATES, OnConflict
 from raftq.protocol.options import NewTask
-from raftq.protocol.replies import Enqueued, EnqueuedTask, Rejected, SettledTask
+from raftq.protocol.replies import Done, Enqueued, EnqueuedTask, Rejected, SettledTask
 
 
 def end_run(table: Table, item: RunEnd) -> SettledTask:
@@ -126,6 +130,30 @@ def _accept_cancellation(table: Table, item: CancelledItem) -> SettledTask:
     task_end.cancel(table, task)
     settle.settle_cancelled(table, task)
     return settle.answer(table, task, item.token, SettledBy.REQUEUE)
+
+
+def signal_once(
+    table: Table, command: KeyedSignal | KeyedSignalWithStart
+) -> Done | Enqueued | Rejected:
+    """Send a signal unless its key is known. A rejected signal does not use up its key."""
+    table.work += 15
+    key = key_of(command)
+    receiver = table.signal_keys.receiver(key)
+    reply: Done | Enqueued | Rejected
+    if isinstance(command, KeyedSignal):
+        if receiver is not None:
+            return Done(False, table.index)
+        reply, receiver = waits.signal(table, command), command.id
+    elif receiver is not None:
+        task = table.tasks.get_by_id(receiver)
+        state = DONE if task is None else state_of(task)
+        return Enqueued([EnqueuedTask(receiver, state, False)], table.index)
+    elif isinstance(reply := signal_with_start(table, command), Enqueued):
+        receiver = reply.tasks[0].id
+    if receiver is not None and not isinstance(reply, Rejected):
+        table.signal_keys.add(key, receiver)
+        table.mix(crc32c(key))
+    return reply
 
 
 def signal_with_start(table: Table, command: SignalWithStart) -> Enqueued | Rejected:

@@ -277,6 +277,10 @@ class FeedsChunk(Struct, array_like=True, frozen=True, tag=60):
     rows: list[tuple[TaskSequence, Feed]]
 
 
+class SignalKeysChunk(Struct, array_like=True, frozen=True, tag=61):
+    rows: list[tuple[int, bytes]]
+
+
 class CountChunk(Struct, array_like=True, frozen=True, tag=47):
     """The number of chunks before this one. From entry version 7 on, it ends the state chunks."""
 
@@ -345,6 +349,7 @@ Chunk: TypeAlias = (
     | OutdatedChunk
     | HeldChunk
     | FeedsChunk
+    | SignalKeysChunk
     | CountChunk
     | PayloadRows
 )

@@ -49,6 +49,7 @@ from raftq.core.snapshots.chunks import (
     ResultKeysChunk,
     ResumableChunk,
     SchedulesChunk,
+    SignalKeysChunk,
     TasksChunk,
     TimedOutcomesChunk,
     TombstonesChunk,
@@ -230,6 +231,7 @@ def _dump_optional(table: Table) -> Iterator[Chunk]:
     yield from map(ReadyTimesChunk, _parts(ready_times))
     yield from map(ResumableChunk, _parts(sorted(table.resumable)))
     yield from map(FeedsChunk, _sized(table.feeds.rows(), lambda row: 30 + row[1].size_bytes))
+    yield from map(SignalKeysChunk, _sized(table.signal_keys.buckets.items(), lambda x: len(x[1])))
     if table.groups != Groups():
         yield GroupsChunk(table.groups)
     if table.expected_step_ms:

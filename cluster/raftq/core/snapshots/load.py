@@ -45,6 +45,7 @@ from raftq.core.snapshots.chunks import (
     ResultKeysChunk,
     ResumableChunk,
     SchedulesChunk,
+    SignalKeysChunk,
     TasksChunk,
     TimedOutcomesChunk,
     TombstonesChunk,
@@ -194,6 +195,8 @@ def _load_chunk(table: Table, chunk: Chunk) -> None:
             table.lease_requests.restore(chunk.worker, chunk.used_at_ms, requests)
         case ResponsesChunk(rows=answers):
             table.stored_responses.restore(answers)
+        case SignalKeysChunk():
+            table.signal_keys.buckets.update(chunk.rows)
         case UsedKeysChunk():
             table.stored_responses.used_keys.restore(chunk.rows)
         case QueueNumbersChunk():

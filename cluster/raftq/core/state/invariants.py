@@ -315,6 +315,8 @@ def _check_durable(table: Table, tasks: list[TaskRecord]) -> None:
         assert len(names) == len(durable.open_waits), "an open wait is repeated or has ended"
         assert wait or not durable.awaited(), "a task that is not suspended awaits something"
         assert durable.wake_at_ms(task.not_before_at_ms) == task.not_before_at_ms, "a missed timer"
+    for rows in table.signal_keys.buckets.values():
+        assert table.signal_keys.receiver(rows[-32:-16]) == rows[-16:], "a signal key is misplaced"
     requests = [task.durable.cancellation for task in tasks if task.durable is not None]
     graces = sum(1 for request in requests if request is not None and request.by_ms)
     assert table.grace_timers.live == graces, "a grace period has no timer"

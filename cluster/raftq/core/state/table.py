@@ -33,6 +33,7 @@ from raftq.core.state.limit_keys import LimitKeys
 from raftq.core.state.order_keys import OrderKeys
 from raftq.core.state.refined_states import QueueCounts, is_retrying, is_waiting
 from raftq.core.state.schedules import Schedules
+from raftq.core.state.signal_keys import SignalKeys
 from raftq.core.state.state_hash import FIRST, MASK, PRIME, fold_move
 from raftq.core.state.stored_responses import LeaseRequests, StoredResponses
 from raftq.core.state.unique_keys import UniqueKeys
@@ -184,6 +185,7 @@ class Table:
         """Both lists collect what the current entry adds to the history."""
         self.retrying = QueueCounts(is_retrying)
         self.waiting = QueueCounts(is_waiting)
+        self.signal_keys = SignalKeys()
         self.durable = DurableTasks()
         self.feeds = Feeds()
         self.debounced = DebouncedCalls()

@@ -7,6 +7,7 @@ from typing import Final, TypeAlias, TypeGuard
 from msgspec import UNSET, structs
 
 from raftq.core.machine import Machine
+from raftq.core.state.signal_keys import key_of
 from raftq.protocol import limits
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import (
@@ -18,6 +19,8 @@ from raftq.protocol.commands import (
     EndRuns,
     Enqueue,
     EnqueueParts,
+    KeyedSignal,
+    KeyedSignalWithStart,
     RecordStep,
     SetQueue,
     SetSchedule,
@@ -62,6 +65,7 @@ from raftq.server.schedules import first_tick
 ClientCommand: TypeAlias = Enqueue | Settlement | StepCommand | Emit | ControlCommand
 """The calls that go into the log directly. A lease arrives as a `LeaseCall`, and only the leader
 fires schedules."""
+_Keyed: TypeAlias = KeyedSignal | KeyedSignalWithStart
 _WITH_NEW_TASKS: Final = calls_with(Admission.NEW_TASKS)
 _WITHOUT_RESERVE: Final = calls_with(Admission.NO_RESERVE)
 _CONTROL_MESSAGE_BYTES_MAX: Final = 16 * limits.KIB
@@ -265,7 +269,9 @@ def _check_capacity(
 
 
 def is_awaited_signal(command: Signal | SignalWithStart, machine: Machine) -> bool:
-    """Return whether a signal would end the wait of an existing task."""
+    """Return whether a signal would end the wait of an existing task, or is a duplicate."""
+    if isinstance(command, _Keyed) and machine.has_signal_key(key_of(command)):
+        return True
     if isinstance(command, Signal):
         task = machine.record_of(command.id)
     else:

@@ -24,11 +24,10 @@ from raftq.protocol.commands import (
     EndRuns,
     EndWait,
     Enqueue,
-    EnqueueParts,
+    KeyedSignal,
     RecordStep,
     RequestCancel,
     Signal,
-    SignalWithStart,
     StartWaits,
     Suspend,
     SuspendItem,
@@ -67,11 +66,12 @@ _WithWaits: TypeAlias = Suspend | StartWaits | EndRuns | EndWait
 
 _RECALL_SECONDS: Final = limits.RECALL_MS / 2_000
 """A recall must end well before the first tasks that it holds are released."""
-_WITH_PARENTS: Final = frozenset(
-    {Enqueue, EnqueueParts, SignalWithStart, Publish, Checkpoint, RecordStep, TimedStep}
-)
+_WITH_PARENTS: Final = calls_with(Routing.NEW_TASKS) | {Publish, Checkpoint, RecordStep, TimedStep}
 _WITH_IDS: Final = calls_with(Routing.TASK, Routing.TASKS) | _WITH_PARENTS | {Ack}
-_ACTIONS: Final[dict[type, str]] = {Signal: "receive a signal", RetryTask: "be retried"}
+_ACTIONS: Final[dict[type, str]] = {
+    **dict.fromkeys((Signal, KeyedSignal), "receive a signal"),
+    RetryTask: "be retried",
+}
 _NOT_READY: Final = SettledTask(None, NotReady.code)
 
 

@@ -26,6 +26,7 @@ from raftq.protocol.commands import (
     EndWait,
     Extend,
     Fail,
+    KeyedSignalWithStart,
     RecordFailures,
     RecordStep,
     RunEnd,
@@ -259,7 +260,8 @@ class Reserve:
 
 
 _RULE_OF: Final = {call: Reserve.RULES[logged.admission] for call, logged in LOGGED.items()}
-_RULE_OF[SignalWithStart] = _RULE_OF[Signal]  # It must also pass as a new task.
+# These must also pass as new tasks.
+_RULE_OF[SignalWithStart] = _RULE_OF[KeyedSignalWithStart] = _RULE_OF[Signal]
 
 
 def _stored_bytes(item: AckItem | RunEnd | SuspendItem) -> int:

@@ -22,8 +22,11 @@ from raftq.protocol.commands import (
     Cancel,
     Edit,
     EnqueuePart,
+    KeyedSignal,
+    KeyedSignalWithStart,
     RequestCancel,
     Signal,
+    SignalWithStart,
     Sweep,
     checked_follow_ups,
     swept_states,
@@ -32,6 +35,7 @@ from raftq.protocol.errors import InvalidRequest, PayloadTooLarge
 from raftq.protocol.fields import (
     Consistency,
     Index,
+    Key,
     LeaseCount,
     LeaseMs,
     QueueName,
@@ -437,23 +441,28 @@ class CancelEndpoint(Endpoint):
 
 
 _SIGNAL_FIELDS, _read_signal = request_fields(Signal, 1)
+_SIGNAL_FIELDS.extend([("idempotency_key", Key | None, None), _TIMEOUT])
+_SIGNAL_BODY: Final = json_struct("SignalBody", "POST /v1/tasks/{id}/signals.", _SIGNAL_FIELDS)
 _NEW_TASK: Final = form_of(NewTask, is_request=True)
 _SIGNAL_WITH_START_BODY: Final = json_struct(
     "SignalWithStartBody",
     "POST /v1/signals. `task` is enqueued on `queue`, unless a task has its id or unique key.",
-    [("queue", QueueName), ("task", _NEW_TASK.kind), *_SIGNAL_FIELDS, _TIMEOUT],
+    [("queue", QueueName), ("task", _NEW_TASK.kind), *_SIGNAL_FIELDS],
 )
 
 
-class SignalWithStartEndpoint(Endpoint):
-    """Takes one task, where the command has the parts of an enqueue."""
+class SignalEndpoint(Endpoint):
+    """Chooses among the four commands. It takes one task, where they have parts of an enqueue."""
 
     def _body_of(self, item: Any) -> _Body:
-        def read(body: Any, new_id: NewId) -> list[Any]:
-            part = EnqueuePart(body.queue, [_NEW_TASK.read(body.task, new_id)])
-            return [[part], *_read_signal(body, new_id)]
+        return _SIGNAL_BODY if self.names else _SIGNAL_WITH_START_BODY, _read_signal
 
-        return _SIGNAL_WITH_START_BODY, read
+    def call(self, handler: Handler, values: list[Any]) -> tuple[Call, int]:
+        body, new_id = self.decode(handler), handler.context.new_id
+        plain, keyed = (Signal, KeyedSignal) if values else (SignalWithStart, KeyedSignalWithStart)
+        values = values or [[EnqueuePart(body.queue, [_NEW_TASK.read(body.task, new_id)])]]
+        fields = [*values, *_read_signal(body, new_id), body.idempotency_key]
+        return keyed(*fields) if body.idempotency_key else plain(*fields[:-1]), body.timeout_ms
 
 
 class StepsEndpoint(Endpoint):
@@ -521,7 +530,7 @@ _KINDS: Final[Mapping[str, type[Endpoint]]] = {
     "queue": QueueEndpoint,
     "payload": CallEndpoint,
     "cancel": CancelEndpoint,
-    "signal_with_start": SignalWithStartEndpoint,
+    **dict.fromkeys(("signal", "signal_with_start"), SignalEndpoint),
     "retry_task": RetryEndpoint,
     "lease": LeaseEndpoint,
     "sweep": BulkActionEndpoint,

@@ -5,9 +5,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftq.core.commands import feeds, lifecycle, recall, task_end
+from raftq.core.commands import feeds, lifecycle, open_waits, recall, task_end
 from raftq.core.state.feeds import Feeds
 from raftq.core.state.history_events import ResultWritten
+from raftq.core.state.signal_keys import SignalKeys
 from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Durable
 from raftq.core.tasks.task import TaskRecord
@@ -54,6 +55,10 @@ def _before_signals(request: Inside, durable: Durable, grace_ms: int) -> None:
     durable.signals = signals
 
 
+def _with_new_timers(started: Inside, table: Table, _: Durable, waits: object) -> object:
+    return started(table, Durable(), waits)
+
+
 def _keeping_retention(evict: Inside, table: Table, tasks: list[TaskRecord]) -> None:
     held = [(task, task.retained_since_ms) for task in tasks if task.id in table.held]
     evict(table, tasks)
@@ -97,6 +102,11 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "cancel-deadline": Mutation("a task outlives its grace period",
         lambda: returning(Table, "set_grace_timer", None), ("graceful-cancel",),
         rule="grace-period"),
+    "signal-keys": Mutation("the key of a signal is not kept",
+        lambda: returning(SignalKeys, "add", None), ("open-waits",), rule="signal-key"),
+    "losing-timers": Mutation("a wait that has lost starts its timer again",
+        lambda: _around(open_waits, "started", _with_new_timers),
+        ("open-waits",), rule="timer-restarted"),
     "chosen-lease": Mutation("a woken task waits behind the tasks that are held back",
         lambda: returning(LeaseGate, "chosen", []), ("held-backlog",), rule="held-back"),
     "recall": Mutation("an evicted task is not brought back",

@@ -333,6 +333,11 @@ SCENARIOS: Final[dict[str, Scenario | groups.GroupScenario]] = {
     "graceful-cancel": Scenario(
         "tasks are asked to clean up, while nodes die", lifecycle.graceful_cancellation, _RESTARTS
     ),
+    "open-waits": Scenario(
+        "tasks with several open waits receive keyed signals while nodes die",
+        lifecycle.open_waits,
+        _RESTARTS,
+    ),
     "held-backlog": Scenario(
         "tasks wake up behind a backlog that is held back, while nodes die",
         held_backlog.held_backlog,

@@ -7,9 +7,11 @@ from functools import partial
 from raftq.protocol.commands import (
     AckItem,
     AgainItem,
+    AnyWaitItem,
     CancelledItem,
     ClosingWaitItem,
     ExtendItem,
+    OpenWait,
     WaitItem,
 )
 from raftq.protocol.fields import TaskState
@@ -121,3 +123,30 @@ async def _cancel_a_task(cluster: SimCluster, context: ClientContext) -> None:
     status, due_ms = await client.task(task.id), steps[-1].at_ms + grace_ms
     is_on_time = status.state is TaskState.CANCELLED and (status.finished_at_ms or 0) >= due_ms
     cluster.expect(is_on_time, "grace-period", f"{status} was to be cancelled from {due_ms} on")
+
+
+async def open_waits(cluster: SimCluster) -> None:
+    """A listener receives each keyed signal once, and the sleep beside it keeps its deadline."""
+    await run_with_restarts(cluster, [partial(_listen_while_sleeping, cluster)] * 3)
+
+
+async def _listen_while_sleeping(cluster: SimCluster, context: ClientContext) -> None:
+    client, queue, sleep = context.client, own_queue(cluster), OpenWait("sleep", 600_000)
+    task = await client.enqueue(queue, b"")
+    token = (await lease_one(context, queue)).token
+    for position, name in enumerate("abc", 1):
+        send = partial(client.signal, task.id, "mail", name.encode(), idempotency_key=name)
+        waits = [sleep, OpenWait(name, signals=["mail"])]
+        item = AnyWaitItem(token, "sleep", position=position, waits=waits)
+        await (send() if context.random.random() < 0.5 else context.pause(0.05))
+        if await client.end_wait(item) is None:
+            await client.end_runs([item])
+            await send()
+            token = (await lease_one(context, queue)).token
+        await send()
+    await client.suspend_many([WaitItem(token, "sleep", 600_000)])
+    listed = await client.steps(task.id)
+    cluster.expect([x.value for x in listed.steps] == [b"a", b"b", b"c"], "signal-key", str(listed))
+    is_kept = 0 < (listed.wait_until_ms or 0) <= listed.steps[0].at_ms + 600_000
+    cluster.expect(is_kept, "timer-restarted", str(listed))
+    await client.cancel(task.id)
