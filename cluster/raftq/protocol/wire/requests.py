@@ -152,7 +152,7 @@ class _Method(NamedTuple):
 
 def _params_of(name: str, call: type[Call]) -> _Method:
     """Build the decoder of a method's params, which are `timeout_ms` and the call's fields."""
-    fields: list[tuple[str, Any] | tuple[str, Any, Any]] = [("timeout_ms", TimeoutMs)]
+    fields: list[tuple[str, Any] | tuple[str, Any, Any]] = [("call_timeout_ms", TimeoutMs)]
     for field in structs.fields(call):
         if field.required:
             fields.append((field.name, field.type))
