@@ -138,6 +138,7 @@ class Table:
         "resumable",
         "retrying",
         "schedules",
+        "signal_keys",
         "start_timers",
         "stored_responses",
         "tasks",
