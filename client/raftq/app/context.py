@@ -4,6 +4,7 @@ Executors create the context and install it with `running_as` in the asyncio tas
 process that runs the function.
 """
 
+import asyncio
 import logging
 import threading
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping, Sequence
@@ -23,6 +24,7 @@ from raftq.app.durable.journal import DurableRun, StepJournal
 from raftq.app.durable.operation import DurableOperation
 from raftq.app.durable.options import NO_OPTIONS, StepPolicy
 from raftq.app.durable.steps import StepCall, StepOptions
+from raftq.app.durable.turns import Turns
 from raftq.app.durable.waits import ReceivedSignal
 from raftq.app.errors import InvalidStep, NotRunning
 from raftq.app.jobs.job import Job, agather, gather
@@ -698,6 +700,14 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
     def _running_step(self) -> DurableOperation | None:
         journal = None if self._run is None else self._run._journal
         return journal.attempt.current_step if journal else None
+
+    @property
+    def _turns_of_body(self) -> Turns | None:
+        """The turns of a durable task, if the calling coroutine is outside of its steps."""
+        journal = None if self._run is None else self._run._journal
+        if journal is None or self._running_step or asyncio._get_running_loop() is None:
+            return None
+        return journal.async_driver().turns
 
     def _reject_in_batch(self, feature: str, kind: type[Exception] = InvalidRequest) -> None:
         if self.batch:

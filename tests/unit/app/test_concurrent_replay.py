@@ -17,7 +17,7 @@ from raftq import (
     WaitTimeout,
     current,
 )
-from raftq.app.durable import rest, turns
+from raftq.app.durable import rest, stalls
 
 
 @pytest.fixture
@@ -289,7 +289,7 @@ def test_timeout_that_escapes_after_a_cleanup_is_retried(app, testing, together)
 def test_cancellation_that_is_overdue_is_not_awaited_forever(
     app, testing, monkeypatch, kind, state
 ):
-    monkeypatch.setattr(turns, "OVERDUE_SECONDS", 0.01)
+    monkeypatch.setattr(stalls, "OVERDUE_SECONDS", 0.01)
     limits = [0.01]
 
     async def slow():
@@ -348,7 +348,7 @@ def test_replay_waits_for_a_call_that_follows_a_timer(testing, declare):
 
 
 def test_strict_branch_that_skips_its_step_is_reported(app, testing, monkeypatch):
-    monkeypatch.setattr(turns, "OVERDUE_SECONDS", 0.01)
+    monkeypatch.setattr(stalls, "OVERDUE_SECONDS", 0.01)
     names, calls = [["a"], ["a", "b"]], Calls()
 
     @app.durable

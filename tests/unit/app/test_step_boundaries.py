@@ -37,8 +37,8 @@ def echo(app):
     return echo
 
 
-def result_of(testing, body):
-    job = testing.app.durable(name="task")(lambda: body(current())).enqueue()
+def result_of(testing, body, kind="durable"):
+    job = getattr(testing.app, kind)(name="task")(lambda: body(current())).enqueue()
     testing.run_pending()
     return job.result()
 
@@ -202,7 +202,7 @@ def test_max_attempts_ranges_from_one_to_the_limit(testing):
                 accepted.append(run.options(max_attempts=count).step(f"{count}", int, count))
         return accepted
 
-    assert result_of(testing, body) == [1, limits.STEP_FAILURES_MAX]
+    assert result_of(testing, body, "task") == [1, limits.STEP_FAILURES_MAX]
 
 
 def test_inner_step_may_have_only_one_attempt(testing):

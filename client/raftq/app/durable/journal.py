@@ -4,6 +4,7 @@ import asyncio
 from typing import Final, Protocol
 from uuid import uuid5
 
+from raftq.app.durable import asyncio_order
 from raftq.app.durable.attempt import Attempt, LeasedRun
 from raftq.app.durable.calls import Calls
 from raftq.app.durable.children import Children
@@ -54,6 +55,8 @@ class StepJournal:
         self.attempt.begin(version, run._caller)
         if version:
             self.state.require_nodes_with(RecordStep, "@app.durable")
+            if isinstance(run._caller, asyncio.Task):
+                asyncio_order.install()
         if run.has_steps:
             recorded = await self.recorder.read(self.callers_driver())
             self.replay = Replay(recorded, version)
@@ -73,6 +76,7 @@ class StepJournal:
     def async_driver(self) -> AsyncDriver:
         loop, attempt = asyncio.get_running_loop(), self.attempt
         if (driver := self._async_drivers.get(loop)) is None:
+            asyncio_order.install()
             turns = Turns(attempt, self.state, self.calls, self.replay, self.failures)
             driver = AsyncDriver(attempt.app._access, attempt.control, turns)
             self._async_drivers[loop] = driver

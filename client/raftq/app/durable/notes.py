@@ -14,6 +14,14 @@ class Malformed(Enum):
     SKIPPED = 2
 
 
+class LateCall(Struct, array_like=True, gc=False):
+    """A call that followed a timer or I/O, with the fields of its note."""
+
+    name: str
+    late_ms: int
+    is_branch: bool
+
+
 class Note(Struct, omit_defaults=True, gc=False):
     """The cluster stores a note as opaque bytes. The keys are short, because it is in memory."""
 
@@ -32,6 +40,8 @@ class Note(Struct, omit_defaults=True, gc=False):
     """The highest position that the task had received when it made the call."""
     late_ms: int = field(default=0, name="t")
     """If a timer or I/O outside of steps preceded the call, how long the run had lasted by then."""
+    behind: LateCall | None = field(default=None, name="h")
+    """The latest late call that preceded this outcome, and had no outcome of its own yet."""
     call: int = field(default=0, name="n")
     """The number of the call among the task's operations, which relates it to the feed. It is 0
     inside another step, and if the call preceded that of an earlier record."""

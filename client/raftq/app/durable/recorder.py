@@ -81,7 +81,13 @@ class Recorder:
 
     @property
     def has_unsent(self) -> bool:
-        return bool(self._unsent) or self._state.divergence is not None
+        return bool(self._unsent) or self._new_divergence is not None
+
+    @property
+    def _new_divergence(self) -> str | None:
+        """A lost order does not replace a divergence, which may be its cause."""
+        text = self._state.divergence or self._reported_divergence or self._state.lost_order
+        return None if text == self._reported_divergence else text
 
     async def require_steps(self, driver: StepDriver) -> None:
         """Find out before a step runs whether old nodes have steps, which no lease shows."""
@@ -153,9 +159,7 @@ class Recorder:
         self, driver: StepDriver, held: Sequence[StepFailure], escaped_wait: str | None = None
     ) -> bool:
         """Record held failures with everything unsent, and return whether there was anything."""
-        divergence = self._state.divergence
-        if divergence == self._reported_divergence:
-            divergence = None
+        divergence = self._new_divergence
         if not (held or self._unsent or escaped_wait or divergence):
             return False
         if not self._attempt.keeps_failures:

@@ -43,6 +43,7 @@ class Replay:
         self.has_pending_cancel: Final = recorded.is_cancel_requested and not any(
             step.is_cancel_request for step in recorded.steps
         )
+        self._furthest: StepRecord | None = None
         self._pending: dict[str, deque[StepRecord]] = {}
         """By name, the records that this run has not received yet."""
         failures = [StepRecord(step, notes.decode(step.note)) for step in recorded.failures]
@@ -102,6 +103,14 @@ class Replay:
                 return record, tries
             tries.append(record)
         return None, tries
+
+    def note_return(self, record: StepRecord) -> StepRecord | None:
+        """Return a later record that has returned before this one, if there is one."""
+        if self.is_binding(record):
+            if self._furthest is not None and self._furthest.position > record.position:
+                return self._furthest
+            self._furthest = record
+        return None
 
     def take_skipped(self) -> list[str]:
         """Return the names of the unreached records, which are then no longer expected."""

@@ -156,6 +156,8 @@ async def _replay(
             f"the task cancelled step {record.name!r} in an earlier run, but not this time",
         )
     check_arguments(journal, operation, record)
+    if (later := journal.replay.note_return(record)) is not None:
+        journal.state.lose_order(f"{later.name!r} returned before {record.name!r}")
     journal.replay.finish_call(record.name)
     if isinstance(record.stored, RecordedStep):
         return record.stored

@@ -26,6 +26,10 @@ _REJECTED_ADVICE: Final = (
     "this error is raftq's own, and the step may have had its effect, so do not handle it like a "
     "failure of the step; @app.durable stops the task here"
 )
+_ORDER_ADVICE: Final = (
+    "a race may now have another winner; if that matters, move the timers, I/O and shared locks "
+    "that decide the order of the operations into steps"
+)
 Suspension: TypeAlias = SuspendItem | AgainItem | CancelledItem
 
 
@@ -73,6 +77,7 @@ class RunState:
         self.has_failed = False
         self.divergence: str | None = None
         """The first divergence of this run."""
+        self.lost_order: str | None = None
 
     @property
     def has_ended(self) -> bool:
@@ -151,6 +156,11 @@ class RunState:
 
     def note_divergence(self, how: str) -> None:
         self.divergence = self.divergence or shortened(how)
+
+    def lose_order(self, how: str) -> None:
+        """Report that the replay continues in another order, which is often harmless."""
+        self.lost_order = self.lost_order or f"it continued in another order, in which {how}"
+        self._attempt.warn("replay_order_lost", divergence=how, advice=_ORDER_ADVICE)
 
     def diverge(self, how: str) -> None:
         """Report that the replay differs from the recorded run. A strict task ends here."""

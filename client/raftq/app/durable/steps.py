@@ -6,7 +6,7 @@ from typing import Any, Final, NoReturn, ParamSpec, TypeVar, cast, overload
 
 from msgspec import Struct, structs
 
-from raftq.app.durable import digests, rules
+from raftq.app.durable import changed_arguments, digests, rules
 from raftq.app.durable.boundary import Boundary
 from raftq.app.durable.drivers import Call, StepDriver, run_blocking
 from raftq.app.durable.journal import StepJournal
@@ -84,7 +84,8 @@ class StepCall(Struct):
         return self.value_type.decode(rules.returned(outcome).value, "step", self.name)
 
     async def _perform(self, step: DurableOperation) -> rules.Outcome:
-        journal, is_after_limit = self.journal, self.journal.attempt.is_past_limit
+        journal, attempt = self.journal, self.journal.attempt
+        is_after_limit, is_test = attempt.is_past_limit, not attempt.app._access.is_live
         if step.note.is_loose and (self.policy.attempts_max or 1) > 1:
             raise InvalidStep(
                 f"step {self.name!r} cannot have retries, because a task cannot wait for a backoff "
@@ -92,12 +93,15 @@ class StepCall(Struct):
             )
         if journal.feed.writer is not None:
             journal.feed.writer.discard_step(self.name)
+        check = changed_arguments.watch(attempt, self.name, self.call) if is_test else None
         step.is_running = True
         outer = running_step.set(step)
         try:
             value, error = await self.driver.call(self.name, self.call, self.policy.timeout_seconds)
         finally:
             running_step.reset(outer)
+        if check is not None:
+            check()
         if error is not None:
             await self._retry(step, error)
             return error
@@ -107,7 +111,7 @@ class StepCall(Struct):
                 f"the function of step {self.name!r} is async: write `await run.astep(…)` in an "
                 "`async def` task"
             )
-        attempt, bytes_max = journal.attempt, journal.recorder.value_bytes_max
+        bytes_max = journal.recorder.value_bytes_max
         stored = self.value_type.encode(
             self.name, value, attempt.task_name, attempt.secrets, bytes_max
         )

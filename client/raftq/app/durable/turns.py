@@ -4,18 +4,17 @@ Operations return one at a time, in the order of their positions, and each one o
 task's coroutines have come to rest from the previous one. Between two returns the coroutines are
 deterministic, so a replay reaches the same calls in the same order. A new operation begins only
 when no record can be returned, and a wait suspends the task only when nothing else is left to do.
-
-Timers and I/O outside of steps are not recorded. If the next record depends on one, the replay
-*stalls* for a bounded time, until the task calls or cancels that record's operation.
 """
 
 import asyncio
 import heapq
 import time
+from collections.abc import Iterable
 from contextvars import Context
 from enum import Enum, auto
 from itertools import count
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from msgspec import Struct
 
@@ -25,16 +24,17 @@ from raftq.app.durable.failures import Failures
 from raftq.app.durable.operation import DurableOperation
 from raftq.app.durable.replay import Replay, StepRecord
 from raftq.app.durable.rest import RestDetector
+from raftq.app.durable.stalls import Stalls
 from raftq.app.durable.state import RunState
 from raftq.app.errors import TimeLimitExceeded
 
-OVERDUE_SECONDS = 5.0
-"""How much later than in the original run a call or a cancellation may come."""
-_LENIENT_SECONDS: Final = 0.25
-"""The same for the calls of a task that is not strict, which may skip records."""
 _PROMPT_SECONDS: Final = 0.002
 """A call this soon after another call or a return has not waited for a timer or for I/O."""
 POLL_SECONDS: Final = 0.005
+_TIMEOUT_ADVICE: Final = (
+    "this step ended after asyncio.wait had timed out, and the task called no operation in "
+    "between, so the step is in time in a replay; if that matters, wait inside one step"
+)
 
 
 class Turn(Enum):
@@ -83,15 +83,17 @@ class Turns:
         """A heap by position. An entry is stale if its ticket no longer has that position."""
         self._beginning: list[_Ticket] = []
         self._suspending: dict[_Ticket, None] = {}
-        self._root_operations = 0
-        self._expected: Final = list(reversed(replay.unreached))
-        """The records for whose calls the replay may still stall, with the next one last."""
+        self._stalls: Final = Stalls(replay, state, attempt.is_strict)
+        self._first_calls: Final = WeakKeyDictionary[object, int]()
+        """By asyncio task, the number of its first call."""
+        self._has_timed_out = False
+        """Whether an `asyncio.wait` has timed out since the latest call or return."""
         self._deferred: set[asyncio.Task[Any] | None] = set()
         """The asyncio tasks whose cancellation came early; see `_is_early`."""
         self._is_at_rest = False
         self._is_stalled = False
         self._received_until = 0
-        self._returned_at = self._active_at = time.monotonic()
+        self._active_at = time.monotonic()
         self._late_ms = attempt.elapsed_ms if attempt.elapsed_ms > _PROMPT_SECONDS * 1_000 else 0
         """The `Note.late_ms` of the calls that are made before the next rest."""
         self._callback: asyncio.Handle | None = None
@@ -101,24 +103,34 @@ class Turns:
     def enter(self, operation: DurableOperation) -> None:
         now = time.monotonic()
         task = operation.task = asyncio.current_task(self._loop)
-        if operation.task is self._root:
-            self._root_operations += 1
-        else:
+        number = next(self._numbers)
+        if task is not self._root:
             operation.note.is_branch = True
+            self._first_calls.setdefault(task or self, number)
         if self._is_at_rest or now - self._active_at > _PROMPT_SECONDS:
             self._late_ms = max(self._attempt.elapsed_ms, 1)
         operation.note.late_ms, operation.note.after = self._late_ms, self._received_until
         self._active_at = now
-        self._tickets[operation] = _Ticket(
-            operation, next(self._numbers), now, task.cancelling() if task else 0
-        )
-        self._is_at_rest = self._is_stalled = False
+        self._tickets[operation] = _Ticket(operation, number, now, task.cancelling() if task else 0)
+        self._stalls.note_call(operation)
+        self._is_at_rest = self._is_stalled = self._has_timed_out = False
+
+    def note_timeout(self) -> None:
+        self._has_timed_out = True
+
+    def in_order(self, work: Iterable[Any]) -> list[Any]:
+        """Return a list. The asyncio tasks of a set are sorted by their first operations."""
+        if isinstance(work, set | frozenset):
+            return sorted(work, key=lambda task: self._first_calls.get(task, -1))
+        return list(work)
 
     def line_up(self, operation: DurableOperation) -> None:
         """Queue an operation at its position, so that no later outcome returns before it."""
         ticket = self._tickets[operation]
         if ticket.position != operation.position:
             ticket.position = operation.position
+            if operation.record is None:
+                self._stalls.note_outcome(operation)
             heapq.heappush(self._outcomes, (ticket.position, ticket.number, ticket))
 
     def take(self, operation: DurableOperation, turn: Turn) -> bool:
@@ -128,12 +140,11 @@ class Turns:
         """
         if len(self._tickets) > 1 or self._deferred or turn is Turn.SUSPEND:
             return False
-        expected, record = self._expected, operation.record
-        if record is not None:
-            if record.is_cancellation or (expected and expected[-1] is not record):
-                return False
-            del expected[-1:]
-        if (expected and record is None) or not (self._is_at_rest or self._rest.check()):
+        if operation.record is not None and operation.record.is_cancellation:
+            return False
+        if not (self._is_at_rest or self._rest.check()):
+            return False
+        if self._stalls.seconds_before(operation if turn is Turn.RETURN else None):
             return False
         self._is_at_rest = turn is Turn.BEGIN
         if turn is Turn.RETURN:
@@ -190,9 +201,11 @@ class Turns:
         ticket.turn, ticket.position = None, 0
         operation.has_ended_at_rest = self._is_at_rest and not ticket.is_cancelled_by_outcome
         self._suspending.pop(ticket, None)
-        self._root_operations -= operation.task is self._root
-        self._is_at_rest = self._is_stalled = False
-        self._returned_at = self._active_at = time.monotonic()
+        self._stalls.note_return(operation)
+        if self._has_timed_out and operation.new_step is not None:
+            self._attempt.warn("timeout_not_recorded", step=operation.name, advice=_TIMEOUT_ADVICE)
+        self._is_at_rest = self._is_stalled = self._has_timed_out = False
+        self._active_at = time.monotonic()
         self._late_ms = 0
         if self._tickets and not self._loop.is_closed():
             self._schedule()
@@ -301,32 +314,15 @@ class Turns:
         del self._suspending[ticket]
         self._grant(ticket)
 
-    # ------------------------------------------------------------ stalling
-
     def _stall_seconds(self, head: _Ticket | None) -> float:
         """Return how much longer the next record may take to be called or cancelled."""
-        expected, now = self._expected, time.monotonic()
-        while expected and (head is None or expected[-1].position < head.position):
-            if expected[-1] in self._replay.unreached:
-                seconds = self._returned_at + self._call_timeout(expected[-1]) - now
-                if seconds > 0:
-                    return seconds
-            expected.pop()
-        if head is None or (record := head.operation.record) is None:
-            return 0.0
+        seconds = self._stalls.seconds_before(None if head is None else head.operation)
+        if seconds or head is None or (record := head.operation.record) is None:
+            return seconds
         if record.note.cancelled_ms is None or self._is_due_for_cancellation(head.operation):
             return 0.0
-        due_at = max(head.called_at + record.note.cancelled_ms / 1_000, self._returned_at)
-        return max(due_at + OVERDUE_SECONDS - now, 0.0)
-
-    def _call_timeout(self, record: StepRecord) -> float:
-        """Return how long the task may take to call the operation of a record."""
-        if not record.note.is_branch and self._root_operations:
-            return 0.0  # The coroutine that made the call is waiting for another operation.
-        late_seconds = record.note.late_ms / 1_000
-        if self._attempt.is_strict:
-            return late_seconds + OVERDUE_SECONDS
-        return late_seconds and min(late_seconds + _LENIENT_SECONDS, OVERDUE_SECONDS)
+        expected_at = head.called_at + record.note.cancelled_ms / 1_000
+        return self._stalls.seconds_for_cancellation(expected_at)
 
 
 def _suspension_order(ticket: _Ticket) -> tuple[int, bool, int]:

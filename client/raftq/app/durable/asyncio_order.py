@@ -1,0 +1,82 @@
+"""Wraps `asyncio.wait` and `asyncio.as_completed`, whose sets are ordered by memory addresses.
+
+In the body of a durable task they follow the order of their arguments, so that a replay repeats it.
+Everywhere else, which includes the functions of steps, they only call the originals.
+"""
+
+import asyncio
+from collections.abc import Iterable, Iterator
+from functools import cache, wraps
+from typing import Any, Final, Self
+
+from raftq.app.durable.turns import Turns
+from raftq.app.jobs.run_control import current_run
+
+
+@cache
+def install() -> None:
+    """Replace the two functions. Only a process that runs an async operation calls this."""
+    wait, as_completed = asyncio.wait, asyncio.as_completed
+
+    @wraps(wait)
+    async def ordered_wait(fs: Any, **options: Any) -> Any:
+        futures: Any = list(fs) if hasattr(fs, "__next__") else fs
+        done, pending = await wait(futures, **options)
+        # The first operations of a lenient task, which make it durable, may only just have begun.
+        if (turns := _turns_of_body()) is None:
+            return done, pending
+        wants_all = options.get("return_when") in (None, asyncio.ALL_COMPLETED)
+        if pending and (wants_all or not done):
+            turns.note_timeout()
+        ordered = dict.fromkeys(turns.in_order(futures) + turns.in_order(done | pending))
+        return tuple(_OrderedSet(x for x in ordered if x in part) for part in (done, pending))
+
+    @wraps(as_completed)
+    def ordered_as_completed(fs: Any, **options: Any) -> Any:
+        if (turns := _turns_of_body()) is None or hasattr(fs, "__await__"):
+            return as_completed(fs, **options)
+        futures = [asyncio.ensure_future(work) for work in dict.fromkeys(turns.in_order(fs))]
+        pending = [future for future in futures if not future.done()]
+        sources = [as_completed([future]) for future in futures if future.done()]
+        return _Completions(sources + [as_completed(pending, **options)] * len(pending))
+
+    vars(asyncio).update(wait=ordered_wait, as_completed=ordered_as_completed)
+
+
+def _turns_of_body() -> Turns | None:
+    return getattr(current_run.get(), "_turns_of_body", None)
+
+
+class _OrderedSet(set[Any]):
+    """Iterates over its original members first, in their order."""
+
+    def __init__(self, members: Iterable[Any] = ()) -> None:
+        self._ranks: Final = {member: rank for rank, member in enumerate(members)}
+        super().__init__(self._ranks)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(sorted(super().__iter__(), key=lambda x: self._ranks.get(x, len(self._ranks))))
+
+    def pop(self) -> Any:
+        self.remove(member := next(iter(self), None))
+        return member
+
+
+class _Completions:
+    """Takes one item from each iterator in turn. Python 3.13 adds their async iteration."""
+
+    def __init__(self, sources: Iterable[Any]) -> None:
+        self._sources: Final = iter(sources)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Any:
+        return next(next(self._sources))
+
+    __aiter__ = __iter__
+
+    async def __anext__(self) -> Any:
+        if (source := next(self._sources, None)) is None:
+            raise StopAsyncIteration
+        return await anext(source)

@@ -1,0 +1,45 @@
+"""Notices a step that changes its argument. A replay skips the step, and so loses the change."""
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final
+
+from raftq.app.durable.attempt import Attempt
+from raftq.app.durable.drivers import Call
+from raftq.app.serialization.annotations import field_names
+
+_ADVICE: Final = "a replay does not repeat this change; return the new value from the step instead"
+_VALUES_MAX: Final = 10_000
+
+
+def watch(attempt: Attempt, step: str, call: Call) -> Callable[[], None]:
+    """Return the check to call after the step's function."""
+    arguments: dict[object, object] = dict([*enumerate(call[1], 1), *call[2].items()])
+    if field_names(type(owner := getattr(call[0], "__self__", None))):
+        arguments["self"] = owner
+    before = {place: _contents(value) for place, value in arguments.items()}
+
+    def check() -> None:
+        for place, value in arguments.items():
+            if list(map(id, _contents(value))) != list(map(id, before[place])):
+                attempt.warn("step_changed_argument", step=step, argument=place, advice=_ADVICE)
+
+    return check
+
+
+def _contents(argument: object) -> list[Any]:
+    """Flatten containers and records. Other objects, such as connections, may change freely."""
+    values: list[Any] = [argument]
+    for value in values:
+        kind = type(value)
+        if len(values) > _VALUES_MAX:  # This also ends a cycle.
+            break
+        if issubclass(kind, dict):
+            values += [*value, *value.values(), kind]
+        elif issubclass(kind, list | tuple | set | deque | bytearray):
+            values += [*value, kind]
+        else:
+            stored = getattr(value, "__dict__", None) if (names := field_names(kind)) else None
+            # The descriptors of an ORM would query its database.
+            values += [stored.get(x) if stored else getattr(value, x, None) for x in names]
+    return values

@@ -1,0 +1,98 @@
+"""How long a replay holds its next outcome back, until the task repeats what once preceded it.
+
+Timers and I/O outside of steps are not recorded, and a replayed step takes no time. Without a
+*stall*, a step that once missed the deadline of `asyncio.wait` would therefore meet it. Every stall
+is bounded, because I/O may order the task's calls differently without changing its result.
+"""
+
+import time
+from typing import Final
+
+from raftq.app.durable.notes import LateCall
+from raftq.app.durable.operation import DurableOperation
+from raftq.app.durable.replay import Replay, StepRecord
+from raftq.app.durable.state import RunState
+
+OVERDUE_SECONDS = 5.0
+"""How much later than in the original run a call or a cancellation may come."""
+_LENIENT_SECONDS: Final = 0.25
+"""The same for the calls of a task that is not strict, which may skip records."""
+
+
+class Stalls:
+    def __init__(self, replay: Replay, state: RunState, is_strict: bool) -> None:
+        self._replay: Final = replay
+        self._state: Final = state
+        self._is_strict: Final = is_strict
+        self._expected: Final = list(reversed(replay.unreached))
+        """The records for whose calls the replay may still stall, with the next one last."""
+        self._late: Final[list[tuple[int, LateCall, StepRecord | None]]] = []
+        """Likewise the late calls, with the last position before each, and its record if known."""
+        for record in self._expected:
+            if record.note.late_ms:
+                self._late.append((record.note.after, _call_of(record), record))
+            if record.note.behind is not None:
+                self._late.append((record.position - 1, record.note.behind, None))
+        self._late.sort(key=lambda entry: -entry[0])
+        self._called: Final[set[str]] = set()
+        self._open_late: Final[dict[DurableOperation, None]] = {}
+        self._root_operations = 0
+        self._returned_at = time.monotonic()
+
+    def note_call(self, operation: DurableOperation) -> None:
+        self._called.add(operation.name)
+        self._root_operations += not operation.note.is_branch
+        if operation.note.late_ms and not operation.note.is_loose:
+            self._open_late[operation] = None
+
+    def note_outcome(self, operation: DurableOperation) -> None:
+        """Store the latest late call with an outcome, because that call may never get a record."""
+        for late in reversed(self._open_late):
+            if late.note.late_ms <= operation.note.late_ms:
+                return
+            if late.began_at:
+                operation.note.behind = _call_of(late)
+                return
+
+    def note_return(self, operation: DurableOperation) -> None:
+        self._open_late.pop(operation, None)
+        self._root_operations -= not operation.note.is_branch
+        self._returned_at = time.monotonic()
+
+    def seconds_before(self, head: DurableOperation | None) -> float:
+        """Return how much longer an outcome must wait or, without one, any new operation."""
+        expected, late, unreached = self._expected, self._late, self._replay.unreached
+        while expected and (head is None or expected[-1].position < head.position):
+            if expected[-1] in unreached and (seconds := self._remaining(_call_of(expected[-1]))):
+                return seconds
+            expected.pop()  # `rules` reports it, whether the call comes later or never.
+        if head is None or head.record is None or head.record.is_cancellation:
+            return 0.0
+        while late and late[-1][0] < head.position:
+            _, call, record = late[-1]
+            if (call.name in self._called) if record is None else (record not in unreached):
+                late.pop()
+            elif seconds := self._remaining(call):
+                return seconds
+            else:
+                late.clear()  # Further stalls would gain nothing.
+                self._state.lose_order(f"{head.name!r} returned before the call of {call.name!r}")
+        return 0.0
+
+    def seconds_for_cancellation(self, expected_at: float) -> float:
+        return max(max(expected_at, self._returned_at) + OVERDUE_SECONDS - time.monotonic(), 0.0)
+
+    def _remaining(self, call: LateCall) -> float:
+        """Return how much longer the task may take to make a call."""
+        if not call.is_branch and self._root_operations:
+            return 0.0  # The coroutine that made the call is waiting for another operation.
+        seconds = call.late_ms / 1_000
+        if self._is_strict:
+            seconds += OVERDUE_SECONDS
+        elif seconds:
+            seconds = min(seconds + _LENIENT_SECONDS, OVERDUE_SECONDS)
+        return max(self._returned_at + seconds - time.monotonic(), 0.0)
+
+
+def _call_of(call: StepRecord | DurableOperation) -> LateCall:
+    return LateCall(call.name, call.note.late_ms, call.note.is_branch)
