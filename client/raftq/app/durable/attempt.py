@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 import re
 import threading
 import time
@@ -27,6 +28,7 @@ class LeasedRun(Protocol):
     attempt: int
     _keeps_failures: bool
     _keeps_feeds: bool
+    _combines_waits: bool
     _caller: object
 
 
@@ -43,12 +45,20 @@ class Attempt:
         self.number: Final = run.attempt
         self.keeps_failures: Final = run._keeps_failures
         self.keeps_feeds: Final = run._keeps_feeds
+        self.combines_waits: Final = run._combines_waits
+        self._limited_since = time.monotonic()
         self._warnings: Final[set[str]] = set()
         self.begin(0, run._caller)
 
     def begin(self, version: int, caller: object) -> None:
         """Note that `caller`, a thread's id or an asyncio task, is about to call the function."""
         self.version, self.caller, self._started_at = version, caller, time.monotonic()
+
+    def restart_time_limit(self) -> None:
+        """The time limit applies between two waits, even if a wait has not ended the run."""
+        if (deadline := self.control.deadline) is not None:
+            self.control.extend(math.ceil(10 * (deadline - self._limited_since)) / 10)
+        self._limited_since = time.monotonic()
 
     @property
     def is_strict(self) -> bool:

@@ -5,11 +5,8 @@ function, a taken unique key, a timeout, a failed child or a malformed signal. A
 as a limit or a value that cannot be stored, does not show whether the step has had its effect.
 """
 
-import asyncio
-from typing import Any
-
 from raftq.app.durable.journal import StepJournal
-from raftq.app.errors import Suspended, TaskFailed, WaitTimeout
+from raftq.app.errors import TaskFailed, WaitTimeout
 from raftq.protocol.errors import RaftqError
 
 
@@ -27,10 +24,8 @@ class Boundary:
             return
         if isinstance(error, RaftqError) and not self._is_outcome(error):
             self._journal.state.reject(error)
-        is_in_coroutine = isinstance(error, Suspended) and asyncio._get_running_loop() is not None
-        task = asyncio.current_task() if is_in_coroutine else None
-        if task is not None and task is not self._journal.attempt.caller:
-            task.add_done_callback(_retrieve_exception)
+        if self._journal.state.has_ended:
+            self._journal.unwinding.note_raise()
 
     def _is_outcome(self, error: RaftqError) -> bool:
         """`rules` has already reported the failures that did not come from a step's function."""
@@ -39,9 +34,3 @@ class Boundary:
             or self._journal.signals.has_raised(error)
             or any(failure.error is error for failure in reversed(self._journal.failures.received))
         )
-
-
-def _retrieve_exception(task: "asyncio.Task[Any]") -> None:
-    """Keep asyncio from logging an error about a background task that a wait has unwound."""
-    if not task.cancelled():
-        task.exception()

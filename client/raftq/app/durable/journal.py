@@ -17,6 +17,7 @@ from raftq.app.durable.replay import Replay
 from raftq.app.durable.signals import Signals
 from raftq.app.durable.state import RunState
 from raftq.app.durable.turns import Turns
+from raftq.app.durable.unwinding import Unwinding
 from raftq.protocol.commands import RecordStep
 from raftq.protocol.options import NewTask
 from raftq.protocol.steps import StepList
@@ -40,6 +41,7 @@ class StepJournal:
     def __init__(self, attempt: Attempt) -> None:
         self.attempt: Final = attempt
         self.state: Final = RunState(attempt)
+        self.unwinding: Final = Unwinding(attempt)
         self.calls: Final = Calls(attempt)
         self.failures: Final = Failures(attempt.secrets)
         self.children: Final = Children(attempt, self.state)

@@ -33,6 +33,8 @@ class DurableOperation(Struct, eq=False):
     """The value that it has recorded in this run."""
     wait: WaitItem | None = None
     """What it suspends the task for."""
+    signal_type: str = ""
+    """A description of the value that the wait expects."""
     task: "asyncio.Task[Any] | None" = None
     """The asyncio task that awaits it, or None for a blocking call."""
     has_ended_at_rest: bool = False

@@ -18,6 +18,7 @@ from raftq.app.errors import InvalidStep
 from raftq.app.tasks.drafts import in_parts
 from raftq.client.methods.base import needing_new_nodes
 from raftq.protocol import limits
+from raftq.protocol.commands import AnyWaitItem
 from raftq.protocol.errors import Conflict, LeaseLost, RequestError, UnknownTask
 from raftq.protocol.steps import FailedStep, RecordedStep, StepDuration, StepList
 
@@ -66,8 +67,8 @@ class Recorder:
     async def decoded(self, driver: StepDriver, step: RecordedStep) -> RecordedStep:
         """Decode a signal, whose sender may have used codecs that this App lacks."""
         codec = self.codec or StepCodec(self._attempt.app._codecs, self._attempt.task_id.bytes)
-        decoding = codec._decode_steps([step], may_block=driver.turns is None)
-        return (await self._state.unless_codecs_fail(decoding))[0]
+        decoding = codec.decode_step(step, may_block=driver.turns is None)
+        return await self._state.unless_codecs_fail(decoding)
 
     def continue_after(self, position: int) -> None:
         self._positions = count(position + 1)
@@ -145,6 +146,16 @@ class Recorder:
             return reply.step
         decoding = codec.decode_reply(reply.step, stored, value, may_block=driver.turns is None)
         return await self._state.unless_codecs_fail(decoding)
+
+    async def end_wait(self, driver: StepDriver, item: AnyWaitItem) -> RecordedStep | None:
+        """Return the step of a wait that ends at once, or None if the task must be suspended."""
+        if self._dies_after_step or self._attempt.is_past_limit:
+            return None
+        step = await self._send(driver, f"step {item.name!r}", lambda client: client.end_wait(item))
+        if step is None:
+            return None
+        self.step_count, self.has_new_steps = self.step_count + 1, True
+        return await self.decoded(driver, step)
 
     def forget(self, stored: FailedStep, *, has_dependents: bool) -> None:
         """Let a failed step run again. The next `record_failures` sends this."""

@@ -13,7 +13,7 @@ from typing import Final, NoReturn, TypeAlias, TypeVar
 
 from msgspec import structs
 
-from raftq.app.durable import exception_records, notes
+from raftq.app.durable import exception_records
 from raftq.app.durable.drivers import StepDriver
 from raftq.app.durable.journal import StepJournal
 from raftq.app.durable.notes import Note
@@ -24,7 +24,6 @@ from raftq.app.durable.turns import POLL_SECONDS, Turn
 from raftq.app.errors import InvalidStep, Suspended, TimeLimitExceeded
 from raftq.app.errors.groups import leaves
 from raftq.protocol import limits
-from raftq.protocol.commands import SuspendItem, WaitItem
 from raftq.protocol.errors import Conflict
 from raftq.protocol.steps import FailedStep, RecordedStep, StepKind
 
@@ -289,6 +288,8 @@ def _hold_interruption(
     if journal.attempt.is_unwanted:
         reason = "the worker has stopped the attempt"
         journal.state.request_stop(Stop(reason, is_abandoned=True))
+    if operation.wait is not None and operation.new_step is not None:
+        journal.state.request_stop(Stop("a wait was interrupted after it had taken a signal"))
     if journal.state.has_ended or any(isinstance(leaf, Suspended) for leaf in leaves(error)):
         return
     task, record, note = operation.task, operation.record, operation.note
@@ -309,28 +310,6 @@ def _hold_interruption(
         note = structs.replace(note, cancelled_ms=journal.attempt.elapsed_ms)
     operation.position = journal.recorder.next_position()
     hold_failure(journal, operation, error, note)
-
-
-async def suspend(
-    journal: StepJournal, driver: StepDriver, operation: DurableOperation, item: WaitItem
-) -> NoReturn:
-    """Stop the run until a wait has ended, once no step is running."""
-    operation.wait, operation.is_running = item, False
-    while True:
-        await driver.wait(operation, Turn.SUSPEND)
-        journal.state.check_is_open()
-        if (running := journal.calls.running_step_name()) is not None:
-            raise InvalidStep(
-                f"a task cannot sleep or wait while step {running!r} is running; let it finish "
-                "first, or use the async methods, which wait for it"
-            )
-        if not await journal.recorder.record_failures(driver, journal.failures.held()):
-            break
-    suspension = SuspendItem(*structs.astuple(item)[: len(SuspendItem.__struct_fields__)])
-    if journal.attempt.keeps_failures:
-        position, note = journal.recorder.next_position(), notes.encode(operation.note)
-        suspension = structs.replace(item, position=position, note=note)
-    journal.state.halt(Stop(f"the task is suspended at {item.name!r}", suspension))
 
 
 def returned(outcome: T | BaseException) -> T:

@@ -6,7 +6,8 @@ the run: `Suspended` unwinds the function, and the worker then settles the lease
 complete the task.
 """
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Generator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final, NoReturn, TypeAlias, TypeVar
@@ -16,6 +17,7 @@ from raftq.app.durable.failures import shortened
 from raftq.app.errors import CodecError, InvalidStep, Suspended
 from raftq.app.errors.groups import leaves
 from raftq.protocol.commands import AgainItem, CancelledItem, SuspendItem
+from raftq.protocol.errors import RaftqError
 from raftq.protocol.operations import LOGGED
 from raftq.protocol.upgrades import needs_newer_nodes, nodes_too_old
 from raftq.protocol.versions import ENTRY_VERSION_8, ENTRY_VERSION_10
@@ -69,6 +71,7 @@ class RunState:
     def __init__(self, attempt: Attempt) -> None:
         self._attempt: Final = attempt
         self._milestones: Final[set[Milestone]] = set()
+        self._tentative_stop: Stop | None = None
         self.stop: Stop | None = None
         self.fatal: Exception | None = None
         """The error that ends a strict task, even if the task catches it."""
@@ -98,10 +101,24 @@ class RunState:
         self.stop = self.stop or stop
         return self.stop
 
+    @contextmanager
+    def stopping_if_disturbed(self, stop: Stop) -> Generator[None]:
+        """Stop the run if the block raises, or if the task tries to continue during it."""
+        self._tentative_stop = stop
+        try:
+            yield
+        except RaftqError:
+            self.halt(stop)
+        except BaseException:
+            self.request_stop(stop)
+            raise
+        finally:
+            self._tentative_stop = None
+
     def check_may_continue(self) -> None:
         """Raise unless the task may act on what it has seen."""
-        if self.stop is not None:
-            raise Suspended(self.stop.reason) from None
+        if (stop := self.stop or self._tentative_stop) is not None:
+            self.halt(stop)
         if self._attempt.is_unwanted:
             self.abandon("the worker is stopping the attempt, or has lost its lease")
         if self.fatal is not None:  # Raising it again would not end a loop that catches it.

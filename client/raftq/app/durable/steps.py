@@ -14,6 +14,7 @@ from raftq.app.durable.notes import Note
 from raftq.app.durable.operation import DurableOperation, running_step
 from raftq.app.durable.options import StepPolicy
 from raftq.app.durable.state import Milestone
+from raftq.app.durable.suspension import suspend
 from raftq.app.errors import InvalidStep
 from raftq.app.serialization.step_values import ValueType, step_type
 from raftq.protocol.commands import RecordFailures, WaitItem
@@ -140,7 +141,7 @@ class StepCall(Struct):
         if journal.replay.has_pending_cancel:
             journal.attempt.warn("cancel_not_delivered", step=self.name, advice=_CANCEL_ADVICE)
         backoff = WaitItem(journal.attempt.token, self.name, delay_ms, is_backoff=True)
-        await rules.suspend(journal, self.driver, step, backoff)
+        await suspend(journal, self.driver, step, backoff)
 
 
 class StepOptions:

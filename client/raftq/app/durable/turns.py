@@ -214,6 +214,24 @@ class Turns:
             self._outcomes.clear()
             self._beginning.clear()
 
+    def open_waits(self) -> list[DurableOperation]:
+        """Return the waits that may suspend the task, without backoffs, in the order of calls."""
+        waiting = [
+            ticket
+            for operation, ticket in self._tickets.items()
+            if operation.wait is not None and not operation.wait.is_backoff
+        ]
+        current = [ticket for ticket in waiting if not ticket.is_postponed]
+        return [ticket.operation for ticket in current or waiting]
+
+    def end_wait(self, operation: DurableOperation) -> None:
+        """Resume a wait that has its outcome without a suspension."""
+        self.line_up(operation)
+        ticket = self._tickets[operation]
+        if ticket.is_waiting_for(Turn.SUSPEND):
+            del self._suspending[ticket]
+            self._grant(ticket)
+
     def postpone_open_waits(self) -> None:
         """Let the waits that are called from now on suspend the task before the open ones."""
         for ticket in self._tickets.values():
@@ -301,7 +319,7 @@ class Turns:
         return is_deferred and (record is None or record.is_cancellation)
 
     def _suspend_if_idle(self) -> None:
-        """Grant one wait. The cluster holds one at a time, and stopping would discard running work.
+        """Let one wait act for all of them, unless stopping would discard running work.
 
         One of the running steps may even be the request that a wait expects an answer to.
         """
@@ -326,7 +344,7 @@ class Turns:
 
 
 def _suspension_order(ticket: _Ticket) -> tuple[int, bool, int]:
-    """Put the longest backoff first, which serves all of them. Waits follow in call order."""
+    """Put the longest backoff first, and then the waits in call order; see `suspension.py`."""
     wait = ticket.operation.wait
     assert wait is not None
     return -(wait.timeout_ms or 0) if wait.is_backoff else 1, ticket.is_postponed, ticket.number

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from typing import Any, Final, Generic, NoReturn, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from msgspec import structs
 
@@ -22,9 +22,10 @@ from raftq.app.durable.notes import Note
 from raftq.app.durable.operation import DurableOperation
 from raftq.app.durable.signals import SKIPPED
 from raftq.app.durable.state import Milestone
+from raftq.app.durable.suspension import suspend
 from raftq.app.errors import CancelRequested, CodecError, InvalidStep, WaitTimeout
 from raftq.app.jobs.job import Job
-from raftq.app.serialization.step_values import signal_type
+from raftq.app.serialization.step_values import described_type, signal_type
 from raftq.client.arguments.times import Duration, in_words, milliseconds, timestamp_ms
 from raftq.protocol import limits
 from raftq.protocol.commands import ClosingWaitItem, EndRuns, StartWaits, WaitItem
@@ -167,12 +168,13 @@ async def _wait(
 ) -> RecordedStep:
     """Return what ended a wait, or raise its error. If it has not ended, suspend the task."""
 
-    async def suspend(operation: DurableOperation) -> NoReturn:
-        await rules.suspend(journal, driver, operation, item)
+    async def perform(operation: DurableOperation) -> RecordedStep:
+        operation.signal_type = described_type(annotation)
+        return await suspend(journal, driver, operation, item)
 
     _check_may_wait(journal)
     ended = rules.returned(
-        await rules.operate(journal, driver, item.name, kinds, Note(), suspend, adopt)
+        await rules.operate(journal, driver, item.name, kinds, Note(), perform, adopt)
     )
     may_raise = ended.kind is StepKind.TIMEOUT or ended.kind is StepKind.TASKS
     if (

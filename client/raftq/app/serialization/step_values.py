@@ -13,7 +13,7 @@ import msgspec
 from raftq.app.errors import ArgumentChangedWarning, InvalidArguments, InvalidStep, UnreadableResult
 from raftq.app.serialization.annotations import shown, signature_of
 from raftq.app.serialization.data_loss import lost_data
-from raftq.app.serialization.records import is_record
+from raftq.app.serialization.records import is_record, stored_fields
 from raftq.app.serialization.round_trip import ValueChange, is_kept
 from raftq.app.serialization.secrets import SecretMask, is_secret
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
@@ -107,6 +107,18 @@ def signal_type(serializer: Serializer, annotation: Any) -> ValueType:
         return _value_type(_for_signals(serializer), annotation)
     except Exception as error:
         raise InvalidStep(f"a signal cannot be read as {shown(annotation)}: {error}") from None
+
+
+def described_type(annotation: Any) -> str:
+    """Describe a signal's type to the person who sends it, as in "Decision(by: str, ok: bool)"."""
+    if annotation is Any or annotation is object:
+        return ""
+    text = shown(annotation)
+    if is_record(annotation):
+        with suppress(Exception):  # Receiving the signal reports an invalid type.
+            fields = [f"{x.key}: {shown(x.annotation)}" for x in stored_fields(annotation)]
+            text = f"{annotation.__name__}({', '.join(fields)})"
+    return text[: limits.SIGNAL_TYPE_CHARACTERS_MAX]
 
 
 def encode_signal(

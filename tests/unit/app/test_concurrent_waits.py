@@ -1,0 +1,244 @@
+"""A task with a signal wait among its open waits wakes for whichever event comes first."""
+
+import asyncio
+import gc
+from contextlib import suppress
+from dataclasses import dataclass
+
+import pytest
+from tests.support.replays import Calls, run_out
+
+from raftq import App, AsyncClient, CancelRequested, WaitTimeout, current
+from raftq.app.durable import stalls
+from raftq.codecs import Encrypt
+
+
+@pytest.fixture(params=["plain", "encrypted"])
+def app(request):
+    return App(codecs=[Encrypt([Encrypt.new_key()])] if request.param == "encrypted" else [])
+
+
+@pytest.fixture
+def testing(app):
+    with app.testing() as testing:
+        yield testing
+
+
+def pass_time(testing, *durations):
+    testing.run_pending()
+    for duration in durations:
+        testing.advance(duration)
+        testing.run_pending()
+
+
+async def race(**work):
+    tasks = {asyncio.create_task(coroutine): name for name, coroutine in work.items()}
+    done, pending = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    for task in pending:
+        task.cancel()
+    await asyncio.gather(*pending, return_exceptions=True)
+    return tasks[done.pop()]
+
+
+@pytest.mark.parametrize("kind", ["task", "durable"])
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("winner", ["signal", "sleep", "join"])
+def test_earliest_event_wins_a_race_of_waits(app, testing, caplog, kind, order, winner):
+    child = app.task(name="child")(lambda: None).options(delay="1m" if winner == "join" else "9d")
+
+    @getattr(app, kind)
+    async def task():
+        run = current()
+        jobs = await run.aspawn("start", app.group([child.s(), child.s()]))
+        waits = [("sleep", run.asleep("sleep", "1h")), ("join", run.ajoin("join", jobs))]
+        first = await race(**dict([*waits, ("signal", run.await_signal("go"))][::order]))
+        await run.asleep("replay", 0)
+        return first
+
+    job = task.enqueue()
+    testing.run_pending()
+    if winner == "signal":
+        job.signal("go")
+    assert (run_out(testing, job), job.result()) == ("done", winner)
+    gc.collect()  # asyncio then logs the exceptions that nothing has retrieved.
+    assert caplog.messages == []
+
+
+def test_timeout_of_a_listener_keeps_running_during_a_loop_of_sleeps(app, testing):
+    @app.durable
+    async def task():
+        listener, hours = asyncio.create_task(current().await_signal("stop", timeout="150m")), 0
+        while not listener.done():
+            hours += 1
+            await current().asleep(f"hour {hours}", "1h")
+        assert isinstance(listener.exception(), WaitTimeout)
+        return hours
+
+    job = task.enqueue()
+    pass_time(testing, *["30m"] * 5)
+    assert [step.name for step in job.steps().steps] == ["hour 1", "hour 2", "signal:stop"]
+    pass_time(testing, "30m")
+    assert job.result() == 3
+
+
+def test_cancelled_sleep_starts_anew_when_it_is_called_again(app, testing):
+    @app.durable
+    async def task():
+        run = current()
+        while await race(ping=run.await_signal("ping"), quiet=run.asleep("quiet", "1h")) == "ping":
+            pass
+
+    job = task.enqueue()
+    pass_time(testing, "40m")
+    job.signal("ping")
+    pass_time(testing, "40m")
+    assert job.status().state == "scheduled"
+    pass_time(testing, "20m")
+    assert job.status().state == "done"
+
+
+def test_two_sleeps_add_up_with_a_warning(app, testing, caplog):
+    @app.durable
+    async def task():
+        await asyncio.gather(current().asleep("a", "1h"), current().asleep("b", "1h"))
+
+    job = task.enqueue()
+    pass_time(testing, "1h")
+    assert (job.status().wait.step, caplog.messages) == ("b", ["waits_in_sequence"])
+
+
+def test_listener_does_not_take_the_cancellation_request(app, testing):
+    calls = Calls()
+
+    @app.durable
+    async def task():
+        listener = asyncio.create_task(current().await_signal("stop"))
+        await calls.astep(current(), "work")
+        try:
+            await current().asleep("pause", "1d")
+        except CancelRequested:
+            listener.cancel()
+            await calls.astep(current(), "clean up")
+            raise
+
+    job = task.enqueue()
+    testing.run_pending()
+    job.cancel(grace="1h")
+    testing.run_pending()
+    assert (job.status().state, calls) == ("cancelled", ["work", "clean up"])
+
+
+def test_function_that_awaits_the_event_of_its_listener_is_suspended(
+    app, testing, monkeypatch, caplog
+):
+    monkeypatch.setattr(stalls, "OVERDUE_SECONDS", 0.01)
+
+    @app.durable(timeout="20s", max_attempts=1)
+    async def task():
+        async def listen():
+            await current().await_signal("go")
+            has_arrived.set()
+
+        has_arrived, listener = asyncio.Event(), asyncio.create_task(listen())
+        await has_arrived.wait()
+        await listener
+
+    job = task.enqueue()
+    assert testing.run_one().suspended_at == "signal:go"
+    job.signal("go")
+    assert (run_out(testing, job), caplog.messages) == ("done", ["function_not_unwound"])
+
+
+def with_signals(task, count):
+    job = task.enqueue()
+    for number in range(count):
+        job.signal("n", number)
+    return job
+
+
+def test_signals_that_have_arrived_share_a_run_and_restart_its_time_limit(app, testing):
+    deadlines = []
+
+    @app.durable(timeout="1h")
+    def task():
+        for number in range(50):
+            assert current().wait_signal("n", type=int).value == number
+            deadlines.append(current().deadline)
+
+    with_signals(task, 50)
+    assert len(testing.run_pending()) == 2
+    assert deadlines == sorted(set(deadlines))
+
+
+@pytest.mark.parametrize("other", ["sleep", "backoff"])
+def test_listener_receives_signals_that_have_arrived_next_to_another_wait(app, testing, other):
+    async def listen():
+        for number in range(10):
+            assert (await current().await_signal("n")).value == number
+
+    @app.durable
+    async def task():
+        run = current()
+        await run.asleep("begin", 0)
+        poll = run.options(max_attempts=9, backoff="1h").astep
+        slow = run.asleep("slow", "1h") if other == "sleep" else poll("slow", int, "not yet")
+        return await race(slow=slow, listener=listen())
+
+    job = with_signals(task, 10)
+    assert (len(testing.run_pending()), job.result()) == (2, "listener")
+
+
+@pytest.mark.parametrize("iterations", range(4))
+def test_timer_that_interrupts_the_receipt_of_a_signal_does_not_lose_it(
+    app, testing, monkeypatch, iterations
+):
+    end_wait, timeouts = AsyncClient.end_wait, []
+
+    async def expire_during_request(client, item):
+        step = await end_wait(client, item)
+        timeouts[-1].reschedule(0)
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        return step
+
+    monkeypatch.setattr(AsyncClient, "end_wait", expire_during_request)
+
+    async def listen():
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as timeout:
+                timeouts.append(timeout)
+                return (await current().await_signal("n")).value
+        return await current().astep("give up", str, "lost")
+
+    @app.durable
+    async def task():
+        await current().asleep("begin", 0)
+        return (await asyncio.gather(current().asleep("other", 1), listen()))[1]
+
+    job = with_signals(task, 1)
+    assert (run_out(testing, job), job.result()) == ("done", 0)
+
+
+@dataclass
+class Decision:
+    by: str
+    ok: bool
+
+
+def test_wait_shows_the_type_that_it_expects(app, testing):
+    job = app.durable(name="task")(lambda: current().wait_signal("go", type=Decision)).enqueue()
+    testing.run_pending()
+    assert "Decision(by: str, ok: bool)" in repr(job.status().wait)
+
+
+def test_step_that_polls_reports_the_cancellation_that_it_ignores(app, testing, caplog):
+    @app.durable
+    def task():
+        current().options(max_attempts=9, backoff="1m").step("poll", int, "not yet")
+
+    job = task.enqueue()
+    testing.run_pending()
+    assert caplog.messages == []
+    job.cancel(grace="1h")
+    pass_time(testing, "2m")
+    assert caplog.messages == ["cancel_not_delivered"]
