@@ -39,7 +39,7 @@ def replayed(body, kind="durable", tasks=1, signals=()):
                     await jobs[0].asignal(name)
                 testing.advance("1h")
             assert [(await job.astatus()).wait.signals for job in jobs] == [["never"]] * tasks
-            return [reason.code for reason in await jobs[-1].awhy()]
+            return [reason.code for reason in (await jobs[-1].awhy()).reasons]
 
     with (
         asyncio.Runner(loop_factory=VirtualLoop) as runner,

@@ -228,7 +228,7 @@ class Decision:
 def test_wait_shows_the_type_that_it_expects(app, testing):
     job = app.durable(name="task")(lambda: current().wait_signal("go", type=Decision)).enqueue()
     testing.run_pending()
-    assert "Decision(by: str, ok: bool)" in repr(job.status().wait)
+    assert "Decision(by: str, ok: bool)" in repr(job.steps())
 
 
 def test_step_that_polls_reports_the_cancellation_that_it_ignores(app, testing, caplog):
