@@ -246,12 +246,9 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
 
     def _joinable(self, name: str, jobs: object) -> list[Job[Any]]:
         """Return the jobs of a join, which must be in this task's Raft group."""
-        wanted = children.as_jobs(jobs)
+        wanted, may_be_apart = children.as_jobs(jobs), self._placement.may_be_apart
         for job in wanted:
-            if (
-                self._placement.may_be_apart(self, job.id)
-                and job.id not in self._journal.children.spawned
-            ):
+            if may_be_apart(self, job.id) and job.id.int not in self._journal.children.spawned:
                 raise InvalidStep(
                     f"step {name!r} waits for task {job.id}, which may be in another group, "
                     "because one of the two is spread; start it with spawn"
@@ -547,13 +544,13 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         """
         with Boundary(self._journal):
             spawns.check_work(name, work)
-            return run_blocking(spawns.spawn(*self._blocking, name, self._plan(work)))
+            return run_blocking(spawns.spawn(*self._blocking, name, work, self._plan))
 
     async def aspawn(self, name: str, work: "FollowUp[J]") -> J:
         """Async version of `spawn`."""
         with Boundary(self._journal):
             spawns.check_work(name, work)
-            return await spawns.spawn(*self._async, name, self._plan(work))
+            return await spawns.spawn(*self._async, name, work, self._plan)
 
     @overload
     def join(self, name: str, jobs: Job[R], *, timeout: Duration | datetime | None = None) -> R: ...

@@ -31,7 +31,7 @@ class Children:
         self._state: Final = state
         self._outcomes: dict[bytes, ChildOutcome] = {}
         self._codec: StepCodec | None = None
-        self.spawned: Final[set[UUID]] = set()
+        self.spawned: Final[set[int]] = set()
         """The ids of the children that `spawn` has returned in this run."""
         self.joined: Final[set[bytes]] = set()
         """The ids of the tasks whose outcomes a wait of this run has read."""
@@ -40,14 +40,14 @@ class Children:
         self._outcomes, self._codec = {outcome.id: outcome for outcome in outcomes}, codec
 
     def note_spawned(self, ids: Iterable[UUID]) -> None:
-        self.spawned.update(ids)
+        self.spawned.update([id_.int for id_ in ids])  # Hashing a UUID is a Python call.
 
     def awaited_ids(self, name: str, jobs: Sequence[Job[Any]]) -> list[bytes]:
         """Return the distinct ids of some jobs, or raise InvalidStep if they cannot be awaited."""
         ids = dict.fromkeys([job.id.bytes for job in jobs])
         if self._attempt.task_id.bytes in ids:
             raise InvalidStep(f"step {name!r} waits for its own task, which would never finish")
-        if any(job._is_debounced for job in jobs):
+        if any([job._is_debounced for job in jobs]):
             raise InvalidStep(
                 f"step {name!r} waits for a debounced task, which a newer call can replace; call "
                 "the job's result() inside a step instead"
@@ -74,9 +74,10 @@ class Children:
                 )
             if self._codec and (error := self._codec.undecodable_children.get(outcome.id)):
                 self._state.fail(error)
-            self.joined.add(job.id.bytes)
+            self.joined.add(outcome.id)
             if outcome.state is not None and not outcome.is_result_omitted:
-                job._end(_status_of(outcome, outcome.state, self._cause_of(job, outcome)))
+                cause = self._cause_of(job, outcome) if outcome.result is None else None
+                job._finished = _status_of(outcome, outcome.state, cause)
             elif not outcome.is_result_pinned:
                 unkept = unkept or outcome
         if unkept is not None:

@@ -2,7 +2,7 @@
 
 import sys
 from collections import defaultdict, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -11,12 +11,11 @@ from typing import Any, Final, cast
 from uuid import UUID
 
 import msgspec
-
-from raftq.app.serialization import envelope
-from raftq.app.tasks.drafts import Draft
+from msgspec import Raw
 
 _DIGEST_BYTES: Final = 8
 _encode: Final = msgspec.msgpack.Encoder().encode
+_outline_decoder: Final = msgspec.msgpack.Decoder(tuple[str, str, Any, list[tuple[Any, Raw]]])
 _SCALARS: Final = frozenset(
     {str, bytes, int, float, bool, type(None), UUID, Decimal, date, datetime, time, timedelta}
 )
@@ -50,30 +49,24 @@ def _scalar(value: object) -> object:
     return value.name if isinstance(value, Enum) else None
 
 
-def of_job(drafts: Sequence[Draft[Any]]) -> bytes:
+def of_job(outlines: Sequence[Raw]) -> bytes:
     """Return the digest of the calls that make up one job.
 
     The first half covers their exact bytes. The second half ignores the order inside arguments,
     because a set is encoded as a list whose order differs between processes.
     """
-    exact: list[object] = []
-    unordered: list[object] = []
-    for draft in drafts:
-        call, options = envelope.unpack(draft._new_task.payload), draft._new_task.options
-        keys = options and (
-            options.unique_key,
-            options.order_key,
-            options.limit_key,
-            options.fair_key,
-        )
-        arguments = [*enumerate(call.args), *sorted(call.kwargs.items())]
-        exact.append([call.name, draft.queue, keys, arguments])
-        values = [(place, _unordered(value)) for place, value in arguments]
-        unordered.append([call.name, draft.queue, keys, values])
-    return _digest(_encode(exact)) + _digest(_encode(unordered))
+    return _digest(_encode(outlines)) + _unordered_digest(outlines)
 
 
-def _unordered(stored: msgspec.Raw) -> bytes:
+def _unordered_digest(outlines: Sequence[Raw]) -> bytes:
+    calls = [
+        (name, queue, keys, [(place, _unordered(value)) for place, value in arguments])
+        for name, queue, keys, arguments in map(_outline_decoder.decode, outlines)
+    ]
+    return _digest(_encode(calls))
+
+
+def _unordered(stored: Raw) -> bytes:
     try:
         return _sorted_encoding(msgspec.msgpack.decode(stored))
     except (msgspec.DecodeError, TypeError, RecursionError):
@@ -89,23 +82,32 @@ def _sorted_encoding(value: object) -> bytes:
     return _encode(value)
 
 
-def pair_jobs(planned: Sequence[bytes], recorded: Sequence[bytes]) -> tuple[list[int], bool]:
+def pair_jobs(
+    planned: Sequence[Sequence[Raw]], recorded: Sequence[bytes]
+) -> tuple[list[int], bool]:
     """Return the index of the recorded job for each planned one, and whether all of them match.
 
     Jobs without a match are paired in order. If the counts differ, the recorded order is kept.
     """
     if len(planned) != len(recorded):
         return list(range(len(recorded))), False
+    exact = [_digest(_encode(outlines)) for outlines in planned]
+    if all(map(bytes.startswith, recorded, exact)):
+        return list(range(len(recorded))), True
     pairs: dict[int, int] = {}
-    is_match = True
-    for part in (slice(_DIGEST_BYTES), slice(_DIGEST_BYTES, None), slice(0)):
-        is_match = part != slice(0) or len(pairs) == len(planned)
+
+    def pair(part: slice, digest_at: Callable[[int], bytes]) -> bool:
         free: defaultdict[bytes, deque[int]] = defaultdict(deque)
         for index in sorted(set(range(len(recorded))) - set(pairs.values())):
             free[recorded[index][part]].append(index)
-        for at, digest in enumerate(planned):
-            if at not in pairs and (indexes := free[digest[part]]):
+        for at in range(len(planned)):
+            if at not in pairs and (indexes := free[digest_at(at)]):
                 pairs[at] = indexes.popleft()
+        return len(pairs) == len(planned)
+
+    pair(slice(_DIGEST_BYTES), exact.__getitem__)
+    is_match = pair(slice(_DIGEST_BYTES, None), lambda at: _unordered_digest(planned[at]))
+    pair(slice(0), lambda _: b"")
     return [pairs[at] for at in range(len(planned))], is_match
 
 

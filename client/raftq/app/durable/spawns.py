@@ -1,7 +1,8 @@
 """Steps that start child tasks."""
 
-from collections.abc import Sequence
-from typing import Any, TypeVar, cast
+from collections.abc import Callable, Sequence
+from itertools import chain, repeat
+from typing import Any, Final, TypeVar, cast
 from uuid import UUID
 
 import msgspec
@@ -14,11 +15,13 @@ from raftq.app.durable.operation import DurableOperation
 from raftq.app.errors import InvalidStep
 from raftq.app.jobs.job import Job
 from raftq.app.tasks.drafts import DraftBatch
-from raftq.app.tasks.flows import not_a_workflow
+from raftq.app.tasks.flows import Flow, Group, Predecessors, not_a_workflow
 from raftq.protocol.fields import OnConflict
 from raftq.protocol.steps import RecordedStep, StepKind
 
 J = TypeVar("J")
+W = TypeVar("W")
+_NO_ID: Final = UUID(int=0)
 
 
 def check_work(name: str, work: object) -> None:
@@ -27,12 +30,20 @@ def check_work(name: str, work: object) -> None:
         raise InvalidStep(f"step {name!r} cannot start this work: {not_a_workflow(work).message}")
 
 
-async def spawn(journal: StepJournal, driver: StepDriver, name: str, plan: DraftBatch[J]) -> J:
-    name, planned = journal.attempt.checked_name(name), plan.outcome()
-    jobs = cast("list[Job[Any]]", planned if isinstance(planned, list) else [planned])
+async def spawn(
+    journal: StepJournal,
+    driver: StepDriver,
+    name: str,
+    work: W,
+    make_plan: Callable[[W], DraftBatch[J]],
+) -> J:
+    name, is_group = journal.attempt.checked_name(name), isinstance(work, Group)
+    match = _match_record(journal, name, work)
+    plan = DraftBatch[Any]([], lambda _: []) if match else make_plan(work)
+    jobs: list[Job[Any]] = cast(Any, plan.outcome() if is_group or match else [plan.outcome()])
     _check_plan(name, plan, jobs)
-    drafts = {draft.id: draft for draft in plan.drafts}
-    children = [digests.of_job([drafts[id_] for id_ in job._flow_ids or [job.id]]) for job in jobs]
+    outlines = {draft.id: draft._outline() for draft in plan.drafts}
+    children = [[outlines[id_] for id_ in job._flow_ids or [job.id]] for job in jobs]
 
     async def perform(step: DurableOperation) -> RecordedStep:
         """Record, for each job, its id and those of its workflow."""
@@ -41,27 +52,50 @@ async def spawn(journal: StepJournal, driver: StepDriver, name: str, plan: Draft
         ids = [[job.id, *(job._flow_ids if len(job._flow_ids) > 1 else ())] for job in jobs]
         return await journal.recorder.record_value(driver, step, msgspec.msgpack.encode(ids))
 
-    note = Note(children=children)
+    note = Note(children=[*map(digests.of_job, children)])
     step = rules.returned(
         await rules.operate(journal, driver, name, (StepKind.VALUE,), note, perform)
     )
-    recorded = _recorded_ids(step, is_group=isinstance(planned, list))
-    started: list[Job[Any]] = []
-    for at, index in enumerate(_match_children(journal, step, children, len(recorded))):
-        # A replay's plan has new ids, and only supplies the types of the results.
-        job_id, *flow_ids = recorded[index]
-        job = jobs[min(at, len(jobs) - 1)] if jobs else journal.attempt.app.job(job_id)
-        started.append(job._with_id(job_id, flow_ids))
-        journal.children.note_spawned(recorded[index])
-    return cast(J, started if isinstance(planned, list) else started[0])
+    recorded = _recorded_ids(step, is_group=is_group)
+    jobs, indexes = match or (jobs, _match_children(journal, step, children, len(recorded)))
+    # These jobs have other ids in a replay, and only supply the types of the results.
+    models = chain(jobs, repeat(jobs[-1] if jobs else journal.attempt.app.job(_NO_ID)))
+    started = [
+        job._with_id(ids[0], ids[1:])
+        for ids, job in zip(map(recorded.__getitem__, indexes), models, strict=False)
+    ]
+    journal.children.note_spawned(chain.from_iterable(recorded))
+    return cast(J, started if is_group else started[0])
+
+
+def _match_record(
+    journal: StepJournal, name: str, work: Any
+) -> tuple[list[Job[Any]], list[int]] | None:
+    """Return a job of each member's type, and the index of its record, if all members have one.
+
+    Every replay passes all earlier spawns, so it drafts only the work that is new or differs.
+    """
+    record, _ = journal.replay.look_up(name)
+    if not (record and isinstance(record.stored, RecordedStep) and isinstance(work, Flow)):
+        return None
+    members, before = work._members if isinstance(work, Group) else [work], Predecessors()
+    try:
+        children, ends = zip(*[member._outline(before) for member in members], strict=True)
+    except Exception:
+        return None  # Drafting reports what is wrong with an argument.
+    indexes, is_match = digests.pair_jobs(children, record.note.children or ())
+    if not (is_match and all(ends)):
+        return None
+    jobs = {end: end._task.job(_NO_ID) for end in set(ends)}
+    return [jobs[end] for end in ends], indexes
 
 
 def _match_children(
-    journal: StepJournal, step: RecordedStep, planned: Sequence[bytes], count: int
+    journal: StepJournal, step: RecordedStep, planned: list[list[msgspec.Raw]], count: int
 ) -> Sequence[int]:
     """Return the recorded job for each planned one. A set has another order in every process."""
     note = notes.decode(step.note)
-    if note.children is None or note.children == planned:
+    if note.children is None:
         return range(count)
     indexes, is_match = digests.pair_jobs(planned, note.children)
     if not is_match and note.version == journal.attempt.version:

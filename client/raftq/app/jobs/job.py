@@ -369,25 +369,23 @@ class Job(JobFeed, Generic[R_co]):
 
     def _outcome(self) -> R_co:
         """Return the cached result, or raise the cached failure."""
-        match self._finished:
-            case TaskStatus(state=TaskState.DONE, result=result) as status:
-                if result and result.startswith(PREFIX):
+        outcome = self._finished
+        if isinstance(outcome, TaskStatus):
+            if outcome.state == TaskState.DONE:
+                if (result := outcome.result) and result.startswith(PREFIX):
                     result = self._codecs.decode(result)
-                    self._finished = structs.replace(status, result=escaped(result))
+                    self._finished = structs.replace(outcome, result=escaped(result))
                 return self._decode(result)
-            case TaskStatus() as status:
-                if status.is_resumable:  # The next call must see whether the task has resumed.
-                    self._finished = None
-                raise failure_of(status, self._remote_exceptions)
-            case error:
-                was_there = isinstance(error, ForgottenTask)
-                kind = ForgottenTask if was_there else UnknownTask
-                raise kind(
-                    f"task {self.id} finished, and its outcome is not kept any more"
-                    if was_there
-                    else f"the cluster knows no task {self.id}: it was never enqueued, or it "
-                    "finished so long ago that it has been evicted"
-                ) from error
+            if outcome.is_resumable:  # The next call must see whether the task has resumed.
+                self._finished = None
+            raise failure_of(outcome, self._remote_exceptions)
+        was_there = isinstance(outcome, ForgottenTask)
+        raise (ForgottenTask if was_there else UnknownTask)(
+            f"task {self.id} finished, and its outcome is not kept any more"
+            if was_there
+            else f"the cluster knows no task {self.id}: it was never enqueued, or it "
+            "finished so long ago that it has been evicted"
+        ) from outcome
 
 
 class Completing(Generic[R]):

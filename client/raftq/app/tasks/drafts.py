@@ -3,11 +3,12 @@
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from operator import attrgetter
 from types import MappingProxyType
 from typing import Any, Final, Generic, Protocol, TypeVar
 from uuid import UUID
 
-from msgspec import structs
+from msgspec import Raw, msgpack, structs
 
 from raftq._aliases import released_names
 from raftq.app.jobs.connections import ClusterAccess
@@ -27,6 +28,7 @@ R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 _NO_HOOKS: Final = nullcontext()
 _placing: Final = threading.RLock()
+keys_of: Final = attrgetter("unique_key", "order_key", "limit_key", "fair_key")
 
 
 class DraftSender(Protocol):
@@ -62,6 +64,8 @@ class Draft(Generic[R_co]):
     """Whether it is a spread task whose id nobody has seen, so that any group can take it."""
     _is_far = False
     """Whether it is a spread task that starts so late that it should wait in the home group."""
+    _callback: "Draft[Any] | None" = None
+    """For the internal task of `on_failure`, the call that it carries with a random id."""
 
     def __init__(
         self,
@@ -182,6 +186,13 @@ class Draft(Generic[R_co]):
         if (options := self._new_task.options) is not None:
             job._is_debounced = options.debounce_key is not None
         return job
+
+    def _outline(self) -> Raw:
+        """Encode what a replay must repeat. Digests of this are stored, so it must not change."""
+        call = envelope.unpack((self._callback or self)._new_task.payload)
+        options = self._new_task.options
+        arguments = [*enumerate(call.args), *sorted(call.kwargs.items())]
+        return Raw(msgpack.encode((call.name, self.queue, options and keys_of(options), arguments)))
 
     def _plan(self) -> "DraftBatch[Job[R_co]]":
         return DraftBatch([self], lambda made: self._job(made.get(self._new_task.id)))

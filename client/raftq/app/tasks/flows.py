@@ -7,12 +7,11 @@ task.
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any, Final, Generic, NoReturn, Protocol, TypeVar, Unpack, overload
 from uuid import UUID
 
 import msgspec
-from msgspec import structs
+from msgspec import Raw, Struct, structs
 
 from raftq._aliases import released_names
 from raftq.app.jobs.job import Job
@@ -59,10 +58,12 @@ class TaskSource(Placeable, Protocol[R_co]):
     def _make_draft(
         self, args: tuple[object, ...], kwargs: Mapping[str, object], chained: Chained | None
     ) -> Draft[R_co]: ...
+    def _outline(
+        self, args: tuple[object, ...], kwargs: Mapping[str, object], chained: Chained | None
+    ) -> Raw: ...
 
 
-@dataclass(frozen=True, slots=True)
-class Predecessors:
+class Predecessors(Struct, frozen=True):
     """The tasks that precede a part of a workflow."""
 
     tasks: Sequence[bytes] = ()
@@ -78,8 +79,11 @@ class Predecessors:
         return Chained(self.tasks, takes if takes_results and not self.is_empty else None)
 
 
-@dataclass(frozen=True, slots=True)
-class BuiltFlow:
+Outline = tuple[list[Raw], "TaskSource[Any] | None"]
+"""The outlines of a workflow's drafts, and the task that returns its result, if there is one."""
+
+
+class BuiltFlow(Struct, frozen=True):
     drafts: list[Draft[Any]]
     """All tasks of the workflow, parents first."""
     ends: list[Draft[Any]]
@@ -109,6 +113,10 @@ class Flow(ABC, Generic[J_co]):
     @abstractmethod
     def _build(self, before: Predecessors) -> BuiltFlow:
         """Return drafts with new ids that run after the tasks in `before` have finished."""
+
+    @abstractmethod
+    def _outline(self, before: Predecessors) -> Outline:
+        """Describe what `_build` returns, at a fraction of its cost."""
 
     @abstractmethod
     def _plan(self) -> DraftBatch[J_co]:
@@ -227,6 +235,11 @@ class Signature(Single[R_co]):
         draft = self._draft(args, Chained([last_join_id], takes))
         return BuiltFlow([*_joins(self.app, draft, before.tasks), draft], [draft])
 
+    def _outline(self, before: Predecessors) -> Outline:
+        source, takes_results = self._source, self._takes_results
+        args = ([], *self._args) if before.is_empty and takes_results else self._args
+        return [source._outline(args, self._kwargs, before.chained(takes_results))], source
+
     def _draft(self, args: tuple[object, ...], chained: Chained | None) -> Draft[R_co]:
         return self._source._make_draft(args, self._kwargs, chained)
 
@@ -264,6 +277,10 @@ class WithCallback(Single[R_co]):
             (last,) = self._callback._build(Predecessors([end._new_task.id])).drafts
         return BuiltFlow([*built.drafts, last], built.ends)
 
+    def _outline(self, before: Predecessors) -> Outline:
+        calls, end = self._work._outline(before)
+        return calls + self._callback._outline(Predecessors([b""]))[0], end
+
     def _sources(self) -> list[TaskSource[Any]]:
         return [*self._work._sources(), *self._callback._sources()]
 
@@ -297,6 +314,14 @@ class Chain(Single[R_co]):
             ends = [end._new_task.id for end in built.ends]
             before = Predecessors(ends or before.tasks, part._is_group, is_empty=not ends)
         return BuiltFlow(drafts, built.ends)
+
+    def _outline(self, before: Predecessors) -> Outline:
+        calls, end = list[Raw](), None
+        for part in self._work:
+            added, end = part._outline(before)
+            calls += added
+            before = Predecessors([b""] if added else before.tasks, is_empty=not added)
+        return calls, end
 
     def _sources(self) -> list[TaskSource[Any]]:
         return [source for part in self._work for source in part._sources()]
@@ -361,6 +386,9 @@ class Group(Flow[list[Job[R]]]):
             [end for member in built for end in member.ends],
         )
 
+    def _outline(self, before: Predecessors) -> Outline:
+        return [call for member in self._members for call in member._outline(before)[0]], None
+
     def _plan(self) -> DraftBatch[list[Job[R]]]:
         plans = [member._plan() for member in self._members]
         drafts = [draft for plan in plans for draft in plan.drafts]
@@ -372,7 +400,7 @@ class Group(Flow[list[Job[R]]]):
 
 def _check_parts(parts: Iterable[object]) -> None:
     for part in parts:
-        if not isinstance(part, Flow):
+        if not isinstance(part, (Signature, Flow)):  # An exact class avoids the slow check of ABC.
             raise not_a_workflow(part)
 
 
@@ -418,6 +446,7 @@ def _failure_trigger(app: FlowProducer, end: Draft[Any], callback: Draft[Any]) -
         queue=callback.queue, priority=callback._new_task.priority, on_parent_failure="run"
     )
     trigger = task._make_draft((callback.queue, new), {}, Chained([end._new_task.id]))
+    trigger._callback = callback
     if envelope.unpack(callback._new_task.payload).extras.secret:  # `new` contains those secrets.
         call = envelope.unpack(trigger._new_task.payload)
         call = structs.replace(call, extras=structs.replace(call.extras, secret=[1]))

@@ -88,8 +88,7 @@ TASK_OPTIONS: Final = frozenset(DeclarationOptions.__annotations__) - _ALIASES.k
 CALL_OPTIONS: Final = frozenset(CallOptions.__annotations__) - _ALIASES.keys()
 
 
-@dataclass(frozen=True, slots=True)
-class Chained:
+class Chained(msgspec.Struct, frozen=True):
     """What a workflow adds to one of its tasks."""
 
     parents: Sequence[bytes] = ()

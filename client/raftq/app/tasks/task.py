@@ -21,7 +21,7 @@ from typing import (
 )
 from uuid import UUID
 
-from msgspec import Struct, structs
+from msgspec import Raw, Struct, structs
 
 from raftq._aliases import released_names
 from raftq.app.codecs.pipeline import Codecs
@@ -36,7 +36,7 @@ from raftq.app.tasks.arguments import Arguments
 from raftq.app.tasks.batch_item import BatchItem
 from raftq.app.tasks.debounce import Debouncing, default_key
 from raftq.app.tasks.decorated_arguments import arguments_of
-from raftq.app.tasks.drafts import Draft, DraftBatch, around_sending
+from raftq.app.tasks.drafts import Draft, DraftBatch, around_sending, keys_of
 from raftq.app.tasks.enqueue_hooks import Outgoing
 from raftq.app.tasks.flows import FlowProducer, Signature, not_a_workflow
 from raftq.app.tasks.functions import check_function, check_not_method, without_staticmethod
@@ -292,6 +292,17 @@ class Enqueueable(Generic[P, R]):
             new = self._debounced(new, policy.debouncing, args, kwargs, chained)
         return Draft(app, policy.queue, new, task._decode_result)
 
+    def _outline(
+        self, args: tuple[object, ...], kwargs: Mapping[str, object], chained: Chained | None
+    ) -> Raw:
+        """Return the `_outline` of a call's draft, without making that draft."""
+        arguments, policy = self._task._arguments, self._policy
+        options, skipped = policy.fixed, chained.skipped if chained else 0
+        if policy.keys or chained:
+            named = partial(arguments.named, args, kwargs, skipped)
+            options = policy.wire_options(args, kwargs, named, chained)
+        return arguments.outline(policy.queue, options and keys_of(options), args, kwargs, skipped)
+
     def _debounced(
         self,
         new: NewTask,
@@ -391,6 +402,9 @@ class Task(Enqueueable[P, R]):
         if isinstance(self.serializer, MsgpackSerializer):  # Another one may send the object.
             check_not_method(function, arguments_of(function, self.name, self.serializer).signature)
         self._arguments: Final = self._make_arguments()
+        self._decode_result: Final = cast(
+            "Callable[[bytes | None], R]", self._arguments.decode_result
+        )
         self._positional_names: _PositionalNames = self._arguments.positional_names
         """Names a call's arguments for searches. A bridge replaces it for a function of its own."""
         for rule in self._policy.rules:
@@ -576,10 +590,6 @@ class Task(Enqueueable[P, R]):
                 "elsewhere and return a reference",
             )
         return stored
-
-    def _decode_result(self, stored: bytes | None) -> R:
-        """Decode a result by the return annotation, or raise UnreadableResult."""
-        return cast(R, self._arguments.decode_result(stored))
 
 
 class SyncTask(Task[P, R]):
