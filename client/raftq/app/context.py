@@ -706,6 +706,10 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             return None
         return journal.async_driver().turns
 
+    def _note_enqueue(self) -> None:
+        if (run := self._run) is not None and run._journal is not None:
+            spawns.check_enqueue(run._journal, is_replay=run.has_steps)
+
     def _reject_in_batch(self, feature: str, kind: type[Exception] = InvalidRequest) -> None:
         if self.batch:
             raise kind(

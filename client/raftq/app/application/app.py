@@ -388,13 +388,15 @@ class App(Declarations, ClusterConnection):
             OutcomeUnknown: They may have been enqueued. It is safe to retry with the same drafts.
         """
         batch = listed("drafts", drafts)
-        with around_sending(self, *(draft.queue for draft in batch)):
+        has_new_id = any(draft._has_new_id for draft in batch)
+        with around_sending(self, *(draft.queue for draft in batch), has_new_id=has_new_id):
             return self._access.run(lambda client: self._placement.send_many(client, batch))
 
     async def aenqueue_many(self, drafts: Iterable[Draft[R]]) -> list[Job[R]]:
         """Async version of `enqueue_many`."""
         batch = listed("drafts", drafts)
-        with around_sending(self, *(draft.queue for draft in batch)):
+        has_new_id = any(draft._has_new_id for draft in batch)
+        with around_sending(self, *(draft.queue for draft in batch), has_new_id=has_new_id):
             return await self._placement.send_many(await self._access.client(), batch)
 
     def job(self, id: AnyId) -> Job[object]:

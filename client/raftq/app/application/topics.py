@@ -41,13 +41,13 @@ class Topic:
 
     def publish(self, /, *args: object, **kwargs: object) -> list[Job[object]]:
         """Atomically enqueue a call of every listener, and return the jobs."""
-        with around_sending(self._app, self._name):
+        with around_sending(self._app, self._name, has_new_id=self._options.get("id") is None):
             payload = self._payload(args, kwargs)
             return self._app._access.run(lambda client: self._send(client, payload))
 
     async def apublish(self, /, *args: object, **kwargs: object) -> list[Job[object]]:
         """Async version of `publish`."""
-        with around_sending(self._app, self._name):
+        with around_sending(self._app, self._name, has_new_id=self._options.get("id") is None):
             return await self._send(await self._app._access.client(), self._payload(args, kwargs))
 
     async def _send(self, client: AsyncClient, payload: bytes) -> list[Job[object]]:

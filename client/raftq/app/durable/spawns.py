@@ -30,6 +30,14 @@ def check_work(name: str, work: object) -> None:
         raise InvalidStep(f"step {name!r} cannot start this work: {not_a_workflow(work).message}")
 
 
+def check_enqueue(journal: StepJournal, *, is_replay: bool) -> None:
+    """Warn about an enqueue with a new id, if a replay of this task would repeat it."""
+    is_durable = is_replay or journal.attempt.is_strict or journal.recorder.has_new_steps
+    if is_durable and journal.attempt.current_step is None and not journal.state.is_closed:
+        advice = "every replay enqueues this again; use run.spawn, run.follow_up or a step"
+        journal.attempt.warn("enqueue_outside_step", advice=advice)
+
+
 async def spawn(
     journal: StepJournal,
     driver: StepDriver,

@@ -13,6 +13,7 @@ from msgspec import Raw, msgpack, structs
 from raftq._aliases import released_names
 from raftq.app.jobs.connections import ClusterAccess
 from raftq.app.jobs.job import Job, JobOwner
+from raftq.app.jobs.run_control import current_run
 from raftq.app.jobs.signal_keys import Sender, with_key
 from raftq.app.serialization import envelope
 from raftq.app.serialization.step_values import encode_signal
@@ -73,8 +74,10 @@ class Draft(Generic[R_co]):
         queue: str,
         new_task: NewTask,
         decode: Callable[[bytes | None], R_co],
+        has_new_id: bool = True,
     ) -> None:
         self.queue: Final = queue
+        self._has_new_id: Final = has_new_id
         self._new_task = new_task
         self._app: Final = app
         self._decode: Final = decode
@@ -101,16 +104,16 @@ class Draft(Generic[R_co]):
         """Return the same call with different protocol options."""
         self._place(None)
         new_task = structs.replace(self._new_task, options=options)
-        return Draft(self._app, self.queue, new_task, self._decode)
+        return Draft(self._app, self.queue, new_task, self._decode, self._has_new_id)
 
     def enqueue(self) -> Job[R_co]:
         """Enqueue the task. When this returns, a quorum has it on disk."""
-        with around_sending(self._app, self.queue):
+        with around_sending(self._app, self.queue, has_new_id=self._has_new_id):
             return self._send()
 
     async def aenqueue(self) -> Job[R_co]:
         """Async version of `enqueue`."""
-        with around_sending(self._app, self.queue):
+        with around_sending(self._app, self.queue, has_new_id=self._has_new_id):
             return await self._asend()
 
     def signal(
@@ -217,8 +220,12 @@ class DraftBatch(Generic[R_co]):
         return self._outcome(made)
 
 
-def around_sending(app: Producer, *queues: str) -> AbstractContextManager[object]:
+def around_sending(
+    app: Producer, *queues: str, has_new_id: bool = False
+) -> AbstractContextManager[object]:
     """Enter the hooks' `sending` contexts for a request with one task per item of `queues`."""
+    if has_new_id and (run := current_run.get()) is not None:
+        run._note_enqueue()
     if not app.hooks:
         return _NO_HOOKS
     queue = queues[0] if len(set(queues)) == 1 else None

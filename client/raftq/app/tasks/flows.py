@@ -54,6 +54,8 @@ class TaskSource(Placeable, Protocol[R_co]):
     def queue(self) -> str: ...
     @property
     def task_name(self) -> str: ...
+    @property
+    def _has_new_id(self) -> bool: ...
     def options(self, **options: Unpack[CallOptions]) -> "TaskSource[R_co]": ...
     def _make_draft(
         self, args: tuple[object, ...], kwargs: Mapping[str, object], chained: Chained | None
@@ -129,12 +131,14 @@ class Flow(ABC, Generic[J_co]):
             InvalidArguments: A task's arguments do not match its function or cannot be encoded.
             OutcomeUnknown: The workflow may have been enqueued. A retry would create new tasks.
         """
-        with around_sending(self.app, *self._queues()):
+        has_new_id = any(source._has_new_id for source in self._sources())
+        with around_sending(self.app, *self._queues(), has_new_id=has_new_id):
             return self.app._placement.enqueue(self.app._access, self._sources(), self._plan)
 
     async def aenqueue(self) -> J_co:
         """Async version of `enqueue`."""
-        with around_sending(self.app, *self._queues()):
+        has_new_id = any(source._has_new_id for source in self._sources())
+        with around_sending(self.app, *self._queues(), has_new_id=has_new_id):
             return await self.app._placement.aenqueue(self.app._access, self._sources(), self._plan)
 
     @property

@@ -142,6 +142,7 @@ class Enqueueable(Generic[P, R]):
         self._task = task
         self._overrides = overrides
         self._policy: Final = policy
+        self._has_new_id: Final = overrides.get("id") is None
 
     @property
     def app(self) -> AppView:
@@ -189,7 +190,7 @@ class Enqueueable(Generic[P, R]):
     def _is_spread(self) -> bool:
         """Whether a call may go to any Raft group. See `App(spread=…)`."""
         placement = self._task._declarer._owner._placement
-        return placement.covers(self._policy) and self._overrides.get("id") is None
+        return placement.covers(self._policy) and self._has_new_id
 
     def _plan_call(
         self, args: tuple[object, ...], kwargs: Mapping[str, object]
@@ -211,7 +212,7 @@ class Enqueueable(Generic[P, R]):
         """
         app = self._task._declarer._owner
         try:
-            with around_sending(app, self.queue):
+            with around_sending(app, self.queue, has_new_id=self._has_new_id):
                 if self._is_spread:  # It is drafted again if its group takes no tasks.
                     plan = partial(self._plan_call, args, kwargs)
                     return app._placement.enqueue(app._access, [self], plan)
@@ -224,7 +225,7 @@ class Enqueueable(Generic[P, R]):
         """Async version of `enqueue`."""
         app = self._task._declarer._owner
         try:
-            with around_sending(app, self.queue):
+            with around_sending(app, self.queue, has_new_id=self._has_new_id):
                 if self._is_spread:
                     plan = partial(self._plan_call, args, kwargs)
                     return await app._placement.aenqueue(app._access, [self], plan)
@@ -290,7 +291,7 @@ class Enqueueable(Generic[P, R]):
         )
         if policy.debouncing is not None:
             new = self._debounced(new, policy.debouncing, args, kwargs, chained)
-        return Draft(app, policy.queue, new, task._decode_result)
+        return Draft(app, policy.queue, new, task._decode_result, given is None)
 
     def _outline(
         self, args: tuple[object, ...], kwargs: Mapping[str, object], chained: Chained | None
