@@ -21,7 +21,7 @@ def kind(request):
 
 
 def replayed(body, kind="durable", tasks=1, signals=()):
-    """Return what `body` returned in each run that finished it, and the reasons of the last task."""
+    """Return what `body` returned in each run that finished it, and the last task's reasons."""
     app, results = App(backoff=0), []
 
     @getattr(app, kind)
@@ -39,7 +39,7 @@ def replayed(body, kind="durable", tasks=1, signals=()):
                     await jobs[0].asignal(name)
                 testing.advance("1h")
             assert [(await job.astatus()).wait.signals for job in jobs] == [["never"]] * tasks
-            return [reason.code for reason in (await jobs[-1].awhy()).reasons]
+            return [reason.rule for reason in (await jobs[-1].awhy()).reasons]
 
     with (
         asyncio.Runner(loop_factory=VirtualLoop) as runner,

@@ -81,7 +81,7 @@ def test_timeout_of_a_listener_keeps_running_during_a_loop_of_sleeps(app, testin
     assert job.result() == 3
 
 
-def test_cancelled_sleep_starts_anew_when_it_is_called_again(app, testing):
+def test_cancelled_sleep_starts_anew_when_it_is_called_again(app, testing, caplog):
     @app.durable
     async def task():
         run = current()
@@ -94,7 +94,7 @@ def test_cancelled_sleep_starts_anew_when_it_is_called_again(app, testing):
     pass_time(testing, "40m")
     assert job.status().state == "scheduled"
     pass_time(testing, "20m")
-    assert job.status().state == "done"
+    assert (job.status().state, caplog.messages) == ("done", [])
 
 
 def test_two_sleeps_add_up_with_a_warning(app, testing, caplog):

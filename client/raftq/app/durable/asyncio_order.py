@@ -26,8 +26,7 @@ def install() -> None:
         if (turns := _turns_of_body()) is None:
             return done, pending
         wants_all = options.get("return_when") in (None, asyncio.ALL_COMPLETED)
-        if pending and (wants_all or not done):
-            turns.note_timeout()
+        turns.end_asyncio_wait(has_timed_out=bool(pending) and (wants_all or not done))
         ordered = dict.fromkeys(turns.in_order(futures) + turns.in_order(done | pending))
         return tuple(_OrderedSet(x for x in ordered if x in part) for part in (done, pending))
 

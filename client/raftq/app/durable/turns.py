@@ -8,6 +8,7 @@ when no record can be returned, and a wait suspends the task only when nothing e
 
 import asyncio
 import heapq
+import sys
 import time
 from collections.abc import Iterable
 from contextvars import Context
@@ -88,6 +89,7 @@ class Turns:
         """By asyncio task, the number of its first call."""
         self._has_timed_out = False
         """Whether an `asyncio.wait` has timed out since the latest call or return."""
+        self._has_outlived_stop = False
         self._deferred: set[asyncio.Task[Any] | None] = set()
         """The asyncio tasks whose cancellation came early; see `_is_early`."""
         self._is_at_rest = False
@@ -115,8 +117,16 @@ class Turns:
         self._stalls.note_call(operation)
         self._is_at_rest = self._is_stalled = self._has_timed_out = False
 
-    def note_timeout(self) -> None:
-        self._has_timed_out = True
+    def end_asyncio_wait(self, *, has_timed_out: bool) -> None:
+        """`asyncio.wait` does not raise the `Suspended` of its tasks, so a loop could spin.
+
+        Its first return in a stopped run is normal, so that the function can cancel its tasks.
+        """
+        self._has_timed_out |= has_timed_out
+        if self._state.has_ended and not sys.exception():
+            if self._has_outlived_stop:
+                self._state.check_may_continue()
+            self._has_outlived_stop = True
 
     def in_order(self, work: Iterable[Any]) -> list[Any]:
         """Return a list. The asyncio tasks of a set are sorted by their first operations."""
