@@ -140,11 +140,14 @@ def test_asyncio_is_unchanged_in_steps_and_outside_of_tasks():
 def test_tasks_may_share_a_semaphore():
     shared, calls = asyncio.Semaphore(3), Calls()
 
+    async def request():
+        calls.append("request")
+        await asyncio.sleep(1 / (1 + len(calls) % 7))
+
     async def branch(run, number):
         for part in "ab":
             async with shared:
-                await takes(run, f"wait {number}{part}", 1 / (1 + len(calls) % 7))
-                await calls.astep(run, f"{number}{part}")
+                await run.astep(f"{number}{part}", request)
 
     replayed(lambda run: asyncio.gather(*[branch(run, n) for n in range(3)]), tasks=8)
     assert len(calls) == 8 * 3 * 2
@@ -160,6 +163,7 @@ def test_io_may_decide_the_order_of_steps(kind, has_lock, caplog):
             return await calls.astep(run, name)
 
     async def body(run):
+        await takes(run, "first", 0)
         lock = asyncio.Semaphore(1 if has_lock else 2)
         return await asyncio.gather(branch(run, "a", lock), branch(run, "b", lock))
 
