@@ -181,6 +181,8 @@ class MsgpackSerializer:
                 return self._decode_hook(kind, stored)
             except NotImplementedError:
                 pass
+        if kind is object:
+            return stored
         if is_standard(kind):
             return load_standard(kind, stored, self._convert)
         if is_pydantic_model(class_of(kind)):
@@ -236,6 +238,8 @@ def json_decoder(serializer: Serializer, annotation: Any) -> Callable[[object], 
     slot = Slot(annotation)
 
     def decode_other(kind: Any, part: object) -> object:
+        if kind is object:
+            return part
         try:
             return serializer.decoder(kind)(serializer.encode(part))
         except (ValueError, msgspec.DecodeError):  # Not a ValueError in older msgspec.

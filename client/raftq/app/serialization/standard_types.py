@@ -127,6 +127,8 @@ def with_readable_unions(annotation: Any) -> Any:
         return annotation if inner is parts[0] else inner
     is_union = origin in (Union, UnionType)
     members = [part for part in parts if part is not type(None)]
+    if is_union and len(members) > 1 and any(part is object for part in parts):
+        return Any
     if is_union and len(members) > 1 and any(map(is_standard, members)):
         # Native types come first, so that a string stays a string.
         return type("OneOf", (_OneOf,), {"members": tuple(sorted(parts, key=is_standard))})
