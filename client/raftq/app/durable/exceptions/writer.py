@@ -34,6 +34,9 @@ _CACHED_HASH: Final = re.compile(r"_(\w*cached_)?hash")
 """A hash is different in another process."""
 _GROUP_MESSAGE_LENGTH_MAX: Final = 256
 """`except*` copies a group's message in native code, so a short one is always kept."""
+_LIBPQ_RESULTS: Final = ("psycopg_binary.pq", "psycopg_c.pq", "psycopg.pq.pq_ctypes")
+_LIBPQ_FIELDS: Final = b"SVCMDHPpqWstcdnFLR"
+"""The codes of the fields of an error in PostgreSQL's protocol."""
 
 
 class Detail(NamedTuple):
@@ -71,6 +74,8 @@ class ErrorWriter:
             state["obj"] = object()  # It is whatever the step was working with.
         if state.get("__context__") is state.get("__cause__"):
             state.pop("__context__", None)  # The reader restores it.
+        if _is_libpq_result(_type_of(state.get("_info"))):
+            state["pgresult"] = object()  # psycopg would return None for the stored form.
         written = stored.Error(
             self._classes_of(kind),
             {name: self._value(value, depth) for name, value in state.items()},
@@ -140,6 +145,12 @@ class ErrorWriter:
             return stored.Binary(value)
         if kind is str:
             return _text(value)
+        # The `diag` of psycopg's errors is in native memory, and reading it has no side effects.
+        if _is_libpq_result(kind):  # psycopg 3 accepts this dict in the place of the result.
+            fields = [part for code in _LIBPQ_FIELDS for part in (code, value.error_field(code))]
+            return stored.Builtin("dict", [self._value(part, depth) for part in fields])
+        if (kind.__module__, kind.__name__) == ("psycopg2.extensions", "Diagnostics"):
+            return Opaque({key: self._value(text, depth) for key, text in _state_of(value).items()})
         if kind in stored.BUILTINS:
             if kind in (list, tuple, set, frozenset, dict) and len(value) > self._detail.items:
                 return Opaque()
@@ -172,6 +183,10 @@ def _type_of(value: object) -> type:
 def _is_a(kind: type, base: type | UnionType) -> bool:
     """`isinstance` would read `__class__`, which evaluates a lazy proxy."""
     return issubclass(kind, base)
+
+
+def _is_libpq_result(kind: type) -> bool:
+    return kind.__name__ == "PGresult" and kind.__module__ in _LIBPQ_RESULTS
 
 
 def _state_of(value: Any, has_fields: bool = True) -> dict[str, Any]:
