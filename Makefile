@@ -70,13 +70,14 @@ PYTHON_INTERNALS := tests/unit/app/test_*replay*.py tests/unit/app/test_*step*.p
 	tests/unit/worker/executors tests/unit/worker/supervision/test_log*.py tests/unit/*/test_*interrupt*.py \
 	tests/unit/client/test_blocking.py tests/unit/client/test_thread_bridge.py \
 	tests/integration/parity/test_sagas.py tests/property/test_replays.py tests/property/test_released_entries.py \
-	tests/unit/protocol/test_omitted_defaults.py tests/unit/node/test_formats.py tests/unit/server/test_feed_stream.py
+	tests/unit/protocol/test_omitted_defaults.py tests/unit/node/test_formats.py tests/unit/server/test_feed_stream.py \
+	tests/integration/transactions/test_sqlalchemy.py::test_sqlite_driver_is_atomic_or_rejected
 test-newest-python: newest-python ## Test replays, logging, interrupts and formats on the newest Python (needs micromamba).
 	.venv-newest/bin/pytest $(IN_PARALLEL) 2 --no-skips -m 'not extended' $(PYTHON_INTERNALS) $(ARGS)
 
 newest-python: setup
 	test -x .venv-newest/bin/python$(NEWEST_PYTHON) || $(CONDA_INSTALL) --prefix $(CURDIR)/.venv-newest python=$(NEWEST_PYTHON)
-	$(UV_INSTALL) --python .venv-newest --editable '.[test,django]' httpx2
+	$(UV_INSTALL) --python .venv-newest --editable '.[test,django]' httpx2 aiosqlite
 
 test-mutations: .venv/testable ## Count how many of 40 random one-line bugs `make test` finds; ARGS=--help lists the options.
 	$(BIN)/python -m tests.mutations $(ARGS)

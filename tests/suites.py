@@ -1,8 +1,8 @@
 """A pytest plugin that assigns each test to one of three suites; see docs/development/tests.md.
 
 A test is `extended` if it has that mark. Otherwise, it is `quick` if its file is listed here and it
-neither has the mark `slow` nor needs PostgreSQL. All other tests are `slow`, so CI runs a new file
-without any registration.
+neither has the mark `slow` nor needs a database server. All other tests are `slow`, so CI runs a
+new file without any registration.
 """
 
 import pytest
@@ -31,6 +31,7 @@ NOT_QUICK = ("tests/unit/app/test_collection_arguments.py", "tests/unit/app/test
 
 LONG = ("tests/chaos/", "tests/simulation/")
 """These start first, so that no process is left alone with one of them at the end."""
+_SERVER_FIXTURES = frozenset({"postgres_server", "mariadb_url"})
 
 
 def _is_quick(path):
@@ -65,7 +66,7 @@ def pytest_ignore_collect(collection_path, config):
 def pytest_collection_modifyitems(items, config):
     selected, deselected = [], []
     for item in items:
-        if not _is_quick(item.nodeid) or "postgres_server" in item.fixturenames:
+        if not _is_quick(item.nodeid) or _SERVER_FIXTURES.intersection(item.fixturenames):
             item.add_marker(pytest.mark.slow)
         applies = all(mark.args[0] for mark in item.iter_markers("only_if"))
         is_selected = applies and config.option.suite in (None, suite_of(item))

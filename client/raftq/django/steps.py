@@ -1,14 +1,16 @@
 """Durable steps that run in a transaction of Django's ORM."""
 
 from collections.abc import Callable, Generator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any, Final, ParamSpec, TypeVar
 from uuid import UUID
 
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, IntegrityError, connections, transaction
+from django.utils.encoding import force_str
 from msgspec import structs
 
+from raftq.app.durable.transaction_guard import AUTOCOMMIT, TransactionGuard
 from raftq.app.durable.transaction_rows import (
     POSTGRESQL_LIMITS,
     PRUNE_BATCH_ROWS,
@@ -41,8 +43,8 @@ def transactional(function: Callable[P, R], /, using: str = DEFAULT_DB_ALIAS) ->
 
     Args:
         function: A plain `def`, which `astep` runs in a thread. It may run several times.
-        using: The database alias. Defaults to "default". Writes to other databases are not part
-            of the transaction.
+        using: The database alias. Defaults to "default". The function may read other databases,
+            but a write to one raises `InvalidStep`, also if a router has chosen it.
 
     Returns:
         The function to pass to `step` or `astep`. It cannot be called directly.
@@ -90,17 +92,41 @@ class _Database:
             self._write(write)
 
     def run(self, args: Sequence[object], kwargs: Mapping[str, object], finish: Finish) -> None:
-        with self._transaction():
+        with self._transaction(), ExitStack() as stack:
             if connections[self._using].vendor == "sqlite":
                 # Take the write lock now. SQLite does not wait for it once a transaction has read.
                 _rows(self._using).filter(id=UUID(int=0)).update(step="")
+            guard = self._guard(stack)
             value = self._function(*args, **kwargs)
             if transaction.get_rollback(self._using):
                 raise InvalidStep(
                     "the function of a transactional step returned although its transaction must "
                     "be rolled back; raise to roll back, or use atomic() to undo only a part"
                 )
+            guard.finish()
             self._write(finish(value))
+
+    def _guard(self, stack: ExitStack) -> TransactionGuard:
+        """Check the statements of all connections of this thread, until `stack` is closed."""
+        own = connections[self._using]
+
+        def query(sql: str) -> object:
+            cursor = stack.enter_context(own.cursor())
+            cursor.execute(sql)
+            return cursor
+
+        def check(execute: Any, sql: Any, params: object, many: bool, context: Any) -> object:
+            alias, cursor = context["connection"].alias, context["cursor"].cursor
+            text = sql.as_string(cursor) if hasattr(sql, "as_string") else sql  # From psycopg.sql.
+            guard.check(force_str(text, errors="replace"), None if alias == own.alias else alias)
+            return execute(sql, params, many, context)
+
+        guard = TransactionGuard(own.vendor, _rows(self._using).model._meta.db_table, query)
+        for connection in connections.all():
+            # `execute_wrapper` removes the last wrapper, which may be one that was added later.
+            connection.execute_wrappers.append(check)
+            stack.callback(connection.execute_wrappers.remove, check)
+        return guard
 
     def _write(self, write: RowWrite) -> None:
         connection, row, rows = connections[self._using], write.row, _rows(self._using)
@@ -121,6 +147,9 @@ class _Database:
         connection: Any = connections[self._using]
         blocks = connection.atomic_blocks
         is_in_test = bool(blocks) and blocks[-1]._from_testcase
+        options = connection.settings_dict["OPTIONS"]
+        if connection.vendor == "sqlite" and options.get("autocommit") is True:
+            raise InvalidStep(AUTOCOMMIT)  # The driver would ignore the commit of `atomic`.
         try:
             if not (is_in_test or connection.get_autocommit()):
                 raise InvalidStep(

@@ -9,6 +9,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncEngine, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
+from raftq.app.durable.transaction_guard import AUTOCOMMIT
 from raftq.app.durable.transaction_rows import (
     POSTGRESQL_LIMITS,
     PRUNE_BATCH_ROWS,
@@ -22,10 +23,11 @@ from raftq.client.arguments.times import Duration
 
 Handle: TypeAlias = sa.Connection | Session
 
+TABLE_NAME: Final = "raftq_transactions"
 metadata: Final = sa.MetaData()
 """Contains the table `raftq_transactions`. Add it to Alembic's `target_metadata`."""
 _table: Final = sa.Table(
-    "raftq_transactions",
+    TABLE_NAME,
     metadata,
     sa.Column("id", sa.Uuid, primary_key=True),
     sa.Column("task_id", sa.Uuid, nullable=False),
@@ -36,6 +38,10 @@ _table: Final = sa.Table(
     sa.Column("written_at_ms", sa.BigInteger, nullable=False, index=True),
     sa.Column("arguments", sa.String(64), nullable=False),
     sa.Column("value", sa.LargeBinary(2**24)),
+    mysql_engine="InnoDB",
+    mysql_charset="utf8mb4",
+    mariadb_engine="InnoDB",
+    mariadb_charset="utf8mb4",
 )
 
 
@@ -50,12 +56,15 @@ def begin(handle: Handle) -> sa.Connection:
     if connection.dialect.name == "sqlite":
         # The driver would begin only at the first write, which leaves out reads and savepoints.
         if not driver.in_transaction:
+            # With its own autocommit, which aiosqlite hides, it ignores commits and rollbacks.
+            connection.exec_driver_sql("BEGIN")
+            connection.dialect.do_rollback(connection.connection)
+            if driver.in_transaction:
+                connection.exec_driver_sql("ROLLBACK")
+                raise InvalidStep(AUTOCOMMIT)
             connection.exec_driver_sql("BEGIN IMMEDIATE")
     elif connection._is_autocommit_isolation() or getattr(driver, "autocommit", None) is True:
-        raise InvalidStep(
-            "a transactional step needs transactions, but its engine is in autocommit mode; "
-            'pass engine.execution_options(isolation_level="READ COMMITTED")'
-        )
+        raise InvalidStep(AUTOCOMMIT)
     return connection
 
 

@@ -10,6 +10,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
+from raftq.app.durable.transaction_guard import TransactionGuard
 from raftq.app.durable.transaction_rows import Finish, RowWrite, StepRow
 from raftq.app.durable.transactions import transactional_step
 from raftq.app.errors import InvalidStep
@@ -138,14 +139,18 @@ class _Guard:
     def __init__(self, handle: rows.Handle) -> None:
         self._connection: Final = rows.begin(handle)
         self._transaction: Final = self._connection.get_transaction()
+        vendor, execute = self._connection.dialect.name, self._connection.exec_driver_sql
+        self._statements: Final = TransactionGuard(vendor, rows.TABLE_NAME, execute)
         if isinstance(handle, Session):
             event.listen(handle, "after_begin", self._reject_other_connection)
 
     def __enter__(self) -> "_Guard":
         event.listen(self._connection, "commit", self._reject_commit)
+        event.listen(self._connection, "before_cursor_execute", self._check)
         return self
 
     def __exit__(self, *_error: object) -> None:
+        event.remove(self._connection, "before_cursor_execute", self._check)
         event.remove(self._connection, "commit", self._reject_commit)
 
     def flush(self, handle: rows.Handle) -> None:
@@ -154,6 +159,10 @@ class _Guard:
             raise InvalidStep(_ENDS_TRANSACTION)
         if isinstance(handle, Session):
             handle.flush()
+        self._statements.finish(self._connection.in_nested_transaction())
+
+    def _check(self, _connection: object, _cursor: object, statement: str, *_: object) -> None:
+        self._statements.check(statement)
 
     def _reject_commit(self, connection: Connection) -> None:
         connection.invalidate()  # SQLAlchemy does not roll back after a commit has failed.

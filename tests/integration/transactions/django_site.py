@@ -1,20 +1,28 @@
 """Django's own tests for transactional steps, which `test_django.py` runs in another process."""
 
+import json
+import os
 import time
 import unittest
 from contextlib import suppress
+from unittest.mock import patch
 
 import django
 from django.conf import settings
 from django.core.management import call_command
-from django.db import IntegrityError, transaction
-from django.test import TestCase, TransactionTestCase
+from django.db import IntegrityError, connection, connections, transaction
+from django.test import TestCase, TransactionTestCase, override_settings
 
+DEFAULT = json.loads(os.environ["DEFAULT_DATABASE"])
+if DEFAULT["ENGINE"].endswith("mysql"):
+    import pymysql
+
+    pymysql.install_as_MySQLdb()
 settings.configure(
     INSTALLED_APPS=["django.contrib.contenttypes", "django.contrib.auth", "raftq.django"],
     DATABASES={
-        alias: {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{alias}.sqlite3"}
-        for alias in ("default", "other")
+        "default": DEFAULT,
+        "other": {"ENGINE": "django.db.backends.sqlite3", "NAME": "other.sqlite3"},
     },
 )
 django.setup()
@@ -83,6 +91,70 @@ class WithRealCommits(TransactionTestCase):
         assert outcome(transactional(create, using="other"), "other") == "staff"
         time.sleep(0.01)
         assert (prune(0), prune("1h", "other"), prune(0, "other")) == (0, 0, 1)
+
+    def test_failure_rolls_back(self):
+        assert outcome(transactional(create_and_raise)) == "LookupError"
+        assert not Group.objects.exists()
+
+    def test_write_to_another_database_is_rejected_even_if_that_is_caught(self):
+        class Router:
+            def db_for_write(self, _model, **_):
+                return "other"
+
+        def create_in_both() -> None:
+            create()
+            with suppress(Exception):
+                Group.objects.create(name="routed")
+
+        with override_settings(DATABASE_ROUTERS=[Router()]):
+            assert outcome(transactional(create_in_both)) == "InvalidStep"
+        assert outcome(transactional(create, using="other")) == "InvalidStep"
+        assert not any(Group.objects.using(alias).exists() for alias in connections)
+
+    def test_another_database_can_be_read_and_is_writable_after_the_commit(self):
+        def count() -> int:
+            transaction.on_commit(create, using="other")
+            with transaction.atomic():
+                return len(Group.objects.select_for_update())
+
+        connection.close()
+        assert outcome(transactional(count, using="other")) == 0
+        assert Group.objects.exists()
+
+    def test_statement_cannot_commit(self):
+        statement = "DROP TABLE IF EXISTS missing" if connection.vendor == "mysql" else "COMMIT"
+        if connection.vendor == "postgresql":
+            statement = connection.Database.sql.SQL(statement)
+
+        def commit() -> None:
+            create()
+            connection.cursor().execute(statement)
+
+        assert outcome(transactional(commit)) == "InvalidStep"
+        assert not Group.objects.exists()
+
+    def test_autocommit_option_of_sqlite_is_rejected(self):
+        with patch.dict(connections["other"].settings_dict["OPTIONS"], autocommit=True):
+            assert outcome(transactional(create, using="other"), "other") == "InvalidStep"
+
+    def test_replay_reads_the_error_of_the_driver(self):
+        @app.durable
+        def task():
+            try:
+                current().step("create", transactional(create))
+            except IntegrityError as error:
+                cause = error.__cause__
+                seen.append(cause.diag.constraint_name if hasattr(cause, "diag") else cause.args)
+            current().sleep("pause", "1s")
+
+        seen = []
+        create()
+        with app.testing() as testing:
+            task.enqueue()
+            testing.run_pending()
+            testing.advance("1s")
+            testing.run_pending()
+        assert seen[0] and seen == [seen[0]] * 2
 
 
 if __name__ == "__main__":

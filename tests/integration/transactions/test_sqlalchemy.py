@@ -1,6 +1,8 @@
-"""Transactional steps in testing mode, on SQLite and on a real PostgreSQL."""
+"""Transactional steps in testing mode, on SQLite and on real PostgreSQL and MariaDB servers."""
 
 import asyncio
+import os
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -8,11 +10,13 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
+from operator import attrgetter
 
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
+from tests.support.mariadb import mariadb_url  # noqa: F401
 from tests.support.postgres import new_database, postgres_server  # noqa: F401
 from tests.support.replays import Down, retry, run_out
 
@@ -21,7 +25,7 @@ from raftq.app.durable import transactions
 from raftq.app.durable.recorder import Recorder
 from raftq.codecs import Encrypt, Offload
 from raftq.protocol import limits
-from raftq.sqlalchemy import aprune, prune, transactional
+from raftq.sqlalchemy import aprune, metadata, prune, transactional
 
 SECONDS = 60
 INSERT = sa.text("INSERT INTO entries (cents) VALUES (:cents)")
@@ -85,7 +89,17 @@ def sqlite(tmp_path):
         yield engine
 
 
-@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.slow)])
+@pytest.fixture
+def mariadb(mariadb_url):  # noqa: F811
+    with engine_of(mariadb_url) as engine:
+        yield engine
+
+
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+@pytest.fixture(params=["sqlite", slow("postgres"), slow("mariadb")])
 def engine(request):
     return request.getfixturevalue(request.param)
 
@@ -281,6 +295,178 @@ def test_misuse_is_rejected(app, testing, postgres, async_engine, sqlite):
     for index, advice in enumerate(["astep", "autocommit", "default bind"]):
         assert advice in outcome(testing, task.enqueue(index))
     assert entries(postgres) == entries(sqlite) == []
+
+
+# ---------------------------------------------------------------- drivers and servers
+
+
+def step_with_driver(engine, driver, function, **options):
+    """Return a step that runs a plain function through a sync or an async driver."""
+    url = engine.url.set(drivername=f"{engine.name}+{driver}")
+    if not url.get_dialect().is_async:
+        return transactional(sa.create_engine(url, poolclass=sa.NullPool, **options), function)
+
+    async def adapted(db, *args):
+        await db.run_sync(function, *args)
+
+    return transactional(create_async_engine(url, poolclass=sa.NullPool, **options), adapted)
+
+
+def since_3_12(*values):
+    marks = [pytest.mark.slow, pytest.mark.only_if(sys.version_info >= (3, 12))]
+    return pytest.param(*values, marks=marks)
+
+
+@pytest.mark.parametrize(
+    ("engine", "driver", "arguments", "is_rejected"),
+    [
+        ("sqlite", "pysqlite", {"isolation_level": None}, False),
+        slow("sqlite", "aiosqlite", {"isolation_level": None}, False),
+        since_3_12("sqlite", "pysqlite", {"autocommit": False}, False),
+        since_3_12("sqlite", "pysqlite", {"autocommit": True}, True),
+        since_3_12("sqlite", "aiosqlite", {"autocommit": True}, True),
+    ],
+    indirect=["engine"],
+)
+def test_sqlite_driver_is_atomic_or_rejected(app, testing, engine, driver, arguments, is_rejected):
+    check_driver(app, testing, engine, driver, arguments, is_rejected)
+
+
+@pytest.mark.parametrize(
+    ("engine", "driver", "arguments", "is_rejected"),
+    [
+        slow("postgres", "psycopg", {"autocommit": True}, True),
+        slow("postgres", "psycopg_async", {"autocommit": True}, True),
+        slow("postgres", "asyncpg", {}, False),
+        slow("mariadb", "pymysql", {"autocommit": True}, True),
+        slow("mariadb", "pymysql", {"autocommit": None}, True),
+        slow("mariadb", "pymysql", {"init_command": "SET default_storage_engine=MyISAM"}, False),
+        slow("mariadb", "asyncmy", {"autocommit": True}, True),
+        slow("mariadb", "asyncmy", {}, False),
+    ],
+    indirect=["engine"],
+)
+def test_server_driver_is_atomic_or_rejected(app, testing, engine, driver, arguments, is_rejected):
+    check_driver(app, testing, engine, driver, arguments, is_rejected)
+
+
+def check_driver(app, testing, engine, driver, arguments, is_rejected):
+    def pay(db, cents) -> None:
+        debit(db, cents)
+        if cents > 5:
+            raise Down
+
+    @app.durable
+    async def task():
+        step = step_with_driver(engine, driver, pay, connect_args=arguments)
+        with suppress(Down):
+            await current().astep("too much", step, 9)
+        await current().astep("支払い", step, 5)
+        return "paid"
+
+    assert ("autocommit" if is_rejected else "paid") in outcome(testing, task.enqueue())
+    assert entries(engine) == ([] if is_rejected else [5])
+
+
+def debit_and_execute(app, testing, engine, statement):
+    def function(db) -> None:
+        debit(db)
+        with suppress(Exception):
+            db.exec_driver_sql(statement)
+
+    @app.durable
+    def task():
+        return repr(current().step("debit", transactional(engine, function)))
+
+    return outcome(testing, task.enqueue())
+
+
+@pytest.mark.parametrize("statement", ["commit", "ROLLBACK", "TRUNCATE entries; COMMIT"])
+def test_statement_cannot_end_the_transaction(app, testing, engine, statement):
+    assert "InvalidStep" in debit_and_execute(app, testing, engine, statement)
+    assert entries(engine) == []
+
+
+def test_ddl_is_rejected_only_where_it_commits(app, testing, engine):
+    result = debit_and_execute(app, testing, engine, "CREATE INDEX by_cents ON entries (cents)")
+    expected = (True, []) if engine.name == "mysql" else (False, [5])
+    assert ("InvalidStep" in result, entries(engine)) == expected
+
+
+def test_rollback_by_the_server_is_noticed(app, testing, mariadb):
+    assert "InvalidStep" in debit_and_execute(app, testing, mariadb, "EXECUTE IMMEDIATE 'ROLLBACK'")
+
+
+def test_savepoint_may_stay_open(app, testing, engine, source):
+    def function(db) -> Receipt:
+        db.begin_nested()
+        return debit(db)
+
+    job = saga(app, transactional(source, function))
+    assert (outcome(testing, job), entries(engine)) == (PAID, [5])
+
+
+def test_table_without_transactions_is_rejected(app, testing, mariadb):
+    with mariadb.begin() as db:
+        metadata.create_all(db)
+        db.exec_driver_sql("ALTER TABLE raftq_transactions ENGINE=MyISAM")
+    assert "InnoDB" in debit_and_execute(app, testing, mariadb, "SELECT 1")
+    assert entries(mariadb) == []
+
+
+def test_deadlock_in_mariadb_is_retried(app, testing, mariadb):
+    barrier, calls = threading.Barrier(2), []
+
+    def add(db, first, second) -> None:
+        update = sa.update(Entry).values(cents=Entry.cents + 1)
+        db.execute(update.where(Entry.id == first))
+        calls.append(first)
+        if calls.count(first) == 1:
+            barrier.wait(SECONDS)
+        db.execute(update.where(Entry.id == second))
+
+    @app.durable(max_attempts=1)
+    async def task():
+        run, step = current(), transactional(mariadb, add)
+        await asyncio.gather(run.astep("up", step, 1, 2), run.astep("down", step, 2, 1))
+
+    with mariadb.begin() as db:
+        db.execute(INSERT, [{"cents": 5}] * 2)
+    assert (outcome(testing, task.enqueue()), entries(mariadb)) == (None, [7, 7])
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+@pytest.mark.parametrize(
+    ("engine", "driver", "attributes"),
+    [
+        ("sqlite", "pysqlite", "sqlite_errorname sqlite_errorcode args"),
+        slow("mariadb", "pymysql", "args"),
+        slow("postgres", "psycopg", "diag.constraint_name diag.column_name sqlstate"),
+        slow("postgres", "psycopg2", "diag.constraint_name diag.column_name pgcode pgerror"),
+        slow("postgres", "asyncpg", "__cause__.constraint_name __cause__.column_name sqlstate"),
+    ],
+    indirect=["engine"],
+)
+def test_replay_reads_the_details_of_an_error(app, testing, engine, driver, attributes, is_large):
+    read, seen = attrgetter(*attributes.split()), []
+
+    def violate(db) -> None:
+        try:
+            db.exec_driver_sql("INSERT INTO entries VALUES (1, 5), (1, 5)")
+        except sa.exc.IntegrityError as error:
+            error.params = [os.urandom(1000) for _ in range(50 * is_large)]
+            raise
+
+    @app.durable
+    async def task():
+        try:
+            await current().astep("insert", step_with_driver(engine, driver, violate))
+        except sa.exc.IntegrityError as error:
+            seen.extend([read(error.orig), read(error.__cause__)])
+        await current().asleep("pause", "1s")
+
+    assert outcome(testing, task.enqueue()) is None
+    assert seen[0][0] and seen == [seen[0]] * 4
 
 
 # ---------------------------------------------------------------- uncertain outcomes

@@ -19,8 +19,8 @@ POSTGRESQL_LIMITS: Final = (
 )
 """Precedes each write of a row, and lasts until its commit. If a worker freezes in between, the
 server ends its transaction before the next worker stops waiting for the row."""
-_CONFLICT_STATES: Final = frozenset({"40001", "40P01"})
-"""The SQLSTATEs of a serialization failure and of a deadlock."""
+_CONFLICT_STATES: Final = frozenset({"40001", "40P01", 1020, 1213})
+"""The SQLSTATEs of a serialization failure and of a deadlock, and their numbers in MariaDB."""
 
 
 class StepRow(Struct, frozen=True):
@@ -83,6 +83,8 @@ def is_conflict(error: BaseException) -> bool:
     """
     original = error.__cause__
     states = {getattr(original, name, None) for name in ("sqlstate", "pgcode")}
+    if type(original).__name__ == "OperationalError":
+        states.update(code for code in getattr(original, "args", ()) if type(code) is int)
     return isinstance(error, RowChanged) or not states.isdisjoint(_CONFLICT_STATES)
 
 
