@@ -238,22 +238,15 @@ def follows_up(db) -> None:
 @pytest.mark.parametrize("function", [commits, rolls_back])
 def test_function_cannot_end_the_transaction(app, testing, engine, source, function):
     job = saga(app, transactional(source, function))
-    assert (outcome(testing, job), entries(engine)) == ("InvalidStep", [])
+    assert "InvalidStep: " in outcome(testing, job) and entries(engine) == []
 
 
 @pytest.mark.parametrize(
-    ("function", "error"),
-    [
-        (returns_object, "InvalidStep"),
-        (returns_other_type, "UnreadableResult"),
-        (returns_too_much, "InvalidStep"),
-        (follows_up, "InvalidStep"),
-        (adebit, "InvalidStep"),
-    ],
+    "function", [returns_object, returns_other_type, returns_too_much, follows_up, adebit]
 )
-def test_step_that_cannot_be_recorded_is_rolled_back(app, testing, sqlite, function, error):
+def test_step_that_cannot_be_recorded_is_rolled_back(app, testing, sqlite, function):
     job = saga(app, transactional(sqlite, function))
-    assert (outcome(testing, job), entries(sqlite)) == (error, [])
+    assert "InvalidStep: " in outcome(testing, job) and entries(sqlite) == []
 
 
 @pytest.mark.usefixtures("lose_record")

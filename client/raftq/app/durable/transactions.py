@@ -40,7 +40,7 @@ from raftq.app.durable.transaction_rows import (
     now_ms,
 )
 from raftq.app.durable.turns import Turn
-from raftq.app.errors import CodecError, InvalidStep
+from raftq.app.errors import CodecError, InvalidStep, UnreadableResult
 from raftq.app.jobs.job import Job
 from raftq.app.serialization.step_values import ValueType
 from raftq.protocol.errors import LeaseLost, RaftqError, UnknownTask
@@ -239,7 +239,10 @@ class _Transaction:
             name, value, journal.attempt.task_name, journal.attempt.secrets, bytes_max
         )
         check_size(self._step, stored, bytes_max)
-        value_type.decode(stored, "step", name)
+        try:
+            value_type.decode(stored, "step", name)
+        except UnreadableResult as error:  # It must not look like the function's own failure.
+            raise InvalidStep(error.message) from None
         return stored
 
     # ------------------------------------------------------------ the row
