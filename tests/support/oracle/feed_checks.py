@@ -6,6 +6,7 @@ call. Every value is `[round, place or label, state, call]`.
 """
 
 from collections import Counter, defaultdict
+from dataclasses import replace
 
 from tests.support.feed_items import kept
 from tests.support.oracle import programs as p
@@ -33,7 +34,21 @@ def check_round(interpreter, items, has_markers):
         if item.name != "at":
             by_step[item.step].append(item)
     for name in by_step.keys() | interpreter.step_items.keys():
-        _check_step(name, interpreter.step_items.get(name), by_step[name])
+        expected = interpreter.step_items.get(name)
+        if expected is not None and _may_be_withdrawn(interpreter, expected.label):
+            expected = replace(expected, is_required=False)
+        _check_step(name, expected, by_step[name])
+
+
+def _may_be_withdrawn(interpreter, label):
+    """Return whether only an earlier run has seen a step's failure, and nothing has acted on it.
+
+    Such a step has no record, so the next run discards its items. That run need not call it again,
+    for example if it cancels the step around it.
+    """
+    observed = interpreter._observed
+    seen = observed.outcomes.get(label)
+    return label not in interpreter.settled and seen and seen.run != observed.finished.run
 
 
 def _check_places(interpreter, items, has_markers):
