@@ -61,7 +61,15 @@ def have_a_bug(_error):
     return {}["missing"]
 
 
-ESCAPES = [reraise, translate, raise_another, have_a_bug]
+def name_another_cause(_error):
+    raise RuntimeError from OSError()
+
+
+def raise_a_group(_error):
+    raise ExceptionGroup("several", [RuntimeError()])
+
+
+ESCAPES = [reraise, translate, raise_another, have_a_bug, name_another_cause, raise_a_group]
 
 
 @pytest.mark.parametrize("crashes", [False, True])
@@ -156,6 +164,110 @@ def test_failed_compensation_is_retried_without_the_step_that_it_undoes(testing,
     job = declare(saga(calls, lambda _: "refunded")).enqueue()
     run_out(testing, job)
     assert (job.result(), calls) == ("refunded", ["charge", "ship", *["refund"] * 3])
+
+
+@pytest.mark.parametrize("wrap", [lambda step: step, asyncio.gather])
+def test_timeout_in_a_handler_is_retried_although_a_cleanup_fails_later(app, testing, wrap):
+    calls = Calls(ship=1, alert=1)
+
+    async def refund(timeout):
+        calls.append("refund")
+        if calls.count("refund") == 1:
+            timeout.reschedule(0)
+            await asyncio.Event().wait()
+
+    async def undo():
+        async with asyncio.timeout(None) as timeout:
+            await wrap(current().astep("refund", refund, timeout))
+
+    @app.task
+    async def task():
+        try:
+            await calls.astep(current(), "ship")
+        except Down:
+            await undo()
+        finally:
+            with suppress(Down):
+                await calls.astep(current(), "alert")
+
+    assert run_out(testing, task.enqueue()) == "done"
+    assert (calls.count("ship"), calls.count("refund")) == (1, 2)
+
+
+def test_inner_handler_of_a_timeout_keeps_the_failure_around_it(testing, declare):
+    calls, limits = Calls(ship=1), [None, 0]
+
+    async def refund():
+        async with asyncio.timeout(limits.pop()):
+            await current().astep("refund", asyncio.Event().wait if limits else int)
+
+    async def undo():
+        await calls.astep(current(), "alert")
+        try:
+            await refund()
+        except TimeoutError:
+            raise RetryLater from None
+
+    @declare
+    async def task():
+        try:
+            await calls.astep(current(), "ship")
+        except Down:
+            await undo()
+
+    assert (run_out(testing, task.enqueue()), calls) == ("done", ["ship", "alert"])
+
+
+def test_concurrent_step_does_not_act_on_a_failure_inside_another_step(app, testing):
+    calls = Calls(inner=1)
+
+    @app.durable
+    async def task():
+        run, has_ended, may_return = current(), asyncio.Event(), asyncio.Event()
+
+        async def outer():
+            try:
+                await calls.astep(run, "inner")
+            finally:
+                has_ended.set()
+                await may_return.wait()
+
+        async def sibling():
+            await has_ended.wait()
+            await calls.astep(run, "sibling")
+            may_return.set()
+
+        await asyncio.gather(run.astep("outer", outer), sibling())
+
+    job = task.enqueue()
+    testing.run_one()
+    assert job.status().state != "dead"
+    assert not any(failure.is_replayed for failure in job.steps().failures)
+
+
+async def in_group(work):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(work)
+
+
+@pytest.mark.parametrize("in_branch", [asyncio.gather, asyncio.create_task, in_group])
+def test_inner_handler_of_a_branch_keeps_the_failure_around_it(testing, declare, in_branch):
+    calls = Calls(ship=1, refund=1)
+
+    async def undo():
+        try:
+            await in_branch(calls.astep(current(), "refund"))
+        except (Down, ExceptionGroup):
+            raise RetryLater from None
+
+    @declare
+    async def task():
+        try:
+            await calls.astep(current(), "ship")
+        except Down:
+            await undo()
+
+    assert (run_out(testing, task.enqueue()), calls) == ("done", ["ship", "refund", "refund"])
 
 
 def test_retry_later_in_a_handler_runs_the_step_again(testing, declare):

@@ -4,7 +4,9 @@ import asyncio
 import traceback
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import dropwhile
 from math import inf
+from types import FrameType
 from typing import Final
 
 from raftq.app.durable.failures import FailureState, StepFailure
@@ -59,8 +61,8 @@ class Verdict:
 def decide(received: Sequence[StepFailure], error: BaseException, is_strict: bool) -> Verdict:
     """Apply the rules for each failure that has escaped as `error`, or as a part of it."""
     search, verdict = _Search(received), Verdict([])
-    for raised in leaves(error):
-        for failure in search.causes_of(raised):
+    for raised, *groups in paths(error):
+        for failure in search.causes_of(raised, *groups):
             verdict.states.append((failure, _final_state(failure, raised, is_strict)))
     causes = verdict.repeated()
     for failure in _with_consequences(causes, received):
@@ -113,52 +115,70 @@ class _Search:
                 is_outer = bool(earlier) and earlier[-1].operation.outer is failure.operation
                 self._by_error[error_id] = [*earlier, failure] if is_outer else [failure]
 
-    def causes_of(self, error: BaseException) -> list[StepFailure]:
+    def causes_of(self, error: BaseException, *groups: BaseException) -> list[StepFailure]:
         causes: list[StepFailure] = []
-        pending, visited = [error], set[int]()
-        while pending:
-            error = pending.pop()
-            if id(error) in visited:
-                continue
-            visited.add(id(error))
-            known = self._by_error.get(id(error), [])
-            if known and not known[0].is_cancellation:
-                causes += known
-            elif isinstance(error, asyncio.CancelledError):
-                causes += self._cancelled_together(known)
-            elif (cause := _replaced_by(error, self._context_of(error))) is not None:
-                pending += leaves(cause)
+        pending, visited, is_explained = [error], set[int](), False
+        # If a `from` clause or a member of a group leads to no operation, the handler still counts.
+        contexts = [group.__context__ for group in reversed(groups)]
+        while pending or (contexts and not is_explained):
+            if not pending:
+                pending = leaves(last) if isinstance(last := contexts.pop(), Exception) else []
+            elif id(error := pending.pop()) not in visited:
+                visited.add(id(error))
+                known = self._by_error.get(id(error), [])
+                if known and not known[0].is_cancellation:
+                    causes += known
+                elif isinstance(error, asyncio.CancelledError):
+                    causes += self._cancelled_together(known)
+                elif (cause := _replaced_by(error, context := self._context_of(error))) is not None:
+                    pending += leaves(cause)
+                    contexts.append(context)
+                is_explained |= bool(causes) or isinstance(error, _OPERATION_ERRORS)
+                is_explained |= not isinstance(error, Exception)  # It is an interruption.
         return causes
 
     def _context_of(self, error: BaseException) -> BaseException | None:
         """Return the exception in whose handler `error` was raised.
 
-        A cancellation resumes nested coroutines with `throw`. If one of them then raises, Python
-        overwrites `__context__` with whatever an outer coroutine is handling. The real context is
-        then a failure that has passed through a deeper frame of the error's traceback.
+        A cancellation or a failed branch resumes nested coroutines with `throw`. If one of them
+        then raises, Python overwrites `__context__` with whatever an outer coroutine is handling.
+        The real context has then passed through a deeper frame of the error's traceback.
         """
-        context = error.__context__
-        if context is None or not (self._received and self._received[-1].is_cancellation):
+        context, received = error.__context__, self._received
+        if context is None or not received:
             return context
-        depths = {frame: at for at, (frame, _) in enumerate(traceback.walk_tb(error.__traceback__))}
+        depths = {frame: at for at, frame in enumerate(_frames_of(error))}
 
-        def depth(other: BaseException) -> int:
-            frames = traceback.walk_tb(other.__traceback__)
-            return max([depths.get(frame, -1) for frame, _ in frames], default=-1)
+        def depth(frames: Sequence[FrameType]) -> int:
+            return max([depths.get(frame, -1) for frame in frames], default=-1)
 
-        is_timeout = isinstance(error, TimeoutError)
+        def deepest(*errors: BaseException) -> BaseException:
+            return max(errors, key=lambda other: depth(_frames_of(other)))
 
-        def rank(failure: StepFailure) -> tuple[int, bool, int]:
-            return depth(failure.error), failure.is_cancellation == is_timeout, failure.number
-
-        deepest = max(self._received, key=rank)
-        return deepest.error if depth(deepest.error) > depth(context) else context
+        newest_first = list(reversed(received))
+        if any(frame.f_code is asyncio.Timeout.__aexit__.__code__ for frame in depths):
+            # Before Python 3.11.3, this TimeoutError has no `__cause__`.
+            cause = deepest(context, *[x.error for x in newest_first if x.is_cancellation])
+            return cause if isinstance(cause, asyncio.CancelledError) else asyncio.CancelledError()
+        thrown = [x for x in reversed(received[0].thrown) if error not in leaves(x.error)]
+        paths_taken = [each for x in thrown for each in (_frames_of(x.error), x.waiting_frames)]
+        frames = max([_frames_of(context), *paths_taken], key=depth)
+        if depth(frames) == depth(_frames_of(context)):  # A timeout around branches has no frames.
+            newest_first = list(dropwhile(lambda x: not x.is_cancellation, newest_first))
+        errors = [x.error for x in thrown] + [x.error for x in newest_first]
+        caught = deepest(context, *[x for x in errors if not isinstance(x, asyncio.CancelledError)])
+        if depth(_frames_of(caught)) >= depth(frames):
+            return caught
+        members = [x.error for x in thrown if x.waiting_frames == frames]
+        return BaseExceptionGroup("", members) if members else deepest(*errors)
 
     def _cancelled_together(self, known: Sequence[StepFailure]) -> list[StepFailure]:
         """Return the operations that one timeout cancelled, which are adjacent in the journal.
 
         `gather` and task groups raise a CancelledError of their own, which is not `known`.
         """
+        if known and not _has_ended_its_task(known[0]):
+            return list(known)  # The timeout is in its own task, even if another expired with it.
         last = next(iter(known), None) or next(
             (failure for failure in reversed(self._received) if _has_ended_its_task(failure)), None
         )
@@ -171,6 +191,10 @@ class _Search:
             if failure.operation.has_ended_at_rest:
                 break  # The timer cancelled this one first.
         return together
+
+
+def _frames_of(error: BaseException) -> list[FrameType]:
+    return [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
 
 
 def _has_ended_its_task(failure: StepFailure) -> bool:

@@ -1,13 +1,17 @@
 """The failures of operations that a task has received in this run."""
 
 import asyncio
+import inspect
 import threading
 import time
 from collections.abc import Sequence
 from contextvars import Context
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, Final
+from functools import partial
+from traceback import walk_stack
+from types import FrameType
+from typing import Any, Final, NamedTuple
 
 from msgspec import structs
 
@@ -56,6 +60,15 @@ class FailureState(Enum):
     """It stays recorded, and the task is dead, because a retry would only raise it again."""
 
 
+class Thrown(NamedTuple):
+    """An exception that has left an asyncio task, or the cancellation of an operation."""
+
+    error: BaseException
+    context: BaseException | None
+    waiting_frames: list[FrameType]
+    """The frames that a TaskGroup or a timeout may reach with another exception in its place."""
+
+
 @dataclass(slots=True, eq=False)
 class StepFailure:
     operation: DurableOperation
@@ -65,6 +78,8 @@ class StepFailure:
     state: FailureState
     number: int
     """How many failures the task had received before this one."""
+    thrown: Sequence[Thrown]
+    """Those of the whole run, in order. A handler may have caught them instead of this failure."""
 
     @property
     def is_cancellation(self) -> bool:
@@ -112,9 +127,14 @@ class Failures:
         note: Note,
         state: FailureState,
     ) -> StepFailure:
-        failure = StepFailure(operation, error, stored, note, state, self.received_count)
+        thrown = self.contexts.thrown
+        failure = StepFailure(operation, error, stored, note, state, self.received_count, thrown)
         self.received.append(failure)
         self.received_count += 1
+        if failure.is_cancellation:
+            thrown.append(
+                Thrown(error, None, [frame for frame, _ in walk_stack(inspect.currentframe())])
+            )
         if operation.task is not None and operation.note.is_branch:
             self.contexts.watch(operation.task)
         return failure
@@ -158,7 +178,11 @@ class Failures:
 
     def held_before(self, operation: DurableOperation) -> list[StepFailure]:
         """Return the held failures that the task may have acted on by calling an operation."""
-        return [failure for failure in self.held() if failure.number < operation.seen_failures]
+        steps = [operation.outer]  # A failure inside a concurrent step is not visible from here.
+        while (step := steps[-1]) is not None:
+            steps.append(step.outer)
+        seen = [failure for failure in self.held() if failure.number < operation.seen_failures]
+        return [failure for failure in seen if failure.operation.outer in steps]
 
     def note_recorded(self, failures: Sequence[StepFailure]) -> None:
         with self._lock:
@@ -186,34 +210,49 @@ class _ExceptionContexts:
 
     If the coroutine that awaits the task is handling another exception, Python overwrites that
     attribute. It would then no longer show in which handler the exception was raised.
+    `asyncio_check.py` verifies the private attributes that this needs.
     """
 
     def __init__(self) -> None:
         self._watched: Final[set[asyncio.Task[Any]]] = set()
-        self._contexts: Final[list[tuple[BaseException, BaseException]]] = []
-        """Exceptions with their contexts, in the order in which their tasks ended."""
+        self.thrown: Final[list[Thrown]] = []
 
     def watch(self, task: "asyncio.Task[Any]") -> None:
         if task not in self._watched:
             self._watched.add(task)
             # This callback must precede the one that wakes a coroutine which awaits the task.
-            earlier: list[tuple[Any, Context]] = [*(getattr(task, "_callbacks", None) or [])]
+            earlier, keep = _callbacks_of(task), partial(self._keep, group_parent(task))
             for callback, _ in earlier:
                 task.remove_done_callback(callback)
-            task.add_done_callback(self._keep, context=Context())
+            task.add_done_callback(keep, context=Context())
             for callback, context in earlier:
                 task.add_done_callback(callback, context=context)
 
-    def _keep(self, task: "asyncio.Task[Any]") -> None:
+    def _keep(self, parent: "asyncio.Task[Any] | None", task: Any) -> None:
         # `task.exception()` would suppress asyncio's warning that nothing has retrieved it.
-        error: BaseException | None = getattr(task, "_exception", None)
-        if error is not None and error.__context__ is not None:
-            self._contexts.append((error, error.__context__))
+        if (error := task._exception) is not None:
+            self.thrown.append(Thrown(error, error.__context__, []))
+            awaiting: object = parent and parent.get_coro()
+            while inspect.iscoroutine(awaiting) and awaiting.cr_frame:
+                self.thrown[-1].waiting_frames.append(awaiting.cr_frame)
+                # `Limited`, which enforces the time limit, has the task's coroutine as its `work`.
+                awaiting = getattr(awaiting.cr_await, "work", awaiting.cr_await)
 
     def restore(self) -> None:
         """Give each exception the context that it had in the first task that it left."""
-        for error, context in reversed(self._contexts):
-            error.__context__ = context
+        for error, context, _ in reversed(self.thrown):
+            error.__context__ = context or error.__context__
+
+
+def _callbacks_of(task: Any) -> list[tuple[Any, Context]]:
+    return list(task._callbacks or ())
+
+
+def group_parent(task: "asyncio.Task[Any]") -> "asyncio.Task[Any] | None":
+    """Return the task that has entered the TaskGroup of `task`, if it is in one."""
+    owners = [getattr(callback, "__self__", None) for callback, _ in _callbacks_of(task)]
+    groups: list[Any] = [owner for owner in owners if isinstance(owner, asyncio.TaskGroup)]
+    return groups[0]._parent_task if groups else None
 
 
 def shortened(text: str) -> str:
