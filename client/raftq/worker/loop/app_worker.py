@@ -11,9 +11,8 @@ from typing import Final, NoReturn
 from raftq.app.application.app import App
 from raftq.app.codecs.client import with_codecs
 from raftq.app.codecs.pipeline import NO_CODECS, Codecs
-from raftq.app.errors import (
-    RunFailed,
-)
+from raftq.app.durable.asyncio_check import check_asyncio
+from raftq.app.errors import RunFailed
 from raftq.app.execution.app_attempts import (
     UNREADABLE,
     apply_retry_rules,
@@ -133,6 +132,9 @@ class AppWorker:
         """
         lifespan = open_in_worker(self._app.hooks, self._loops.loop)
         async with self._loops, self._processes, lifespan:
+            is_required = any(task.is_async and task.version for task in self._app.tasks.values())
+            check = check_asyncio(is_required=is_required)
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(check, self._loops.loop))
             if on_started is not None:
                 await on_started()
             discovering = asyncio.create_task(self._discovery.run()) if self._discovery else None
