@@ -47,8 +47,9 @@ def _may_be_withdrawn(interpreter, label):
     for example if it cancels the step around it.
     """
     observed = interpreter._observed
-    seen = observed.outcomes.get(label)
-    return label not in interpreter.settled and seen and seen.run != observed.finished.run
+    seen, place = observed.outcomes.get(label), interpreter.nested_places.get(label)
+    is_final = label in interpreter.settled or (place and place.step in interpreter.settled)
+    return not is_final and seen and seen.run != observed.finished.run
 
 
 def _check_places(interpreter, items, has_markers):
