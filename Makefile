@@ -160,6 +160,9 @@ bench-overload: setup ## Count the successes, rejections and timeouts of an over
 bench-clients: setup ## Measure the memory that slow readers, unfinished requests and waiting calls take in a node.
 	$(BIN)/python -m tests.support.benchmarks.slow_clients $(ARGS)
 
+bench-replays: setup ## Measure the replays of a task with many children or signals.
+	$(BIN)/python -m tests.support.benchmarks.replay_costs $(ARGS)
+
 bench-steps: dbos ## Compare durable steps with DBOS; installs PostgreSQL from Debian if it is missing, which needs root.
 	.venv-dbos/bin/python -m tests.peers.steps $(ARGS)
 

@@ -13,6 +13,9 @@ from raftq.protocol import limits
 from raftq.protocol.fields import TaskState
 from raftq.protocol.replies import Cause, TaskStatus
 from raftq.protocol.steps import ChildOutcome
+from raftq.protocol.wire.encoded import PREFIX
+
+_DONE: Final = TaskState.DONE
 
 
 def as_jobs(jobs: Any) -> list[Job[Any]]:
@@ -76,8 +79,10 @@ class Children:
                 self._state.fail(error)
             self.joined.add(outcome.id)
             if outcome.state is not None and not outcome.is_result_omitted:
-                cause = self._cause_of(job, outcome) if outcome.result is None else None
-                job._finished = _status_of(outcome, outcome.state, cause)
+                if outcome.state is _DONE and not (outcome.result or b"").startswith(PREFIX):
+                    job._finished = outcome
+                else:
+                    job._end(_status_of(outcome, outcome.state, self._cause_of(job, outcome)))
             elif not outcome.is_result_pinned:
                 unkept = unkept or outcome
         if unkept is not None:

@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Raw
 
 _DIGEST_BYTES: Final = 8
+_new_hash: Final = blake2b(digest_size=_DIGEST_BYTES).copy  # Faster than the constructor.
 _encode: Final = msgspec.msgpack.Encoder().encode
 _outline_decoder: Final = msgspec.msgpack.Decoder(tuple[str, str, Any, list[tuple[Any, Raw]]])
 _SCALARS: Final = frozenset(
@@ -112,4 +113,6 @@ def pair_jobs(
 
 
 def _digest(data: bytes) -> bytes:
-    return blake2b(data, digest_size=_DIGEST_BYTES).digest()
+    state = _new_hash()
+    state.update(data)
+    return state.digest()

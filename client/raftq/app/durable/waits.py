@@ -30,7 +30,7 @@ from raftq.client.arguments.times import Duration, in_words, milliseconds, times
 from raftq.protocol import limits
 from raftq.protocol.commands import ClosingWaitItem, EndRuns, StartWaits, WaitItem
 from raftq.protocol.errors import InvalidRequest
-from raftq.protocol.steps import RecordedStep, StepKind
+from raftq.protocol.steps import ChildOutcome, RecordedStep, StepKind
 
 V = TypeVar("V")
 _NAMES_CHARACTERS_MAX: Final = 100
@@ -102,7 +102,12 @@ async def join(
         rules.claim(journal, name)
     journal.children.fill_outcomes(name, jobs)
     try:
-        return [await driver.result(job) for job in jobs]
+        return [
+            job._decode(copy.result)
+            if isinstance(copy := job._finished, ChildOutcome)
+            else await driver.result(job)
+            for job in jobs
+        ]
     except CodecError as error:  # A result that the cluster has not copied is read only now.
         journal.state.fail(error)
 

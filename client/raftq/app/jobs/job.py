@@ -27,7 +27,7 @@ from raftq.client.direct_calls import Inline
 from raftq.protocol.errors import ForgottenTask, UnknownTask
 from raftq.protocol.fields import FINISHED_STATES, TaskState
 from raftq.protocol.replies import TaskStatus, Why
-from raftq.protocol.steps import StepList
+from raftq.protocol.steps import ChildOutcome, StepList
 from raftq.protocol.wire.encoded import PREFIX
 
 R = TypeVar("R")
@@ -95,7 +95,8 @@ class Job(JobFeed, Generic[R_co]):
         self._serializer: Final = app.serializer
         self._codecs: Final = app._codecs
         self._decode: Final = decode
-        self._finished: TaskOutcome | None = None
+        self._finished: TaskOutcome | ChildOutcome | None = None
+        """The cached outcome. A ChildOutcome is a success whose result needs no codec."""
         self._app: Final = app
         self._flow_ids: Sequence[UUID] = ()
         """The tasks of the workflow that this job concludes, if any."""
@@ -370,6 +371,8 @@ class Job(JobFeed, Generic[R_co]):
     def _outcome(self) -> R_co:
         """Return the cached result, or raise the cached failure."""
         outcome = self._finished
+        if isinstance(outcome, ChildOutcome):
+            return self._decode(outcome.result)
         if isinstance(outcome, TaskStatus):
             if outcome.state == TaskState.DONE:
                 if (result := outcome.result) and result.startswith(PREFIX):

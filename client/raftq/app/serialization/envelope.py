@@ -28,8 +28,8 @@ def pack(
 ) -> bytes:
     """Build a payload from a task name and serialized arguments, or raise PayloadTooLarge."""
     plain = extras.serializer == MSGPACK
-    stored = [as_argument(value, plain) for value in args]
-    named = {key: as_argument(value, plain) for key, value in kwargs.items()}
+    stored = [_stored(value, plain) for value in args]
+    named = {key: _stored(value, plain) for key, value in kwargs.items()}
     return packed(Envelope(VERSION, name, stored, named, extras), bytes_max)
 
 
@@ -44,7 +44,7 @@ def with_first(envelope: Envelope, first: bytes) -> Envelope:
         exact={_shifted(place): text for place, text in old.exact.items()},
         marked={_shifted(place): stored for place, stored in old.marked.items()},
     )
-    args = [as_argument(first, extras.serializer == MSGPACK), *envelope.args]
+    args = [_stored(first, extras.serializer == MSGPACK), *envelope.args]
     return structs.replace(envelope, args=args, extras=extras)
 
 
@@ -100,5 +100,5 @@ def wrapped_argument(raw: Raw) -> bytes:
     return msgspec.msgpack.decode(raw, type=bytes)
 
 
-def as_argument(data: bytes, plain: bool) -> Raw:
+def _stored(data: bytes, plain: bool) -> Raw:
     return Raw(data if plain else _encoder.encode(data))

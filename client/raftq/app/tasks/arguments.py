@@ -27,7 +27,6 @@ from raftq.app.errors import (
 )
 from raftq.app.serialization.annotations import is_untyped, shown, signature_of
 from raftq.app.serialization.data_loss import lost_data
-from raftq.app.serialization.envelope import as_argument
 from raftq.app.serialization.round_trip import EXACT, KEPT, MISSING, ValueChange, changed
 from raftq.app.serialization.secrets import is_secret
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
@@ -142,19 +141,8 @@ class Arguments:
         }
         return positional, named
 
-    def outline(
-        self, queue: str, keys: object, args: Sequence[Any], kwargs: Mapping[str, Any], skipped: int
-    ) -> msgspec.Raw:
-        if (encode := self._direct_encoder) is None:
-            positional, named = self.encode(args, kwargs, skipped)
-            encode, is_plain = msgspec.msgpack.encode, self._serializer.name == MSGPACK
-            args = [as_argument(value, is_plain) for value in positional]
-            kwargs = {name: as_argument(value, is_plain) for name, value in named.items()}
-        places = [*enumerate(args), *(sorted(kwargs.items()) if kwargs else ())]
-        return msgspec.Raw(encode((self._task, queue, keys, places)))
-
     @cached_property
-    def _direct_encoder(self) -> Callable[[object], bytes] | None:
+    def direct_encoder(self) -> Callable[[object], bytes] | None:
         """Encodes arguments as parts of a larger value, unless they need another form or tags."""
         types = [parameter.typed for parameter in self._parameters.values()]
         if type(self._serializer) is MsgpackSerializer and all(

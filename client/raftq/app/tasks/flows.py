@@ -242,7 +242,8 @@ class Signature(Single[R_co]):
     def _outline(self, before: Predecessors) -> Outline:
         source, takes_results = self._source, self._takes_results
         args = ([], *self._args) if before.is_empty and takes_results else self._args
-        return [source._outline(args, self._kwargs, before.chained(takes_results))], source
+        chained = before.chained(takes_results) if before.tasks else None
+        return [source._outline(args, self._kwargs, chained)], source
 
     def _draft(self, args: tuple[object, ...], chained: Chained | None) -> Draft[R_co]:
         return self._source._make_draft(args, self._kwargs, chained)

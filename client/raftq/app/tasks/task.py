@@ -21,7 +21,7 @@ from typing import (
 )
 from uuid import UUID
 
-from msgspec import Raw, Struct, structs
+from msgspec import Raw, Struct, msgpack, structs
 
 from raftq._aliases import released_names
 from raftq.app.codecs.pipeline import Codecs
@@ -294,15 +294,20 @@ class Enqueueable(Generic[P, R]):
         return Draft(app, policy.queue, new, task._decode_result, given is None)
 
     def _outline(
-        self, args: tuple[object, ...], kwargs: Mapping[str, object], chained: Chained | None
+        self, args: Sequence[object], kwargs: Mapping[str, object], chained: Chained | None
     ) -> Raw:
         """Return the `_outline` of a call's draft, without making that draft."""
-        arguments, policy = self._task._arguments, self._policy
-        options, skipped = policy.fixed, chained.skipped if chained else 0
+        task, policy = self._task, self._policy
+        options = policy.fixed
         if policy.keys or chained:
-            named = partial(arguments.named, args, kwargs, skipped)
+            named = partial(task._arguments.named, args, kwargs, chained.skipped if chained else 0)
             options = policy.wire_options(args, kwargs, named, chained)
-        return arguments.outline(policy.queue, options and keys_of(options), args, kwargs, skipped)
+        if (encode := task._arguments.direct_encoder) is None:
+            takes = chained.takes if chained else None
+            call = envelope.unpack(task._payload(tuple(args), kwargs, {}, takes=takes))
+            encode, args, kwargs = msgpack.encode, call.args, call.kwargs
+        places = [*enumerate(args), *sorted(kwargs.items())] if kwargs else [*enumerate(args)]
+        return Raw(encode((task.name, policy.queue, options and keys_of(options), places)))
 
     def _debounced(
         self,
