@@ -40,7 +40,7 @@ from raftq.client.arguments.rates import BackoffText
 from raftq.client.arguments.times import Duration, seconds
 from raftq.client.async_client import AsyncClient
 from raftq.client.transport.fail_fast import full_timeout
-from raftq.protocol.errors import InvalidRequest
+from raftq.protocol.errors import InvalidRequest, RaftqError
 from raftq.protocol.wire.scheduled_calls import tick_time
 
 J = TypeVar("J")
@@ -196,11 +196,27 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             InvalidStep: The calling code belongs to a step that has ended, or to a transaction.
             RateLimited: On an event loop, the task is 4 MiB ahead of the rate or of the cluster.
         """
-        emitting.emit(self._emitter, name, value)
+        try:
+            emitting.emit(self._emitter, name, value)
+        except RaftqError as error:
+            self._report(error)
+            raise
 
     async def aemit(self, name: str, value: object = None) -> None:
         """Async version of `emit`. It yields to the event loop only when it has to wait."""
-        await emitting.aemit(self._emitter, name, value)
+        try:
+            await emitting.aemit(self._emitter, name, value)
+        except RaftqError as error:
+            self._report(error)
+            raise
+
+    def _report(self, error: RaftqError) -> None:
+        """Treat an error in the body of a durable task like the error of an operation."""
+        journal = None if self._run is None else self._run._journal
+        if journal is None or journal.state.is_closed or current_run.get() is not self:
+            return
+        if not self._running_step and (journal.attempt.is_strict or journal.recorder.step_count):
+            journal.state.reject(error)
 
     @property
     def _emitter(self) -> StepJournal:
@@ -235,7 +251,11 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         plan = self._plan(work)
         tasks = [(draft.queue, draft._new_task) for draft in plan.drafts]
         if (step := self._running_step) is None:
-            self._control.follow_up(tasks)
+            try:
+                self._control.follow_up(tasks)
+            except RaftqError as error:
+                self._report(error)
+                raise
         else:
             step.follow_ups += tasks
         return plan.outcome()

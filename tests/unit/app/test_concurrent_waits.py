@@ -6,10 +6,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 import pytest
-from tests.support.replays import Calls, run_out
+from tests.support.replays import Calls, retry, run_out
 
 from raftq import App, AsyncClient, CancelRequested, WaitTimeout, current
-from raftq.app.durable import stalls
 from raftq.codecs import Encrypt
 
 
@@ -115,7 +114,7 @@ def test_listener_does_not_take_the_cancellation_request(app, testing):
         listener = asyncio.create_task(current().await_signal("stop"))
         await calls.astep(current(), "work")
         try:
-            await current().asleep("pause", "1d")
+            await asyncio.gather(current().asleep("pause", "1d"))
         except CancelRequested:
             listener.cancel()
             await calls.astep(current(), "clean up")
@@ -128,25 +127,60 @@ def test_listener_does_not_take_the_cancellation_request(app, testing):
     assert (job.status().state, calls) == ("cancelled", ["work", "clean up"])
 
 
-def test_function_that_awaits_the_event_of_its_listener_is_suspended(
-    app, testing, monkeypatch, caplog
-):
-    monkeypatch.setattr(stalls, "OVERDUE_SECONDS", 0.01)
-
-    @app.durable(timeout="20s", max_attempts=1)
+def test_awaited_branch_that_waited_first_takes_the_cancellation_request(app, testing):
+    @app.durable
     async def task():
-        async def listen():
-            await current().await_signal("go")
-            has_arrived.set()
-
-        has_arrived, listener = asyncio.Event(), asyncio.create_task(listen())
-        await has_arrived.wait()
-        await listener
+        async with asyncio.TaskGroup() as group:
+            group.create_task(current().asleep("hold", "1d"))
+            await current().astep("ask", int)
+            await current().await_signal("paid")
 
     job = task.enqueue()
+    testing.run_pending()
+    job.cancel(grace="1h")
+    assert [step.name for step in job.steps().steps if step.is_cancel_request] == ["hold"]
+
+
+def test_listener_that_stops_the_run_during_io_is_reported(app, testing, caplog):
+    @app.durable
+    async def task():
+        listener = asyncio.create_task(current().await_signal("go"))
+        while not listener.done():
+            await asyncio.to_thread(int)
+
+    task.enqueue()
     assert testing.run_one().suspended_at == "signal:go"
-    job.signal("go")
-    assert (run_out(testing, job), caplog.messages) == ("done", ["function_not_unwound"])
+    assert caplog.messages == ["suspended_in_background"]
+
+
+def test_suspension_leaves_a_loop_alone_that_awaits_no_operation(app, testing):
+    finished = []
+
+    async def pump():
+        for number in range(3):
+            await asyncio.wait([asyncio.create_task(asyncio.sleep(0))])
+            finished.append(number)
+
+    @app.durable
+    async def task():
+        await asyncio.wait([asyncio.create_task(current().asleep("pause", "1h"))])
+        await asyncio.create_task(pump())
+
+    task.enqueue()
+    assert (testing.run_one().suspended_at, finished) == ("pause", [0, 1, 2])
+
+
+def test_retry_after_a_timeout_restarts_the_other_waits_too(app, testing):
+    @app.durable
+    async def task():
+        await asyncio.gather(*[current().await_signal(name, timeout="1h") for name in "abc"])
+
+    job = task.enqueue()
+    assert run_out(testing, job) == "dead"
+    testing.advance("1m")
+    for name in "abc":
+        job.signal(name)
+    assert run_out(testing, retry(testing, job)) == "done"
 
 
 def with_signals(task, count):

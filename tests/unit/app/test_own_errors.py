@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import pytest
 from tests.support.replays import Calls, Down, retry, run_out
 
-from raftq import App, KeyTaken, UnreadableResult, WaitTimeout, current
+from raftq import App, InvalidArguments, KeyTaken, UnreadableResult, WaitTimeout, current
 from raftq.protocol import limits
 
 
@@ -62,6 +62,8 @@ MISTAKES = {
     "invalid join": (lambda run: run.join("a", 7), "waits for jobs"),
     "invalid race": (lambda run: run.first("a"), "needs a signal"),
     "unreadable child": (lambda run: run.join("b", run.spawn("a", child(run))), "Unreadable"),
+    "large item": (lambda run: run.emit("a", bytes(99_999)), "the limit"),
+    "many follow-ups": (lambda run: [run.follow_up(child(run)) for _ in range(1_001)], "1000"),
     "rejected follow-up": (follow_up_twice, "KeyTaken"),
 }
 
@@ -130,6 +132,8 @@ def test_outcomes_that_are_errors_of_raftq_still_reach_the_handler(app, testing)
             run.spawn("b", keyed.s())
         with pytest.raises(KeyTaken):
             run.step("c", keyed.enqueue)
+        with pytest.raises(InvalidArguments):
+            run.spawn("d", keyed.s("no number"))
         with pytest.raises(WaitTimeout):
             run.wait_signal("never", timeout=1)
 
@@ -177,12 +181,13 @@ def test_correct_signal_replaces_several_malformed_ones(testing, order):
     for value in (None, "yes", 8, Decision(False)):
         job.signal("approval", value)
     assert (run_out(testing, job), job.result()) == ("done", "Decision(ok=False)")
+    assert len(job.status().errors) == 1
 
 
 def test_signals_that_wrong_code_cannot_read_are_kept_for_the_fixed_code(testing, order):
     job, types = order
     job.signal("approval", 8)
-    assert run_out(testing, job) == "dead"
+    assert run_out(testing, job) == run_out(testing, retry(testing, job)) == "dead"
     types.append(int)
     job = retry(testing, job)
     assert (run_out(testing, job), job.result()) == ("done", "7")
@@ -190,12 +195,11 @@ def test_signals_that_wrong_code_cannot_read_are_kept_for_the_fixed_code(testing
 
 def test_skipped_signal_stays_skipped_when_new_code_can_read_it(testing, order):
     job, types = order
-    run_out(testing, job)
-    job = retry(testing, job)
-    testing.run_pending()
-    types.append(int)
-    job.signal("approval", 8)
-    assert (run_out(testing, job), job.result()) == ("done", "8")
+    job.signal("approval", Decision(True))
+    testing.advance("2m")
+    assert testing.run_one().suspended_at == "replay"
+    types.append(int | Decision)
+    assert (run_out(testing, job), job.result()) == ("done", "Decision(ok=True)")
 
 
 def test_task_that_catches_a_malformed_signal_sees_it_in_every_replay(app, testing):

@@ -34,7 +34,6 @@ async def end_run(run: DurableRun, error: BaseException | None) -> bool:
     journal = run._journal
     assert journal is not None
     state, driver = journal.state, journal.callers_driver()
-    error = journal.unwinding.finish(error)
     try:
         if error is None and not state.has_ended and journal.replay.unreached:
             await _check_nothing_is_skipped(journal, driver)
@@ -140,7 +139,7 @@ def _absorbs(journal: StepJournal, error: BaseException | None) -> bool:
     if _is_interrupt(error):
         return False
     is_suspended = error is not None and all(isinstance(leaf, Suspended) for leaf in leaves(error))
-    is_swallowed = journal.unwinding.has_reached_caller and not is_suspended
+    is_swallowed = journal.state.has_reached(Milestone.CALLER_UNWOUND) and not is_suspended
     if isinstance(journal.state.stop.suspension, SuspendItem) and is_swallowed:
         journal.attempt.warn(
             "suspension_swallowed",

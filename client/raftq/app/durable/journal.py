@@ -17,7 +17,6 @@ from raftq.app.durable.replay import Replay
 from raftq.app.durable.signals import Signals
 from raftq.app.durable.state import RunState
 from raftq.app.durable.turns import Turns
-from raftq.app.durable.unwinding import Unwinding
 from raftq.protocol.commands import RecordStep
 from raftq.protocol.options import NewTask
 from raftq.protocol.steps import StepList
@@ -41,7 +40,6 @@ class StepJournal:
     def __init__(self, attempt: Attempt) -> None:
         self.attempt: Final = attempt
         self.state: Final = RunState(attempt)
-        self.unwinding: Final = Unwinding(attempt)
         self.calls: Final = Calls(attempt)
         self.failures: Final = Failures(attempt.secrets)
         self.children: Final = Children(attempt, self.state)
@@ -64,7 +62,7 @@ class StepJournal:
             self.replay = Replay(recorded, version)
             self.recorder.continue_after(self.replay.last_position)
             self.failures.load(recorded.failures)
-            self.signals.load(recorded.signals, self.replay.malformed)
+            self.signals.load(recorded.signals, self.replay)
             self.children.load(recorded.children, self.recorder.codec)
         if run.has_steps or run._feed_position:
             await self.feed.load(self.callers_driver(), self.replay, run._feed_position)

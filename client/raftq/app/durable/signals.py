@@ -2,7 +2,7 @@
 
 The wait raises `UnreadableResult`, which the task may catch. If the error escapes instead, the
 signal is marked as such. Either the sender or the task's code may be wrong, so each retry reads it
-again. A retry skips it only if a readable signal has arrived since, or if the retry is manual.
+again, and skips it only if a readable signal is there to replace it.
 """
 
 from collections.abc import Sequence
@@ -15,6 +15,7 @@ from raftq.app.durable.drivers import StepDriver
 from raftq.app.durable.failures import shortened
 from raftq.app.durable.notes import Malformed, Note
 from raftq.app.durable.recorder import Recorder
+from raftq.app.durable.replay import Replay
 from raftq.app.errors import UnreadableResult
 from raftq.app.serialization.step_values import ValueType
 from raftq.protocol.steps import FailedStep, RecordedStep, StepKind, UnreadSignal
@@ -28,10 +29,12 @@ class Signals:
         self._recorder: Final = recorder
         self._unread: Sequence[UnreadSignal] = ()
         self._marks: dict[str, Malformed] = {}
+        self._last_position = 0
         self._raised: Final[dict[str, UnreadableResult]] = {}
 
-    def load(self, unread: Sequence[UnreadSignal], marks: dict[str, Malformed]) -> None:
-        self._unread, self._marks = unread, marks
+    def load(self, unread: Sequence[UnreadSignal], replay: Replay) -> None:
+        self._unread, self._marks = unread, replay.malformed
+        self._last_position = replay.last_position
 
     def had_arrived(self, names: Sequence[str]) -> bool:
         """Return whether one of these signals was unread when the run began."""
@@ -41,7 +44,12 @@ class Signals:
         return error in self._raised.values()
 
     async def value_of(
-        self, driver: StepDriver, step: RecordedStep, names: Sequence[str], kind: ValueType
+        self,
+        driver: StepDriver,
+        step: RecordedStep,
+        names: Sequence[str],
+        kind: ValueType,
+        is_replacement: bool,
     ) -> object:
         """Return the value of the signal that has ended a wait for `names`, or `SKIPPED`."""
         mark = self._marks.get(step.name)
@@ -50,10 +58,8 @@ class Signals:
         try:
             return kind.decode(step.value, "signal", step.signal)
         except UnreadableResult as error:
-            # After a failed attempt, only a manual retry restarts the count of attempts.
-            if mark and (
-                self._attempt.number == 1 or await self._has_readable(driver, names, kind)
-            ):
+            is_uncaught = mark or (is_replacement and step.position >= self._last_position)
+            if is_uncaught and await self._has_readable(driver, names, kind):
                 self._mark(step.name, Malformed.SKIPPED, error)
                 self._attempt.warn("malformed_signal_skipped", step=step.name)
                 return SKIPPED

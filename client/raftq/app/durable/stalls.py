@@ -70,7 +70,8 @@ class Stalls:
             return 0.0
         while late and late[-1][0] < head.position:
             _, call, record = late[-1]
-            if (call.name in self._called) if record is None else (record not in unreached):
+            is_called = call.name in self._called if record is None else record not in unreached
+            if is_called or not (call.is_branch or head.note.is_branch):
                 late.pop()
             elif seconds := self._remaining(call):
                 return seconds

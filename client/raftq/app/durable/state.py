@@ -63,6 +63,8 @@ class Milestone(Enum):
     CANCEL_REQUESTED = auto()
     """A wait has raised `CancelRequested`."""
     CALLED_AGAIN = auto()
+    CALLER_UNWOUND = auto()
+    """`Suspended` was raised in the function itself, and not only in its other asyncio tasks."""
     STEPPED_AFTER_LIMIT = auto()
     """A step was recorded that began after the attempt's time limit."""
 

@@ -8,7 +8,7 @@ A signal that has already arrived is received under the current lease, which sav
 """
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 from msgspec import structs
 
@@ -22,6 +22,10 @@ from raftq.app.errors import InvalidStep
 from raftq.protocol.commands import AnyWaitItem, SuspendItem, WaitItem, waits_of
 from raftq.protocol.steps import RecordedStep, StepKind
 
+_BACKGROUND_ADVICE: Final = (
+    "a wait that nothing awaits has stopped the run, while the function is awaiting something that "
+    "is not an operation; move I/O into steps, and start the listener in an asyncio.TaskGroup"
+)
 _SEQUENCE_ADVICE: Final = (
     "these waits happen one after the other, so their times add up; use run.first for a race, and "
     "child tasks for independent timers"
@@ -53,6 +57,8 @@ async def _stop_or_receive(
 ) -> None:
     state, turns = journal.state, driver.turns
     waits = [first] * (not item.is_backoff) if turns is None else turns.open_waits()
+    if not (item.is_backoff or any(map(_is_awaited, waits))):
+        journal.attempt.warn("suspended_in_background", step=item.name, advice=_BACKGROUND_ADVICE)
     position = journal.recorder.next_position()
     combined = _combined(journal, waits, position)
     suspension: SuspendItem
@@ -89,10 +95,16 @@ def _combined(
         for wait in waits_of(operation.wait)
     ]
     if journal.attempt.combines_waits and any(wait.signals for wait in waits):
-        # Nothing may ever await a background listener, so it must not take a cancellation request.
-        main = min(operations, key=lambda operation: operation.note.is_branch)
+        # A background listener must not take a cancellation request, which nothing would see.
+        main = next(filter(_is_awaited, operations), operations[0])
         return AnyWaitItem(journal.attempt.token, main.name, position=position, waits=waits)
     if len(waits) > 1 and not all(wait.tasks for wait in waits):
         names = f"{waits[0].name}, {waits[1].name}"
         journal.attempt.warn("waits_in_sequence", steps=names, advice=_SEQUENCE_ADVICE)
     return None
+
+
+def _is_awaited(operation: DurableOperation) -> bool:
+    """raftq's own callbacks on an asyncio task have an empty context."""
+    task: Any = operation.task
+    return not operation.note.is_branch or any(context for _, context in task._callbacks or ())

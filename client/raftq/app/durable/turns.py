@@ -27,7 +27,7 @@ from raftq.app.durable.replay import Replay, StepRecord
 from raftq.app.durable.rest import RestDetector
 from raftq.app.durable.stalls import Stalls
 from raftq.app.durable.state import RunState
-from raftq.app.errors import TimeLimitExceeded
+from raftq.app.errors import Suspended, TimeLimitExceeded
 
 _PROMPT_SECONDS: Final = 0.002
 """A call this soon after another call or a return has not waited for a timer or for I/O."""
@@ -117,15 +117,19 @@ class Turns:
         self._stalls.note_call(operation)
         self._is_at_rest = self._is_stalled = self._has_timed_out = False
 
-    def end_asyncio_wait(self, *, has_timed_out: bool) -> None:
+    def set_timed_out(self, has_timed_out: bool) -> None:
+        self._has_timed_out = has_timed_out
+
+    def end_loop_over(self, done: Iterable["asyncio.Future[Any]"]) -> None:
         """`asyncio.wait` does not raise the `Suspended` of its tasks, so a loop could spin.
 
         Its first return in a stopped run is normal, so that the function can cancel its tasks.
         """
-        self._has_timed_out |= has_timed_out
-        if self._state.has_ended and not sys.exception():
+        if not self._state.has_ended or sys.exception() is not None:
+            return
+        if any(not task.cancelled() and isinstance(task.exception(), Suspended) for task in done):
             if self._has_outlived_stop:
-                self._state.check_may_continue()
+                self._state.check_is_open()
             self._has_outlived_stop = True
 
     def in_order(self, work: Iterable[Any]) -> list[Any]:

@@ -154,7 +154,7 @@ async def _receive(
     name, number = ended.name, 1
     while ended.kind is StepKind.SIGNAL:
         kind = signal_type(journal.attempt.app.serializer, annotation)
-        value = await journal.signals.value_of(driver, ended, item.signals, kind)
+        value = await journal.signals.value_of(driver, ended, item.signals, kind, number > 1)
         if value is not SKIPPED:
             return ReceivedSignal(ended.signal, value)
         number += 1
