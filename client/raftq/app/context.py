@@ -268,7 +268,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         """Return the jobs of a join, which must be in this task's Raft group."""
         wanted, may_be_apart = children.as_jobs(jobs), self._placement.may_be_apart
         for job in wanted:
-            if may_be_apart(self, job.id) and job.id.int not in self._journal.children.spawned:
+            if may_be_apart(self, job.id) and not self._journal.children.has_spawned(job.id):
                 raise InvalidStep(
                     f"step {name!r} waits for task {job.id}, which may be in another group, "
                     "because one of the two is spread; start it with spawn"

@@ -4,6 +4,7 @@ from ast import literal_eval
 from dataclasses import dataclass
 
 import pytest
+from msgspec.structs import replace
 from tests.support.benchmarks.python_calls import counting_calls
 from tests.support.replays import run_out
 
@@ -11,8 +12,6 @@ from raftq import App, PayloadTooLarge, current
 from raftq.app.durable import notes
 from raftq.app.hooks import Hook
 from raftq.protocol import limits
-
-CALLS_PER_CHILD_MAX = 35
 
 app = App(backoff=0)
 
@@ -101,6 +100,8 @@ RELEASED_DIGESTS = {
 
 @pytest.mark.parametrize("shape", SHAPES)
 def test_released_digests_are_recorded_and_replayed_without_drafts(testing, monkeypatch, shape):
+    encode = notes.encode  # Released workers record only the digest of each job.
+    monkeypatch.setattr(notes, "encode", lambda note: encode(replace(note, all_children=b"")))
     job = start(testing, SHAPES[shape])
     (digest,) = notes.decode(job.steps().steps[0].note).children
     assert digest.hex() == RELEASED_DIGESTS[shape]
@@ -156,8 +157,8 @@ def test_work_that_was_rejected_does_not_take_the_record_of_its_substitute():
         assert job.result() == -1
 
 
-@pytest.mark.parametrize("order", [list, reversed])
-def test_a_replayed_child_is_within_its_budget(testing, order):
+@pytest.mark.parametrize(("order", "calls_max"), [(list, 12), (reversed, 15)])
+def test_a_replayed_child_is_within_its_budget(testing, order, calls_max):
     def calls_of_replay(count):
         members = [echo.s(number) for number in range(count)]
         job = start(testing, app.group(members), app.group(order(members)))
@@ -167,4 +168,4 @@ def test_a_replayed_child_is_within_its_budget(testing, order):
         assert job.result() == repr([*order(range(count))])
         return calls_so_far()
 
-    assert 5 < (calls_of_replay(60) - calls_of_replay(10)) / 50 <= CALLS_PER_CHILD_MAX
+    assert 5 < (calls_of_replay(60) - calls_of_replay(10)) / 50 <= calls_max

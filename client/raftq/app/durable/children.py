@@ -1,6 +1,6 @@
 """The jobs for which a task waits, and the outcomes that the cluster has copied from them."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 from uuid import UUID
 
@@ -34,16 +34,24 @@ class Children:
         self._state: Final = state
         self._outcomes: dict[bytes, ChildOutcome] = {}
         self._codec: StepCodec | None = None
-        self.spawned: Final[set[int]] = set()
+        self._spawned: Final[set[UUID]] = set()
         """The ids of the children that `spawn` has returned in this run."""
+        self._unindexed: Final[dict[str, list[list[UUID]]]] = {}
         self.joined: Final[set[bytes]] = set()
         """The ids of the tasks whose outcomes a wait of this run has read."""
 
     def load(self, outcomes: Sequence[ChildOutcome], codec: StepCodec | None) -> None:
         self._outcomes, self._codec = {outcome.id: outcome for outcome in outcomes}, codec
 
-    def note_spawned(self, ids: Iterable[UUID]) -> None:
-        self.spawned.update([id_.int for id_ in ids])  # Hashing a UUID is a Python call.
+    def note_spawned(self, name: str, ids: list[list[UUID]]) -> None:
+        self._unindexed[name] = ids
+
+    def has_spawned(self, task_id: UUID) -> bool:
+        # Only spread tasks need this index. Threads may share it, so a spawn is removed last.
+        for name, ids in list(self._unindexed.items()):
+            self._spawned.update(*ids)
+            self._unindexed.pop(name, None)
+        return task_id in self._spawned
 
     def awaited_ids(self, name: str, jobs: Sequence[Job[Any]]) -> list[bytes]:
         """Return the distinct ids of some jobs, or raise InvalidStep if they cannot be awaited."""

@@ -13,8 +13,9 @@ from uuid import UUID
 import msgspec
 from msgspec import Raw
 
+from raftq.app.durable.notes import Note
+
 _DIGEST_BYTES: Final = 8
-_new_hash: Final = blake2b(digest_size=_DIGEST_BYTES).copy  # Faster than the constructor.
 _encode: Final = msgspec.msgpack.Encoder().encode
 _outline_decoder: Final = msgspec.msgpack.Decoder(tuple[str, str, Any, list[tuple[Any, Raw]]])
 _SCALARS: Final = frozenset(
@@ -56,7 +57,11 @@ def of_job(outlines: Sequence[Raw]) -> bytes:
     The first half covers their exact bytes. The second half ignores the order inside arguments,
     because a set is encoded as a list whose order differs between processes.
     """
-    return _digest(_encode(outlines)) + _unordered_digest(outlines)
+    return of_outlines(outlines) + _unordered_digest(outlines)
+
+
+def of_outlines(outlines: Sequence[Raw | Sequence[Raw]]) -> bytes:
+    return _digest(_encode(outlines))
 
 
 def _unordered_digest(outlines: Sequence[Raw]) -> bytes:
@@ -83,18 +88,16 @@ def _sorted_encoding(value: object) -> bytes:
     return _encode(value)
 
 
-def pair_jobs(
-    planned: Sequence[Sequence[Raw]], recorded: Sequence[bytes]
-) -> tuple[list[int], bool]:
+def pair_jobs(planned: Sequence[Sequence[Raw]], note: Note) -> tuple[Sequence[int], bool]:
     """Return the index of the recorded job for each planned one, and whether all of them match.
 
     Jobs without a match are paired in order. If the counts differ, the recorded order is kept.
     """
+    recorded = note.children or ()
+    if note.all_children == of_outlines(planned):
+        return range(len(recorded)), True
     if len(planned) != len(recorded):
-        return list(range(len(recorded))), False
-    exact = [_digest(_encode(outlines)) for outlines in planned]
-    if all(map(bytes.startswith, recorded, exact)):
-        return list(range(len(recorded))), True
+        return range(len(recorded)), False
     pairs: dict[int, int] = {}
 
     def pair(part: slice, digest_at: Callable[[int], bytes]) -> bool:
@@ -106,13 +109,11 @@ def pair_jobs(
                 pairs[at] = indexes.popleft()
         return len(pairs) == len(planned)
 
-    pair(slice(_DIGEST_BYTES), exact.__getitem__)
+    pair(slice(_DIGEST_BYTES), lambda at: of_outlines(planned[at]))
     is_match = pair(slice(_DIGEST_BYTES, None), lambda at: _unordered_digest(planned[at]))
     pair(slice(0), lambda _: b"")
     return [pairs[at] for at in range(len(planned))], is_match
 
 
 def _digest(data: bytes) -> bytes:
-    state = _new_hash()
-    state.update(data)
-    return state.digest()
+    return blake2b(data, digest_size=_DIGEST_BYTES).digest()

@@ -31,6 +31,8 @@ class Note(Struct, omit_defaults=True, gc=False):
     """The digest of the step's arguments, if they are checked."""
     children: list[bytes] | None = field(default=None, name="c")
     """For a spawn, the digest of each job."""
+    all_children: bytes = field(default=b"", name="j")
+    """For a spawn, one digest of all jobs in their order. Older workers do not record it."""
     is_loose: bool = field(default=False, name="l")
     """Whether a replay may skip or reorder the operation, because it was called inside another
     step or from another thread."""

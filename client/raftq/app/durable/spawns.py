@@ -15,7 +15,7 @@ from raftq.app.durable.operation import DurableOperation
 from raftq.app.errors import InvalidStep
 from raftq.app.jobs.job import Job
 from raftq.app.tasks.drafts import DraftBatch
-from raftq.app.tasks.flows import Flow, Group, Predecessors, not_a_workflow
+from raftq.app.tasks.flows import Group, Predecessors, not_a_workflow
 from raftq.protocol.fields import OnConflict
 from raftq.protocol.steps import RecordedStep, StepKind
 
@@ -47,8 +47,8 @@ async def spawn(
 ) -> J:
     name, is_group = journal.attempt.checked_name(name), isinstance(work, Group)
     match = _match_record(journal, name, work)
-    plan = DraftBatch[Any]([], lambda _: []) if match else make_plan(work)
-    jobs: list[Job[Any]] = cast(Any, plan.outcome() if is_group or match else [plan.outcome()])
+    plan: DraftBatch[Any] = DraftBatch([], lambda _: ()) if match else make_plan(work)
+    jobs: list[Job[Any]] = plan.outcome() if is_group or match else [plan.outcome()]
     _check_plan(name, plan, jobs)
     outlines = {draft.id: draft._outline() for draft in plan.drafts}
     children = [[outlines[id_] for id_ in job._flow_ids or [job.id]] for job in jobs]
@@ -60,7 +60,9 @@ async def spawn(
         ids = [[job.id, *(job._flow_ids if len(job._flow_ids) > 1 else ())] for job in jobs]
         return await journal.recorder.record_value(driver, step, msgspec.msgpack.encode(ids))
 
-    note = Note(children=[*map(digests.of_job, children)])
+    note = Note(
+        children=[*map(digests.of_job, children)], all_children=digests.of_outlines(children)
+    )
     step = rules.returned(
         await rules.operate(journal, driver, name, (StepKind.VALUE,), note, perform)
     )
@@ -72,26 +74,27 @@ async def spawn(
         job._with_id(ids[0], ids[1:])
         for ids, job in zip(map(recorded.__getitem__, indexes), models, strict=False)
     ]
-    journal.children.note_spawned(chain.from_iterable(recorded))
+    journal.children.note_spawned(name, recorded)
     return cast(J, started if is_group else started[0])
 
 
 def _match_record(
     journal: StepJournal, name: str, work: Any
-) -> tuple[list[Job[Any]], list[int]] | None:
+) -> tuple[list[Job[Any]], Sequence[int]] | None:
     """Return a job of each member's type, and the index of its record, if all members have one.
 
     Every replay passes all earlier spawns, so it drafts only the work that is new or differs.
     """
     record, _ = journal.replay.look_up(name)
-    if not (record and isinstance(record.stored, RecordedStep) and isinstance(work, Flow)):
+    if not (record and isinstance(record.stored, RecordedStep) and hasattr(work, "_build")):
         return None
-    members, before = work._members if isinstance(work, Group) else [work], Predecessors()
+    members: list[Any] = getattr(work, "_members", [work])
+    before = Predecessors()
     try:
         children, ends = zip(*[member._outline(before) for member in members], strict=True)
     except Exception:
         return None  # Drafting reports what is wrong with an argument.
-    indexes, is_match = digests.pair_jobs(children, record.note.children or ())
+    indexes, is_match = digests.pair_jobs(children, record.note)
     if not (is_match and all(ends)):
         return None
     jobs = {end: end._task.job(_NO_ID) for end in set(ends)}
@@ -105,7 +108,7 @@ def _match_children(
     note = notes.decode(step.note)
     if note.children is None:
         return range(count)
-    indexes, is_match = digests.pair_jobs(planned, note.children)
+    indexes, is_match = digests.pair_jobs(planned, note)
     if not is_match and note.version == journal.attempt.version:
         journal.state.diverge(f"step {step.name!r} was recorded with other child tasks")
     return indexes
