@@ -4,6 +4,8 @@ from collections.abc import Sequence
 from typing import Any, Final
 from uuid import UUID
 
+import msgspec
+
 from raftq.app.codecs.step_records import StepCodec
 from raftq.app.durable.attempt import Attempt
 from raftq.app.durable.state import RunState
@@ -16,6 +18,7 @@ from raftq.protocol.steps import ChildOutcome
 from raftq.protocol.wire.encoded import PREFIX
 
 _DONE: Final = TaskState.DONE
+decode_ids: Final = msgspec.msgpack.Decoder(list[list[UUID]]).decode
 
 
 def as_jobs(jobs: Any) -> list[Job[Any]]:
@@ -36,20 +39,20 @@ class Children:
         self._codec: StepCodec | None = None
         self._spawned: Final[set[UUID]] = set()
         """The ids of the children that `spawn` has returned in this run."""
-        self._unindexed: Final[dict[str, list[list[UUID]]]] = {}
+        self._unindexed: Final[dict[str, bytes]] = {}
         self.joined: Final[set[bytes]] = set()
         """The ids of the tasks whose outcomes a wait of this run has read."""
 
     def load(self, outcomes: Sequence[ChildOutcome], codec: StepCodec | None) -> None:
         self._outcomes, self._codec = {outcome.id: outcome for outcome in outcomes}, codec
 
-    def note_spawned(self, name: str, ids: list[list[UUID]]) -> None:
-        self._unindexed[name] = ids
+    def note_spawned(self, name: str, ids: bytes) -> None:
+        self._unindexed[name] = ids  # Decoded ids would keep the garbage collector busy.
 
     def has_spawned(self, task_id: UUID) -> bool:
         # Only spread tasks need this index. Threads may share it, so a spawn is removed last.
         for name, ids in list(self._unindexed.items()):
-            self._spawned.update(*ids)
+            self._spawned.update(*decode_ids(ids))
             self._unindexed.pop(name, None)
         return task_id in self._spawned
 

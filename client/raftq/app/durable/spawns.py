@@ -8,6 +8,7 @@ from uuid import UUID
 import msgspec
 
 from raftq.app.durable import digests, notes, rules
+from raftq.app.durable.children import decode_ids
 from raftq.app.durable.drivers import StepDriver
 from raftq.app.durable.journal import StepJournal
 from raftq.app.durable.notes import Note
@@ -74,7 +75,7 @@ async def spawn(
         job._with_id(ids[0], ids[1:])
         for ids, job in zip(map(recorded.__getitem__, indexes), models, strict=False)
     ]
-    journal.children.note_spawned(name, recorded)
+    journal.children.note_spawned(name, step.value)
     return cast(J, started if is_group else started[0])
 
 
@@ -136,7 +137,7 @@ def _check_plan(name: str, plan: DraftBatch[Any], jobs: Sequence[object]) -> Non
 
 def _recorded_ids(step: RecordedStep, *, is_group: bool) -> list[list[UUID]]:
     try:
-        recorded = msgspec.msgpack.decode(step.value, type=list[list[UUID]])
+        recorded = decode_ids(step.value)
     except msgspec.DecodeError:
         recorded = None
     if recorded is None or not (is_group or len(recorded) == 1):
