@@ -154,6 +154,5 @@ def test_the_signal_form_shows_the_type_of_the_chosen_signal(page, client):
     page.get_by_label("Signal", exact=True).fill("decided")
     page.get_by_label(DECISION).fill('{"by": "Ada", "ok": true}')
     expect(page.get_by_label("optional")).to_have_count(0)
-    page.screenshot(path="/tmp/wa_shot.png", full_page=True)
     press(page, "Confirm")
     expect(row(page, "signal decided")).to_contain_text("Ada")

@@ -16,7 +16,7 @@ from raftq.client import Client, RaftqError, UnknownTask
 from raftq.history.database import open_for_reading, read_status
 from raftq.history.messages import encode
 from raftq.local_cluster import LocalCluster
-from raftq.protocol.commands import AckItem, EnqueuePart, SuspendItem
+from raftq.protocol.commands import AckItem, AnyWaitItem, EnqueuePart, OpenWait, SuspendItem
 from raftq.protocol.options import NewTask, TaskOptions
 
 SMALL_MEMORY = """
@@ -220,3 +220,14 @@ def test_a_result_is_denied_only_when_no_history_can_have_it(tmp_path):
         wait_until(has_noted_that_nobody_can_fill_its_gaps, "the note")
         with hanging_histories(others):
             wait_until(lambda: error_code() == "unknown_task", "an answer without the others")
+
+
+def test_open_waits_can_use_evicted_tasks(client):
+    queue, running = new_queue(), new_queue()
+    joined = finish(client, queue, [b"p"] * 2, result=b"answer")
+    evict(client, queue)
+    task = client.enqueue(running, b"")
+    (lease,) = client.lease(running, worker="w")
+    client.end_wait(AnyWaitItem(lease.token, "a", waits=[OpenWait("a", tasks=joined[:1])]))
+    client.end_runs([AnyWaitItem(lease.token, "b", waits=[OpenWait("b", tasks=joined[1:])])])
+    assert [child.result for child in client.steps(task.id).children] == [b"answer"] * 2

@@ -72,7 +72,7 @@ def test_a_typed_wait_is_shown_and_a_key_is_shared_by_http_and_the_command_line(
     assert DECISION in shell.words("task", "show", id)
     shell.words("task", "signal", id, "decided", "--idempotency-key", "k")
     body = {"name": "decided", "idempotency_key": "k"}
-    assert not api("POST", "/v1/tasks/{id}/signals", body, id=id)["changed"]
+    assert not api("POST", "/v1/tasks/{id}/signals", body, id=id)["is_changed"]
     body |= {"queue": api.queue, "task": {"id": api.queue}}
     api("POST", "/v1/signals", body), api("POST", "/v1/signals", body)
     assert len(api("GET", STEPS, id=api.queue)["signals"]) == 1

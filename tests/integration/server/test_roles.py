@@ -64,7 +64,7 @@ TABLE = [
         commands.KeyedSignalWithStart(
             [commands.EnqueuePart("q", [NewTask(ID, b"")])], "yes", b"", "key"
         ),
-        "pwoa",
+        "pwoa!",
     ),
     (commands.Signal(ID, "yes", b""), "pwoa"),
     (

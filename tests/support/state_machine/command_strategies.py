@@ -45,6 +45,7 @@ from raftq.protocol.commands import (
     KeyedSignal,
     KeyedSignalWithStart,
     Lease,
+    OpenWait,
     RecordFailures,
     RecordStep,
     ReplayLease,
@@ -572,11 +573,17 @@ _open_waits = st.builds(
     _rarely,
     st.sampled_from(["", "int"]),
 )
+_dated_waits = instants.map(lambda at_ms: OpenWait("date", until_ms=at_ms + 60_000))
 _any_waits = st.builds(
     lambda token, at, waits: AnyWaitItem(token, waits[-1].name, position=at, waits=waits),
     _tokens,
     _positions,
-    st.lists(_open_waits, min_size=1, max_size=3, unique_by=lambda wait: wait.name),
+    st.lists(
+        weighted(_open_waits, _open_waits, _dated_waits),
+        min_size=1,
+        max_size=3,
+        unique_by=lambda wait: wait.name,
+    ),
 )
 any_waits = _any_waits.map(lambda item: EndRuns([item]))
 OF_OPEN_WAITS: Final[Kinds] = {

@@ -21,12 +21,14 @@ from raftq.protocol import limits
 from raftq.protocol.commands import (
     Ack,
     AckItem,
+    AnyWaitItem,
     Cancel,
     ChosenLease,
     Edit,
     EndRuns,
     Enqueue,
     Lease,
+    OpenWait,
     ReplayLease,
     RequestCancel,
     SetLimit,
@@ -74,6 +76,7 @@ SMALL_LIMITS = {
     "USED_KEYS_MAX": 3,
     "VALUE_BYTES_KEPT_MAX": 4,
 }
+_ALL_DAY = OpenWait("day", until_ms=START_AT_MS + 86_400_000)
 _ids = st.integers(0, 6).map(task_id)
 _tokens = st.integers(1, 7)
 _leases = st.just(ReplayLease([*some.QUEUES], 2, 2_500, "w", "r", 0, True))
@@ -109,20 +112,27 @@ _sleeps = st.builds(
     _tokens,
     st.sampled_from("stuv"),
 )
+_listeners = st.builds(
+    lambda token, name: EndRuns(
+        [AnyWaitItem(token, "day", waits=[_ALL_DAY, OpenWait(name, 900, signals=["yes"])])]
+    ),
+    _tokens,
+    st.sampled_from("stuv"),
+)
 _schedules = st.builds(SetSchedule, some.schedule_names, some.schedules, st.just(START_AT_MS))
 _HOME_GROUP, _EXTRA_GROUP = ([some.in_groups] for _ in range(2))
 _MIXES = [
     _HOME_GROUP,
     _EXTRA_GROUP,
     [_debounced, _debounced, _leases, some.deaths, _retries, some.DURABLE["debounce"]],
-    [_enqueues, _leases, _signals, _cancellations, _sleeps, some.KINDS[EndRuns]],
-    [_enqueues, _leases, _acks, _joins, _joins, some.DURABLE["steps"]],
+    [_enqueues, _leases, _signals, _cancellations, _sleeps, _listeners, some.KINDS[EndRuns]],
+    [_enqueues, _leases, _acks, _acks, _leases, _joins, _joins, some.DURABLE["steps"]],
     [_enqueues, _leases, _acks, *[_children] * 3, some.deaths, _retries, some.cancels],
     [_enqueues, _leases, _acks, some.emits, some.emits, some.plain_reports],
     [_schedules, some.fires, some.settings, _leases, _acks, *some.OF_TOPICS.values()],
     [_rate_limits, _limited, _limited, _leases, some.KINDS[ChosenLease], _acks],
     [
-        *[_enqueues, _leases, _leases, some.any_waits, some.any_waits, some.any_waits] * 2,
+        *[_enqueues, _leases, _leases, _listeners, some.any_waits, some.any_waits] * 2,
         *[_sleeps, _acks, _cancellations, some.deaths, _retries, *some.OF_OPEN_WAITS.values()],
         *[some.KINDS[kind] for kind in (Edit, StepTime, SetTimeBack)],
     ],
@@ -162,6 +172,8 @@ class GeneratedLog:
         patch.setattr(tombstones, "PER_CHUNK", 2)
         patch.setattr(used_keys, "_GENERATION_MS", 1_000)
         mix, kinds = _MIXES[seed % len(_MIXES)], list(some.KINDS.values())
+        if any(each is _joins for each in mix):  # Otherwise few logs pin a result.
+            patch.setattr(limits, "CHILD_RESULT_BYTES_MAX", SMALL_LIMITS["CHILD_RESULT_BYTES_MAX"])
         finishing = [some.KINDS[Ack], some.KINDS[Ack], some.recalls, some.KINDS[Erase]]
         self._rare = _draw(rng, kinds)
         self._usual = _draw(rng, rng.choices(mix, k=80) + finishing * 4 + rng.sample(kinds, 6) * 3)

@@ -582,7 +582,8 @@ def test_every_command_that_carries_bytes_is_classified():
     """A new one must be encoded in `raftq.app.codecs.client`, or else be added to `exempt`."""
     encoded_by_the_client = (
         "Ack Checkpoint EndRuns Enqueue EnqueueParts Publish RecordFailures RecordStep SetSchedule "
-        "Signal SignalWithStart StartWaits TimedFailures TimedStep"
+        "Signal SignalWithStart StartWaits TimedFailures TimedStep "
+        "EndWait KeyedSignal KeyedSignalWithStart"
     )
     encoded_by_the_task = "Emit Extend"
     exempt = "HistoryCall RetryTask SetResult SetValue"  # An App never sends them.

@@ -18,7 +18,7 @@ from raftq.client.transport import fail_fast, retries
 from raftq.protocol import limits, operations
 from raftq.protocol.auth.grants import Grant
 from raftq.protocol.auth.roles import Role
-from raftq.protocol.commands import EnqueuePart
+from raftq.protocol.commands import AnyWaitItem, EndRuns, EnqueuePart, OpenWait
 from raftq.protocol.errors import Conflict, Forbidden, NotReady, UnavailableError, UnknownTask
 from raftq.protocol.fields import SweepAction
 from raftq.protocol.operations import METHODS
@@ -51,7 +51,7 @@ record_failures     wa    hidden -         8:wait reserve   by_token  waits
 timed_step          wa    denied -         10:wait reserve   by_token  evicted waits adds
 timed_failures      wa    hidden -         10:wait reserve   by_token  waits
 start_waits         wa    hidden -         8:wait free      by_tokens evicted waits
-end_wait            wa    hidden -         11:wait reserve   by_token  key evicted waits
+end_wait            wa    hidden -         11:wait free      by_token  key evicted waits
 end_runs            wa    denied -         10:wait reserve   by_tokens evicted waits adds
 emit                wa    hidden -         10:wait reserve   by_tokens waits
 feed                vpwoa hidden -         -      -         one_task  safe resend waits
@@ -162,6 +162,7 @@ def sample(kind, group=1):
         "action": SweepAction.REDRIVE,
         "every_ms": limits.HOUR_MS,
         "priority": 1,
+        "waits": [OpenWait("q", tasks=[task_id], note=bytes(LARGE))],
         "wait_ms": 1,
         "error": "e" * LARGE,
         "progress": bytes(LARGE),
@@ -201,6 +202,7 @@ def machine_stub():
     machine = MagicMock(live_tasks=0, live_payload_bytes=0, durable_bytes=0, wall_now_ms=0)
     machine.configure_mock(entry_version=ENTRY_VERSION, last_token=sys.maxsize)
     machine.values.fullness = 0
+    machine.has_signal_key.return_value = False
     machine.has_queue.return_value = machine.lease_has_ended.return_value = False
     machine.existing_task.return_value = machine.record_of.return_value = None
     machine.bindings.by_key = machine.schedules = {}
@@ -325,6 +327,10 @@ async def observe(name):
         route(call),
         *(flag for flag, is_set in flags.items() if is_set),
     ]
+
+
+def test_combined_waits_need_a_newer_version_than_their_command():
+    assert gate(EndRuns([sample(AnyWaitItem)]), machine_stub()) == "11:wait"
 
 
 def test_every_operation_is_treated_as_recorded():

@@ -129,8 +129,6 @@ class Run:
     """The asyncio task, or the id of the thread, that calls an App's function."""
     _keeps_feeds: bool = False
     """Whether the cluster accepts feed items."""
-    _combines_waits: bool = False
-    """Whether the cluster accepts `AnyWaitItem` and `end_wait`."""
     _feed_position: int = 0
     """The end of the task's feed when the lease was granted."""
     _feed: FeedBuffer | None = field(default=None, repr=False)
@@ -141,6 +139,8 @@ class Run:
     """Starts sending `_feed`. Call it on the worker's event loop."""
     _is_check: bool = False
     """Whether the attempt only decides whether a prepared task may run."""
+    _combines_waits: bool = False
+    """Whether the cluster accepts `AnyWaitItem` and `end_wait`."""
 
     def write_log(self, text: str) -> None:
         """Append to the attempt's log. The caller masks secrets first. This is thread-safe."""

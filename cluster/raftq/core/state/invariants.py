@@ -28,9 +28,9 @@ from raftq.core.tasks.task import (
 )
 from raftq.core.tasks.task_store import TaskStore
 from raftq.core.tasks.tombstones import ID_BYTES, TOMBSTONE_BYTES
-from raftq.protocol.commands import WAITING
+from raftq.protocol.commands import WAITING, OpenWait
 from raftq.protocol.fields import FINISHED_STATES, TERMINAL_STATES, TaskState
-from raftq.protocol.steps import StepKind
+from raftq.protocol.steps import StepKind, Wait
 from raftq.protocol.versions import ENTRY_VERSION_8
 
 
@@ -307,7 +307,8 @@ def _check_durable(table: Table, tasks: list[TaskRecord]) -> None:
             assert task.state is SCHEDULED, "a task waits and is not suspended"
             assert all(x.name not in wait.signals for x in durable.signals), "a signal was missed"
             children = durable.children or {}
-            for part in [each for _, each in durable.awaited()] or [wait]:
+            parts: list[Wait | OpenWait] = [each for _, each in durable.awaited()]
+            for part in parts or [wait]:
                 unfinished = [children[x] is None for x in part.tasks]
                 is_waiting = all(unfinished) if part.is_first else any(unfinished)
                 assert is_waiting or not part.tasks, "a missed wake-up"
