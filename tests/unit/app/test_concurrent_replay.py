@@ -146,6 +146,81 @@ def test_step_that_was_cancelled_after_its_commit_does_not_run_again(testing, de
     assert (run_out(testing, task.enqueue()), calls) == ("done", ["a", "b"])
 
 
+def test_cancellation_that_overtook_an_outcome_does_so_in_a_replay(testing, declare):
+    orders = []
+
+    @declare
+    async def task():
+        run, order = current(), []
+
+        async def branch(name, function):
+            with suppress(asyncio.CancelledError):
+                await run.astep(name, function)
+            order.append(name)
+            if name == "winner":
+                loser.cancel()
+
+        loser = asyncio.create_task(branch("loser", forever))
+        await asyncio.gather(branch("winner", answer), branch("bystander", answer), loser)
+        orders.append(order)
+        await run.asleep("replay", 0)
+
+    async def answer():
+        pass
+
+    assert run_out(testing, task.enqueue()) == "done"
+    assert orders == [["winner", "loser", "bystander"]] * 2
+
+
+@pytest.mark.parametrize("expired", [1, 2, 3])
+def test_task_group_replays_the_timeouts_that_expired_together(testing, declare, expired):
+    counts = []
+
+    @declare
+    async def task():
+        run, timeouts = current(), []
+
+        async def branch(name):
+            async with asyncio.timeout(None) as timeout:
+                timeouts.insert(0 if counts else len(timeouts), timeout)
+                await run.astep(name, forever)
+
+        try:
+            async with asyncio.TaskGroup() as group:
+                for name in "abc":
+                    group.create_task(branch(name))
+                await asyncio.sleep(0)
+                for timeout in timeouts if counts else timeouts[:expired]:
+                    timeout.reschedule(0)
+        except ExceptionGroup as errors:
+            counts.append(len(errors.exceptions))
+        await run.asleep("replay", 0)
+
+    assert (run_out(testing, task.enqueue()), counts) == ("done", [expired] * 2)
+
+
+def test_inner_handler_of_a_failed_future_keeps_the_failure_around_it(app, testing):
+    calls = Calls(ship=1, refund=1)
+
+    async def refund():
+        await asyncio.to_thread(calls.do, "refund")
+
+    async def undo():
+        try:
+            await current().astep("refund", refund)
+        except Down:
+            raise RetryLater from None
+
+    @app.durable
+    async def task():
+        try:
+            await calls.astep(current(), "ship")
+        except Down:
+            await undo()
+
+    assert (run_out(testing, task.enqueue()), calls) == ("done", ["ship", "refund", "refund"])
+
+
 def test_retry_forgets_the_cancellations_that_a_failure_caused_but_not_a_timeout(app, testing):
     calls = Calls(bad=1)
 

@@ -55,6 +55,9 @@ class Note(Struct, omit_defaults=True, gc=False):
     """Whether the step's own tries are used up."""
     cancelled_ms: int | None = field(default=None, name="x")
     """If the task cancelled the operation, how long the run had lasted by then."""
+    cancelled_after: tuple[int, int] | None = field(default=None, name="y")
+    """The highest position that the task had received by then, other than cancellations, and a
+    number that the cancellations of one event-loop iteration share."""
     forgotten_at: int = field(default=0, name="g")
     """For a failure that is no longer replayed, the last position that may have depended on it."""
     malformed: Malformed | None = field(default=None, name="m")

@@ -51,6 +51,10 @@ class DurableOperation(Struct, eq=False):
     settle: "Callable[[DurableOperation], Awaitable[None]] | None" = None
     """For a new transaction, what must happen before its interruption reaches the task."""
 
+    @property
+    def order(self) -> tuple[int, int]:
+        return (self.position, 0) if self.record is None else self.record.order
+
 
 running_step: Final[ContextVar[DurableOperation | None]] = ContextVar("raftq_step", default=None)
 """The step whose function is running."""

@@ -30,6 +30,13 @@ class StepRecord:
         return self.stored.position
 
     @property
+    def order(self) -> tuple[int, int]:
+        """Its place in the order of returns. A cancellation does not wait for its turn, so it can
+        reach the task before outcomes with lower positions."""
+        after = self.note.cancelled_after
+        return (self.position, 0) if after is None else (after[0], self.position)
+
+    @property
     def is_cancellation(self) -> bool:
         return self.note.cancelled_ms is not None
 
@@ -59,7 +66,7 @@ class Replay:
                 start < record.position <= end for start, end in forgotten
             )
             calls.append(record)
-        ordered = sorted(replayed + values, key=lambda record: record.position)
+        ordered = sorted(replayed + values, key=lambda record: record.order)
         self.unreached: Final = dict.fromkeys(filter(self.is_binding, ordered))
         """The binding records whose operations this run has not called yet, in order."""
         self.received_until: Final = max([record.note.after for record in ordered], default=0)

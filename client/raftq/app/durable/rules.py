@@ -235,6 +235,8 @@ async def _perform(
         journal.state.halt_if_too_old(outcome)
         if own_error is not None:
             journal.state.reject(own_error)
+        if driver.turns is not None:
+            await asyncio.sleep(0)  # Leave a `throw`, which hides handlers; see `escapes.py`.
     await wait_for_order(driver, operation, operation.position or journal.recorder.next_position())
     if not isinstance(outcome, RecordedStep):
         hold_failure(journal, operation, outcome, operation.note)
@@ -307,7 +309,8 @@ def _hold_interruption(
         journal.failures.note_replayed(operation, error)
         return
     if is_cancelled:
-        note = structs.replace(note, cancelled_ms=journal.attempt.elapsed_ms)
+        after = journal.async_driver().turns.moment
+        note = structs.replace(note, cancelled_ms=journal.attempt.elapsed_ms, cancelled_after=after)
     operation.position = journal.recorder.next_position()
     hold_failure(journal, operation, error, note)
 

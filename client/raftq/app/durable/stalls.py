@@ -62,7 +62,7 @@ class Stalls:
     def seconds_before(self, head: DurableOperation | None) -> float:
         """Return how much longer an outcome must wait or, without one, any new operation."""
         expected, late, unreached = self._expected, self._late, self._replay.unreached
-        while expected and (head is None or expected[-1].position < head.position):
+        while expected and (head is None or expected[-1].order < head.order):
             if expected[-1] in unreached and (seconds := self._remaining(_call_of(expected[-1]))):
                 return seconds
             expected.pop()  # `rules` reports it, whether the call comes later or never.

@@ -55,8 +55,8 @@ class _Ticket(Struct, eq=False):
     is_cancelled_by_outcome: bool = False
     turn: Turn | None = None
     granted: "asyncio.Future[None] | None" = None
-    position: int = 0
-    """Its place among the outcomes that have yet to return, or 0."""
+    order: tuple[int, int] | None = None
+    """Its place among the outcomes that have yet to return."""
     is_postponed: bool = False
 
     def is_waiting_for(self, turn: Turn) -> bool:
@@ -80,8 +80,8 @@ class Turns:
         self._rest: Final = RestDetector(self._loop, attempt.control)
         self._numbers: Final = count()
         self._tickets: dict[DurableOperation, _Ticket] = {}
-        self._outcomes: list[tuple[int, int, _Ticket]] = []
-        """A heap by position. An entry is stale if its ticket no longer has that position."""
+        self._outcomes: list[tuple[tuple[int, int], int, _Ticket]] = []
+        """A heap by order. An entry is stale if its ticket no longer has that place."""
         self._beginning: list[_Ticket] = []
         self._suspending: dict[_Ticket, None] = {}
         self._stalls: Final = Stalls(replay, state, attempt.is_strict)
@@ -94,7 +94,9 @@ class Turns:
         """The asyncio tasks whose cancellation came early; see `_is_early`."""
         self._is_at_rest = False
         self._is_stalled = False
-        self._received_until = 0
+        self._received_until = self._iterations = 0
+        self._replayed_moment: tuple[int, int] | None = None
+        """The `moment` of the recorded cancellation that this iteration has delivered."""
         self._active_at = time.monotonic()
         self._late_ms = attempt.elapsed_ms if attempt.elapsed_ms > _PROMPT_SECONDS * 1_000 else 0
         """The `Note.late_ms` of the calls that are made before the next rest."""
@@ -141,11 +143,11 @@ class Turns:
     def line_up(self, operation: DurableOperation) -> None:
         """Queue an operation at its position, so that no later outcome returns before it."""
         ticket = self._tickets[operation]
-        if ticket.position != operation.position:
-            ticket.position = operation.position
+        if ticket.order != operation.order:
+            ticket.order = operation.order
             if operation.record is None:
                 self._stalls.note_outcome(operation)
-            heapq.heappush(self._outcomes, (ticket.position, ticket.number, ticket))
+            heapq.heappush(self._outcomes, (ticket.order, ticket.number, ticket))
 
     def take(self, operation: DurableOperation, turn: Turn) -> bool:
         """Take a turn at once and return True, if nothing else can come first.
@@ -206,13 +208,15 @@ class Turns:
         return was_received or self._is_stalled
 
     def _overtakes(self, record: StepRecord) -> bool:
+        if self._replayed_moment not in (None, record.note.cancelled_after):
+            return not self._state.has_ended  # Replayed steps take no time, so timers coincide.
         head = self._next_outcome()
         earlier = None if head is None or self._state.has_ended else head.operation.record
         return earlier is not None and earlier is not record and self._replay.is_binding(earlier)
 
     def leave(self, operation: DurableOperation) -> None:
         ticket = self._tickets.pop(operation)
-        ticket.turn, ticket.position = None, 0
+        ticket.turn = ticket.order = None
         operation.has_ended_at_rest = self._is_at_rest and not ticket.is_cancelled_by_outcome
         self._suspending.pop(ticket, None)
         self._stalls.note_return(operation)
@@ -222,11 +226,26 @@ class Turns:
         self._active_at = time.monotonic()
         self._late_ms = 0
         if self._tickets and not self._loop.is_closed():
+            self._cancel_together(operation.record)
             self._schedule()
         else:
             self._cancel_callback()
             self._outcomes.clear()
             self._beginning.clear()
+
+    @property
+    def moment(self) -> tuple[int, int]:
+        """The value for `Note.cancelled_after`."""
+        return self._received_until, self._iterations
+
+    def _cancel_together(self, record: StepRecord | None) -> None:
+        """Deliver the deferred cancellations that originally came with that of `record`."""
+        self._replayed_moment = moment = record.note.cancelled_after if record else None
+        for _, _, ticket in sorted(self._outcomes) if moment and self._deferred else ():
+            other = ticket.operation.record if ticket.is_waiting_for(Turn.RETURN) else None
+            is_together = other is not None and other.note.cancelled_after == moment
+            if is_together and self._is_due_for_cancellation(ticket.operation):
+                self._grant(ticket)
 
     def open_waits(self) -> list[DurableOperation]:
         """Return the waits that may suspend the task, without backoffs, in the order of calls."""
@@ -276,6 +295,7 @@ class Turns:
     def _advance(self) -> None:
         """Grant the next turn, if there is one. An operation that leaves asks for another."""
         self._cancel_callback()
+        self._iterations, self._replayed_moment = self._iterations + 1, None
         if self._state.has_ended:
             return self.release_all()
         if not self._is_at_rest:
@@ -311,16 +331,17 @@ class Turns:
 
     def _next_outcome(self) -> _Ticket | None:
         outcomes = self._outcomes
-        while outcomes and outcomes[0][0] != outcomes[0][2].position:
+        while outcomes and outcomes[0][0] != outcomes[0][2].order:
             heapq.heappop(outcomes)
         return outcomes[0][2] if outcomes else None
 
     def _grant(self, ticket: _Ticket) -> None:
         assert ticket.granted is not None
-        self._rest.note_wake_up()
+        if self._is_at_rest or ticket.turn is not Turn.RETURN:
+            self._rest.note_wake_up()
         if ticket.turn is Turn.RETURN:
             self._is_at_rest = False
-            self._received_until = max(self._received_until, ticket.position)
+            self._received_until = max(self._received_until, ticket.operation.order[0])
         if self._is_due_for_cancellation(ticket.operation):
             self._deferred.remove(ticket.operation.task)
             ticket.granted.cancel()
