@@ -7,10 +7,13 @@ from tests.support.oracle import feed_checks
 from tests.support.oracle import programs as p
 from tests.support.oracle.history import (
     Called,
+    CancelReceived,
     CancelSent,
     ChildRan,
+    Continued,
     Finished,
     Joined,
+    RetriedByHand,
     Saw,
     Started,
 )
@@ -50,6 +53,7 @@ class _Attempt:
     joins: dict[str, Joined] = field(default_factory=dict)
     calls: list[Called] = field(default_factory=list)
     finished: Finished | None = None
+    follows_manual_retry: bool = False
 
     @property
     def called(self):
@@ -108,6 +112,9 @@ def _check_cancellation(events):
                 round_ = event.round
             case CancelSent():
                 is_requested = True
+            case CancelReceived() if not receivers:
+                if event.label != (event.own_wait or event.open_waits[0]):
+                    raise Violation("wrong wait cancelled", event)
             case Saw(kind="error", value="CancelRequested"):
                 receivers.add((round_, event.label))
                 if not is_requested or len(receivers) > 1:
@@ -140,7 +147,7 @@ def _check_keys(rounds):
 
 
 def _attempts(events):
-    attempts = [_Attempt()]
+    attempts, is_retried_by_hand = [_Attempt()], False
     for event in events:
         last = attempts[-1]
         if isinstance(event, ChildRan):
@@ -158,7 +165,11 @@ def _attempts(events):
             case Joined():
                 last.joins[event.label] = event
             case Finished():
-                last.finished = event
+                last.finished, last.follows_manual_retry = event, is_retried_by_hand
+            case RetriedByHand():
+                is_retried_by_hand = True
+            case Continued():
+                raise Violation("continued after InvalidStep", event)
     return attempts
 
 
@@ -187,14 +198,29 @@ def _check_attempts(interpreter, events, history, ending, faults):
             interpreter.prepare_manual_retry(outcome)
 
     state = "done" if not is_error else "cancelled" if outcome.is_cancellation else "dead"
-    if ending.state != state or "InvalidStep" in ending.error:
+    if ending.state != state or not _is_expected_error(ending.error, str(expected)):
         raise Violation("wrong ending", f"the outcome is {expected}, but the task is {ending}")
     if not is_error and ending.result != outcome:
         raise Violation("wrong result", f"expected {outcome}, but the task is {ending}")
     if is_retried:
         _check_retries_are_exhausted(interpreter, history, outcome, escapes)
+    if interpreter.missed_skips > faults:
+        raise Violation("malformed signal not skipped", f"in {interpreter.missed_skips} retries")
     _check_signals(interpreter)
     _check_children(interpreter, events)
+
+
+def _is_expected_error(reported, expected):
+    if "InvalidStep" in reported:
+        return "InvalidStep" in expected and "replay" not in reported
+    return expected != "InvalidStep" or "ExceptionGroup" in reported
+
+
+def check_warnings(program, warnings):
+    """Raise Violation unless testing mode has warned of the program's mistake, and of no other."""
+    watched = {"step_changed_argument", "enqueue_outside_step", "replay_order_lost"}
+    if warnings & watched != {program.mistake} & watched:
+        raise Violation("wrong warnings", f"{sorted(warnings)} for {program!r}")
 
 
 def _check_effects(expected, calls, called, faults):

@@ -9,12 +9,22 @@ import errno
 import itertools
 import sys
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from types import SimpleNamespace
 
 from tests.support.oracle import programs as p
-from tests.support.oracle.history import Called, Finished, Joined, Saw, Started, WantsSignal
+from tests.support.oracle.history import (
+    Called,
+    CancelReceived,
+    Continued,
+    Finished,
+    Joined,
+    Saw,
+    Started,
+    WantsSignal,
+)
 
 import raftq
 
@@ -64,9 +74,13 @@ def describe(error):
             return f"{name}({error.label}, {error.response.status}, {error})"
         case ConnectionResetError():
             return f"OSError({error.strerror}, {errno.errorcode[error.errno]})"
-        case raftq.InvalidStep():
+        case raftq.InvalidStep() if "replay" in str(error):  # No program expects a divergence.
             return f"{name}({error})"
     return name
+
+
+def _raise_other():
+    raise Other
 
 
 def _is_outcome(error):
@@ -93,6 +107,8 @@ class _Branch:
     """A retry can skip a handler, which would renumber the unnamed waits after it."""
     is_concurrent: bool = False
     is_nested: bool = False
+    gate: asyncio.Event | None = None
+    """The functions of this branch's steps do not end before it is set."""
 
     def acts_on(self, label):
         name = p.step_name(label)
@@ -115,12 +131,18 @@ class Execution:
         self._has_ended = False
         self._has_returned = False
         self._round = 0
+        self._must_stop = False
+        self._own_task = self._current_task()
+        self._open_waits = {}
+        """By label, the asyncio task of each open wait, and whether it waits for a signal."""
         self._call_numbers = itertools.count()
 
     async def main(self, key, round_, state):
         self._round = round_
         self._log(Started(self._token, round_, state))
         try:
+            if self._program.mistake:
+                await self._make_mistake()
             result = await self._block(self._program.body, "s", state, _Branch())
         except BaseException as error:
             if _is_outcome(error):
@@ -132,6 +154,26 @@ class Execution:
             return result if is_last else self._run.again(key, round_ + 1, result)
         finally:
             self._has_ended = self._has_returned = True
+
+    async def _make_mistake(self):
+        def append(items) -> None:
+            if self._program.mistake == "step_changed_argument":
+                items.append(1)
+
+        await self._call(self._run, "step", "mistake", self._for_task(append), [])
+        if self._program.mistake == "enqueue_outside_step":
+            await self._call(self._host.child({"delay": _LONG_SECONDS}, "", 0, False), "enqueue")
+
+    def _for_task(self, function):
+        """Make a function async in an async task, which would otherwise run it in a thread."""
+
+        async def async_function(argument):
+            return function(argument)
+
+        return async_function if self._program.is_async else function
+
+    def _current_task(self):
+        return asyncio.current_task() if self._program.is_async else None
 
     def _emit(self, name, place, state, call=None):
         if self._program.emits:
@@ -158,11 +200,13 @@ class Execution:
     def _on_cancelled(self):
         self._has_ended |= getattr(self._run.control, "is_unwanted", False)
 
+    def _node(self, node, path, state, branch):
+        return getattr(self, f"_{type(node).__name__.lower()}")(node, path, state, branch)
+
     async def _block(self, block, path, state, branch):
         for index, node in enumerate(block):
-            execute = getattr(self, f"_{type(node).__name__.lower()}")
             self._emit_place(f"{path}.{index}", state, branch)
-            state = await execute(node, f"{path}.{index}", state, branch)
+            state = await self._node(node, f"{path}.{index}", state, branch)
         self._emit_place(f"{path}.end", state, branch)
         return state
 
@@ -173,14 +217,20 @@ class Execution:
             return await getattr(target, f"a{method}")(*args, **kwargs)
         return getattr(target, method)(*args, **kwargs)
 
-    async def _observe(self, label, branch, operation, *, is_wait=False):
+    async def _observe(self, label, branch, operation, *, is_wait=False, signals=()):
         """Await an operation, and log its outcome."""
         acts_on = tuple(branch.failures)
         # A step that is running when the function ends is still recorded, with its inner steps.
         log = self._host.log if branch.is_nested else self._log
+        if self._must_stop:
+            log = self._log_continuation
+        if is_wait:
+            self._open_waits[label] = self._current_task(), bool(signals)
         try:
             value = await operation
         except (Exception, CancelRequested) as error:
+            if isinstance(error, CancelRequested):
+                self._log_receiver(label)
             log(Saw(self._token, label, "error", describe(error), acts_on if is_wait else ()))
             branch.failures.append(label)
             raise
@@ -191,8 +241,19 @@ class Execution:
         except BaseException:
             self._has_ended = True
             raise
+        finally:
+            self._open_waits.pop(label, None)
         log(Saw(self._token, label, "value", value, acts_on))
         return value
+
+    def _log_continuation(self, seen):
+        self._host.log(Continued(self._token, seen.label))
+
+    def _log_receiver(self, label):
+        waits = self._open_waits
+        if any(has_signals for _, has_signals in waits.values()):
+            own = next((wait for wait, (task, _) in waits.items() if task is self._own_task), None)
+            self._log(CancelReceived(self._token, label, tuple(waits), own))
 
     def _effect(self, label, argument, acts_on):
         key = raftq.current().idempotency_key
@@ -231,6 +292,8 @@ class Execution:
                 try:
                     value = call_service(argument)
                 finally:
+                    if branch.gate:
+                        await branch.gate.wait()
                     await self._host.latency(label)
                 return await asyncio.sleep(60) if value is None else value
 
@@ -289,11 +352,36 @@ class Execution:
                 if number == node.tries - 1:
                     raise
                 if node.sleeps:
-                    await self._sleep(None, f"{path}.pause{number}", state, branch)
+                    await self._sleep(p.Sleep(), f"{path}.pause{number}", state, branch)
 
-    async def _sleep(self, _node, label, state, branch):
+    async def _invalid(self, node, label, state, branch):
+        def function(argument):
+            self._effect(label, argument, branch.acts_on(label))
+            is_large = node.reason == "large value" and not self._program.has_codecs
+            return bytes(2**20 + 1) if is_large else object()
+
+        async def call():
+            try:
+                if node.reason == "too many signals":
+                    await self._call(self._run, "wait_signal", *map(str, range(17)), step=label)
+                else:
+                    name = label if node.has_effect else f"{label}.valid"
+                    await self._call(self._run, "step", name, self._for_task(function), state)
+            except raftq.InvalidStep as error:
+                if self._program.is_strict:
+                    # This is the task's outcome, whatever the function does from here on.
+                    self._host.log(Saw(self._token, label, "error", describe(error)))
+                    self._host.log(Finished(self._token, "error", describe(error)))
+                    self._must_stop = self._has_ended = self._has_returned = True
+                raise
+            return "accepted"
+
+        state = await self._step(p.Step(), f"{label}.valid", state, branch)
+        return p.mix(state, await self._observe(label, branch, call()))
+
+    async def _sleep(self, node, label, state, branch):
         async def sleep():
-            await self._call(self._run, "sleep", label, _SHORT_SECONDS)
+            await self._call(self._run, "sleep", label, node.length * _SHORT_SECONDS)
             return 0
 
         await self._observe(label, branch, sleep(), is_wait=True)
@@ -309,13 +397,50 @@ class Execution:
 
     async def _wait(self, node, label, state, branch):
         async def wait():
-            method = self._run.await_signal if self._program.is_async else self._run.wait_signal
             name = label if node.is_named or branch.names_waits else None
-            signal = method(*node.signals, step=name, timeout=self._timeout(label, node.signals))
-            signal = await signal if self._program.is_async else signal
+            options = {"step": name, "timeout": node.length * self._timeout(label, node.signals)}
+            signal = await self._call(self._run, "wait_signal", *node.signals, **options)
             return f"{signal.name} {signal.value}"
 
-        return p.mix(state, await self._observe(label, branch, wait(), is_wait=True))
+        seen = await self._observe(label, branch, wait(), is_wait=True, signals=node.signals)
+        return p.mix(state, seen)
+
+    async def _send_own(self, path, values, state, branch):
+        """Send signals to this task from a step, and return their name."""
+        label, name = f"{path}.send", f"{path} {self._round}"
+        acts_on, job = branch.acts_on(label), self._run.app.job(self._run.task_id)
+
+        async def async_function(argument) -> int:
+            with self._emitting(label, argument):
+                self._effect(label, argument, acts_on)
+                for value in values:
+                    await self._call(job, "signal", name, value)
+            return p.mix(label)
+
+        def function(argument) -> int:
+            return complete(async_function(argument))
+
+        chosen = async_function if self._program.is_async else function
+        await self._observe(label, branch, self._call(self._run, "step", label, chosen, state))
+        return name
+
+    async def _receive_own(self, label, name, branch):
+        async def wait():
+            options = {"step": label, "timeout": _SHORT_SECONDS, "type": int}
+            return (await self._call(self._run, "wait_signal", name, **options)).value
+
+        return await self._observe(label, branch, wait(), is_wait=True, signals=[name])
+
+    async def _echo(self, node, path, state, branch):
+        name = await self._send_own(path, node.values, state, branch)
+        for number in range(len(node.values) + 1):
+            with suppress(raftq.UnreadableResult, raftq.WaitTimeout):
+                state = p.mix(state, await self._receive_own(f"{path}.echo{number}", name, branch))
+        return state
+
+    async def _malformed(self, node, label, state, branch):
+        name = await self._send_own(label, ["malformed"] + [1] * node.is_corrected, state, branch)
+        return p.mix(state, await self._receive_own(label, name, branch))
 
     async def _start(self, label, kinds, state, branch, is_unordered=False, is_key_taken=False):
         """Spawn children, and return their jobs by their labels."""
@@ -370,7 +495,8 @@ class Execution:
             except raftq.TaskFailed:
                 return f"{child} failed"
 
-        return p.mix(state, await self._observe(label, branch, first(), is_wait=True))
+        seen = await self._observe(label, branch, first(), is_wait=True, signals=node.signals)
+        return p.mix(state, seen)
 
     # ------------------------------------------------------------ control flow
 
@@ -398,6 +524,10 @@ class Execution:
                     raise Other  # noqa: B904 - programs are written like this too
                 case "raise other from":
                     raise Other from error
+                case "raise other in helper":
+                    _raise_other()
+                case "KeyError":
+                    return {}[state]
                 case "RetryLater":
                     raise raftq.RetryLater(_SHORT_SECONDS) from None
                 case "DoNotRetry":
@@ -410,6 +540,29 @@ class Execution:
         finally:
             inside = replace(branch, names_waits=True)
             await self._block(node.cleanup, f"{path}.finally", state, inside)
+
+    async def _softdeadline(self, node, path, state, branch):
+        def start(step, name, own):
+            return asyncio.create_task(self._step(step, f"{path}.{name}", state, own))
+
+        prompt, known = replace(branch, is_concurrent=True), len(branch.failures)
+        late = replace(prompt, failures=list(branch.failures), gate=asyncio.Event())
+        tasks = [start(node.late, "late", late)]
+        tasks += [start(p.Step(), f"prompt{index}", prompt) for index in range(node.prompt)]
+        try:
+            try:
+                await asyncio.gather(*tasks[1:])  # They are in time even on a busy machine.
+                done, _ = await asyncio.wait(tasks, timeout=_SHORT_SECONDS)
+            finally:
+                late.gate.set()
+            result = p.mix(state, [tasks.index(task) for task in done])
+            return await self._node(node.then, f"{path}.then", result, branch)
+        except asyncio.CancelledError:
+            self._on_cancelled()
+            raise
+        finally:
+            await asyncio.gather(*tasks, return_exceptions=True)
+            branch.failures += late.failures[known:]
 
     async def _concurrent(self, node, path, state, branch):
         order = []
@@ -424,8 +577,8 @@ class Execution:
 
         before, ended, is_cancelled = list(branch.failures), {}, False
         try:
-            coroutines = [run_branch(index) for index in range(len(node.branches))]
-            results = await _run_concurrently(node.kind, coroutines, order)
+            functions = [partial(run_branch, index) for index in range(len(node.branches))]
+            results = await _run_concurrently(node.kind, functions, order)
         except asyncio.CancelledError:
             self._on_cancelled()
             is_cancelled = True
@@ -443,7 +596,29 @@ def _reset_cancellation_count():
         pass
 
 
-async def _run_concurrently(kind, coroutines, order):
+async def _run_as_completed(functions):
+    semaphore = asyncio.Semaphore(len(functions) - 1)
+
+    async def limited(index):
+        async with semaphore:
+            try:
+                return index, await functions[index]()
+            except (Exception, CancelRequested, BaseExceptionGroup) as error:
+                return index, describe(error)
+
+    coroutines = [limited(index) for index in range(len(functions))]
+    pending = list(asyncio.as_completed(coroutines))
+    try:
+        return [await result for result in pending]
+    finally:
+        for result in pending:
+            result.close()
+
+
+async def _run_concurrently(kind, functions, order):
+    if kind == "as_completed":
+        return await _run_as_completed(functions)
+    coroutines = [function() for function in functions]
     if kind == "gather":
         return await asyncio.gather(*coroutines)
     if kind == "return_exceptions":
@@ -453,8 +628,11 @@ async def _run_concurrently(kind, coroutines, order):
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(coroutine) for coroutine in coroutines]
         return [task.result() for task in tasks]
+    foreground = coroutines.pop() if kind == "background" else None
     tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
     try:
+        if foreground:
+            return [await foreground]
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
         for task in tasks:

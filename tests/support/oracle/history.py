@@ -54,6 +54,26 @@ class CancelSent(Event):
     """The cluster has accepted a request to cancel the task gracefully."""
 
 
+class CancelReceived(Event):
+    """The wait `label` has received the request while a signal wait was open."""
+
+    label: str
+    open_waits: tuple[str, ...]
+    """In the order of their calls."""
+    own_wait: str | None
+    """The open wait of the function's own coroutine."""
+
+
+class Continued(Event):
+    """A strict task has called an operation after an `InvalidStep`, and has got an outcome."""
+
+    label: str
+
+
+class RetriedByHand(Event):
+    pass
+
+
 class Finished(Event):
     """The function has returned or raised on its own. `kind` is "value" or "error"."""
 
@@ -69,7 +89,17 @@ class ChildRan(Event):
 
 
 _decoder = msgspec.json.Decoder(
-    Started | Called | Saw | Joined | WantsSignal | CancelSent | Finished | ChildRan
+    Started
+    | Called
+    | Saw
+    | Joined
+    | WantsSignal
+    | CancelSent
+    | CancelReceived
+    | Continued
+    | RetriedByHand
+    | Finished
+    | ChildRan
 )
 
 

@@ -10,12 +10,12 @@ from unittest.mock import patch
 
 import msgspec
 from tests.support.oracle import programs as p
-from tests.support.oracle.checks import Ending, check
+from tests.support.oracle.checks import Ending, check, check_warnings
 from tests.support.oracle.execution import Execution, complete
 from tests.support.oracle.faults import Fault, ManyFaults, NoFaults, OneFault, Point
 from tests.support.oracle.history import CancelSent, History
 from tests.support.oracle.interpreter import Violation
-from tests.support.oracle.tasks import Signals, Tasks
+from tests.support.oracle.tasks import Signals, Tasks, retry_by_hand
 from tests.support.oracle.virtual_loop import VirtualLoop
 
 import raftq
@@ -69,6 +69,7 @@ def _checked_trial(program, plan):
     try:
         ending = trial.run()
         check(program, trial.history, ending, len(trial.faults))
+        check_warnings(program, trial.warnings)
     except Violation as violation:
         violation.add_note(f"{plan!r} injected {trial.faults}")
         raise
@@ -104,11 +105,15 @@ def _is_in_task():
 
 
 @contextmanager
-def _without_diagnostics():
-    """Save the time that log lines and the tracebacks of failed attempts would take."""
+def _without_diagnostics(warnings):
+    """Save the time that log lines and the tracebacks of failed attempts would take.
+
+    Only the names of warnings are collected, in the set `warnings`.
+    """
+    collecting = patch.object(logging.Logger, "warning", lambda _, x, *_a, **_k: warnings.add(x))
     logging.disable(logging.CRITICAL)
     try:
-        with patch("sys.tracebacklimit", 0, create=True):
+        with patch("sys.tracebacklimit", 0, create=True), collecting:
             yield
     finally:
         logging.disable(logging.NOTSET)
@@ -127,6 +132,7 @@ class _Trial:
         _Trial.current = self
         self.history = History()
         self.faults = []
+        self.warnings = set()
         self._context = None
         """The context of the run in progress."""
         self._fault = None
@@ -145,7 +151,7 @@ class _Trial:
         transport = patch.object(MemoryCalls, "call", lambda *args: self._request(*args))
         self._runner = asyncio.Runner(loop_factory=VirtualLoop)
         with (
-            _without_diagnostics(),
+            _without_diagnostics(self.warnings),
             transport,
             self._background_work(),
             self._runner,
@@ -216,7 +222,8 @@ class _Trial:
         raise Violation("task is stuck", f"{self._program!r}\n{job.status()}\n{self.history}")
 
     def _has_finished(self, job, record):
-        return (record.state or job.status().state) in ("done", "dead", "cancelled")
+        state = record.state or job.status().state
+        return state in ("done", "dead", "cancelled") and not retry_by_hand(job, self.history)
 
     async def _run_one(self):
         """Return the record of a run, False if it was interrupted, or None if no task is ready."""

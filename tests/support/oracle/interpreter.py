@@ -5,9 +5,12 @@ several outcomes are permitted, as in a race, it follows the one that the task s
 is one of them. It starts from the top again only when the program itself fails and is retried.
 """
 
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from tests.support.oracle import programs as p
+
+_NO_OUTCOME = "nothing, because another wait ends first"
 
 
 class Violation(AssertionError):
@@ -47,6 +50,10 @@ class Raised(Exception):
 
 class _Cancelled(Exception):
     pass
+
+
+class _Stopped(Exception):
+    """A strict task has got an error of raftq's own, so no handler or cleanup has any effect."""
 
 
 class _Abandoned(Exception):
@@ -96,6 +103,16 @@ class _Branch:
     step: str | None = None
     """The step whose function this is."""
 
+    def fork(self, **changes):
+        effects, failures, places = list(self.effects), dict(self.failures), list(self.places)
+        return replace(self, effects=effects, failures=failures, places=places, **changes)
+
+    def join(self, forks):
+        for fork in forks:
+            self.effects += [label for label in fork.effects if label not in self.effects]
+            self.failures.update(fork.failures)
+            self.places += [path for path in fork.places if path not in self.places]
+
 
 class Interpreter:
     """Interprets one round, which starts with `state` and continues the round `before`."""
@@ -116,6 +133,13 @@ class Interpreter:
         """By label, the steps that have been reached."""
         self.children = {}
         """By label, the argument of each child that may have been started."""
+        self.missed_skips = 0
+        """How often a retry got a malformed signal again, which only a fault can explain."""
+        self._malformed_waits = set()
+        self._escaped_wait = None
+        """The wait whose malformed signal ended the previous attempt, with nothing after it."""
+        self._last_label = None
+        self._has_left_branches = False
 
     def attempt(self, observed, task_failures):
         """Return the program's result or the `Raised` that escapes, and set `effects`."""
@@ -128,7 +152,11 @@ class Interpreter:
         self.step_items = self._required_if_settled(self.step_items, lambda x: x.label)
         try:
             return self._block(self._program.body, "s", self._state, _Branch())
+        except _Stopped:
+            return _raised("InvalidStep")
         except Raised as raised:
+            is_certain = raised.text == "UnreadableResult" and not self._has_left_branches
+            self._escaped_wait = self._last_label if is_certain else None
             return raised
 
     def _required_if_settled(self, items, label_of):
@@ -143,7 +171,7 @@ class Interpreter:
         if raised.is_cancellation:
             return True
         for error in raised.errors:
-            if error.kind in ("DoNotRetry", "WaitTimeout"):
+            if error.kind in ("DoNotRetry", "WaitTimeout", "InvalidStep"):
                 return True
             for label in () if error.kind == "RetryLater" else error.origins:
                 has_policy = label in self.steps and self.steps[label].policy
@@ -162,14 +190,17 @@ class Interpreter:
         If a fault loses the task's end, its next run behaves like a manual retry.
         """
         for error in raised.errors:
-            if not (self._program.is_strict or self.is_final(Raised(error))):
+            is_final = error.kind != "InvalidStep" and self.is_final(Raised(error))
+            if not (self._program.is_strict or is_final):
                 self.retry(Raised(error))
+
+    def _node(self, node, path, state, branch):
+        return getattr(self, f"_{type(node).__name__.lower()}")(node, path, state, branch)
 
     def _block(self, block, path, state, branch):
         for index, node in enumerate(block):
-            interpret = getattr(self, f"_{type(node).__name__.lower()}")
             self._expect_item(f"{path}.{index}", state, branch)
-            state = interpret(node, f"{path}.{index}", state, branch)
+            state = self._node(node, f"{path}.{index}", state, branch)
         self._expect_item(f"{path}.end", state, branch)
         return state
 
@@ -200,7 +231,7 @@ class Interpreter:
 
     def _end(self, label, branch, outcome):
         """End an operation with a value or a `Raised`, which the task must have seen too."""
-        seen = self._seen(label, branch)
+        seen, self._last_label = self._seen(label, branch), label
         expected = ("error", outcome.text) if isinstance(outcome, Raised) else ("value", outcome)
         if (seen.kind, seen.value) != expected:
             raise Violation("wrong outcome", f"{label} should give {expected}, not {seen}")
@@ -278,12 +309,24 @@ class Interpreter:
                 if number == node.tries - 1:
                     raise
                 if node.sleeps:
-                    self._sleep(None, f"{path}.pause{number}", state, branch)
+                    self._sleep(p.Sleep(), f"{path}.pause{number}", state, branch)
             except (_Cancelled, _Abandoned):
                 # Tries share an idempotency key, so an interrupted run may have made more of them.
                 for later in range(number + 1, 0 if node.sleeps else node.tries):
                     self._expect_effect(f"{path}@{later}", state, branch, is_certain=False)
                 raise
+
+    def _invalid(self, node, label, state, branch):
+        state = self._step(p.Step(), f"{label}.valid", state, branch)
+        if node.has_effect and label not in self.settled:
+            self._expect_effect(label, state, branch)
+            branch.effects.append(label)
+        try:
+            self._end(label, branch, _raised("InvalidStep", frozenset([label] * node.has_effect)))
+        except Raised:
+            if self._program.is_strict:
+                raise _Stopped from None
+            raise
 
     def _end_wait(self, label, branch, outcome):
         """End a wait. Even its exception is settled at once."""
@@ -293,8 +336,10 @@ class Interpreter:
             self._act(branch)
         return self._end(label, branch, self.settled.setdefault(label, outcome))
 
-    def _sleep(self, _node, label, state, branch):
-        self._end_wait(label, branch, 0)
+    def _sleep(self, node, label, state, branch):
+        if node.wins and self._program.cancel_at is None:
+            branch = replace(branch, is_cancellable=False)
+        self._end_wait(label, branch, _NO_OUTCOME if node.loses else 0)
         return state
 
     def _receive(self, label, names, branch):
@@ -319,9 +364,35 @@ class Interpreter:
             self.has_abandoned_waits |= branch.is_optional
 
     def _wait(self, node, label, state, branch):
+        if node.loses:
+            return self._end_wait(label, branch, _NO_OUTCOME)
         self._seen_signal_wait(label, branch)
         signal = self._receive(label, node.signals, branch)
         return p.mix(state, self._end_wait(label, branch, signal))
+
+    def _echo(self, node, path, state, branch):
+        self._step(p.Step(), f"{path}.send", state, branch)
+        outcomes = [x if isinstance(x, int) else _raised("UnreadableResult") for x in node.values]
+        for number, outcome in enumerate([*outcomes, _raised("WaitTimeout")]):
+            try:
+                state = p.mix(state, self._end_wait(f"{path}.echo{number}", branch, outcome))
+            except Raised as raised:
+                if raised.is_cancellation:
+                    raise
+        return state
+
+    def _malformed(self, node, label, state, branch):
+        """The error is settled only by a later operation. Until then, a retry skips the signal."""
+        self._step(p.Step(), f"{label}.send", state, branch)
+        seen, is_retried = self._seen(label, branch).value, label in self._malformed_waits
+        may_skip = is_retried and (node.is_corrected or self._observed.follows_manual_retry)
+        has_skipped = may_skip and seen != "UnreadableResult"
+        if label in self.settled or has_skipped or seen == "CancelRequested":
+            outcome = 1 if node.is_corrected else _raised("WaitTimeout")
+            return p.mix(state, self._end_wait(label, branch, outcome))
+        self._malformed_waits.add(label)
+        self.missed_skips += may_skip and label == self._escaped_wait
+        return self._end(label, branch, _raised("UnreadableResult"))
 
     def _start(self, label, kinds, state, branch):
         """Spawn children, and return their results by their labels."""
@@ -396,6 +467,19 @@ class Interpreter:
         self._block(node.cleanup, f"{path}.finally", state, branch)
         return result
 
+    def _softdeadline(self, node, path, state, branch):
+        steps = {"late": node.late} | {f"prompt{index}": p.Step() for index in range(node.prompt)}
+        forks = [branch.fork() for _ in steps]
+        for (name, step), own in zip(steps.items(), forks, strict=True):
+            with suppress(Raised):
+                self._step(step, f"{path}.{name}", state, own)
+        branch.join(forks[1:])
+        try:
+            done = list(range(1, len(steps)))
+            return self._node(node.then, f"{path}.then", p.mix(state, done), branch)
+        finally:
+            branch.join(forks[:1])
+
     def _concurrent(self, node, path, state, branch):
         joined = self._observed.joins.get(path)
         if joined is None and not branch.is_optional:
@@ -417,13 +501,12 @@ class Interpreter:
         """Return the outcome of each branch, and continue `branch` after those that have ended."""
         outcomes, ended = [], {}
         for index, block in enumerate(node.branches):
-            own = _Branch(
-                list(branch.effects),
-                dict(branch.failures),
+            is_background = node.kind == "background" and index < len(node.branches) - 1
+            may_lose = is_background or node.kind in ("TaskGroup", "race")
+            own = branch.fork(
                 is_concurrent=True,
-                is_cancellable=branch.is_cancellable or node.kind in ("TaskGroup", "race"),
+                is_cancellable=branch.is_cancellable or may_lose,
                 is_optional=branch.is_optional or index not in order,
-                places=list(branch.places),
             )
             try:
                 outcomes.append(self._block(block, f"{path}.b{index}", state, own))
@@ -431,10 +514,8 @@ class Interpreter:
                 outcomes.append(ending)
             if index in order:
                 ended[index] = own
-        for own in ended.values():
-            branch.effects += [label for label in own.effects if label not in branch.effects]
-            branch.failures.update(own.failures)
-            branch.places += [path for path in own.places if path not in branch.places]
+        branch.join(ended.values())
+        self._has_left_branches |= len(ended) < len(outcomes)
         failed = [index for index in order if isinstance(outcomes[index], Raised)]
         is_cause = failed and (node.kind == "TaskGroup" or failed[0] == order[0])
         if is_cause and self._has_cleaned_up_after(outcomes[failed[0]], branch):
@@ -457,8 +538,11 @@ def _results(kind, outcomes, order):
     failures = [outcomes[index] for index in order if isinstance(outcomes[index], Raised)]
     if kind == "return_exceptions":
         return [x.text if isinstance(x, Raised) else x for x in outcomes]
-    if kind == "race":
-        if isinstance(winner := outcomes[order[0]], Raised):
+    if kind == "as_completed":
+        results = _results("return_exceptions", outcomes, order)
+        return [(index, results[index]) for index in order]
+    if kind in ("race", "background"):
+        if isinstance(winner := outcomes[order[0] if kind == "race" else -1], Raised):
             raise winner
         return [winner]
     if failures and kind == "gather":

@@ -13,7 +13,9 @@ MAX_ATTEMPTS = 3
 FOREVER = 1_000
 """An outage that outlasts all attempts of the task."""
 SIGNALS = ("paid", "approved")
-"""These signals arrive in turn, and each one's value is its number. No other signal arrives."""
+"""These signals arrive in turn, and each one's value is its number. Nothing sends "never"."""
+ENDLESS = 72_000
+"""The length of a wait that outlasts the test."""
 
 
 class Node(Struct, frozen=True, tag=True, omit_defaults=True, repr_omit_defaults=True):
@@ -58,15 +60,58 @@ class RetryLoop(Node):
     sleeps: bool = False
 
 
+class Invalid(Node):
+    """A step, and then a call that raftq rejects with `InvalidStep`."""
+
+    reason: Literal["repeated name", "too many signals", "unstorable value", "large value"]
+
+    @property
+    def has_effect(self):
+        return self.reason in ("unstorable value", "large value")
+
+
 class Sleep(Node):
-    pass
+    """A sleep of `length` units of time.
+
+    If it `loses`, another branch must cancel it before it ends. If it `wins`, none may do so.
+    """
+
+    length: float = 1
+    loses: bool = False
+    wins: bool = False
 
 
 class Wait(Node):
-    """A wait for signals, which times out if none of them is in `SIGNALS`."""
+    """A wait for signals, which times out if none of them is in `SIGNALS`; see also `Sleep`."""
 
     signals: tuple[str, ...] = ("paid",)
     is_named: bool = False
+    length: float = 1
+    loses: bool = False
+
+
+class Echo(Node):
+    """A step sends its own task one signal for each value. The task receives each of them, and one
+    more wait times out. It catches the error for a string, which is malformed."""
+
+    values: tuple[int | str, ...] = (1,)
+
+
+class Malformed(Node):
+    """A step sends its own task a malformed signal, and perhaps a correct one. One wait follows."""
+
+    is_corrected: bool = True
+
+
+class SoftDeadline(Node):
+    """`asyncio.wait` times out after `prompt` steps have ended, and leaves the step `late` running.
+
+    The order of `done` enters the state. `then` follows at once, and the task then awaits `late`.
+    """
+
+    prompt: int = 1
+    late: Step = Step()
+    then: Step | Sleep | Wait = Step()
 
 
 Child = Literal["succeeds", "fails", "never runs"]
@@ -107,7 +152,14 @@ class Try(Node):
     handler: "Block" = ()
     catches: Literal["Exception", "ServiceError", "Declined", "CancelRequested"] = "Exception"
     ending: Literal[
-        "continue", "raise", "raise other", "raise other from", "RetryLater", "DoNotRetry"
+        "continue",
+        "raise",
+        "raise other",
+        "raise other from",
+        "raise other in helper",
+        "KeyError",
+        "RetryLater",
+        "DoNotRetry",
     ] = "continue"
 
 
@@ -117,14 +169,20 @@ class Finally(Node):
 
 
 class Concurrent(Node):
-    """Concurrent branches. With `uses_order`, the order in which they end enters the state."""
+    """Concurrent branches. With `uses_order`, the order in which they end enters the state.
+
+    With `as_completed`, a semaphore holds one branch back. With `background`, the last branch runs
+    in the calling coroutine, which then cancels the others.
+    """
 
     branches: tuple["Block", ...]
-    kind: Literal["gather", "return_exceptions", "TaskGroup", "race"] = "gather"
+    kind: Literal[
+        "gather", "return_exceptions", "TaskGroup", "race", "as_completed", "background"
+    ] = "gather"
     uses_order: bool = False
 
 
-Leaf = Step | RetryLoop | Sleep | Wait | First
+Leaf = Step | RetryLoop | Sleep | Wait | First | Invalid | Echo | Malformed | SoftDeadline
 Block = tuple[Leaf | Nested | Spawn | If | Loop | Try | Finally | Concurrent, ...]
 
 
@@ -133,7 +191,8 @@ class Program(Node):
 
     The body runs `rounds` times with `run.again`, and each round starts with the previous state.
     A graceful cancellation is requested at the occasion with the number `cancel_at`. An occasion
-    is an effect, or a time at which the task is idle.
+    is an effect, or a time at which the task is idle. The task starts with the `mistake` for which
+    testing mode logs the warning of that name.
     """
 
     body: Block
@@ -145,6 +204,7 @@ class Program(Node):
     rounds: int = 1
     cancel_at: int | None = None
     has_codecs: bool = False
+    mistake: Literal["step_changed_argument", "enqueue_outside_step"] | None = None
 
 
 def mix(*parts):

@@ -14,7 +14,7 @@ from tests.support.oracle.deployment import Deployment
 from tests.support.oracle.history import FileHistory
 from tests.support.oracle.interpreter import Violation
 from tests.support.oracle.programs import Program
-from tests.support.oracle.tasks import Signals
+from tests.support.oracle.tasks import Signals, retry_by_hand
 from tests.support.oracle.worker_app import declare_tasks, history_of
 
 import raftq
@@ -43,7 +43,7 @@ class _Running:
         """Return whether the task has finished, or raise Violation."""
         status = self.job.status()
         self.history.refresh()
-        if status.state in ("done", "dead"):
+        if status.state in ("done", "dead") and not retry_by_hand(self.job, self.history):
             check(self.program, self.history, Ending.of(self.job, self.program), faults=math.inf)
             return True
         if time.monotonic() > self.deadline:

@@ -21,6 +21,14 @@ Dialect = Literal["current", "released", "compatible"]
 avoids the cases in which 8a254926 is wrong."""
 
 
+LISTENER = p.Wait(("never",), is_named=True, length=p.ENDLESS, loses=True)
+
+
+def time_out(length):
+    """Return a wait for a signal whose timeout is caught."""
+    return p.Try((p.Wait(("never",), is_named=True, length=length),))
+
+
 class _Place(NamedTuple):
     depth: int = 0
     is_guarded: bool = False
@@ -39,7 +47,8 @@ def programs(draw, dialect: Dialect = "current"):
     is_strict = dialect == "current" and draw(st.booleans())
     cancel_at = draw(_one_of(*[None] * 9, 0, 1, 1, 2)) if dialect == "current" else None
     rounds = draw(_one_of(*[1] * 9, 2, 2, 3)) if dialect == "current" else 1
-    builder = _Builder(draw, dialect, is_async, NODES_MAX // rounds**2, cancel_at is not None)
+    nodes = NODES_MAX // rounds**2
+    builder = _Builder(draw, dialect, is_async, is_strict, nodes, cancel_at is not None)
     body = builder.block(_Place(), 1, 4)
     program = p.Program(body, is_async, is_strict, draw(st.booleans()), draw(st.integers(0, 255)))
     if dialect != "current":
@@ -50,6 +59,7 @@ def programs(draw, dialect: Dialect = "current"):
         rounds=rounds,
         cancel_at=cancel_at,
         has_codecs=draw(_one_of(*[False] * 7, True)),
+        mistake=draw(_one_of(*[None] * 30, "step_changed_argument", "enqueue_outside_step")),
     )
 
 
@@ -90,12 +100,13 @@ def sample(dialect, random_seed, count):
 
 
 class _Builder:
-    def __init__(self, draw, dialect, is_async, nodes, is_cancelled):
+    def __init__(self, draw, dialect, is_async, is_strict, nodes, is_cancelled):
         self._draw = draw
         self._is_cancelled = is_cancelled
         self._is_current = dialect == "current"
         self._is_compatible = dialect == "compatible"
         self._is_async = is_async
+        self._is_strict = is_strict
         self._nodes_left = nodes
 
     def _pick(self, *choices):
@@ -109,7 +120,7 @@ class _Builder:
         self._nodes_left -= 1
         kinds = ["step"] * 5 + ["sleep", "wait", "wait", "spawn"]
         kinds += ["nested"] + ["retry_loop"] * (not self._is_compatible)
-        kinds += ["first"] * self._is_current
+        kinds += ["first", "idiom", "idiom"] * self._is_current
         if place.depth < _DEPTH_MAX and self._nodes_left > 0:
             kinds += ["try"] * (3 if place.depth else 7) + ["finally", "finally", "if", "loop"]
             kinds += ["concurrent"] * (3 if place.depth else 10) * self._is_async
@@ -179,6 +190,53 @@ class _Builder:
         signals = () if children and self._pick(False, True) else self._signals(place)
         return p.First(signals, children)
 
+    def _idiom(self, place):
+        """Return a node of several operations. Some have an exact model only outside branches."""
+        self._nodes_left -= 2
+        kinds = ["echo"] + ["sleep_or_signal", "listener"] * self._is_async
+        if not (self._is_strict and place.is_concurrent):
+            kinds += ["invalid"]
+        if not place.is_concurrent:
+            kinds += ["malformed"] + ["two_timers"] * self._is_async
+            kinds += ["soft_deadline"] * 3 * (self._is_async and self._is_strict)
+        return getattr(self, f"_{self._pick(*kinds)}")(place)
+
+    def _echo(self, _place):
+        return p.Echo(self._pick((1,), (1, 1), (1, 2), ("malformed", 1)))
+
+    def _invalid(self, _place):
+        reasons = "repeated name", "too many signals", "unstorable value", "large value"
+        node = p.Invalid(self._pick(*reasons))
+        return self._pick(node, p.Try((node,)))
+
+    def _malformed(self, _place):
+        return p.Malformed(self._pick(True, True, False))
+
+    def _soft_deadline(self, _place):
+        late = p.Step(self._pick(0, 0, p.FOREVER))
+        then = self._pick(p.Step(), p.Step(), p.Sleep(), p.Wait())
+        return p.SoftDeadline(self._pick(1, 0, 2, 3), late, then)
+
+    def _race(self, *branches):
+        return p.Concurrent(self._pick(branches, branches[::-1]), "race")
+
+    def _sleep_or_signal(self, _place):
+        if self._pick(True, False):
+            return self._race((p.Sleep(p.ENDLESS, loses=True),), (p.Wait(is_named=True),))
+        return self._race((p.Sleep(),), (LISTENER,))
+
+    def _listener(self, place):
+        body = (p.Loop((p.Sleep(),)),)
+        if place.depth < _DEPTH_MAX and self._pick(False, True):
+            body = self.block(place._replace(is_concurrent=True))
+        return p.Concurrent(((LISTENER,), body), "background")
+
+    def _two_timers(self, _place):
+        """A timer expires during the second of two shorter ones, unless the first restarts it."""
+        if self._pick(True, False):
+            return self._race((time_out(1.5),), (p.Sleep(wins=True), p.Sleep(loses=True)))
+        return self._race((p.Sleep(1.5),), (time_out(1), replace(LISTENER, length=1)))
+
     def _if(self, place):
         return p.If(self.block(place), self.block(place, 0, 1))
 
@@ -193,6 +251,7 @@ class _Builder:
 
     def _try(self, place):
         endings = ["continue"] * 5 + ["raise", "raise other", "raise other from"]
+        endings += ["continue", "raise other in helper", "KeyError"] * self._is_current
         if self._is_cancelled and self._pick(False, True):
             return p.Try(
                 (p.Step(), *self.block(place._replace(is_guarded=True), 0, 2), p.Sleep()),
@@ -212,6 +271,7 @@ class _Builder:
 
     def _concurrent(self, place):
         kinds = ["gather", "return_exceptions", "TaskGroup"] + ["race"] * (not self._is_compatible)
+        kinds += ["as_completed"] * self._is_strict
         inside = place._replace(is_guarded=True, is_concurrent=True)
         return p.Concurrent(
             tuple(self.block(inside) for _ in range(self._pick(2, 2, 3))),

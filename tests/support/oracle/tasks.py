@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from tests.support.oracle import programs as p
 from tests.support.oracle.execution import TAKEN_KEY, complete
-from tests.support.oracle.history import ChildRan
+from tests.support.oracle.history import CancelSent, ChildRan, Finished, RetriedByHand
 
 import raftq
 
@@ -61,6 +61,18 @@ class Tasks:
 
     def take_unique_key(self):
         self._app.tasks["child"].options(unique_key=TAKEN_KEY, delay="1d").enqueue("", "", 0, False)
+
+
+def retry_by_hand(job, history):
+    """Retry a task once if it has died of a malformed signal, and return whether it runs again."""
+    if any(isinstance(event, RetriedByHand | CancelSent) for event in history.events):
+        return False
+    endings = [event.value for event in history.events if isinstance(event, Finished)]
+    if endings[-1:] != ["UnreadableResult"]:
+        return False
+    history.add(RetriedByHand(history.newest_run))
+    job._access.run(lambda client: client.retry(job.id))
+    return True
 
 
 @dataclass
