@@ -5,6 +5,7 @@ Each mutation has a small program that needs its rule, so that no search is nece
 
 import pytest
 from tests.support.oracle import in_memory
+from tests.support.oracle.examples import EXAMPLES
 from tests.support.oracle.interpreter import Violation
 from tests.support.oracle.mutations import MUTATIONS
 from tests.support.oracle.programs import (
@@ -99,12 +100,30 @@ PROGRAMS = {
     "an_escaped_cancellation_is_a_failure": Program(STEP + SLEEP, cancel_at=0),
     "recorded_values_are_not_decoded": Program(STEP, has_codecs=True),
     "inline_values_are_not_encrypted": Program(STEP, emits=True, has_codecs=True),
+    "an_accident_in_a_handler_is_no_escape": EXAMPLES["accident in a handler"],
+    "a_strict_task_survives_an_invalid_step": EXAMPLES["caught repeated name"],
+    "changed_arguments_are_not_noticed": EXAMPLES["changed argument"],
+    "an_enqueue_outside_a_step_is_not_noticed": EXAMPLES["enqueue outside a step"],
+    "a_malformed_signal_is_never_skipped": EXAMPLES["corrected signal"],
+    "a_malformed_signal_is_skipped_without_a_correction": EXAMPLES["manual retry"],
+    "the_signals_of_a_step_have_no_key": EXAMPLES["signals from a step"],
+    "the_signals_of_a_step_share_one_key": EXAMPLES["signals from a step"],
+    "waits_always_happen_one_at_a_time": EXAMPLES["listener"],
+    "a_listener_takes_the_cancellation": EXAMPLES["cancellation next to a listener"],
+    "each_suspension_restarts_the_timers": EXAMPLES["timer keeps running"],
+    "a_retried_request_takes_another_signal": EXAMPLES["signals from a step"],
+    "a_late_step_is_in_time_in_a_replay": EXAMPLES["soft deadline"],
+    "a_late_call_counts_only_once_it_is_recorded": EXAMPLES["soft deadline"],
+    "asyncio_orders_tasks_by_their_addresses": EXAMPLES["order of done"],
     "operations_continue_during_a_shutdown": Program((Finally(STEP, STEP),)),
 }
 
 
 SAMPLE = list(MUTATIONS)[::6]
-DISTINCT_PROGRAMS = list({repr(program): name for name, program in PROGRAMS.items()}.values())
+DISTINCT_PROGRAMS = list(
+    {repr(x): name for name, x in PROGRAMS.items() if x not in EXAMPLES.values()}.values()
+)
+"""`test_replays.py` runs the examples."""
 
 
 def test_every_mutation_has_a_program():

@@ -2,62 +2,21 @@
 
 import pytest
 from tests.support.oracle import in_memory, strategies
+from tests.support.oracle.examples import EXAMPLES
 from tests.support.oracle.faults import NoFaults
 from tests.support.oracle.history import Started
 from tests.support.oracle.programs import (
-    ENDLESS,
     FOREVER,
     Concurrent,
-    Echo,
     Finally,
-    Invalid,
-    Loop,
-    Malformed,
     Program,
     Sleep,
-    SoftDeadline,
     Spawn,
     Step,
     Try,
     Wait,
 )
-from tests.support.oracle.strategies import LISTENER, time_out
 from tests.support.state_machine.samples import given_sample
-
-
-def strict(*body, **options):
-    return Program(body, is_async=True, is_strict=True, **options)
-
-
-def race(*branches):
-    return Concurrent(branches, "race")
-
-
-def handler(ending):
-    return Program((Try((Step(FOREVER),), (Step(),), ending=ending),))
-
-
-REMINDERS = Concurrent(((LISTENER,), (Step(), Loop((Sleep(),)))), "background")
-EXAMPLES = {
-    "caught repeated name": strict(Try((Invalid("repeated name"),)), Step()),
-    "caught unstorable value": strict(Try((Invalid("unstorable value"),), (Step(),))),
-    "caught limit": strict(Try((Invalid("large value"),))),
-    "raise in a helper": handler("raise other in helper"),
-    "accident in a handler": handler("KeyError"),
-    "corrected signal": Program((Malformed(),)),
-    "malformed signal and a manual retry": Program((Malformed(is_corrected=False),)),
-    "soft deadline": strict(SoftDeadline(then=Sleep())),
-    "order of done": strict(SoftDeadline(prompt=5)),
-    "as_completed": strict(Concurrent(((Step(), Sleep()),) * 3, "as_completed")),
-    "signal beats sleep": strict(race((Sleep(ENDLESS, loses=True),), (Wait(),))),
-    "sleep beats signal": strict(race((LISTENER,), (Sleep(),))),
-    "listener": strict(REMINDERS),
-    "cancellation next to a listener": strict(REMINDERS, cancel_at=1),
-    "timer keeps running": strict(race((time_out(1.5),), (Sleep(wins=True), Sleep(loses=True)))),
-    "signals from a step": Program((Echo((1, 1)),)),
-    "changed argument": strict(Sleep(), mistake="step_changed_argument"),
-    "enqueue outside a step": strict(Sleep(), mistake="enqueue_outside_step"),
-}
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
@@ -65,10 +24,10 @@ def test_examples_match_the_interpreter_with_each_fault_at_each_point(name):
     in_memory.run_at_every_point(EXAMPLES[name])
 
 
-def test_signals_that_have_arrived_are_received_in_one_run():
-    program = Program((Wait(), Wait()), has_early_signals=True)
+def test_signals_that_have_arrived_are_received_without_a_replay():
+    program = Program((Sleep(), Wait(), Wait()), has_early_signals=True)
     events = in_memory.run(program, NoFaults()).events
-    assert sum(isinstance(event, Started) for event in events) == 1
+    assert sum(isinstance(event, Started) for event in events) == 2
     in_memory.run_at_every_point(program)
 
 

@@ -216,8 +216,12 @@ def _is_expected_error(reported, expected):
     return expected != "InvalidStep" or "ExceptionGroup" in reported
 
 
-def check_warnings(program, warnings):
-    """Raise Violation unless testing mode has warned of the program's mistake, and of no other."""
+def check_warnings(program, history, warnings):
+    """Raise Violation unless testing mode has warned of the program's mistakes, and of no other."""
+    events = () if program.is_strict else history.events
+    is_rejected = any(isinstance(x, Saw) and x.value == "InvalidStep" for x in events)
+    if is_rejected and "operation_rejected" not in warnings:
+        raise Violation("wrong warnings", f"{sorted(warnings)} for {program!r}")
     watched = {"step_changed_argument", "enqueue_outside_step", "replay_order_lost"}
     if warnings & watched != {program.mistake} & watched:
         raise Violation("wrong warnings", f"{sorted(warnings)} for {program!r}")

@@ -550,17 +550,17 @@ class Execution:
         tasks = [start(node.late, "late", late)]
         tasks += [start(p.Step(), f"prompt{index}", prompt) for index in range(node.prompt)]
         try:
-            try:
-                await asyncio.gather(*tasks[1:])  # They are in time even on a busy machine.
-                done, _ = await asyncio.wait(tasks, timeout=_SHORT_SECONDS)
-            finally:
-                late.gate.set()
+            await asyncio.gather(*tasks[1:])  # They are in time even on a busy machine.
+            done, _ = await asyncio.wait(tasks, timeout=_SHORT_SECONDS)
+            late.gate.set()
             result = p.mix(state, [tasks.index(task) for task in done])
             return await self._node(node.then, f"{path}.then", result, branch)
         except asyncio.CancelledError:
             self._on_cancelled()
             raise
         finally:
+            if not late.gate.is_set():  # The run is being unwound.
+                tasks[0].cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
             branch.failures += late.failures[known:]
 

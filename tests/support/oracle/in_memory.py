@@ -69,7 +69,7 @@ def _checked_trial(program, plan):
     try:
         ending = trial.run()
         check(program, trial.history, ending, len(trial.faults))
-        check_warnings(program, trial.warnings)
+        check_warnings(program, trial.history, trial.warnings)
     except Violation as violation:
         violation.add_note(f"{plan!r} injected {trial.faults}")
         raise

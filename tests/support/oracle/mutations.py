@@ -11,7 +11,18 @@ from msgspec import structs
 from raftq import current
 from raftq.app.codecs.pipeline import Codecs
 from raftq.app.codecs.step_records import StepCodec
-from raftq.app.durable import digests, ending, escapes, feed_writer, rules, steps
+from raftq.app.durable import (
+    asyncio_order,
+    changed_arguments,
+    digests,
+    ending,
+    escapes,
+    feed_writer,
+    rules,
+    spawns,
+    steps,
+    suspension,
+)
 from raftq.app.durable.failures import Failures
 from raftq.app.durable.feed import RunFeed
 from raftq.app.durable.feed_writer import FeedWriter
@@ -19,10 +30,15 @@ from raftq.app.durable.journal import StepJournal
 from raftq.app.durable.recorder import Recorder
 from raftq.app.durable.replay import Replay
 from raftq.app.durable.rest import RestDetector
+from raftq.app.durable.signals import Signals
+from raftq.app.durable.stalls import Stalls
+from raftq.app.durable.state import RunState
 from raftq.app.durable.turns import Turn, Turns
+from raftq.app.jobs import job
 from raftq.app.jobs.feed_buffer import FeedBuffer
 from raftq.app.testing.control import InlineControl
-from raftq.core.commands import lifecycle, waits
+from raftq.core.commands import lifecycle, open_waits, waits
+from raftq.core.commands.durable_rules import NO_STEPS
 
 
 def _replacing(owner, name):
@@ -102,6 +118,73 @@ def cancellations_outlive_the_failure_that_caused_them(_original, forgotten, _re
     return list(forgotten)
 
 
+@_replacing(escapes, "_replaced_by")
+def an_accident_in_a_handler_is_no_escape(original, error, *args):
+    return None if isinstance(error, KeyError) else original(error, *args)
+
+
+# ---------------------------------------------------------------- mistakes
+
+
+@_replacing(RunState, "reject")
+def a_strict_task_survives_an_invalid_step(_original, _state, _error):
+    pass
+
+
+@_replacing(changed_arguments, "watch")
+def changed_arguments_are_not_noticed(_original, *_args):
+    return lambda: None
+
+
+@_replacing(spawns, "check_enqueue")
+def an_enqueue_outside_a_step_is_not_noticed(_original, *_args, **_kwargs):
+    pass
+
+
+# ---------------------------------------------------------------- signals and open waits
+
+
+@_replacing(Signals, "note_failed_attempt")
+def a_malformed_signal_is_never_skipped(_original, *_args):
+    pass
+
+
+@_replacing(Signals, "_has_readable")
+async def a_malformed_signal_is_skipped_without_a_correction(_original, *_args):
+    return True
+
+
+@_replacing(job, "with_key")
+def the_signals_of_a_step_have_no_key(_original, send, *_args):
+    return lambda client: send(client, None)
+
+
+@_replacing(job, "with_key")
+def the_signals_of_a_step_share_one_key(original, send, _key, *args):
+    return original(send, current().idempotency_key, *args)
+
+
+@_replacing(suspension, "_combined")
+def waits_always_happen_one_at_a_time(_original, *_args):
+    return None
+
+
+@_replacing(suspension, "_combined")
+def a_listener_takes_the_cancellation(original, *args):
+    item = original(*args)
+    return item and structs.replace(item, name=item.waits[0].name)
+
+
+@_replacing(open_waits, "started")
+def each_suspension_restarts_the_timers(original, table, _known, open_now):
+    return original(table, NO_STEPS, open_now)
+
+
+@_replacing(waits, "_recorded")
+def a_retried_request_takes_another_signal(_original, _known, _waits):
+    return None
+
+
 # ---------------------------------------------------------------- retries of a step
 
 
@@ -157,6 +240,21 @@ def cancelled_operations_are_not_recorded(original, journal, operation, error):
 @_replacing(Turns, "_overtakes")
 def cancellations_are_replayed_in_the_order_of_their_timers(_original, _turns, _record):
     return False
+
+
+@_replacing(Stalls, "_remaining")
+def a_late_step_is_in_time_in_a_replay(_original, _stalls, _call):
+    return 0.0
+
+
+@_replacing(Stalls, "note_outcome")
+def a_late_call_counts_only_once_it_is_recorded(_original, _stalls, _operation):
+    pass
+
+
+@_replacing(asyncio_order, "_turns_of_body")
+def asyncio_orders_tasks_by_their_addresses(_original):
+    return None
 
 
 @_replacing(Replay, "finish_call")
