@@ -111,7 +111,9 @@ PROGRAMS = {
     "waits_always_happen_one_at_a_time": EXAMPLES["listener"],
     "a_listener_takes_the_cancellation": EXAMPLES["cancellation next to a listener"],
     "each_suspension_restarts_the_timers": EXAMPLES["timer keeps running"],
-    "a_retried_request_takes_another_signal": EXAMPLES["signals from a step"],
+    "a_signal_that_has_arrived_is_not_decoded": Program(
+        (Sleep(), Wait()), has_early_signals=True, has_codecs=True
+    ),
     "a_late_step_is_in_time_in_a_replay": EXAMPLES["soft deadline"],
     "a_late_call_counts_only_once_it_is_recorded": EXAMPLES["soft deadline"],
     "asyncio_orders_tasks_by_their_addresses": EXAMPLES["order of done"],

@@ -180,9 +180,9 @@ def each_suspension_restarts_the_timers(original, table, _known, open_now):
     return original(table, NO_STEPS, open_now)
 
 
-@_replacing(waits, "_recorded")
-def a_retried_request_takes_another_signal(_original, _known, _waits):
-    return None
+@_replacing(Recorder, "decoded")
+async def a_signal_that_has_arrived_is_not_decoded(_original, _recorder, _driver, step):
+    return step
 
 
 # ---------------------------------------------------------------- retries of a step
