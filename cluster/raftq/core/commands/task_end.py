@@ -188,6 +188,7 @@ def retry_dead(table: Table, task: TaskRecord, *, is_restart: bool = False) -> N
         if position := durable.steps[-1].position:
             durable.drop_failures_from(position)  # They belong to the handler of the wait's error.
         durable.keep_steps(durable.steps[:-1])
+        durable.open_waits = ()  # The waits next to it start again too.
         table.durable.size_bytes += durable.size_bytes
     if task.durable is not None and (request := task.durable.cancellation) is not None:
         table.set_grace_timer(task, table.wall_now_ms + request.grace_ms, may_extend=True)
