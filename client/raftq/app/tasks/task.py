@@ -408,9 +408,6 @@ class Task(Enqueueable[P, R]):
         if isinstance(self.serializer, MsgpackSerializer):  # Another one may send the object.
             check_not_method(function, arguments_of(function, self.name, self.serializer).signature)
         self._arguments: Final = self._make_arguments()
-        self._decode_result: Final = cast(
-            "Callable[[bytes | None], R]", self._arguments.decode_result
-        )
         self._positional_names: _PositionalNames = self._arguments.positional_names
         """Names a call's arguments for searches. A bridge replaces it for a function of its own."""
         for rule in self._policy.rules:
@@ -479,7 +476,7 @@ class Task(Enqueueable[P, R]):
 
     def job(self, id: AnyId) -> Job[R]:
         """Return the job for the id of an earlier call of this task."""
-        return Job(self.app, task_uuid(id), self._decode_result)
+        return cast("Job[R]", Job(self.app, task_uuid(id), self._arguments.decode_result))
 
     def _payload(
         self,
@@ -596,6 +593,10 @@ class Task(Enqueueable[P, R]):
                 "elsewhere and return a reference",
             )
         return stored
+
+    def _decode_result(self, stored: bytes | None) -> R:
+        """Decode a result by the return annotation, or raise UnreadableResult."""
+        return cast(R, self._arguments.decode_result(stored))
 
 
 class SyncTask(Task[P, R]):
