@@ -53,7 +53,8 @@ class _Attempt:
     joins: dict[str, Joined] = field(default_factory=dict)
     calls: list[Called] = field(default_factory=list)
     finished: Finished | None = None
-    follows_manual_retry: bool = False
+    corrected: str | None = None
+    """The wait that has been sent a correct signal before a manual retry."""
 
     @property
     def called(self):
@@ -113,7 +114,7 @@ def _check_cancellation(events):
             case CancelSent():
                 is_requested = True
             case CancelReceived() if not receivers:
-                if event.label != (event.own_wait or event.open_waits[0]):
+                if event.label != (event.awaited or event.open_waits)[0]:
                     raise Violation("wrong wait cancelled", event)
             case Saw(kind="error", value="CancelRequested"):
                 receivers.add((round_, event.label))
@@ -147,7 +148,7 @@ def _check_keys(rounds):
 
 
 def _attempts(events):
-    attempts, is_retried_by_hand = [_Attempt()], False
+    attempts, corrected = [_Attempt()], None
     for event in events:
         last = attempts[-1]
         if isinstance(event, ChildRan):
@@ -165,9 +166,9 @@ def _attempts(events):
             case Joined():
                 last.joins[event.label] = event
             case Finished():
-                last.finished, last.follows_manual_retry = event, is_retried_by_hand
+                last.finished, last.corrected = event, corrected
             case RetriedByHand():
-                is_retried_by_hand = True
+                corrected = event.label
             case Continued():
                 raise Violation("continued after InvalidStep", event)
     return attempts

@@ -107,6 +107,7 @@ class _Branch:
     """A retry can skip a handler, which would renumber the unnamed waits after it."""
     is_concurrent: bool = False
     is_nested: bool = False
+    is_background: bool = False
     gate: asyncio.Event | None = None
     """The functions of this branch's steps do not end before it is set."""
 
@@ -132,9 +133,8 @@ class Execution:
         self._has_returned = False
         self._round = 0
         self._must_stop = False
-        self._own_task = self._current_task()
         self._open_waits = {}
-        """By label, the asyncio task of each open wait, and whether it waits for a signal."""
+        """By label, the branch and the signals of each open wait."""
         self._call_numbers = itertools.count()
 
     async def main(self, key, round_, state):
@@ -171,9 +171,6 @@ class Execution:
             return function(argument)
 
         return async_function if self._program.is_async else function
-
-    def _current_task(self):
-        return asyncio.current_task() if self._program.is_async else None
 
     def _emit(self, name, place, state, call=None):
         if self._program.emits:
@@ -225,7 +222,7 @@ class Execution:
         if self._must_stop:
             log = self._log_continuation
         if is_wait:
-            self._open_waits[label] = self._current_task(), bool(signals)
+            self._open_waits[label] = branch, signals
         try:
             value = await operation
         except (Exception, CancelRequested) as error:
@@ -251,9 +248,9 @@ class Execution:
 
     def _log_receiver(self, label):
         waits = self._open_waits
-        if any(has_signals for _, has_signals in waits.values()):
-            own = next((wait for wait, (task, _) in waits.items() if task is self._own_task), None)
-            self._log(CancelReceived(self._token, label, tuple(waits), own))
+        if any(signals for _, signals in waits.values()):
+            awaited = tuple(wait for wait, (branch, _) in waits.items() if not branch.is_background)
+            self._log(CancelReceived(self._token, label, tuple(waits), awaited))
 
     def _effect(self, label, argument, acts_on):
         key = raftq.current().idempotency_key
@@ -569,6 +566,7 @@ class Execution:
 
         async def run_branch(index):
             own = replace(branch, failures=list(before), is_concurrent=True)
+            own.is_background = node.kind == "background" and index < len(node.branches) - 1
             try:
                 return await self._block(node.branches[index], f"{path}.b{index}", state, own)
             finally:

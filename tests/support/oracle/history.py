@@ -60,8 +60,8 @@ class CancelReceived(Event):
     label: str
     open_waits: tuple[str, ...]
     """In the order of their calls."""
-    own_wait: str | None
-    """The open wait of the function's own coroutine."""
+    awaited: tuple[str, ...]
+    """Those that are not in the background."""
 
 
 class Continued(Event):
@@ -71,7 +71,9 @@ class Continued(Event):
 
 
 class RetriedByHand(Event):
-    pass
+    """The dead task is retried, with a correct signal for the wait `label`."""
+
+    label: str
 
 
 class Finished(Event):

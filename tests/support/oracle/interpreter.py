@@ -385,15 +385,12 @@ class Interpreter:
         """The error is settled only by a later operation. Until then, a retry skips the signal."""
         self._step(p.Step(), f"{label}.send", state, branch)
         seen, is_retried = self._seen(label, branch).value, label in self._malformed_waits
-        must_skip = node.is_corrected or self._observed.follows_manual_retry
-        # If a fault loses the end of the last attempt, the next run behaves like a manual retry.
-        may_skip = is_retried and (must_skip or self._task_failures >= p.MAX_ATTEMPTS)
+        may_skip = is_retried and (node.is_corrected or self._observed.corrected == label)
         has_skipped = may_skip and seen != "UnreadableResult"
         if label in self.settled or has_skipped or seen == "CancelRequested":
-            outcome = 1 if node.is_corrected else _raised("WaitTimeout")
-            return p.mix(state, self._end_wait(label, branch, outcome))
+            return p.mix(state, self._end_wait(label, branch, 1))
         self._malformed_waits.add(label)
-        self.missed_skips += must_skip and label == self._escaped_wait
+        self.missed_skips += may_skip and label == self._escaped_wait
         return self._end(label, branch, _raised("UnreadableResult"))
 
     def _start(self, label, kinds, state, branch):

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from tests.support.oracle import programs as p
 from tests.support.oracle.execution import TAKEN_KEY, complete
-from tests.support.oracle.history import CancelSent, ChildRan, Finished, RetriedByHand
+from tests.support.oracle.history import CancelSent, ChildRan, Finished, RetriedByHand, Saw
 
 import raftq
 
@@ -64,13 +64,16 @@ class Tasks:
 
 
 def retry_by_hand(job, history):
-    """Retry a task once if it has died of a malformed signal, and return whether it runs again."""
+    """Correct the first malformed signal that kills a task, and return whether it runs again."""
     if any(isinstance(event, RetriedByHand | CancelSent) for event in history.events):
         return False
     endings = [event.value for event in history.events if isinstance(event, Finished)]
     if endings[-1:] != ["UnreadableResult"]:
         return False
-    history.add(RetriedByHand(history.newest_run))
+    waits = [x for x in history.events if isinstance(x, Saw) and x.value == "UnreadableResult"]
+    label = next(wait.label for wait in reversed(waits) if ".echo" not in wait.label)
+    history.add(RetriedByHand(history.newest_run, label))
+    job.signal(f"{label} {history.round}", 1)
     job._access.run(lambda client: client.retry(job.id))
     return True
 
