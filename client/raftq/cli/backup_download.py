@@ -22,6 +22,7 @@ from raftq.cli.config_file import client_settings
 from raftq.client.transport.credentials import ClientCredentials
 from raftq.client.transport.dialling import dial_blocking
 from raftq.client.transport.identity import ADDRESS_MAP_ADVICE, other_cluster
+from raftq.common.directories import sync_directory
 from raftq.common.interpreter import module_command
 from raftq.protocol import limits
 from raftq.protocol.errors import NoLeader, NotReady, RaftqError, UnavailableError, error_from_code
@@ -85,7 +86,7 @@ def download(
             except BaseException:
                 temporary.unlink(missing_ok=True)
                 raise
-        _sync_directory(file.parent)
+        sync_directory(file.parent)
         return metadata
     except OSError as error:
         output.abort(f"{file} cannot be written: {error}", code=output.EXIT_FAILED)
@@ -253,11 +254,3 @@ def _verified(path: Path) -> dict[str, object]:
     except (ValueError, LookupError):
         pass
     raise _TryAgain("the response is not a complete backup")
-
-
-def _sync_directory(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -19,14 +19,13 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from types import FrameType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raftq.client.async_client import AsyncClient
 from raftq.client.direct_calls import DirectCalls
 from raftq.client.green_threads import keep_loop_to_this_greenlet
 from raftq.client.thread_bridge import ThreadBridge, ThreadCall, wait_for_lock
 
-R = TypeVar("R")
 _END_SECONDS: Final = 2.0
 _DETACHED_SECONDS: Final = 1.0
 """How long shutdown waits for detached calls."""

@@ -1,7 +1,6 @@
 """Take a backup of all groups into a directory of its own, and delete the oldest ones."""
 
 import fcntl
-import os
 import shutil
 import subprocess
 import sys
@@ -9,6 +8,8 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
+
+from raftq.common.directories import sync_directory
 
 _NAME_FORMAT: Final = "%Y-%m-%dT%H%M%SZ"
 _NAME_PATTERN: Final = "????-??-??T??????Z"
@@ -36,7 +37,7 @@ def take_backup(root: Path, keep: int, options: Sequence[str]) -> int:
         if file.exists():
             _remove(incomplete)
             running.rename(incomplete if status else root / name)
-            _sync_directory(root)
+            sync_directory(root)
         if status == 0:
             # The new backup is excluded, because it is not the newest if the clock was set back.
             others = [path for path in root.glob(_NAME_PATTERN) if path.name != name]
@@ -49,11 +50,3 @@ def take_backup(root: Path, keep: int, options: Sequence[str]) -> int:
 def _remove(directory: Path) -> None:
     if directory.exists():
         shutil.rmtree(directory)
-
-
-def _sync_directory(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

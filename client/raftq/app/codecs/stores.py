@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from raftq.app.errors import StoreUnavailable
+from raftq.common.directories import sync_directory
 
 
 class OffloadStore(Protocol):
@@ -56,7 +57,7 @@ class DirectoryStore:
                 partial.unlink(missing_ok=True)
             # Another writer may have created the task's directory, and not have synced it yet.
             for directory in {file.parent, self._root, *(new.parent for new in created)}:
-                _sync(directory)
+                sync_directory(directory)
 
     def get(self, path: str) -> bytes | None:
         with self._reporting("read"), suppress(FileNotFoundError):
@@ -81,14 +82,6 @@ class DirectoryStore:
             yield
         except OSError as error:
             raise unavailable(self, action, str(error)) from None
-
-
-def _sync(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 class MemoryStore:

@@ -119,6 +119,9 @@ class BenchCluster:
             if node.process is not None and node.is_running
         ]
 
+    def memory_of_nodes(self) -> dict[str, int]:
+        return {node.id: machine.family_memory_bytes(process) for node, process in self.running()}
+
     def cpu_of_nodes(self) -> dict[str, float]:
         return {node.id: machine.family_cpu_seconds(process) for node, process in self.running()}
 

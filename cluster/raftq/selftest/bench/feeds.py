@@ -68,12 +68,12 @@ def endless_task(bench: BenchCluster, case: str) -> list[Sample]:
     """
     rounds = min(ROUNDS, bench.scale.tasks)
     with _worker(bench, 1), Client(bench.cluster.addresses, timeout=CALL_SECONDS) as client:
-        draft, memory = feeds_app.repeat.draft(1, rounds), [_memory(bench)]
+        draft, memory = feeds_app.repeat.draft(1, rounds), [bench.memory_of_nodes()]
         began_at = time.monotonic()
         client.enqueue_many(QUEUE, [draft._new_task])
         for period in range(1, _PERIODS + 1):
             _wait_for_pause(client, draft.id, period * rounds)
-            memory.append(_memory(bench))
+            memory.append(bench.memory_of_nodes())
             client.signal(draft.id, "continue", _TRUE if period < _PERIODS else _FALSE)
         seconds = time.monotonic() - began_at
 
@@ -99,10 +99,6 @@ def _wait_for_pause(client: Client, task_id: UUID, number: int) -> None:
             return
         time.sleep(_POLL_SECONDS)
     raise RuntimeError("timed out waiting for the worker")
-
-
-def _memory(bench: BenchCluster) -> dict[str, int]:
-    return {node.id: machine.family_memory_bytes(pid) for node, pid in bench.running()}
 
 
 @contextmanager

@@ -98,7 +98,7 @@ def history_cost(bench: BenchCluster, case: str) -> list[Sample]:
 
 
 def _memory_bytes(bench: BenchCluster) -> int:
-    return max(machine.family_memory_bytes(process) for _, process in bench.running())
+    return max(bench.memory_of_nodes().values())
 
 
 def _calls(bench: BenchCluster, role: str) -> LoadSpec:

@@ -78,13 +78,13 @@ def sleeping_tasks(bench: BenchCluster, case: str) -> list[Sample]:
         trial = [sleeper.draft(time.time()) for _ in range(min(tasks, 2 * _FILL_BATCH))]
         fill_seconds = tasks * _run_all(client, trial) / len(trial)
         _call(client, steps_app.take_lateness)
-        before, idle_before = _memory(bench), _idle_percent(bench, idle_seconds)
+        before, idle_before = bench.memory_of_nodes(), _idle_percent(bench, idle_seconds)
         first_at = time.time() + 1.5 * fill_seconds + 3 * idle_seconds + 2
         _enqueue(client, [sleeper.draft(first_at + n / _WAKES_PER_SECOND) for n in range(tasks)])
         _wait(client, lambda counts: counts["scheduled"] >= tasks or time.time() > first_at)
         time.sleep(idle_seconds)  # The nodes may be writing a snapshot.
         idle = _idle_percent(bench, idle_seconds)
-        added = max(after - before[node] for node, after in _memory(bench).items())
+        added = max(after - before[node] for node, after in bench.memory_of_nodes().items())
         if time.time() > first_at:
             raise RuntimeError("the run is invalid: tasks woke before all had fallen asleep")
         time.sleep(first_at + tasks / _WAKES_PER_SECOND - time.time())
@@ -101,10 +101,6 @@ def sleeping_tasks(bench: BenchCluster, case: str) -> list[Sample]:
 
 def _count(bench: BenchCluster, per_second: int) -> int:
     return min(max(int(bench.scale.seconds * per_second), 1), _STEPS_MAX)
-
-
-def _memory(bench: BenchCluster) -> dict[str, int]:
-    return {node.id: machine.family_memory_bytes(pid) for node, pid in bench.running()}
 
 
 def _idle_percent(bench: BenchCluster, seconds: float) -> float:

@@ -86,5 +86,5 @@ def idle(bench: BenchCluster, case: str) -> list[Sample]:
         role = "leader" if node is leader else "follower"
         share = (machine.family_cpu_seconds(process) - before[node.id]) / seconds
         samples.append(Sample(case, f"CPU of the {role}", "% of a core", 100 * share))
-    memory = max(machine.family_memory_bytes(process) for _, process in bench.running())
+    memory = max(bench.memory_of_nodes().values())
     return [*samples, Sample(case, "memory of a node", "MB", memory / machine.MB)]

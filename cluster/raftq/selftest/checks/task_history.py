@@ -148,9 +148,9 @@ class TaskView:
         acks = (each for grant in self.grants for each in grant.accepted(Kind.ACK))
         return min(acks, key=lambda each: end_ms(each.operation), default=None)
 
-    def possible_acks(self, before_ms: float = inf) -> Iterator[SettlementItem]:
+    def possible_acks(self) -> Iterator[SettlementItem]:
         for grant in self.grants:
-            yield from grant.possible(Kind.ACK, before_ms=before_ms)
+            yield from grant.possible(Kind.ACK)
 
 
 def status_of(read: RecordedCall) -> TaskStatus | None:
