@@ -22,7 +22,7 @@ from tests.support.replays import Down, retry, run_out
 
 from raftq import App, DoNotRetry, InvalidStep, StepTimeout, TimeLimitExceeded, current
 from raftq.app.durable import transactions
-from raftq.app.durable.recorder import Recorder
+from raftq.app.durable.recorder import StepRecorder
 from raftq.codecs import Encrypt, Offload
 from raftq.protocol import limits
 from raftq.sqlalchemy import aprune, metadata, prune, transactional
@@ -128,13 +128,13 @@ def testing(app):
 @pytest.fixture
 def lose_record(monkeypatch):
     """Simulate a worker that dies between the first commit and its record in the cluster."""
-    record_value = Recorder.record_value
+    record_value = StepRecorder.record_value
 
     async def die(recorder, *_):
-        monkeypatch.setattr(Recorder, "record_value", record_value)
+        monkeypatch.setattr(StepRecorder, "record_value", record_value)
         recorder._state.abandon("the test killed the worker")
 
-    monkeypatch.setattr(Recorder, "record_value", die)
+    monkeypatch.setattr(StepRecorder, "record_value", die)
 
 
 def saga(app, step, *args, **options):
@@ -531,7 +531,7 @@ def test_unrecorded_commit_of_a_cancelled_step_fails_the_attempt(app, testing, s
         await step
 
     around_commit(monkeypatch, sqlite, stall)
-    monkeypatch.setattr(Recorder, "record_value", reject)
+    monkeypatch.setattr(StepRecorder, "record_value", reject)
     job = task.enqueue()
     testing.run_one()
     released.set()

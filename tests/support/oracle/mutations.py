@@ -27,7 +27,7 @@ from raftq.app.durable.failures import Failures
 from raftq.app.durable.feed import RunFeed
 from raftq.app.durable.feed_writer import FeedWriter
 from raftq.app.durable.journal import StepJournal
-from raftq.app.durable.recorder import Recorder
+from raftq.app.durable.recorder import StepRecorder
 from raftq.app.durable.replay import Replay
 from raftq.app.durable.rest import RestDetector
 from raftq.app.durable.signals import Signals
@@ -67,7 +67,7 @@ async def failures_are_not_recorded_before_a_step(_original, *_args):
     pass
 
 
-@_replacing(Recorder, "record_failures")
+@_replacing(StepRecorder, "record_failures")
 async def failures_are_not_recorded_before_a_wait(original, recorder, driver, held, *args):
     is_step = any(operation.wait is None for operation in current()._journal.calls.open)
     return await original(recorder, driver, held if is_step else [], *args)
@@ -93,12 +93,12 @@ def other_tasks_do_not_retry_a_handled_failure(original, received, error, _is_st
     return original(received, error, True)
 
 
-@_replacing(Recorder, "forget")
+@_replacing(StepRecorder, "forget")
 def escaped_failures_are_not_forgotten(_original, *_args, **_kwargs):
     pass
 
 
-@_replacing(Recorder, "forget")
+@_replacing(StepRecorder, "forget")
 def the_steps_of_a_skipped_handler_stay_binding(original, recorder, stored, has_dependents):
     original(recorder, stored, has_dependents=False)
 
@@ -180,7 +180,7 @@ def each_suspension_restarts_the_timers(original, table, _known, open_now):
     return original(table, NO_STEPS, open_now)
 
 
-@_replacing(Recorder, "decoded")
+@_replacing(StepRecorder, "decoded")
 async def a_signal_that_has_arrived_is_not_decoded(_original, _recorder, _driver, step):
     return step
 
@@ -188,7 +188,7 @@ async def a_signal_that_has_arrived_is_not_decoded(_original, _recorder, _driver
 # ---------------------------------------------------------------- retries of a step
 
 
-@_replacing(Recorder, "add_unsent")
+@_replacing(StepRecorder, "add_unsent")
 def tries_are_not_counted(_original, _recorder, _stored):
     pass
 

@@ -31,7 +31,7 @@ class LeasedRun(Protocol):
     _caller: object
 
 
-class Attempt:
+class DurableAttempt:
     def __init__(
         self, run: LeasedRun, app: Producer, control: RunControl, name: str, secrets: SecretMask
     ) -> None:

@@ -3,7 +3,7 @@
 import time
 from typing import Final
 
-from raftq.app.durable.attempt import Attempt
+from raftq.app.durable.attempt import DurableAttempt
 from raftq.app.durable.operation import DurableOperation
 from raftq.app.errors import InvalidStep
 from raftq.protocol.steps import RecordedStep
@@ -18,7 +18,7 @@ _CONCURRENT_ADVICE: Final = (
 class Calls:
     """The threads of a task may share this: it changes only by single dict operations."""
 
-    def __init__(self, attempt: Attempt) -> None:
+    def __init__(self, attempt: DurableAttempt) -> None:
         self._attempt: Final = attempt
         self._claims: Final[dict[str, object]] = {}
         """The names of the operations that are open, or have returned a value."""

@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftq.app.durable.attempt import Attempt
+from raftq.app.durable.attempt import DurableAttempt
 from raftq.app.durable.drivers import Call
 from raftq.app.serialization.annotations import field_names
 
@@ -12,7 +12,7 @@ _ADVICE: Final = "a replay does not repeat this change; return the new value fro
 _VALUES_MAX: Final = 10_000
 
 
-def watch(attempt: Attempt, step: str, call: Call) -> Callable[[], None]:
+def watch(attempt: DurableAttempt, step: str, call: Call) -> Callable[[], None]:
     """Return the check to call after the step's function."""
     arguments: dict[object, object] = dict([*enumerate(call[1], 1), *call[2].items()])
     if field_names(type(owner := getattr(call[0], "__self__", None))):

@@ -7,7 +7,7 @@ from uuid import UUID
 import msgspec
 
 from raftq.app.codecs.step_records import StepCodec
-from raftq.app.durable.attempt import Attempt
+from raftq.app.durable.attempt import DurableAttempt
 from raftq.app.durable.state import RunState
 from raftq.app.errors import InvalidStep
 from raftq.app.jobs.job import Job
@@ -32,7 +32,7 @@ def as_jobs(jobs: Any) -> list[Job[Any]]:
 
 
 class Children:
-    def __init__(self, attempt: Attempt, state: RunState) -> None:
+    def __init__(self, attempt: DurableAttempt, state: RunState) -> None:
         self._attempt: Final = attempt
         self._state: Final = state
         self._outcomes: dict[bytes, ChildOutcome] = {}

@@ -4,7 +4,7 @@ import threading
 from collections.abc import Iterable
 from typing import Final
 
-from raftq.app.durable.attempt import Attempt
+from raftq.app.durable.attempt import DurableAttempt
 from raftq.app.durable.drivers import StepDriver
 from raftq.app.durable.feed_writer import FeedWriter
 from raftq.app.durable.operation import DurableOperation
@@ -17,7 +17,7 @@ _opening: Final = threading.Lock()
 
 
 class RunFeed:
-    def __init__(self, attempt: Attempt, state: RunState) -> None:
+    def __init__(self, attempt: DurableAttempt, state: RunState) -> None:
         self._attempt: Final = attempt
         self._state: Final = state
         self.writer: FeedWriter | None = None

@@ -5,14 +5,14 @@ from typing import Final, Protocol
 from uuid import uuid5
 
 from raftq.app.durable import asyncio_order
-from raftq.app.durable.attempt import Attempt, LeasedRun
+from raftq.app.durable.attempt import DurableAttempt, LeasedRun
 from raftq.app.durable.calls import Calls
 from raftq.app.durable.children import Children
 from raftq.app.durable.drivers import AsyncDriver, BlockingDriver, StepDriver
 from raftq.app.durable.failures import Failures
 from raftq.app.durable.feed import RunFeed
 from raftq.app.durable.operation import DurableOperation
-from raftq.app.durable.recorder import Recorder
+from raftq.app.durable.recorder import StepRecorder
 from raftq.app.durable.replay import Replay
 from raftq.app.durable.signals import Signals
 from raftq.app.durable.state import RunState
@@ -37,14 +37,14 @@ class DurableRun(LeasedRun, Protocol):
 class StepJournal:
     """The threads of a task may share it."""
 
-    def __init__(self, attempt: Attempt) -> None:
+    def __init__(self, attempt: DurableAttempt) -> None:
         self.attempt: Final = attempt
         self.state: Final = RunState(attempt)
         self.calls: Final = Calls(attempt)
         self.failures: Final = Failures(attempt.secrets)
         self.children: Final = Children(attempt, self.state)
         self.feed: Final = RunFeed(attempt, self.state)
-        self.recorder: Final = Recorder(attempt, self.state, self.failures, self.feed)
+        self.recorder: Final = StepRecorder(attempt, self.state, self.failures, self.feed)
         self.signals: Final = Signals(attempt, self.recorder)
         self.replay = Replay(StepList(attempt.task_id.bytes), 0)
         self.blocking: Final = BlockingDriver(attempt.app._access, attempt.control)

@@ -7,7 +7,7 @@ from typing import Final, TypeVar
 
 from raftq.app.codecs.step_records import StepCodec, has_encoded
 from raftq.app.durable import notes
-from raftq.app.durable.attempt import Attempt
+from raftq.app.durable.attempt import DurableAttempt
 from raftq.app.durable.drivers import Request, StepDriver
 from raftq.app.durable.failures import Failures, StepFailure
 from raftq.app.durable.feed import RunFeed
@@ -25,9 +25,9 @@ from raftq.protocol.steps import FailedStep, RecordedStep, StepDuration, StepLis
 T = TypeVar("T")
 
 
-class Recorder:
+class StepRecorder:
     def __init__(
-        self, attempt: Attempt, state: RunState, failures: Failures, feed: RunFeed
+        self, attempt: DurableAttempt, state: RunState, failures: Failures, feed: RunFeed
     ) -> None:
         self._attempt: Final = attempt
         self._state: Final = state

@@ -10,11 +10,11 @@ from contextlib import suppress
 from typing import Final
 
 from raftq.app.durable import notes
-from raftq.app.durable.attempt import Attempt
+from raftq.app.durable.attempt import DurableAttempt
 from raftq.app.durable.drivers import StepDriver
 from raftq.app.durable.failures import shortened
 from raftq.app.durable.notes import Malformed, Note
-from raftq.app.durable.recorder import Recorder
+from raftq.app.durable.recorder import StepRecorder
 from raftq.app.durable.replay import Replay
 from raftq.app.errors import UnreadableResult
 from raftq.app.serialization.step_values import ValueType
@@ -24,7 +24,7 @@ SKIPPED: Final = object()
 
 
 class Signals:
-    def __init__(self, attempt: Attempt, recorder: Recorder) -> None:
+    def __init__(self, attempt: DurableAttempt, recorder: StepRecorder) -> None:
         self._attempt: Final = attempt
         self._recorder: Final = recorder
         self._unread: Sequence[UnreadSignal] = ()

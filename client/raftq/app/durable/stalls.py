@@ -47,15 +47,13 @@ class Stalls:
 
     def note_outcome(self, operation: DurableOperation) -> None:
         """Store the latest late call with an outcome, because that call may never get a record."""
-        for late in reversed(self._open_late):
-            if late.note.late_ms <= operation.note.late_ms:
-                return
-            if late.began_at:
-                operation.note.behind = _call_of(late)
-                return
+        late = next(reversed(self._open_late), None)
+        if late is not None and late.note.late_ms > operation.note.late_ms:
+            operation.note.behind = _call_of(late)
 
     def note_return(self, operation: DurableOperation) -> None:
-        self._open_late.pop(operation, None)
+        if not self._state.has_ended:  # Otherwise it has no record, but running steps may get one.
+            self._open_late.pop(operation, None)
         self._root_operations -= not operation.note.is_branch
         self._returned_at = time.monotonic()
 

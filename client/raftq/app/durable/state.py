@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final, NoReturn, TypeAlias, TypeVar
 
-from raftq.app.durable.attempt import Attempt
+from raftq.app.durable.attempt import DurableAttempt
 from raftq.app.durable.failures import shortened
 from raftq.app.errors import CodecError, InvalidStep, Suspended
 from raftq.app.errors.groups import leaves
@@ -70,7 +70,7 @@ class Milestone(Enum):
 
 
 class RunState:
-    def __init__(self, attempt: Attempt) -> None:
+    def __init__(self, attempt: DurableAttempt) -> None:
         self._attempt: Final = attempt
         self._milestones: Final[set[Milestone]] = set()
         self._tentative_stop: Stop | None = None

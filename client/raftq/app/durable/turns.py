@@ -19,7 +19,7 @@ from weakref import WeakKeyDictionary
 
 from msgspec import Struct
 
-from raftq.app.durable.attempt import Attempt
+from raftq.app.durable.attempt import DurableAttempt
 from raftq.app.durable.calls import Calls
 from raftq.app.durable.failures import Failures
 from raftq.app.durable.operation import DurableOperation
@@ -67,7 +67,12 @@ class Turns:
     """The async operations of one run on one event loop."""
 
     def __init__(
-        self, attempt: Attempt, state: RunState, calls: Calls, replay: Replay, failures: Failures
+        self,
+        attempt: DurableAttempt,
+        state: RunState,
+        calls: Calls,
+        replay: Replay,
+        failures: Failures,
     ) -> None:
         self._loop: Final = asyncio.get_running_loop()
         self._attempt: Final = attempt

@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from raftq._aliases import released_names
 from raftq.app.durable import children, emitting, rounds, spawns, waits
-from raftq.app.durable.attempt import Attempt
+from raftq.app.durable.attempt import DurableAttempt
 from raftq.app.durable.boundary import Boundary
 from raftq.app.durable.drivers import StepDriver, run_blocking
 from raftq.app.durable.journal import DurableRun, StepJournal
@@ -708,7 +708,9 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         if run is None:
             raise InvalidStep("durable steps need a task that an App's worker runs on its own")
         if run._journal is None:
-            made = StepJournal(Attempt(run, self._app, self._control, self.name, self.secrets))
+            made = StepJournal(
+                DurableAttempt(run, self._app, self._control, self.name, self.secrets)
+            )
             with _creating_journal:  # The task's threads may start their first steps together.
                 run._journal = run._journal or made
         return run._journal
