@@ -16,7 +16,7 @@ C = TypeVar("C", bound=type)
 
 MOVED_MODULES = {
     "raftq.app.running": "raftq.app",
-    "raftq.app.running.emitting": "raftq.app.durable.emitting",
+    "raftq.app.running.emitting": "raftq.app.context.emitting",
     "raftq.app.tasks.context": "raftq.app.context",
     "raftq.app.tasks.durable_waits": "raftq.app.durable.waits",
     "raftq.cli.bench": "raftq.selftest.bench",

@@ -49,7 +49,8 @@ def test_a_file_that_cannot_be_read_is_named(tmp_path: Path) -> None:
 
 
 TASK_KEYS = {"--unique-key", "--order-key", "--limit-key", "--fair-key", "--debounce-key", "key"}
-"""Keys of tasks are names, not secrets."""
+TASK_KEYS |= {"--idempotency-key"}
+"""Keys of tasks and signals are names, not secrets."""
 
 
 def test_no_command_takes_a_secret_as_an_argument() -> None:

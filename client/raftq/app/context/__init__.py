@@ -16,7 +16,8 @@ from uuid import UUID
 from msgspec import Struct
 
 from raftq._aliases import released_names
-from raftq.app.durable import children, emitting, rounds, spawns, waits
+from raftq.app.context import emitting
+from raftq.app.durable import children, rounds, spawns, waits
 from raftq.app.durable.attempt import DurableAttempt
 from raftq.app.durable.boundary import Boundary
 from raftq.app.durable.drivers import StepDriver, run_blocking

@@ -43,7 +43,8 @@ def install() -> None:
         sources = [as_completed([future]) for future in futures if future.done()]
         return _Completions(sources + [as_completed(pending, **options)] * len(pending))
 
-    vars(asyncio).update(wait=ordered_wait, as_completed=ordered_as_completed)
+    module: Any = asyncio
+    module.wait, module.as_completed = ordered_wait, ordered_as_completed
 
 
 def _turns_of_body() -> Turns | None:

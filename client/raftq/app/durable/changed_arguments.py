@@ -2,7 +2,7 @@
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from raftq.app.durable.attempt import DurableAttempt
 from raftq.app.durable.drivers import Call
@@ -15,7 +15,8 @@ _VALUES_MAX: Final = 10_000
 def watch(attempt: DurableAttempt, step: str, call: Call) -> Callable[[], None]:
     """Return the check to call after the step's function."""
     arguments: dict[object, object] = dict([*enumerate(call[1], 1), *call[2].items()])
-    if field_names(type(owner := getattr(call[0], "__self__", None))):
+    owner = cast(object, getattr(call[0], "__self__", None))
+    if field_names(type(owner)):
         arguments["self"] = owner
     before = {place: _contents(value) for place, value in arguments.items()}
 
@@ -31,7 +32,7 @@ def _contents(argument: object) -> list[Any]:
     """Flatten containers and records. Other objects, such as connections, may change freely."""
     values: list[Any] = [argument]
     for value in values:
-        kind = type(value)
+        kind = type(cast(object, value))
         if len(values) > _VALUES_MAX:  # This also ends a cycle.
             break
         if issubclass(kind, dict):

@@ -55,7 +55,7 @@ class StepJournal:
         self.attempt.begin(version, run._caller)
         if version:
             self.state.require_nodes_with(RecordStep, "@app.durable")
-            if isinstance(run._caller, asyncio.Task):
+            if isinstance(self.attempt.caller, asyncio.Task):
                 asyncio_order.install()
         if run.has_steps:
             recorded = await self.recorder.read(self.callers_driver())

@@ -241,7 +241,7 @@ class Signature(Single[R_co]):
 
     def _outline(self, before: Predecessors) -> Outline:
         source, takes_results = self._source, self._takes_results
-        args = ([], *self._args) if before.is_empty and takes_results else self._args
+        args = (list[object](), *self._args) if before.is_empty and takes_results else self._args
         chained = before.chained(takes_results) if before.tasks else None
         return [source._outline(args, self._kwargs, chained)], source
 
