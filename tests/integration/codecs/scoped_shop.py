@@ -32,6 +32,8 @@ def build(keys, addresses=None, **access):
         except ValueError as error:
             stored += str(error)
         (loud,) = run.join("join", [run.spawn("spawn", shout.draft(text))])
+        run.step("remind", app.job(run.task_id).signal, "reminder")
+        run.wait_signal("reminder")
         return stored + loud + run.wait_signal("approve", type=str).value
 
     for execution in ("thread", "process"):

@@ -54,8 +54,9 @@ def test_scoped_tokens_suffice_for_codecs_and_sql_steps_in_every_group(tmp_path,
                 draft = app.tasks[execution].draft(LARGE)
             assert spread_group(draft.id.bytes) == group
             job = draft.enqueue()
-            job.signal("approve", LARGE)
+            job.signal("approve", LARGE, idempotency_key="approval")
             assert job.result(SECONDS) == f"{LARGE}declined{LARGE.upper()}{LARGE}"
+            job.signal("approve", LARGE, idempotency_key="approval")
             repeated = rotated.tasks[execution].options(id=job.id)
             assert not repeated.enqueue(LARGE).created
             with pytest.raises(Conflict):

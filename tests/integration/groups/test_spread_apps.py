@@ -12,7 +12,7 @@ from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
 from tests.support.real_nodes.installations import clusters, installation, one_per_group
 
 from raftq import App, Client, Conflict, TaskFailed
-from raftq.app.tasks.placement import Spreading
+from raftq.app.tasks.placement import Spreading, placed
 from raftq.protocol.errors import OutcomeUnknown
 from raftq.protocol.placement import spread_group
 
@@ -93,6 +93,20 @@ class TestOneSlotForThreeGroups:
         for job in jobs.values():
             job.signal("approved", 100)
         assert tasks.app.gather(jobs.values(), 60) == [106] * 3
+
+    def test_open_waits_and_keyed_signals_outside_the_home_group(self):
+        with placed(2):
+            draft = tasks.auction.draft()
+        for _ in range(2):
+            job = draft.signal("bid", 1, idempotency_key="first")
+            job.signal("bid", 2, idempotency_key="second")
+        wait_until(lambda: job.steps().wait)
+        deadline_ms = job.status().not_before_at_ms
+        job.signal("open")
+        wait_until(lambda: job.steps().wait)
+        assert (group_of(job), job.status().not_before_at_ms) == (2, deadline_ms)
+        job.signal("bid", 3)
+        assert job.result(60) == [1, 2, 3]
 
     def test_batches(self):
         jobs = one_per_group(lambda: tasks.store.enqueue(1), ALL)

@@ -96,3 +96,19 @@ def test_a_restored_task_keeps_its_round_and_its_request_and_can_be_erased(tmp_p
             client.task(task.id)
         with pytest.raises(Conflict):
             client.signal_with_start("q", NewTask(task.id, b"first"), "note")
+
+
+def test_a_restore_keeps_open_waits_and_the_keys_of_signals(tmp_path):
+    with LocalCluster(tmp_path / "old", 1) as old, Client(old.addresses, timeout=SECONDS) as client:
+        id = with_open_waits(client, "q")
+        client.signal(id, "note", idempotency_key="key")
+        before = client.steps(id), client.why(id)
+        back_up(tmp_path / "backup", old)
+    new = LocalCluster(tmp_path / "new", 1)
+    node = f"--node=n1={new.nodes[0].directory}"
+    assert raftq_inside("restore", str(tmp_path / "backup"), *members_option(new), node).code == 0
+    with new, Client(new.addresses, timeout=SECONDS) as client:
+        client.signal(id, "note", idempotency_key="key")
+        assert (client.steps(id), client.why(id)) == before
+        client.signal(id, "decided")
+        assert client.steps(id).steps[-1].name == "decision"

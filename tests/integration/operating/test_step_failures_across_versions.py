@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
-from tests.support.compatibility.released import THIRD_COMMIT, UpgradableNode, unpack
+from tests.support.compatibility.released import FOURTH_COMMIT, THIRD_COMMIT, UpgradableNode, unpack
 from tests.support.fork_server import Program
 from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
 from tests.support.real_nodes.nodes import call
@@ -36,6 +36,21 @@ app = App()
 @app.task
 def version() -> str:
     return "new" if hasattr(steps, "FailedStep") else "old"
+"""
+SIGNALLING_APP = """
+from raftq import App, current
+
+app = App(backoff=0)
+
+def send():
+    app.job(current().task_id).signal("note")
+    if current().attempt == 1:
+        raise OSError("no route")
+
+@app.durable(execution="process")
+def order() -> int:
+    current().step("send", send)
+    return sum(current().wait_signal("paid", type=int).value for _ in range(2))
 """
 CATCHING_APP = """
 from raftq import App, current
@@ -131,6 +146,31 @@ def test_a_running_worker_records_failures_once_its_node_is_upgraded(tmp_path, r
         assert calls_of_the_failing_step("before") == 2
         cluster.nodes[0].upgrade()
         assert calls_of_the_failing_step("after") == 1
+
+
+def test_typed_waits_and_signals_of_steps_work_before_and_after_an_upgrade(tmp_path):
+    cluster = LocalCluster(tmp_path / "nodes", 1)
+    cluster.nodes[:] = [UpgradableNode(cluster, 1, unpack(FOURTH_COMMIT))]
+
+    def suspended_order():
+        task = client.new_task(call_payload("order", [], {}))
+        client.signal_with_start("default", task, "paid", b"\x01")
+        wait_until(lambda: client.steps(task.id).wait, SECONDS)
+        return client.steps(task.id)
+
+    with (
+        cluster,
+        Client(cluster.addresses, timeout=SECONDS) as client,
+        worker(tmp_path, cluster, SIGNALLING_APP),
+    ):
+        before = suspended_order()
+        cluster.nodes[0].upgrade()
+        after = suspended_order()
+        assert (len(before.signals), before.wait.value_types) == (2, None)
+        assert (len(after.signals), after.wait.value_types) == (1, {"paid": "int"})
+        for order in (before, after):
+            client.signal(order.uuid, "paid", b"\x02")
+            assert client.result(order.uuid, wait=SECONDS).result == b"\x03"
 
 
 def test_a_new_client_leases_before_during_and_after_an_upgrade(tmp_path, release):

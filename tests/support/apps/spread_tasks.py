@@ -1,5 +1,7 @@
 """An App with spread queues, for tests that start `raftq worker`."""
 
+import asyncio
+
 from raftq import App, FailedTask, current
 
 app = App(spread=["thumbs", "later", "rows"], backoff=None)
@@ -54,3 +56,14 @@ async def store(rows: list[int]) -> list[int]:
 async def fan_out(count: int) -> list[str]:
     jobs = await app.aenqueue_many([double.draft(each) for each in range(count)])
     return [str(job.id) for job in jobs]
+
+
+@app.durable(queue="thumbs")
+async def auction() -> list[int]:
+    run = current()
+    deadline = asyncio.create_task(run.asleep("deadline", "1h"))
+    await run.await_signal("open")
+    bids = [(await run.await_signal("bid", type=int)).value for _ in range(3)]
+    deadline.cancel()
+    await asyncio.wait([deadline])
+    return bids

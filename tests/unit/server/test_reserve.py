@@ -14,6 +14,8 @@ from raftq.protocol.commands import (
     ExtendItem,
     Fail,
     FailItem,
+    KeyedSignal,
+    KeyedSignalWithStart,
     RecordFailures,
     RecordStep,
     SetQueue,
@@ -227,6 +229,8 @@ def test_a_bulk_cancellation_waits_for_the_eviction_of_its_outcomes(monkeypatch)
     [
         Signal(task_id(1), "go", bytes(4 * KIB)),
         SignalWithStart([EnqueuePart("q", [NewTask(task_id(1), b"other")])], "go", b""),
+        KeyedSignal(task_id(1), "go", b"", "key"),
+        KeyedSignalWithStart([EnqueuePart("q", [NewTask(task_id(1), b"other")])], "go", b"", "key"),
     ],
 )
 def test_a_signal_passes_once_its_task_waits_for_it(short, signal):
