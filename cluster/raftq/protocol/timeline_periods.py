@@ -283,9 +283,10 @@ class _Life:
         may_replay = self._status.state not in TERMINAL_STATES or self._status.is_resumable
         for index, failure in enumerate(self._steps.failures):
             outcome = "cancelled" if failure.error == CANCELLED_STEP else "failed"
+            has_value = failure.name in self._step_ends  # For example, it is a malformed signal.
             if may_replay and failure.is_replayed:
                 outcome += " (retried)" if was_retried(failure.error) else " (replayed)"
-            elif may_replay and newest[failure.name] is failure:
+            elif may_replay and newest[failure.name] is failure and not has_value:
                 outcome += " (runs again)"
             yield Bar("step", failure.name, *self._times_of(failure), outcome, failure=index)
 

@@ -311,6 +311,7 @@ def test_a_retry_names_the_newer_call_that_replaces_it(client, raftq, queue):
 def test_only_operators_signals_are_audited_and_they_displace_nothing(cluster, client, http, queue):
     ids = [each.uuid for each in client.enqueue_many(queue, [b""] * 3)]
     client.set_queue(queue, paused=True)
+    client.signal(ids[0], "tick", idempotency_key="evicted with the other signals")
     for id in ids * 70:
         client.signal(id, "tick")
     send = f"POST /v1/tasks/{ids[0]}/signals"

@@ -8,7 +8,8 @@ from dataclasses import dataclass
 import pytest
 from tests.support.replays import Calls, retry, run_out
 
-from raftq import App, AsyncClient, CancelRequested, WaitTimeout, current
+from raftq import App, AsyncClient, CancelRequested, RateLimited, WaitTimeout, current
+from raftq.app.durable import drivers
 from raftq.codecs import Encrypt
 
 
@@ -251,6 +252,29 @@ def test_timer_that_interrupts_the_receipt_of_a_signal_does_not_lose_it(
 
     job = with_signals(task, 1)
     assert (run_out(testing, job), job.result()) == ("done", 0)
+
+
+def test_task_frees_its_slot_if_the_cluster_has_no_memory_to_end_a_wait(app, testing, monkeypatch):
+    async def reject(_client, _item):
+        monkeypatch.setattr(drivers._Retries, "check", lambda *_: pytest.fail("it is retried"))
+        raise RateLimited("the node is short of memory")
+
+    monkeypatch.setattr(AsyncClient, "end_wait", reject)
+    task = app.durable(name="task")(lambda: [current().wait_signal("n").value for _ in range(3)])
+    job = with_signals(task, 3)
+    assert (len(testing.run_pending()), job.result()) == (4, [0, 1, 2])
+
+
+def test_coroutine_that_a_thread_runs_is_no_background_listener(app, testing, caplog):
+    async def bridge(coroutine):
+        """Like Django's `async_to_sync`, it adds no callback to the asyncio task."""
+        task = asyncio.create_task(coroutine)
+        while not task.done():
+            await asyncio.sleep(0)
+        return task.result()
+
+    app.task(name="task")(lambda: asyncio.run(bridge(current().await_signal("go")))).enqueue()
+    assert (testing.run_one().suspended_at, caplog.messages) == ("signal:go", [])
 
 
 @dataclass

@@ -16,10 +16,19 @@ from raftq.app.durable.operation import DurableOperation
 from raftq.app.durable.state import RunState
 from raftq.app.errors import InvalidStep
 from raftq.app.tasks.drafts import in_parts
+from raftq.client.async_client import AsyncClient
 from raftq.client.methods.base import needing_new_nodes
 from raftq.protocol import limits
 from raftq.protocol.commands import AnyWaitItem
-from raftq.protocol.errors import Conflict, LeaseLost, RequestError, UnknownTask
+from raftq.protocol.errors import (
+    Conflict,
+    DiskFull,
+    LeaseLost,
+    QueueFull,
+    RateLimited,
+    RequestError,
+    UnknownTask,
+)
 from raftq.protocol.steps import FailedStep, RecordedStep, StepDuration, StepList
 
 T = TypeVar("T")
@@ -149,9 +158,16 @@ class StepRecorder:
 
     async def end_wait(self, driver: StepDriver, item: AnyWaitItem) -> RecordedStep | None:
         """Return the step of a wait that ends at once, or None if the task must be suspended."""
+
+        async def request(client: AsyncClient) -> RecordedStep | None:
+            try:
+                return await client.end_wait(item)
+            except (DiskFull, QueueFull, RateLimited):
+                return None  # A suspension needs no capacity, and frees the task's slot.
+
         if self._dies_after_step or self._attempt.is_past_limit:
             return None
-        step = await self._send(driver, f"step {item.name!r}", lambda client: client.end_wait(item))
+        step = await self._send(driver, f"step {item.name!r}", request)
         if step is None:
             return None
         self.step_count, self.has_new_steps = self.step_count + 1, True
@@ -164,6 +180,7 @@ class StepRecorder:
 
     def add_unsent(self, stored: FailedStep) -> None:
         """Let the next `record_failures` send a record, such as a failed try of a step."""
+        self._failures.note_instant(stored.position)
         self._unsent.append(stored)
 
     async def record_failures(

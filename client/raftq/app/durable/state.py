@@ -178,7 +178,8 @@ class RunState:
 
     def lose_order(self, how: str) -> None:
         """Report that the replay continues in another order, which is often harmless."""
-        self.lost_order = self.lost_order or f"it continued in another order, in which {how}"
+        text = f"it continued although {how}, which matters only if the two are in a race"
+        self.lost_order = self.lost_order or shortened(text)
         self._attempt.warn("replay_order_lost", divergence=how, advice=_ORDER_ADVICE)
 
     def diverge(self, how: str) -> None:

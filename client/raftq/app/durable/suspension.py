@@ -7,6 +7,7 @@
 A signal that has already arrived is received under the current lease, which saves a replay.
 """
 
+import asyncio
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -57,7 +58,7 @@ async def _stop_or_receive(
 ) -> None:
     state, turns = journal.state, driver.turns
     waits = [first] * (not item.is_backoff) if turns is None else turns.open_waits()
-    if not (item.is_backoff or any(map(_is_awaited, waits))):
+    if not (item.is_backoff or _awaited(journal, waits)):
         journal.attempt.warn("suspended_in_background", step=item.name, advice=_BACKGROUND_ADVICE)
     position = journal.recorder.next_position()
     combined = _combined(journal, waits, position)
@@ -96,7 +97,7 @@ def _combined(
     ]
     if journal.attempt.combines_waits and any(wait.signals for wait in waits):
         # A background listener must not take a cancellation request, which nothing would see.
-        main = next(filter(_is_awaited, operations), operations[0])
+        main = (_awaited(journal, operations) or operations)[0]
         return AnyWaitItem(journal.attempt.token, main.name, position=position, waits=waits)
     if len(waits) > 1 and not all(wait.tasks for wait in waits):
         names = f"{waits[0].name}, {waits[1].name}"
@@ -104,7 +105,11 @@ def _combined(
     return None
 
 
-def _is_awaited(operation: DurableOperation) -> bool:
-    """raftq's own callbacks on an asyncio task have an empty context."""
-    task: Any = operation.task
-    return not operation.note.is_branch or any(context for _, context in task._callbacks or ())
+def _awaited(journal: StepJournal, waits: Sequence[DurableOperation]) -> Sequence[DurableOperation]:
+    def is_awaited(task: Any) -> bool:
+        """raftq's own callbacks on an asyncio task have an empty context."""
+        return any(context for _, context in task._callbacks or ())
+
+    if not isinstance(journal.attempt.caller, asyncio.Task):
+        return waits  # A thread may be waiting for any of their asyncio tasks.
+    return [wait for wait in waits if not wait.note.is_branch or is_awaited(wait.task)]

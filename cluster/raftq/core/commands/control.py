@@ -1,6 +1,7 @@
 """Commands that act on tasks without a lease: cancel, confirm, edit and bulk actions."""
 
 from raftq.core.commands import debounce, readiness, task_end
+from raftq.core.commands.durable_rules import is_being_checked
 from raftq.core.commands.settle import release
 from raftq.core.commands.time_forward import note_start
 from raftq.core.queries.search import Search, matcher
@@ -85,16 +86,12 @@ def edit(table: Table, command: Edit) -> SettledTask | Rejected:
     if command.delay_ms is not None:
         at_ms = table.wall_now_ms + command.delay_ms
         note_start(table, task.sequence, is_timestamp=False)
-    if (command.delay_ms, command.not_before_at_ms) != (None, None) and _is_in_check_queue(task):
+    if (command.delay_ms, command.not_before_at_ms) != (None, None) and is_being_checked(task):
         _set_home_start(table, task, at_ms)
         at_ms = task.not_before_at_ms
     if (priority, at_ms) != (task.priority, task.not_before_at_ms):
         _place_again(table, task, priority, at_ms)
     return SettledTask(task.state)
-
-
-def _is_in_check_queue(task: TaskRecord) -> bool:
-    return task.extras is not None and task.extras.home_queue is not None
 
 
 def _set_home_start(table: Table, task: TaskRecord, at_ms: int) -> None:
@@ -189,7 +186,7 @@ def _move(table: Table, task: TaskRecord, to_queue: str) -> bool:
         table.move(task, to_queue)
         return True
     extras = task.extras
-    if _is_in_check_queue(task):
+    if is_being_checked(task):
         return False  # It is only temporarily in its check queue.
     blocked_by = None if extras is None else extras.blocked_by
     old_state = task.state

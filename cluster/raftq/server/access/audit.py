@@ -73,7 +73,7 @@ class Audit:
         # Deriving the number from the time keeps it increasing across restarts.
         self._number = max(self._number + 1, at_ms)
         change = Change(self._number, at_ms, who, host, operation, what[:_CHARACTERS_MAX], outcome)
-        is_signal = operation == "signal"
+        is_signal = "signal" in operation.split("_")  # It may have a key, or start its task.
         topic, kept = ("signals", self._signals) if is_signal else ("audit", self._changes)
         kept.append(change)
         if self._history is not None:
