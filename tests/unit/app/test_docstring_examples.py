@@ -11,7 +11,7 @@ import raftq.app
 
 PACKAGE = Path(raftq.app.__file__).parent
 EXAMPLES = {
-    f"{path.stem}.{node.name}": (path, docstring)
+    f"{path.parent.name if path.stem == '__init__' else path.stem}.{node.name}": (path, docstring)
     for path in sorted(PACKAGE.rglob("*.py"))
     for node in ast.walk(ast.parse(path.read_text()))
     if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef)

@@ -39,8 +39,8 @@ class FailureState(Enum):
               |                                          |
               v        another operation begins          v
             HELD ----------------------------------> RECORDED
-              | |                                    | |
-      escapes | '-----------> FORGOTTEN <------------' | escapes
+              | |                                      | |
+      escapes | '------------> FORGOTTEN <-------------' | escapes
               v                                  .-------+-------.
            ESCAPED                               v               v
                                               HANDLED         SETTLED
