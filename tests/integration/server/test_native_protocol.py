@@ -49,7 +49,7 @@ async def test_every_method_answers_as_documented() -> None:
             1,
         ]
         leased = await client.call(2, "lease", ["q"], 5, 30_000, "w", "r1")
-        hints = [False, 0, False, False, False, True, False, True, 0]
+        hints = [False, 0, False, False, False, True, False, True, 0, True]
         assert leased[3] == [
             2,
             [[second, "q", 1, 1, b"p2", 30_000, *hints], [ID, "q", 2, 1, b"p1", 30_000, *hints]],

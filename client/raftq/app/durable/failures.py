@@ -175,7 +175,7 @@ class Failures:
 
     def note_instant(self, position: int) -> None:
         """Give a record without a period its place in the timeline."""
-        self.periods.setdefault(position, (time.monotonic(),) * 2)
+        self.periods.setdefault(position, (now := time.monotonic(), now))
 
     def held(self) -> list[StepFailure]:
         return list(self._held)

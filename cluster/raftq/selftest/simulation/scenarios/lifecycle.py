@@ -132,7 +132,9 @@ async def open_waits(cluster: SimCluster) -> None:
 
 async def _listen_while_sleeping(cluster: SimCluster, context: ClientContext) -> None:
     client, queue, sleep = context.client, own_queue(cluster), OpenWait("sleep", 600_000)
-    task = await client.enqueue(queue, b"")
+    new = client.new_task(b"")
+    start = partial(client.signal_with_start, queue, new, "start", idempotency_key="start")
+    task = await start()
     token = (await lease_one(context, queue)).token
     for position, name in enumerate("abc", 1):
         send = partial(client.signal, task.id, "mail", name.encode(), idempotency_key=name)
@@ -145,7 +147,9 @@ async def _listen_while_sleeping(cluster: SimCluster, context: ClientContext) ->
             token = (await lease_one(context, queue)).token
         await send()
     await client.suspend_many([WaitItem(token, "sleep", 600_000)])
+    await start()
     listed = await client.steps(task.id)
+    cluster.expect([x.name for x in listed.signals] == ["start"], "signal-key", str(listed))
     cluster.expect([x.value for x in listed.steps] == [b"a", b"b", b"c"], "signal-key", str(listed))
     is_kept = 0 < (listed.wait_until_ms or 0) <= listed.steps[0].at_ms + 600_000
     cluster.expect(is_kept, "timer-restarted", str(listed))
