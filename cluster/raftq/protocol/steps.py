@@ -31,6 +31,13 @@ MessagePack and UTF-8."""
 CANCEL_REQUEST: Final = "cancel"
 """The `signal` of a `TIMEOUT` step that a graceful cancellation ended. A new `StepKind` would make
 older clients unable to read the task's steps."""
+PATCH_PREFIX: Final = "raftq.patch:"
+"""Precedes a patch's name in the step which records that `run.patched` has returned True. A
+failure of that step with a note means that the task has since taken the old branch."""
+NEEDS_PREFIX: Final = "raftq.needs:"
+"""Precedes the name of a backoff with which a worker leaves a task to newer code."""
+RELEASE_SIGNAL: Final = "raftq.release"
+"""Lets older code continue such a task."""
 
 
 class StepKind(StrEnum):
@@ -135,6 +142,12 @@ class Wait(Struct, array_like=True, frozen=True, gc=False):
     """Whether this is the delay before the failed step `name` is tried again."""
     value_types: dict[str, str] | None = None
     """The types that the task expects of the signals' values, by the name of the signal."""
+
+    @property
+    def needed_code(self) -> str:
+        """The newer code for which the task waits, such as "version 2", or an empty string."""
+        is_for_code = self.is_backoff and self.name.startswith(NEEDS_PREFIX)
+        return self.name.removeprefix(NEEDS_PREFIX) if is_for_code else ""
 
 
 class ChildOutcome(Struct, array_like=True, frozen=True, gc=False):

@@ -33,6 +33,8 @@ class Note(Struct, omit_defaults=True, gc=False):
     """For a spawn, the digest of each job."""
     all_children: bytes = field(default=b"", name="j")
     """For a spawn, one digest of all jobs in their order. Older workers do not record it."""
+    child_calls: bytes = field(default=b"", name="k")
+    """For a spawn, digests of the jobs that a compatible change of a child does not affect."""
     is_loose: bool = field(default=False, name="l")
     """Whether a replay may skip or reorder the operation, because it was called inside another
     step or from another thread."""
