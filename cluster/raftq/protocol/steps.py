@@ -150,6 +150,16 @@ class Wait(Struct, array_like=True, frozen=True, gc=False):
         return self.name.removeprefix(NEEDS_PREFIX) if is_for_code else ""
 
 
+class PendingWait(MaskedRepr, array_like=True, frozen=True, gc=False):
+    """One of the waits at which a task is suspended, with the note that its step will have."""
+
+    name: str
+    signals: list[str]
+    tasks: list[TaskId]
+    has_timeout: bool
+    note: bytes
+
+
 class ChildOutcome(Struct, array_like=True, frozen=True, gc=False):
     """The outcome of a task that a step started or waited for, which outlives its result TTL."""
 
@@ -200,6 +210,10 @@ class StepList(Struct, array_like=True, frozen=True, tag=89):
     is_cancel_requested: bool = False
     cancel_by_ms: int | None = None
     """When the grace period ends. A task that was dead by then gets a new one if it is retried."""
+    open_waits: list[PendingWait] = []
+    """The waits whose union is `wait`. It is empty for a backoff, and if the node is older."""
+    wait_position: int = 0
+    """The position of the step that will end one of them."""
 
     uuid = UuidOf("id")
 

@@ -11,7 +11,7 @@ from raftq.core.tasks.durable import Durable
 from raftq.core.tasks.task import CANCELLED, DONE, TaskRecord, is_closed, ready_since_ms
 from raftq.protocol.fields import TaskState
 from raftq.protocol.replies import HeldTask, QueueStatus, TaskPage, TaskStatus
-from raftq.protocol.steps import ChildOutcome, StepList
+from raftq.protocol.steps import ChildOutcome, PendingWait, StepList
 
 _REPLACEMENTS_FOLLOWED_MAX = 1_000
 
@@ -88,7 +88,16 @@ def step_list(task: TaskRecord) -> StepList:
         is_closed(task),
         request is not None,
         None if request is None else request.by_ms or None,
+        _pending_waits(durable),
+        durable.wait_position,
     )
+
+
+def _pending_waits(durable: Durable) -> list[PendingWait]:
+    if durable.wait is None or durable.wait.is_backoff:
+        return []
+    waits = [(x, x.note) for _, x in durable.awaited()] or [(durable.wait, durable.wait_note)]
+    return [PendingWait(x.name, x.signals, x.tasks, x.has_timeout, note) for x, note in waits]
 
 
 def _listed(durable: Durable, outcome: ChildOutcome) -> ChildOutcome:

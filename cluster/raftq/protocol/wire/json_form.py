@@ -58,6 +58,8 @@ _OMITTED: Final = {
     "LeasedTask.combines_waits",
     "RecordedStep.note",
     "FailedStep.note",
+    "StepList.open_waits",
+    "StepList.wait_position",
     "TaskStatus.steps",
     "TaskStatus.failed_steps",
     "TaskStatus.feed_latest",

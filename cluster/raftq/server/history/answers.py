@@ -261,6 +261,7 @@ def _without_notes(steps: StepList) -> StepList:
         steps,
         steps=[structs.replace(step, note=b"") for step in steps.steps],
         failures=[structs.replace(failure, note=b"") for failure in steps.failures],
+        open_waits=[structs.replace(wait, note=b"") for wait in steps.open_waits],
     )
 
 

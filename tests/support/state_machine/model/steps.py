@@ -23,6 +23,7 @@ from raftq.protocol.commands import (
 from raftq.protocol.replies import Done, Rejected, Settled, SettledTask
 from raftq.protocol.steps import (
     FailedStep,
+    PendingWait,
     Recorded,
     RecordedStep,
     StepKind,
@@ -246,6 +247,8 @@ def notify_watchers(world: World) -> None:
 def listed(task: SlowTask) -> StepList:
     until_ms = task.not_before_at_ms if task.wait and task.wait.has_timeout else None
     finished = children.listed(task)
+    is_open = task.wait is not None and not task.wait.is_backoff
+    position, note = task.wait_fields if is_open else (0, b"")
     return StepList(
         task.new.id,
         task.steps,
@@ -260,6 +263,8 @@ def listed(task: SlowTask) -> StepList:
         task.is_closed,
         task.cancellation is not None,
         (task.cancellation and task.cancellation.by_ms) or None,
+        [PendingWait(*astuple(task.wait)[:4], note)] if is_open else [],
+        position,
     )
 
 
