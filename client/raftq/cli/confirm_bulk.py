@@ -94,10 +94,7 @@ def change_many(
     if options.dry_run:
         print_total(total, f"would be {done}", options, also)
         return
-    if total and not options.yes:
-        _confirm(total, f"{done}, and {also[0].text(affected)}" if also else done)
-    elif also and not options.as_json:
-        output.notify(also[0].text(affected))
+    announce(total, done, options, also)
 
     async def change(client: AsyncClient) -> int:
         with progress(total, done) as client._on_swept:
@@ -113,15 +110,22 @@ def change_many(
 
 
 def print_total(
-    tasks: int, what: str, options: BulkOptions, also: tuple[Effect, int] | None
+    tasks: int, what: str, options: BulkOptions, also: tuple[Effect, int] | None, **more: object
 ) -> None:
     if options.as_json:
-        more = {also[0].value: also[1]} if also else {}
+        more |= {also[0].value: also[1]} if also else {}
         output.print_json({"tasks": tasks, "dry_run": options.dry_run, **more})
     elif also and options.dry_run:
         print(f"{output.counted(tasks, 'task')} {what}, and {also[0].text(also[1], 'would')}")
     else:
         print(f"{output.counted(tasks, 'task')} {what}")
+
+
+def announce(tasks: int, done: str, options: BulkOptions, also: tuple[Effect, int] | None) -> None:
+    if tasks and not options.yes:
+        _confirm(tasks, f"{done}, and {also[0].text(also[1])}" if also else done)
+    elif also and not options.as_json:
+        output.notify(also[0].text(also[1]))
 
 
 def _confirm(tasks: int, done: str) -> None:

@@ -21,10 +21,13 @@ from tests.support.real_nodes.durable_tasks import (
 from tests.support.real_nodes.nodes import call, new_queue
 from tests.support.real_nodes.secured import token_line
 
-from raftq.client import Client, Conflict, UnknownTask
+from raftq.cli import confirm_bulk
+from raftq.client import AsyncClient, Client, Conflict, UnknownTask
+from raftq.client.transport.retries import ClusterTransport
 from raftq.local_cluster import LocalCluster
 from raftq.protocol.commands import RecordStep, WaitItem
-from raftq.protocol.steps import SECRET_VALUE_PREFIX, FailedStep
+from raftq.protocol.history import RetryTask
+from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL, SECRET_VALUE_PREFIX, FailedStep
 
 GRANTS = {"admin": "", "mail": ":queue=mail*", "view": ":role=view", "produce": ":role=produce"}
 DAY_MS = 86_400_000
@@ -113,9 +116,113 @@ def test_a_retry_can_restart_from_a_step(client, http, raftq, queue):
     http(f"POST /v1/tasks/{first}/retry", {"from_step": "none"}).problem(400, "invalid_request")
     assert http(f"POST /v1/tasks/{first}/retry", {"from_step": "charge"}).status == 200
     assert [each.name for each in client.steps(first).steps] == ["reserve"]
-    raftq("task", "retry", "-q", queue, "--from-step", "charge", code=2)
     raftq("task", "retry", second, "--from-step", "reserve", "--arg", "0=8")
     assert client.steps(second).steps == [] and client.arguments(second).args == [8]
+
+
+def totals(ended):
+    """Return the number of tasks that a command changed, and the ids that it skipped."""
+    report = json.loads(ended.out)
+    return report["tasks"], [id for ids in report["skipped"].values() for id in ids]
+
+
+def test_a_filter_restarts_the_dead_tasks_that_have_the_step(client, raftq, queue):
+    other, failed = dead_with_steps(client, queue), with_failed_steps(client, queue)
+    client.fail(failed.token, "OSError: refused", is_final=True)
+    in_backoff(client, queue)
+    command = ("task", "retry", "-q", queue, "--from-step", "ship")
+    assert "idempotency keys" in raftq(*command, code=2).err
+    assert totals(raftq(*command, "--dry-run", "--json")) == (1, [other])
+    assert totals(raftq(*command, "--state", "ready", "--yes", "--json")) == (0, [])
+    assert client.task(failed.uuid).state == "dead"
+    assert other in raftq(*command, "--yes").out
+    assert [step.name for step in client.steps(failed.uuid).steps] == ["charge"]
+    assert client.task(other).state == "dead"
+
+
+def test_a_task_that_dies_again_is_restarted_once(client, raftq, queue, monkeypatch):
+    ids, attempt = [dead_with_steps(client, queue) for _ in range(2)], ClusterTransport._attempt
+
+    async def deliver_twice(transport, address, call, *rest):
+        if isinstance(call, RetryTask):
+            await attempt(transport, address, call, *rest)
+            (lease,) = client.lease(queue, worker="w1", takes_steps=True)
+            client.checkpoint(lease.token, "charge", b"")
+            client.fail(lease.token, "OSError: no route", is_final=True)
+        return await attempt(transport, address, call, *rest)
+
+    monkeypatch.setattr(ClusterTransport, "_attempt", deliver_twice)
+    ended = raftq("task", "retry", "-q", queue, "--from-step", "charge", "--yes", "--json")
+    assert totals(ended) == (2, [])
+    assert [client.steps(id).restarts for id in ids] == [1, 1]
+
+
+def test_a_rejected_task_does_not_stop_the_others(client, raftq, queue, monkeypatch):
+    first, _ = dead_with_steps(client, queue), dead_with_steps(client, queue)
+    monkeypatch.setattr(confirm_bulk, "_confirm", lambda *_: client.cancel(first))
+    ended = raftq("task", "retry", "-q", queue, "--from-step", "charge", "--json", code=6)
+    assert totals(ended) == (1, [first])
+
+
+def test_a_filter_gives_tasks_a_grace_period_and_skips_dead_ones(client, raftq, queue):
+    waiting, dead = suspended(client, queue, signals=["approved"]), dead_with_steps(client, queue)
+    unstarted = client.enqueue(queue, b"").uuid
+    command = ("task", "cancel", "-q", queue, "--grace", "1h", "--json")
+    assert totals(raftq(*command, "--dry-run")) == (2, [dead])
+    assert not client.steps(waiting).is_cancel_requested
+    assert totals(raftq(*command, "--yes")) == (2, [dead])
+    assert client.steps(waiting).is_cancel_requested
+    assert client.task(unstarted).state == "cancelled"
+
+
+def diverged(client, queue):
+    lease = with_steps(client, queue)
+    client.record_failures(lease.token, [], divergence="it skipped 'charge'")
+    return lease
+
+
+def leave_to_newer_code(client, lease):
+    name = f"{NEEDS_PREFIX}version 2"
+    client.suspend_many([WaitItem(lease.token, name, timeout_ms=DAY_MS, is_backoff=True)])
+    return str(lease.uuid)
+
+
+def unread(client, id):
+    return [signal.name for signal in client.steps(id).signals]
+
+
+def test_only_tasks_that_wait_for_newer_code_are_released_and_only_once(client, raftq, queue):
+    id = leave_to_newer_code(client, diverged(client, queue))
+    others = [suspended(client, queue, signals=["approved"]), in_backoff(client, queue)]
+    assert "no record" in raftq("task", "release", id, code=2).err
+    assert totals(raftq("task", "release", id, id, "--dry-run", "--json")) == (1, [])
+    assert unread(client, id) == []
+    assert totals(raftq("task", "release", "-q", queue, "--yes", "--json")) == (1, others)
+    assert totals(raftq("task", "release", id, *others, "--yes", "--json", code=6)) == (1, others)
+    assert [unread(client, x) for x in (id, *others)] == [[RELEASE_SIGNAL], [], []]
+
+
+@pytest.mark.parametrize("option", ["--state=waiting", f"--signal={RELEASE_SIGNAL}"])
+def test_a_release_waits_for_a_task_that_a_worker_checks(client, raftq, queue, monkeypatch, option):
+    lease, read = diverged(client, queue), AsyncClient.steps
+
+    async def read_and_suspend(reader, id):
+        monkeypatch.undo()
+        records = await read(reader, id)
+        leave_to_newer_code(client, lease)
+        return records
+
+    monkeypatch.setattr(AsyncClient, "steps", read_and_suspend)
+    assert totals(raftq("task", "release", "-q", queue, option, "--yes", "--json")) == (1, [])
+    assert unread(client, lease.uuid) == [RELEASE_SIGNAL]
+
+
+def test_a_task_that_resumes_during_the_confirmation_is_reported(client, raftq, queue, monkeypatch):
+    id = leave_to_newer_code(client, diverged(client, queue))
+    monkeypatch.setattr(confirm_bulk, "_confirm", lambda *_: client.retry(id))
+    monkeypatch.setattr("raftq.cli.task_by_task.seconds", lambda _: 0)
+    assert totals(raftq("task", "release", "-q", queue, "--json", code=6)) == (0, [id])
+    assert unread(client, id) == []
 
 
 def test_the_status_shows_the_wait_the_steps_and_unread_signals(client, raftq, queue):

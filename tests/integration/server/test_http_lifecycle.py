@@ -44,7 +44,6 @@ def test_the_command_line_requests_and_shows_a_cancellation(cluster):
     shell = Shell(cluster)
     with Client(cluster.addresses) as client:
         id = suspended(client, shell.queue, signals=["paid"])
-    assert "task ids" in shell.refused("task", "cancel", "-q", shell.queue, "--grace", "1h", code=2)
     for invalid in ("soon", ""):
         shell.refused("task", "cancel", id, "--grace", invalid, code=2)
     assert shell.words("task", "cancel", id, "--grace", "1h") == "ready\n"

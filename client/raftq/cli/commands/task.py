@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Annotated, Any, TypeVar
 from uuid import UUID
 
@@ -26,19 +27,26 @@ from raftq.cli.filters import with_filter_options
 from raftq.cli.options import Addresses, AsJson, Timeout, connected, given_bytes, option
 from raftq.cli.step_text import signal_names
 from raftq.cli.suggestions import explain_unknown, read_id
+from raftq.cli.task_by_task import Skipped, TaskByTask, Undecided, matching
 from raftq.cli.task_text import reason_text
 from raftq.client import (
     AsyncClient,
+    Conflict,
     Consistency,
     FilterKeywords,
     InvalidRequest,
     TaskState,
+    TaskStatus,
     UnknownTask,
 )
+from raftq.client.arguments.filters import task_filter
 from raftq.client.arguments.task_options import read_option
 from raftq.client.arguments.times import milliseconds
 from raftq.protocol import limits
-from raftq.protocol.steps import Wait
+from raftq.protocol.fields import FINISHED_STATES, SweepAction
+from raftq.protocol.history import RetryTask
+from raftq.protocol.replies import Done
+from raftq.protocol.steps import RELEASE_SIGNAL, Wait
 from raftq.protocol.wire.edited_calls import Replacement
 from raftq.protocol.wire.envelope import json_argument
 from raftq.protocol.wire.json_form import messagepack_of
@@ -67,6 +75,11 @@ def _on_task(
             raise await explain_unknown(client, text, error) from None
 
     return body
+
+
+async def _named(texts: Sequence[str], client: AsyncClient) -> list[TaskStatus]:
+    tasks = [await _on_task(text, AsyncClient.task)(client) for text in texts]
+    return list({task.id: task for task in tasks}.values())
 
 
 app.command()(show)
@@ -216,18 +229,22 @@ def cancel(
     and its result is rejected. Neither the tasks nor their descendants can resume afterwards.
 
     With --grace, a task receives CancelRequested at its current or next wait. It is cancelled when
-    it has cleaned up, or at the end of the grace period.
+    it has cleaned up, or at the end of the grace period. Filter options then skip dead tasks.
     """
-    if grace is not None and not task_ids:
-        output.abort("--grace works with task ids, not with filter options")
     with output.exit_on_error():
-        read_option("grace", grace or 0, milliseconds)
+        grace_ms = read_option("grace", grace or 0, milliseconds)
 
     async def cancel_one(client: AsyncClient, id: UUID) -> TaskState:
         state = await client.cancel(id, grace=grace)
         if grace and state is not TaskState.CANCELLED and not options.as_json:
             output.notify(f"{id} was asked to clean up, and is cancelled within {grace}")
         return state
+
+    async def cancel_unless_dead(client: AsyncClient, task: TaskStatus, dry_run: bool) -> None:
+        if task.state is TaskState.DEAD:
+            raise Skipped("a dead task cannot clean up; retry it, or cancel it without --grace")
+        if not dry_run:
+            await client.cancel(task.id, grace=grace)
 
     if _chosen_by_id(task_ids, where):
         if options.dry_run:
@@ -240,14 +257,19 @@ def cancel(
             options.as_json,
             Effect.LOSE,
         )
-        return
-    change_many(
-        "cancelled",
-        lambda client, dry: client.cancel_where(dry_run=dry, **where),
-        options,
-        where,
-        Effect.LOSE,
-    )
+    elif grace_ms:
+        action = TaskByTask(
+            f"cancelled with a grace period of {grace}", cancel_unless_dead, options
+        )
+        action.run(matching(where, SweepAction.CANCEL))
+    else:
+        change_many(
+            "cancelled",
+            lambda client, dry: client.cancel_where(dry_run=dry, **where),
+            options,
+            where,
+            Effect.LOSE,
+        )
 
 
 @app.command()
@@ -268,8 +290,8 @@ def retry(
         str | None,
         option(
             "STEP",
-            "Forget this step of a dead task and all later ones, and run them again. It may be a "
-            "step that failed.",
+            "Forget this step of a dead task and all later ones, and run them again with new "
+            "idempotency keys. It may be a step that failed.",
         ),
     ] = None,
     *,
@@ -289,10 +311,16 @@ def retry(
         if not (key and has_value):
             output.abort("--arg expects KEY=VALUE, such as 0=42 or address=ada@example.org")
         values[key] = Replacement(json_or_text(value))
-    if (values or from_step is not None) and not task_ids:
-        flag = "--arg" if values else "--from-step"
-        output.abort(f"{flag} works with task ids, not with filter options")
-    if not _chosen_by_id(task_ids, where):
+    if values and not task_ids:
+        output.abort("--arg works with task ids, not with filter options")
+    if not _chosen_by_id(task_ids, where) and from_step is not None:
+        warning = (
+            f"the step {from_step!r} and all later ones run again with new idempotency keys, so "
+            "their effects, such as a charge, are repeated"
+        )
+        action = TaskByTask("retried", partial(_restart, from_step), options)
+        action.run(matching(where, SweepAction.REDRIVE), warning, Effect.RESUME)
+    elif not task_ids:
         change_many(
             "retried",
             lambda client, dry: client.redrive(dry_run=dry, **where),
@@ -313,12 +341,21 @@ def retry(
         )
 
 
+async def _restart(step: str, client: AsyncClient, task: TaskStatus, dry_run: bool) -> None:
+    if not dry_run:
+        # `client.retry` reads the task afterwards, which can fail although it was restarted.
+        await client._call(RetryTask(task.id, None, step), Done, None)
+        return
+    records = await client.steps(task.id)
+    if step not in [x.name for x in records.steps] + [x.name for x in records.failures]:
+        raise Skipped(f"the task has no step {step!r}")
+
+
 def _count_retries(texts: Sequence[str], options: BulkOptions) -> None:
     """Print how many of some tasks are dead, and how many descendants their retry would resume."""
 
     async def body(client: AsyncClient) -> tuple[int, int]:
-        tasks = [await _on_task(text, AsyncClient.task)(client) for text in texts]
-        dead = list({task.uuid for task in tasks if task.state is TaskState.DEAD})
+        dead = [task.uuid for task in await _named(texts, client) if task.state is TaskState.DEAD]
         return len(dead), await Effect.RESUME.affected(client, dead)
 
     dead, resumes = connected(options.address, options.timeout, body)
@@ -347,6 +384,46 @@ async def _retry(
             count = output.counted(len(args), "positional argument")
             raise InvalidRequest(f"there is no argument {key}: the call has {count}, from 0")
     return await client.retry(id, args=args, kwargs=kwargs, from_step=from_step)
+
+
+@app.command()
+@with_bulk_options
+@with_filter_options()
+def release(task_ids: Ids = None, *, where: FilterKeywords, options: BulkOptions) -> None:
+    """Let older code continue tasks that wait for newer code, by id or by filter options.
+
+    The older code runs its own steps that have no record, even if the newer code did the same work
+    under another name and function. Deploying the newer code again is safer.
+
+    A task continues when a worker next checks it, within a minute.
+    """
+
+    async def release_one(client: AsyncClient, task: TaskStatus, dry_run: bool) -> None:
+        has_other_wait = task.wait is not None and not task.wait.is_backoff
+        if task.token and task.state not in FINISHED_STATES and not has_other_wait:
+            records = await client.steps(task.id)
+            if records.wait is None and records.divergence:
+                raise Undecided("the task is queued or running; try again if it waits afterwards")
+            if records.wait is not None and records.wait.needed_code:
+                if not dry_run and RELEASE_SIGNAL not in [x.name for x in records.signals]:
+                    await client.signal(task.id, RELEASE_SIGNAL)
+                return
+        raise (Conflict if task_ids else Skipped)("the task does not wait for newer code")
+
+    is_by_id = _chosen_by_id(task_ids, where)
+    # A task leaves its wait whenever a worker checks it, so the filter must not require the wait.
+    if where.get("signal") == RELEASE_SIGNAL:
+        del where["signal"]
+    with output.exit_on_error():
+        if {"waiting", "scheduled", "retrying"} & set(states := task_filter(where).states):
+            where["states"] = [*states, "blocked", "ready", "leased"]
+    warning = (
+        "within a minute of the release, older code runs its own steps that have no record, even "
+        "if newer code did the same work under another name and function"
+    )
+    named = partial(_named, given_ids(task_ids or []))
+    select = named if is_by_id else matching(where, SweepAction.CANCEL)
+    TaskByTask("released", release_one, options).run(select, warning)
 
 
 @app.command()
