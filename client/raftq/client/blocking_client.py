@@ -274,6 +274,7 @@ class Client:
     record_failures = _blocking(AsyncClient.record_failures)
     suspend_many = _blocking(AsyncClient.suspend_many)
     end_wait = _blocking(AsyncClient.end_wait)
+    widen_wait = _blocking(AsyncClient.widen_wait)
     end_runs = _blocking(AsyncClient.end_runs)
     signal = _blocking(AsyncClient.signal)
     signal_with_start = _blocking(AsyncClient.signal_with_start)

@@ -340,6 +340,14 @@ class EndWait(AnyWaitItem, tag=95, frozen=True):
     """End a wait and keep the lease, if the item would end at once. Otherwise nothing changes."""
 
 
+class WidenWait(Struct, array_like=True, frozen=True, tag=77, forbid_unknown_fields=True):
+    """End a leased task's latest wait as if it had also listed `signals` (entry version 11)."""
+
+    token: Token
+    name: StepName
+    signals: Annotated[list[SignalName], Meta(max_length=limits.SIGNALS_PER_WAIT_MAX)]
+
+
 RunEnd: TypeAlias = AgainItem | CancelledItem | ClosingWaitItem | AnyWaitItem
 
 
@@ -566,7 +574,7 @@ def swept_states(action: SweepAction, wanted: TaskFilter) -> list[FilterState]:
 
 Settlement: TypeAlias = Ack | Fail | Requeue | Extend | Suspend | StartWaits | EndRuns
 StepCommand: TypeAlias = (
-    Checkpoint | RecordStep | RecordFailures | TimedStep | TimedFailures | EndWait
+    Checkpoint | RecordStep | RecordFailures | TimedStep | TimedFailures | EndWait | WidenWait
 )
 GroupCommand: TypeAlias = (
     PutGroup | JoinGroup | RetireGroup | SpreadQueue | CopySettings | PreferLeader

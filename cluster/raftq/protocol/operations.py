@@ -132,6 +132,10 @@ OPERATIONS: Final = (
         "End a wait whose event has already happened, and keep the lease",
         Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.TOKEN, Work.WAITS,
         Logged(Admission.STEP, [OPEN_WAITS])),
+    Operation("widen_wait", commands.WidenWait, steps.Recorded,
+        "Replace the outcome of the latest wait with an earlier signal",
+        Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.TOKEN, Work.WAITS,
+        Logged(Admission.STEP, [OPEN_WAITS])),
 
     # Tasks
     Operation("tasks", calls.TasksCall, replies.TaskPage, "List tasks, oldest first",

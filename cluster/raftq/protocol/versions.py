@@ -40,6 +40,8 @@ ENTRY_VERSION_WITH_MEMORY_COMMANDS: Final = 11
 """This version adds `ChosenLease` and `EvictOutcomes`."""
 ENTRY_VERSION_WITH_OPEN_WAITS: Final = 11
 """This version adds `AnyWaitItem`, `EndWait` and the idempotency keys of signals."""
+ENTRY_VERSION_WITH_DEPLOYMENTS: Final = 11
+"""This version adds `WidenWait` and the rules for `RELEASE_SIGNAL`."""
 
 DATA_FORMAT_VERSION: Final = 1
 """It is written when a data directory is created, and checked before anything else is read."""

@@ -153,6 +153,7 @@ def test_a_round_has_follow_ups_only_in_the_queues_of_the_token(mail):
 def test_an_open_wait_treats_a_task_of_another_queue_as_unknown(admin, mail):
     foreign, own = running(admin, "pay.open"), running(admin, "mail.open")
     waits = [OpenWait("join", tasks=[foreign.task_id])]
+    assert code_of(mail.widen_wait, foreign.token, "join", ["go"]) == "lease_lost"
     assert code_of(mail.end_wait, AnyWaitItem(foreign.token, "join", waits=waits)) == "lease_lost"
     mail.end_runs([AnyWaitItem(own.token, "join", waits=waits)])
     assert [child.state for child in mail.steps(own.task_id).children] == [None]

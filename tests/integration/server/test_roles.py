@@ -58,6 +58,7 @@ TABLE = [
     (commands.TimedStep(10**9, "start", b"", [PART], 1), "wa!"),
     (commands.TimedFailures(10**9, []), "wa"),
     (commands.StartWaits([commands.WaitItem(10**9, "nap", 1)]), "wa"),
+    (commands.WidenWait(10**9, "nap", ["go"]), "wa"),
     (commands.EndWait(10**9, "nap", waits=[commands.OpenWait("nap", 1)]), "wa"),
     (commands.KeyedSignal(ID, "yes", b"", "key"), "pwoa"),
     (

@@ -64,6 +64,7 @@ from raftq.protocol.commands import (
     TimedFailures,
     TimedStep,
     WaitItem,
+    WidenWait,
     WorkerLease,
 )
 from raftq.protocol.feeds import Emit
@@ -214,6 +215,15 @@ STORIES: Final[Mapping[type[Command], Story]] = {
         _LEASED,
         EndWait(1, "approval", waits=[OpenWait("approval", signals=["yes"])]),
         [Signal(task_id(1), "yes", b"")],
+    ),
+    WidenWait: Story(
+        [
+            *_LEASED,
+            Signal(task_id(1), "no", b""),
+            EndWait(1, "approval", waits=[OpenWait("approval", 0, signals=["yes"])]),
+        ],
+        WidenWait(1, "approval", ["no"]),
+        [Signal(task_id(1), "no", b"later")],
     ),
     RequestCancel: Story(_LEASED, RequestCancel(task_id(1), 1_000), [Cancel([task_id(1)])]),
     EndRuns: Story(

@@ -52,6 +52,7 @@ timed_step          wa    denied -         10:wait reserve   by_token  evicted w
 timed_failures      wa    hidden -         10:wait reserve   by_token  waits
 start_waits         wa    hidden -         8:wait free      by_tokens evicted waits
 end_wait            wa    hidden -         11:wait free      by_token  key evicted waits
+widen_wait          wa    hidden -         11:wait free      by_token  waits
 end_runs            wa    denied -         10:wait reserve   by_tokens evicted waits adds
 emit                wa    hidden -         10:wait reserve   by_tokens waits
 feed                vpwoa hidden -         -      -         one_task  safe resend waits

@@ -28,6 +28,7 @@ from raftq.protocol.commands import (
     TimedFailures,
     TimedStep,
     WaitItem,
+    WidenWait,
 )
 from raftq.protocol.fields import Consistency
 from raftq.protocol.options import NewTask
@@ -161,6 +162,22 @@ class StepMethods(ClientBase):
             InvalidRequest, PayloadTooLarge: The task has too many steps, or they are too large.
         """
         return (await self._call(EndWait(*structs.astuple(item)), WaitEnded, timeout)).step
+
+    async def widen_wait(
+        self, token: int, name: str, signals: Sequence[str], *, timeout: Duration | None = None
+    ) -> RecordedStep:
+        """Give an ended wait the outcome that it would have had with more signals, and return it.
+
+        If the step `name` is the task's latest record, the oldest unread one of `signals` that
+        preceded its signal, task or timeout replaces that. A displaced signal is unread again.
+        The call is idempotent. Use it only if the lease has `combines_waits` set.
+
+        Raises:
+            LeaseLost: The lease has ended, or the task was cancelled.
+            InvalidRequest: The task has no such step.
+        """
+        call = WidenWait(token, name, listed("signals", signals))
+        return (await self._call(call, Recorded, timeout)).step
 
     async def signal_with_start(
         self,

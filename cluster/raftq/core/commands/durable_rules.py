@@ -8,12 +8,10 @@ from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Durable
 from raftq.core.tasks.task import TaskRecord
 from raftq.protocol import limits
-from raftq.protocol.errors import (
-    InvalidRequest,
-    PayloadTooLarge,
-    QueueFull,
-)
+from raftq.protocol.errors import InvalidRequest, PayloadTooLarge, QueueFull
 from raftq.protocol.replies import Rejected
+from raftq.protocol.steps import RELEASE_SIGNAL
+from raftq.protocol.versions import ENTRY_VERSION_WITH_DEPLOYMENTS
 
 NO_STEPS: Final = Durable()
 ALL_FULL: Final = Rejected(
@@ -39,6 +37,11 @@ def changing(table: Table, task: TaskRecord) -> Generator[Durable]:
 def is_being_checked(task: TaskRecord) -> bool:
     """Return whether a task is in its check queue. Its real run would inherit the check's steps."""
     return task.extras is not None and task.extras.home_queue is not None
+
+
+def is_release(table: Table, signal: str) -> bool:
+    """Return whether a signal is addressed to the worker, so that the task never receives it."""
+    return signal == RELEASE_SIGNAL and table.entry_version >= ENTRY_VERSION_WITH_DEPLOYMENTS
 
 
 def limit_rejection(durable: Durable, step_bytes: int, children: int) -> Rejected | None:

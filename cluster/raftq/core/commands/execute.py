@@ -64,6 +64,7 @@ from raftq.protocol.commands import (
     StepTime,
     Suspend,
     Sweep,
+    WidenWait,
 )
 from raftq.protocol.errors import OutcomeUnknown, RateLimited
 from raftq.protocol.feeds import Emit
@@ -233,6 +234,8 @@ def execute(table: Table, command: Command) -> AppliedReply:
             return waits.signal(table, command)
         case EndWait():
             return waits.end_wait(table, command)
+        case WidenWait():
+            return lifecycle.widen_wait(table, command)
         case EndRuns():
             return _each(table, lifecycle.end_run, command.items)
         case RequestCancel():

@@ -1,4 +1,4 @@
-"""Commands that steer a long-lived task: a new round, a graceful cancellation, a signal with start.
+"""Commands for long-lived tasks: rounds, widened waits, graceful cancellation, signal with start.
 
 See docs/decisions/0057-rounds.md and docs/decisions/0058-graceful-cancellation.md.
 """
@@ -6,14 +6,16 @@ See docs/decisions/0057-rounds.md and docs/decisions/0058-graceful-cancellation.
 from uuid import UUID
 
 from google_crc32c import value as crc32c
+from msgspec import structs
 
 from raftq.core.commands import control, feeds, readiness, settle, task_end, timeline, waits
 from raftq.core.commands.durable_rules import ALL_FULL, changing, is_being_checked
 from raftq.core.commands.enqueue import enqueue_parts
 from raftq.core.commands.enqueue_plan import rejection_of
+from raftq.core.commands.steps import leased_task
 from raftq.core.state.signal_keys import key_of
 from raftq.core.state.table import Table
-from raftq.core.tasks.durable import Durable, Lifecycle
+from raftq.core.tasks.durable import Durable, Lifecycle, Overtaking
 from raftq.core.tasks.names import function_of
 from raftq.core.tasks.task import (
     DEAD,
@@ -35,11 +37,13 @@ from raftq.protocol.commands import (
     RunEnd,
     Signal,
     SignalWithStart,
+    WidenWait,
 )
 from raftq.protocol.errors import Conflict, InvalidRequest, KeyTaken, PayloadTooLarge, UnknownTask
 from raftq.protocol.fields import FINISHED_STATES, OnConflict
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import Done, Enqueued, EnqueuedTask, Rejected, SettledTask
+from raftq.protocol.steps import Recorded, StepKind, UnreadSignal
 
 
 def end_run(table: Table, item: RunEnd) -> SettledTask:
@@ -104,6 +108,39 @@ def _next_round(old: Durable, payload: bytes) -> Durable:
     before = old.lifecycle or Lifecycle()
     lifecycle = Lifecycle(before.rounds + 1, payload, cancellation=before.cancellation)
     return Durable(signals=old.signals, restarts=old.restarts + 1, lifecycle=lifecycle)
+
+
+def widen_wait(table: Table, command: WidenWait) -> Recorded | Rejected:
+    """Replace the outcome of a wait with the oldest listed signal that its event has overtaken.
+
+    No later signal counts as overtaken, so a delayed duplicate of the command changes nothing.
+    """
+    task = leased_task(table, command.token)
+    if isinstance(task, Rejected):
+        return task
+    if task.durable is None or (step := task.durable.step(command.name)) is None:
+        return Rejected(InvalidRequest.code, f"the task has no step {command.name!r}")
+    with changing(table, task) as durable:
+        if _has_successor(table, task):  # It must stay closed, even after its successor has ended.
+            durable.overtaking = None
+        positions = [*(durable.failures or ()), *[each.position for each in durable.steps]]
+        table.work += len(positions) // 5
+        event = durable.overtaking
+        if event is None or step is not durable.steps[-1] or max(positions) > step.position:
+            return Recorded(step, False)
+        overtaken = durable.signals[: event.signals_before]
+        at = next((at for at, each in enumerate(overtaken) if each.name in command.signals), None)
+        if at is None:
+            return Recorded(step, False)
+        if step.kind is StepKind.SIGNAL:
+            displaced = UnreadSignal(step.signal, step.value, event.at_ms, event.index)
+            durable.restore_signal(event.signals_before, displaced)
+        durable.take_signal(at)
+        durable.keep_steps(durable.steps[:-1])
+        found = overtaken[at]
+        step = structs.replace(step, kind=StepKind.SIGNAL, value=found.value, signal=found.name)
+        table.add_step(task, step, Overtaking(at, found.at_ms, found.index))
+    return Recorded(step, True)
 
 
 def request_cancel(table: Table, command: RequestCancel) -> SettledTask:

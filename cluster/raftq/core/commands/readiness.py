@@ -7,9 +7,9 @@ leased. A suspended task stays scheduled until its wait ends, and is checked the
 
 from raftq.core.commands import open_waits
 from raftq.core.state.table import Table
-from raftq.core.tasks.durable import Durable
+from raftq.core.tasks.durable import Durable, Overtaking
 from raftq.core.tasks.task import SCHEDULED, Blocked, TaskExtras, TaskRecord, is_suspended
-from raftq.protocol.steps import StepKind
+from raftq.protocol.steps import StepKind, Wait
 from raftq.protocol.versions import ENTRY_VERSION_7
 
 
@@ -47,9 +47,20 @@ def time_out(table: Table, task: TaskRecord, durable: Durable) -> None:
     wait = durable.wait
     if wait.has_timeout and not wait.is_backoff:
         kind = StepKind.TIMEOUT if wait.signals or wait.tasks else StepKind.SLEEP
-        table.add_step(task, durable.step_of_wait(kind, table.wall_now_ms))
+        event = Overtaking(_signals_in_time(durable, wait)) if durable.signals else None
+        table.add_step(task, durable.step_of_wait(kind, table.wall_now_ms), event)
     durable.clear_wait()
     table.durable.size_bytes += durable.size_bytes
+
+
+def _signals_in_time(durable: Durable, wait: Wait) -> int:
+    """Count the unread signals that would have beaten a timeout; see `open_waits.winner`."""
+    if not (wait.signals or wait.is_first):
+        return 0
+    timer = next((each for each in durable.open_waits if each.name == wait.name), None)
+    if timer is None or (durable.lifecycle and durable.lifecycle.closing_wait == wait.name):
+        return len(durable.signals)
+    return sum([x.index <= timer.index or not timer.has_expired(x.at_ms) for x in durable.signals])
 
 
 def is_ready_at_once(task: TaskRecord, extras: TaskExtras, now_ms: int) -> bool:

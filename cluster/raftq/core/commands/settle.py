@@ -6,6 +6,7 @@ from typing import Final
 from google_crc32c import value as crc32c
 
 from raftq.core.commands import debounce, readiness, task_end, timeline
+from raftq.core.commands.durable_rules import is_release
 from raftq.core.commands.enqueue import enqueue_parts
 from raftq.core.commands.enqueue_plan import rejection_code
 from raftq.core.queues.ready_queue import ReadyQueue
@@ -110,7 +111,8 @@ def _ack(table: Table, item: AckItem) -> SettledTask:
             assert isinstance(enqueued, Enqueued), "validated follow-ups were rejected"
             timeline.note_children(table, task, before)
         if signals and table.entry_version >= ENTRY_VERSION_8:
-            return SettledTask(DONE, unread_signals=tuple([each.name for each in signals]))
+            names = [each.name for each in signals if not is_release(table, each.name)]
+            return SettledTask(DONE, unread_signals=tuple(names))
         return ACKED
     return ACKED if task.state is DONE else _lost(table, task, is_settled=True)
 

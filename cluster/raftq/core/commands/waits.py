@@ -11,12 +11,14 @@ from raftq.core.commands.durable_rules import (
     NO_STEPS,
     changing,
     is_being_checked,
+    is_release,
     limit_rejection,
     note_rejection,
 )
 from raftq.core.queries.deadlocks import deadlock_of
+from raftq.core.state.refined_states import needed_code
 from raftq.core.state.table import Table
-from raftq.core.tasks.durable import Durable, shared
+from raftq.core.tasks.durable import Durable, Overtaking, shared
 from raftq.core.tasks.task import LEASED, SCHEDULED, SettledBy, TaskRecord, is_closed, is_final
 from raftq.protocol import limits
 from raftq.protocol.commands import (
@@ -29,11 +31,7 @@ from raftq.protocol.commands import (
     WaitItem,
     waits_of,
 )
-from raftq.protocol.errors import (
-    Conflict,
-    InvalidRequest,
-    UnknownTask,
-)
+from raftq.protocol.errors import Conflict, InvalidRequest, UnknownTask
 from raftq.protocol.fields import FINISHED_STATES
 from raftq.protocol.replies import Done, Rejected, SettledTask
 from raftq.protocol.steps import (
@@ -169,7 +167,8 @@ def _start_wait(
             task.not_before_at_ms = durable.wake_at_ms(latest_ms)
         else:
             durable.wait_note = first.note
-            if wait.signals and (durable.lifecycle or first.is_closing):
+            is_listening = wait.signals and not is_release(table, wait.signals[0])
+            if is_listening and (durable.lifecycle or first.is_closing):
                 durable.note_signal_wait(wait.name, is_closing=first.is_closing)
                 table.mix(first.is_closing)
         for each in waits:
@@ -184,11 +183,14 @@ def signal(table: Table, command: Signal) -> Done | Rejected:
     if is_final(task):
         return Rejected(Conflict.code, f"the task is {task.state}, so it cannot receive a signal")
     known = task.durable or NO_STEPS
-    if known.lifecycle is not None and is_closed(task):
+    releases = is_release(table, command.name)
+    if releases and command.name in [each.name for each in known.signals]:
+        return Done(False, table.index)
+    if known.lifecycle is not None and is_closed(task) and not releases:
         return Rejected(Conflict.code, "the task is ending, because no signal had arrived in time")
     is_awaited = known.wait is not None and command.name in known.wait.signals
     if not is_awaited:
-        if len(known.signals) >= limits.SIGNALS_UNREAD_MAX:
+        if len(known.signals) >= limits.SIGNALS_UNREAD_MAX and not releases:
             text = (
                 f"the task has {limits.SIGNALS_UNREAD_MAX} signals that it has not waited for yet"
             )
@@ -203,6 +205,10 @@ def signal(table: Table, command: Signal) -> Done | Rejected:
             table.take_out(task)
             _end_wait_if_satisfied(table, task, durable)
     if is_awaited:
+        readiness.place(table, task)
+    elif releases and needed_code(task):
+        table.take_out(task)
+        task.not_before_at_ms = table.wall_now_ms
         readiness.place(table, task)
     return Done(True, table.index)
 
@@ -270,21 +276,27 @@ def _end_wait_if_satisfied(table: Table, task: TaskRecord, durable: Durable) -> 
     at = next((at for at, each in enumerate(durable.signals) if each.name in wait.signals), None)
     found = None if at is None else durable.signals[at]
     request = durable.lifecycle and durable.lifecycle.cancellation
+    if request and found and is_release(table, found.name):
+        request = None  # It is left for one of the task's own waits.
+    event = None
     if request and not request.is_delivered and (at is None or at >= request.signals_before):
         request.is_delivered = True
         step = durable.step_of_wait(StepKind.TIMEOUT, now_ms, signal=CANCEL_REQUEST)
     elif wait.is_first and (winner := _winning_task(durable, wait, found)) is not None:
         child_outcomes.mark_read(table, task, durable, [winner], wait.name)
         step = durable.step_of_wait(StepKind.TASKS, now_ms, winner)
+        moment = durable.moment(winner)
+        event = Overtaking(sum([(x.at_ms, x.index) <= moment for x in durable.signals]))
     elif at is not None and found is not None:
         durable.take_signal(at)
         step = durable.step_of_wait(StepKind.SIGNAL, now_ms, found.value, found.name)
+        event = Overtaking(at, found.at_ms, found.index)
     elif child_outcomes.satisfy(table, task, durable, wait):
         child_outcomes.mark_read(table, task, durable, wait.tasks, wait.name)
         step = durable.step_of_wait(StepKind.TASKS, now_ms)
     else:
         return
-    table.add_step(task, step)
+    table.add_step(task, step, event)
     durable.clear_wait()
     task.not_before_at_ms = now_ms
 

@@ -3,13 +3,14 @@
 from collections.abc import Callable, Iterator
 from typing import Final, TypeAlias
 
-from raftq.core.state.refined_states import is_retrying, is_waiting
+from raftq.core.state.refined_states import is_retrying, is_waiting, needed_code
 from raftq.core.state.table import Table
 from raftq.core.tasks.task import READY, SCHEDULED, TaskRecord
 from raftq.protocol import limits
 from raftq.protocol.fields import ShownState
 from raftq.protocol.options import TaskFilter
-from raftq.protocol.versions import ENTRY_VERSION_6
+from raftq.protocol.steps import RELEASE_SIGNAL
+from raftq.protocol.versions import ENTRY_VERSION, ENTRY_VERSION_6, ENTRY_VERSION_WITH_DEPLOYMENTS
 
 TaskTest: TypeAlias = Callable[[TaskRecord], bool]
 """Evaluates the `text` and the `error_group` of a filter, which the state machine cannot do."""
@@ -65,11 +66,12 @@ class Search:
     ) -> None:
         self._table = table
         self._text_budget = _TextBudget(table)
-        self._is_match = matcher(wanted, has_text and self._text_budget.counting(has_text))
+        version = ENTRY_VERSION if skips else table.entry_version
+        self._is_match = matcher(wanted, has_text and self._text_budget.counting(has_text), version)
         self._until = until
         self._with_rows = not skips or _may_match_rows(wanted)
         # Entries before version 6 count the tasks of all queues towards the size of a page.
-        may_use_index = skips or table.entry_version >= ENTRY_VERSION_6
+        may_use_index = version >= ENTRY_VERSION_6
         self._queue = _indexed_queue(table, wanted, self._with_rows) if may_use_index else None
         self.next_after: int | None = after
         """The `after` for the next search once this one is exhausted, or None at the end."""
@@ -148,8 +150,10 @@ def _may_match_rows(wanted: TaskFilter) -> bool:
     return not wanted.states or not _ROW_STATES.isdisjoint(wanted.states)
 
 
-def matcher(wanted: TaskFilter, has_text: TaskTest | None = None) -> TaskTest:
-    """Return a test of whether a task matches a filter."""
+def matcher(
+    wanted: TaskFilter, has_text: TaskTest | None = None, version: int = ENTRY_VERSION
+) -> TaskTest:
+    """Return a test of whether a task matches a filter, by the rules of an entry version."""
     assert has_text is not None or not wanted.has_text_criteria, "a criterion would be ignored"
     states = frozenset(wanted.states)
     with_waiting, with_retrying = ShownState.WAITING in states, ShownState.RETRYING in states
@@ -161,12 +165,14 @@ def matcher(wanted: TaskFilter, has_text: TaskTest | None = None) -> TaskTest:
             or (with_waiting and is_waiting(task))
             or (with_retrying and is_retrying(task))
         )
-        return has_state and _matches(task, wanted) and (has_text is None or has_text(task))
+        return (
+            has_state and _matches(task, wanted, version) and (has_text is None or has_text(task))
+        )
 
     return is_match
 
 
-def _matches(task: TaskRecord, wanted: TaskFilter) -> bool:
+def _matches(task: TaskRecord, wanted: TaskFilter, version: int) -> bool:
     at_ms = task.finished_at_ms or task.enqueued_at_ms
     return (
         (wanted.queue is None or task.queue == wanted.queue)
@@ -176,7 +182,7 @@ def _matches(task: TaskRecord, wanted: TaskFilter) -> bool:
         and task.enqueued_at_ms >= wanted.enqueued_after_ms
         and wanted.since_ms <= at_ms <= (wanted.until_ms or at_ms)
         and (wanted.is_waiting is None or is_waiting(task) == wanted.is_waiting)
-        and (wanted.signal is None or _waits_for_signal(task, wanted.signal))
+        and (wanted.signal is None or _waits_for_signal(task, wanted.signal, version))
         and _has_keys(task, wanted)
         and (
             wanted.error_contains is None
@@ -185,7 +191,9 @@ def _matches(task: TaskRecord, wanted: TaskFilter) -> bool:
     )
 
 
-def _waits_for_signal(task: TaskRecord, name: str) -> bool:
+def _waits_for_signal(task: TaskRecord, name: str, version: int) -> bool:
+    if name == RELEASE_SIGNAL and version >= ENTRY_VERSION_WITH_DEPLOYMENTS and needed_code(task):
+        return True
     wait = None if task.durable is None else task.durable.wait
     return wait is not None and name in wait.signals and is_waiting(task)
 

@@ -30,8 +30,9 @@ def as_stored(durable: Durable) -> Durable:
     steps, wait, *rest = structs.astuple(durable)
     if wait is not None and wait.value_types is None:
         wait = structs.astuple(wait)[:-1]
-    end = None if durable.open_waits else -1 if durable.lifecycle else -2
-    return cast(Durable, (steps, wait, *rest[:end]))
+    while rest[-1] in (None, ()):  # The last field of the earlier formats is a bool.
+        rest.pop()
+    return cast(Durable, (steps, wait, *rest))
 
 
 def durable_row(durable: Durable) -> DurableRow:

@@ -22,6 +22,12 @@ def is_waiting(task: TaskRecord) -> bool:
     return has_wait and task.state is SCHEDULED and not (task.failures or task.crashes)
 
 
+def needed_code(task: TaskRecord) -> str:
+    """Return the newer code that a task waits for. Such a task may also be `retrying`."""
+    wait = None if task.durable is None else task.durable.wait
+    return wait.needed_code if wait is not None and task.state is SCHEDULED else ""
+
+
 def wait_of(task: TaskRecord) -> TaskWait | None:
     if task.durable is None or (wait := task.durable.wait) is None or not is_waiting(task):
         return None

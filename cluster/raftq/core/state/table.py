@@ -38,7 +38,7 @@ from raftq.core.state.state_hash import FIRST, MASK, PRIME, fold_move
 from raftq.core.state.stored_responses import LeaseRequests, StoredResponses
 from raftq.core.state.unique_keys import UniqueKeys
 from raftq.core.state.values import Values
-from raftq.core.tasks.durable import DurableTasks
+from raftq.core.tasks.durable import DurableTasks, Overtaking
 from raftq.core.tasks.outcomes import EvictedIds, KeptOutcomes
 from raftq.core.tasks.payloads import Payloads
 from raftq.core.tasks.task import (
@@ -67,6 +67,7 @@ from raftq.protocol.options import Quota
 from raftq.protocol.steps import RecordedStep
 from raftq.protocol.versions import (
     ENTRY_VERSION_6,
+    ENTRY_VERSION_WITH_DEPLOYMENTS,
     ENTRY_VERSION_WITH_IDEMPOTENCY,
     ENTRY_VERSIONS_READABLE,
 )
@@ -347,13 +348,18 @@ class Table:
         self.note(state, task.queue, [task.id], [task.label])
         return queue
 
-    def add_step(self, task: TaskRecord, step: RecordedStep) -> None:
+    def add_step(
+        self, task: TaskRecord, step: RecordedStep, event: Overtaking | None = None
+    ) -> None:
         """Record a step. The caller counts the change in `durable.size_bytes`."""
         assert task.durable is not None
         task.durable.add_step(step)
         self.mix(task.sequence, crc32c(f"{step.kind} {step.name}".encode()), crc32c(step.value))
         if step.position or step.note:
             self.mix(step.position, crc32c(step.note))
+        if event and event.signals_before and self.entry_version >= ENTRY_VERSION_WITH_DEPLOYMENTS:
+            task.durable.overtaking = event
+            self.mix(event.signals_before)
 
     def put_scheduled(self, task: TaskRecord) -> None:
         self.change(task, SCHEDULED)

@@ -82,6 +82,15 @@ class StartedWait(Struct, array_like=True, gc=False):
         return size_bytes
 
 
+class Overtaking(Struct, array_like=True, frozen=True, gc=False):
+    """The event that ended a wait although older signals, which it did not list, were unread."""
+
+    signals_before: int
+    at_ms: int = 0
+    index: int = 0
+    """When the event arrived, if it is a signal."""
+
+
 class Durable(Struct, array_like=True, gc=False, eq=False):
     """The durable state of one task. Tuples keep a sleeping task small."""
 
@@ -117,6 +126,8 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
     """Whether the next lease continues after a wait, so that it spends no rate token."""
     lifecycle: Lifecycle | None = None
     open_waits: tuple[StartedWait, ...] = ()
+    overtaking: Overtaking | None = None
+    """It describes the last of `steps`, whose outcome a `WidenWait` may then replace."""
 
     def awaited(self) -> list[tuple[StartedWait, OpenWait]]:
         """Return the waits whose union is `wait`. The list is empty for an ordinary wait."""
@@ -185,8 +196,16 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
         if (request := self.cancellation) is not None and at < request.signals_before:
             request.signals_before -= 1
 
+    def restore_signal(self, at: int, signal: UnreadSignal) -> None:
+        """Undo `take_signal`. No wait receives a signal that follows an undelivered request."""
+        self.signals = (*self.signals[:at], signal, *self.signals[at:])
+        request = self.cancellation
+        if request is not None and (at < request.signals_before or not request.is_delivered):
+            request.signals_before += 1
+
     def add_step(self, step: RecordedStep) -> None:
         self.steps += (step,)
+        self.overtaking = None
         self.step_bytes += bytes_of(step)
         self.note_bytes += len(step.note)
         if self.open_waits:
@@ -195,6 +214,7 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
     def keep_steps(self, steps: Iterable[RecordedStep]) -> None:
         self.note_bytes -= sum([len(each.note) for each in self.steps])
         before, self.steps = self.steps, tuple(steps)
+        self.overtaking = None
         if (request := self.cancellation) and any(each.is_cancel_request for each in before):
             request.is_delivered = any(each.is_cancel_request for each in self.steps)
         self.step_bytes = sum(map(bytes_of, self.steps))

@@ -146,11 +146,12 @@ async def _listen_while_sleeping(cluster: SimCluster, context: ClientContext) ->
             await send()
             token = (await lease_one(context, queue)).token
         await send()
+    await client.widen_wait(token, "c", ["start"])
     await client.suspend_many([WaitItem(token, "sleep", 600_000)])
     await start()
     listed = await client.steps(task.id)
-    cluster.expect([x.name for x in listed.signals] == ["start"], "signal-key", str(listed))
-    cluster.expect([x.value for x in listed.steps] == [b"a", b"b", b"c"], "signal-key", str(listed))
+    cluster.expect([x.value for x in listed.signals] == [b"c"], "signal-key", str(listed))
+    cluster.expect([x.value for x in listed.steps] == [b"a", b"b", b""], "signal-key", str(listed))
     is_kept = 0 < (listed.wait_until_ms or 0) <= listed.steps[0].at_ms + 600_000
     cluster.expect(is_kept, "timer-restarted", str(listed))
     await client.cancel(task.id)

@@ -117,7 +117,7 @@ class _ScopeCheck:
                 return structs.replace(call, items=[self._item(item) for item in call.items])
             case commands.Cancel() | commands.Confirm():
                 return structs.replace(call, ids=[self._task(id) for id in call.ids])
-            case commands.Checkpoint() | commands.RecordFailures() | commands.EndWait():
+            case _ if isinstance(call, commands.StepCommand):
                 scoped: Call = self._item(call)
                 return scoped
             case FeedsCall():
