@@ -2,12 +2,12 @@
 
 import sys
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from hashlib import blake2b
-from typing import Any, Final, cast
+from typing import Any, Final, TypeAlias, cast
 from uuid import UUID
 
 import msgspec
@@ -16,6 +16,9 @@ from msgspec import Raw
 from raftq.app.durable.notes import Note
 
 _DIGEST_BYTES: Final = 8
+_CALL_BYTES: Final = 5
+"""Each half of a digest in `Note.child_calls`. The note of the largest group then has 28 kB."""
+_Jobs: TypeAlias = Sequence[Sequence[Raw]]
 _encode: Final = msgspec.msgpack.Encoder().encode
 _outline_decoder: Final = msgspec.msgpack.Decoder(tuple[str, str, Any, list[tuple[Any, Raw]]])
 _SCALARS: Final = frozenset(
@@ -60,6 +63,12 @@ def of_job(outlines: Sequence[Raw]) -> bytes:
     return of_outlines(outlines) + _unordered_digest(outlines)
 
 
+def of_calls(jobs: _Jobs) -> bytes:
+    """Return `Note.child_calls`, which is a shorter `of_job` for each job."""
+    halves = of_outlines, _unordered_digest
+    return b"".join([half(outlines)[:_CALL_BYTES] for outlines in jobs for half in halves])
+
+
 def of_outlines(outlines: Sequence[Raw | Sequence[Raw]]) -> bytes:
     return _digest(_encode(outlines))
 
@@ -88,31 +97,39 @@ def _sorted_encoding(value: object) -> bytes:
     return _encode(value)
 
 
-def pair_jobs(planned: Sequence[Sequence[Raw]], note: Note) -> tuple[Sequence[int], bool]:
-    """Return the index of the recorded job for each planned one, and whether all of them match.
-
-    Jobs without a match are paired in order. If the counts differ, the recorded order is kept.
-    """
-    recorded = note.children or ()
+def pair_jobs(planned: _Jobs, note: Note) -> tuple[Sequence[int], bool]:
+    """Return the index of the recorded job for each planned one, and whether all match exactly."""
     if note.all_children == of_outlines(planned):
-        return range(len(recorded)), True
-    if len(planned) != len(recorded):
-        return range(len(recorded)), False
+        return range(len(planned)), True
+    pairs = find_jobs(planned, (), note)
+    is_match = len(pairs) == len(planned) == len(note.children or ())
+    return [pairs[at] for at in sorted(pairs)], is_match
+
+
+def find_jobs(planned: _Jobs, calls: _Jobs, note: Note) -> dict[int, int]:
+    """Map the index of each job that matches a recorded one, by either outline, to that one's.
+
+    The calls come first, because a changed declaration can make one member exactly what another
+    one was, for example by moving it to the queue that the other one specifies.
+    """
     pairs: dict[int, int] = {}
+    exact = b"".join(note.children or ())
+    forms = (calls, note.child_calls, _CALL_BYTES), (planned, exact, _DIGEST_BYTES)
+    for half, digest in enumerate([of_outlines, _unordered_digest]):
+        for jobs, stored, size in forms:
+            free: defaultdict[bytes, deque[int]] = defaultdict(deque)
+            taken = set(pairs.values())
+            for index, start in enumerate(range(half * size, len(stored), 2 * size)):
+                if jobs and index not in taken:
+                    free[stored[start : start + size]].append(index)
+            for at, outlines in enumerate(jobs):
+                if at not in pairs and (indexes := free[digest(outlines)[:size]]):
+                    pairs[at] = indexes.popleft()
+    return pairs
 
-    def pair(part: slice, digest_at: Callable[[int], bytes]) -> bool:
-        free: defaultdict[bytes, deque[int]] = defaultdict(deque)
-        for index in sorted(set(range(len(recorded))) - set(pairs.values())):
-            free[recorded[index][part]].append(index)
-        for at in range(len(planned)):
-            if at not in pairs and (indexes := free[digest_at(at)]):
-                pairs[at] = indexes.popleft()
-        return len(pairs) == len(planned)
 
-    pair(slice(_DIGEST_BYTES), lambda at: of_outlines(planned[at]))
-    is_match = pair(slice(_DIGEST_BYTES, None), lambda at: _unordered_digest(planned[at]))
-    pair(slice(0), lambda _: b"")
-    return [pairs[at] for at in range(len(planned))], is_match
+def task_names(outlines: Sequence[Raw]) -> tuple[str, ...]:
+    return tuple(_outline_decoder.decode(outline)[0] for outline in outlines)
 
 
 def _digest(data: bytes) -> bytes:

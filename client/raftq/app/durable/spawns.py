@@ -22,6 +22,7 @@ from raftq.protocol.steps import RecordedStep, StepKind
 
 J = TypeVar("J")
 W = TypeVar("W")
+_Outlines = list[list[msgspec.Raw]]
 _NO_ID: Final = UUID(int=0)
 
 
@@ -51,8 +52,10 @@ async def spawn(
     plan: DraftBatch[Any] = DraftBatch([], lambda _: ()) if match else make_plan(work)
     jobs: list[Job[Any]] = plan.outcome() if is_group or match else [plan.outcome()]
     _check_plan(name, plan, jobs)
-    outlines = {draft.id: draft._outline() for draft in plan.drafts}
-    children = [[outlines[id_] for id_ in job._flow_ids or [job.id]] for job in jobs]
+    drafts = {draft.id: draft for draft in plan.drafts}
+    members = [[drafts[id_] for id_ in job._flow_ids or [job.id]] for job in jobs]
+    children = [[draft._outline() for draft in member] for member in members]
+    calls = [[draft._call_outline() for draft in member] for member in members]
 
     async def perform(step: DurableOperation) -> RecordedStep:
         """Record, for each job, its id and those of its workflow."""
@@ -62,13 +65,15 @@ async def spawn(
         return await journal.recorder.record_value(driver, step, msgspec.msgpack.encode(ids))
 
     note = Note(
-        children=[*map(digests.of_job, children)], all_children=digests.of_outlines(children)
+        children=[*map(digests.of_job, children)],
+        all_children=digests.of_outlines(children),
+        child_calls=digests.of_calls(calls),
     )
     step = rules.returned(
         await rules.operate(journal, driver, name, (StepKind.VALUE,), note, perform)
     )
     recorded = _recorded_ids(step, is_group=is_group)
-    jobs, indexes = match or (jobs, _match_children(journal, step, children, len(recorded)))
+    jobs, indexes = match or (jobs, _match_children(journal, step, children, calls, is_group))
     # These jobs have other ids in a replay, and only supply the types of the results.
     models = chain(jobs, repeat(jobs[-1] if jobs else journal.attempt.app.job(_NO_ID)))
     started = [
@@ -103,16 +108,40 @@ def _match_record(
 
 
 def _match_children(
-    journal: StepJournal, step: RecordedStep, planned: list[list[msgspec.Raw]], count: int
+    journal: StepJournal, step: RecordedStep, planned: _Outlines, calls: _Outlines, is_group: bool
 ) -> Sequence[int]:
-    """Return the recorded job for each planned one. A set has another order in every process."""
+    """Return the recorded job for each planned one. A set has another order in every process.
+
+    A task that continues despite a difference gets all recorded jobs, and those without a match
+    fill the remaining places in order.
+    """
     note = notes.decode(step.note)
     if note.children is None:
-        return range(count)
+        return range(len(decode_ids(step.value)))
     indexes, is_match = digests.pair_jobs(planned, note)
-    if not is_match and note.version == journal.attempt.version:
-        journal.state.diverge(f"step {step.name!r} was recorded with other child tasks")
-    return indexes
+    if is_match:
+        return indexes
+    count = len(note.children)
+    pairs = digests.find_jobs(planned[:count], calls[:count], note)
+    if not len(pairs) == len(planned) == count:
+        # Without `child_calls`, only a higher version can declare that a change is compatible.
+        may_be_same = len(planned) == count and not note.child_calls and _is_uniform(planned, pairs)
+        if note.version == journal.attempt.version:
+            journal.state.diverge(f"step {step.name!r} was recorded with other child tasks")
+        elif is_group and journal.attempt.is_strict and not may_be_same:
+            journal.state.diverge(
+                f"step {step.name!r} was recorded for a group with other members, so children "
+                "would get each other's results"
+            )
+    others = iter(sorted(set(range(count)) - set(pairs.values())))
+    return [pairs[at] if at in pairs else next(others) for at in range(count)]
+
+
+def _is_uniform(planned: _Outlines, pairs: dict[int, int]) -> bool:
+    """Return whether no member has moved, and all or none of the calls of each task differ."""
+    names = [*map(digests.task_names, planned)]
+    changed = {name for at, name in enumerate(names) if at not in pairs}
+    return all(at == index and names[at] not in changed for at, index in pairs.items())
 
 
 def _check_plan(name: str, plan: DraftBatch[Any], jobs: Sequence[object]) -> None:

@@ -146,7 +146,7 @@ def _marked_fields(slot: Slot, kind: Any, value: Any, dumped: Any, form: ModelFo
     for field, below in slot.fields(kind):
         if field.key not in dumped:
             continue
-        entries[field.key] = _marked(below, _part(value, field.name), dumped[field.key], form)
+        entries[field.key] = _marked(below, field_of(value, field.name), dumped[field.key], form)
         is_unset = given is not None and field.name not in given
         if form.has_validation_keys and field.is_renamed:
             moved.append((field, entries.pop(field.key), is_unset))
@@ -362,7 +362,7 @@ def _restore_unset(slot: Slot, value: Any, node: Any) -> None:
         for field, below, _, part, is_unset in _locate(slot.fields(kind), node):
             if is_unset and is_pydantic_model(value.__class__):
                 value.model_fields_set.discard(field.name)
-            _restore_unset(below, _part(value, field.name), part)
+            _restore_unset(below, field_of(value, field.name), part)
         for key, extra in _extras(value).items():
             _restore_unset(_OPEN, extra, node.get(key))
     else:
@@ -398,7 +398,7 @@ def _extras(record: object) -> dict[str, object]:
     return getattr(record, "__pydantic_extra__", None) or {}
 
 
-def _part(record: Any, name: str) -> object:
+def field_of(record: Any, name: str) -> object:
     if isinstance(record, dict):
         return cast("dict[str, object]", record).get(name)
     # Reading a deprecated field as an attribute would warn.

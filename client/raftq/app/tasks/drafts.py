@@ -29,7 +29,8 @@ R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 _NO_HOOKS: Final = nullcontext()
 _placing: Final = threading.RLock()
-keys_of: Final = attrgetter("unique_key", "order_key", "limit_key", "fair_key")
+KEYS: Final = ("unique_key", "order_key", "limit_key", "fair_key")
+keys_of: Final = attrgetter(*KEYS)
 
 
 class DraftSender(Protocol):
@@ -67,6 +68,8 @@ class Draft(Generic[R_co]):
     """Whether it is a spread task that starts so late that it should wait in the home group."""
     _callback: "Draft[Any] | None" = None
     """For the internal task of `on_failure`, the call that it carries with a random id."""
+    _outline_call: Callable[[NewTask], Raw]
+    """The method of that name of the task, with its options, that made this draft."""
 
     def __init__(
         self,
@@ -196,6 +199,14 @@ class Draft(Generic[R_co]):
         options = self._new_task.options
         arguments = [*enumerate(call.args), *sorted(call.kwargs.items())]
         return Raw(msgpack.encode((call.name, self.queue, options and keys_of(options), arguments)))
+
+    def _call_outline(self) -> Raw:
+        """Like `_outline`, but without what the declarations of the task and its types add."""
+        draft = self._callback or self
+        try:
+            return draft._outline_call(draft._new_task)
+        except Exception:  # An argument has no such form, so only the exact call matches.
+            return self._outline()
 
     def _plan(self) -> "DraftBatch[Job[R_co]]":
         return DraftBatch([self], lambda made: self._job(made.get(self._new_task.id)))

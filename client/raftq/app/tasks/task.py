@@ -30,13 +30,14 @@ from raftq.app.errors.own_packages import add_package_of
 from raftq.app.jobs.connections import shorten_traceback
 from raftq.app.jobs.job import Job
 from raftq.app.serialization import envelope
+from raftq.app.serialization.given_fields import without_defaults
 from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
 from raftq.app.tasks.arguments import Arguments
 from raftq.app.tasks.batch_item import BatchItem
 from raftq.app.tasks.debounce import Debouncing, default_key
 from raftq.app.tasks.decorated_arguments import arguments_of
-from raftq.app.tasks.drafts import Draft, DraftBatch, around_sending, keys_of
+from raftq.app.tasks.drafts import KEYS, Draft, DraftBatch, around_sending, keys_of
 from raftq.app.tasks.enqueue_hooks import Outgoing
 from raftq.app.tasks.flows import FlowProducer, Signature, not_a_workflow
 from raftq.app.tasks.functions import check_function, check_not_method, without_staticmethod
@@ -291,7 +292,19 @@ class Enqueueable(Generic[P, R]):
         )
         if policy.debouncing is not None:
             new = self._debounced(new, policy.debouncing, args, kwargs, chained)
-        return Draft(app, policy.queue, new, task._decode_result, given is None)
+        draft = Draft(app, policy.queue, new, task._decode_result, given is None)
+        draft._outline_call = self._outline_call
+        return draft
+
+    def _outline_call(self, new: NewTask) -> Raw:
+        """Encode what the caller chose. Digests of this are stored, so it must not change."""
+        task, overrides = self._task, self._overrides
+        args, kwargs = task._decode_arguments(new.payload)
+        keys = {key: getattr(new.options, key, None) for key in KEYS if key in overrides}
+        places = [*enumerate(args), *sorted(kwargs.items())]
+        given = [(at, without_defaults(value, task.serializer.encode)) for at, value in places]
+        name = f"{task._module}.{task.name}"
+        return Raw(msgpack.encode((name, overrides.get("queue", ""), keys, given)))
 
     def _outline(
         self, args: Sequence[object], kwargs: Mapping[str, object], chained: Chained | None

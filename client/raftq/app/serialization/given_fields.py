@@ -1,0 +1,65 @@
+"""A form of a value that stays the same when one of its classes gains an optional field."""
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from decimal import Decimal
+from functools import lru_cache
+from typing import Any
+
+import msgspec
+
+from raftq.app.serialization.pydantic_models import field_of
+from raftq.app.serialization.records import (
+    CLASSES_CACHED_MAX,
+    is_named_tuple,
+    is_record,
+    stored_fields,
+)
+from raftq.app.serialization.round_trip import KEPT, MISSING
+from raftq.app.serialization.slots import COLLECTIONS
+
+
+def without_defaults(value: Any, encode: Callable[[object], bytes]) -> object:
+    """Replace each record in a value with its class name and the fields that are not defaults."""
+    kind = value.__class__
+    if kind in KEPT or kind is Decimal:  # A number equals a default of another numeric type.
+        return value
+    if issubclass(kind, COLLECTIONS) and not is_named_tuple(kind):
+        return [without_defaults(item, encode) for item in value]
+    if issubclass(kind, Mapping):
+        return {encode(key): without_defaults(item, encode) for key, item in value.items()}
+    if is_record(kind):
+        defaults, given = _defaults(kind, encode), getattr(value, "__pydantic_fields_set__", ())
+        names = [*defaults, *(getattr(value, "__pydantic_extra__", None) or ())]
+        fields = {name: without_defaults(field_of(value, name), encode) for name in names}
+        kept = [name for name in names if name in given or fields[name] != defaults.get(name)]
+        return kind.__name__, {name: fields[name] for name in kept}
+    try:
+        return encode(value)
+    except TypeError:  # Only the pydantic model around it can store a value such as a URL.
+        if kind(str(value)) != value:
+            raise
+        return str(value)
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def _defaults(kind: Any, encode: Callable[[object], bytes]) -> dict[str, object]:
+    """Return each field's default in that form, or MISSING. A factory runs only once."""
+    defaults = dict.fromkeys([field.name for field in stored_fields(kind)], MISSING)
+    for name in defaults:
+        with suppress(Exception):  # The field is required, or its factory needs arguments.
+            defaults[name] = without_defaults(_default(kind, name), encode)
+    return defaults
+
+
+def _default(kind: Any, name: str) -> object:
+    if is_named_tuple(kind):
+        return kind._field_defaults[name]
+    if hasattr(kind, "__attrs_attrs__"):
+        default = getattr(kind.__attrs_attrs__, name).default
+        return default.factory() if hasattr(default, "takes_self") else default
+    fields: Any = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", None)
+    if msgspec.Struct in kind.__mro__:
+        fields = {field.name: field for field in msgspec.structs.fields(kind)}
+    field = (fields or kind.__dataclass_fields__)[name]
+    return field.default_factory() if callable(field.default_factory) else field.default
