@@ -165,9 +165,9 @@ class Declarations:
             'declined'
 
         Args:
-            version: Raise this number when you remove or rename steps, or change their arguments,
-                while tasks are in progress. Steps that another version recorded are still found
-                by name, but are not checked. Defaults to 1.
+            version: Raising this number applies inserted, removed and reordered steps to the tasks
+                in progress too, whose records are then found by name and mostly unchecked. Prefer
+                `Context.patched`, and `formerly` in `Context.options`. Defaults to 1.
             options: The options of `App.task`.
 
         Raises:

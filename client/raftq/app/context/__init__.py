@@ -339,8 +339,9 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         timeout: Duration | None = None,
         retry_for: Exceptions | None = None,
         fail_on: Exceptions = (),
+        formerly: str | None = None,
     ) -> StepOptions:
-        """Return an object whose `step` and `astep` have retries or a time limit of their own.
+        """Return an object whose `step` and `astep` have retries, a time limit or a former name.
 
         The cluster counts the tries, and a backoff suspends the task like a sleep. The task
         receives only the last exception. If it lets that one escape, it is dead immediately.
@@ -369,14 +370,47 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
                 then runs in a thread of its own. Unlimited by default.
             retry_for: Try again only after these exceptions. Defaults to all exceptions.
             fail_on: Never try again after these exceptions, nor after `DoNotRetry`.
+            formerly: The first name of a renamed step, whose record and idempotency key it keeps.
+                Workers that still use that name find the step's record too.
 
         Raises:
             InvalidStep: A value is invalid, or an option about retries lacks `max_attempts`.
         """
         with Boundary(self._journal):
             journal, default = self._journal, self._app.backoff
-            policy = StepPolicy.of(max_attempts, backoff, timeout, retry_for, fail_on, default)
+            name = "" if formerly is None else journal.attempt.checked_name(formerly)
+            policy = StepPolicy.of(
+                max_attempts, backoff, timeout, retry_for, fail_on, default, name
+            )
             return StepOptions(journal, policy)
+
+    def patched(self, name: str) -> bool:
+        """Declare a change of the code: return False if older code has already passed this point.
+
+        A task gets the same answer for a name wherever it asks, until `again` starts a new round.
+        Delete the `if` once `raftq replay` finds no task that takes the old branch. This call
+        never blocks, so an `async def` uses it too.
+
+        Example:
+            >>> @app.durable
+            ... def gross(price: int) -> int:
+            ...     run = current()
+            ...     if run.patched("postage"):
+            ...         price = run.step("postage", add, price, 5)
+            ...     return run.step("tax", add, price, 7)
+            >>> _ = gross.enqueue(100)
+            >>> testing.run_one().result
+            112
+
+        Args:
+            name: A name for the change, of up to 100 characters, that no earlier one has had.
+
+        Raises:
+            InvalidStep: It is called inside a step, or the task is not an `@app.durable`.
+        """
+        with Boundary(journal := self._journal):
+            journal.state.check_is_open()
+            return journal.patches.answer(name, has_open_operations=bool(journal.calls.open))
 
     @property
     def idempotency_key(self) -> str:

@@ -25,6 +25,7 @@ class LeasedRun(Protocol):
 
     task_id: bytes
     token: int
+    attempt: int
     _keeps_failures: bool
     _keeps_feeds: bool
     _combines_waits: bool
@@ -41,6 +42,7 @@ class DurableAttempt:
         self.secrets: Final = secrets
         self.task_id: Final = UUID(bytes=run.task_id)
         self.token: Final = run.token
+        self.number: Final = run.attempt
         self.keeps_failures: Final = run._keeps_failures
         self.keeps_feeds: Final = run._keeps_feeds
         self.combines_waits: Final = run._combines_waits

@@ -27,6 +27,9 @@ class Calls:
         self._transactions: Final[dict[DurableOperation, int]] = {}
         """The open async operations that have `settle`, with the count of their asyncio task's
         cancellations at the call."""
+        self._keys: Final[dict[str, str]] = {}
+        """The name of each step, by the name from which its idempotency key is derived."""
+        self.has_started_any = False
         self.open: Final[dict[DurableOperation, None]] = {}
         self.last_step: RecordedStep | None = None
         """The step that the task received last, unless another operation has begun since."""
@@ -43,6 +46,13 @@ class Calls:
         if operation is not None:
             self.open[operation] = None
 
+    def claim_key(self, name: str, first_name: str) -> None:
+        if (other := self._keys.setdefault(first_name, name)) != name:
+            raise InvalidStep(
+                f"the steps {other!r} and {name!r} would share the record and the idempotency key "
+                f"of {first_name!r}; a former name belongs to one step, and cannot be used again"
+            )
+
     def is_claimed(self, name: str) -> bool:
         return name in self._claims
 
@@ -58,6 +68,7 @@ class Calls:
 
     def begin(self, operation: DurableOperation) -> None:
         self.last_step, operation.began_at = None, time.monotonic()
+        self.has_started_any = True
 
     def close(self, operation: DurableOperation, outcome: object) -> None:
         """End a call. Unless it has returned a value, the task may call the same name again."""

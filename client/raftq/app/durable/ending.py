@@ -4,7 +4,7 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
-from raftq.app.durable import escapes, rules
+from raftq.app.durable import escapes, newer_records, older_records, rules
 from raftq.app.durable.drivers import StepDriver
 from raftq.app.durable.failures import FailureState
 from raftq.app.durable.journal import DurableRun, StepJournal
@@ -45,6 +45,11 @@ async def end_run(run: DurableRun, error: BaseException | None) -> bool:
                 state.request_stop(Stop("the task is cancelled", CancelledItem(run.token)))
             elif stop := stop_for_upgrade(error):
                 state.request_stop(stop)
+        if journal.replay.late_names:
+            has_returned = error is None and state.stop is None
+            older_records.warn_if_replaced(journal, has_returned=has_returned)
+        if journal.attempt.is_strict and state.stop is None and not _is_interrupt(error):
+            newer_records.stop_if_unreproduced(journal, error)
         if not (journal.attempt.is_unwanted or (state.stop and state.stop.is_abandoned)):
             await _record_escapes(run, journal, driver, error)
     except Suspended:
@@ -138,6 +143,8 @@ def _absorbs(journal: StepJournal, error: BaseException | None) -> bool:
     assert journal.state.stop is not None
     if _is_interrupt(error):
         return False
+    if journal.state.has_reached(Milestone.LEFT_TO_NEWER_CODE):
+        return True
     is_suspended = error is not None and all(isinstance(leaf, Suspended) for leaf in leaves(error))
     is_swallowed = journal.state.has_reached(Milestone.CALLER_UNWOUND) and not is_suspended
     if isinstance(journal.state.stop.suspension, SuspendItem) and is_swallowed:

@@ -1,6 +1,7 @@
 """The parts of a run of a durable task. Each part owns its state, and `rules.py` combines them."""
 
 import asyncio
+from collections.abc import Callable
 from typing import Final, Protocol
 from uuid import uuid5
 
@@ -12,6 +13,7 @@ from raftq.app.durable.drivers import AsyncDriver, BlockingDriver, StepDriver
 from raftq.app.durable.failures import Failures
 from raftq.app.durable.feed import RunFeed
 from raftq.app.durable.operation import DurableOperation
+from raftq.app.durable.patches import Patches
 from raftq.app.durable.recorder import StepRecorder
 from raftq.app.durable.replay import Replay
 from raftq.app.durable.signals import Signals
@@ -47,6 +49,9 @@ class StepJournal:
         self.recorder: Final = StepRecorder(attempt, self.state, self.failures, self.feed)
         self.signals: Final = Signals(attempt, self.recorder)
         self.replay = Replay(StepList(attempt.task_id.bytes), 0)
+        self.patches = Patches(attempt, self.recorder, self.replay)
+        self.observer: Callable[[DurableOperation], None] | None = None
+        """For `raftq replay`. It is called before an operation begins or returns its record."""
         self.blocking: Final = BlockingDriver(attempt.app._access, attempt.control)
         self._async_drivers: Final[dict[asyncio.AbstractEventLoop, AsyncDriver]] = {}
 
@@ -60,6 +65,8 @@ class StepJournal:
         if run.has_steps:
             recorded = await self.recorder.read(self.callers_driver())
             self.replay = Replay(recorded, version)
+            self.patches = Patches(self.attempt, self.recorder, self.replay)
+            version = self.replay.version
             self.recorder.continue_after(self.replay.last_position)
             self.failures.load(recorded.failures)
             self.signals.load(recorded.signals, self.replay)
@@ -83,4 +90,5 @@ class StepJournal:
         return driver
 
     def idempotency_key(self, step: DurableOperation) -> str:
-        return str(uuid5(self.attempt.task_id, f"{self.replay.restarts}:{step.name}"))
+        name = step.note.formerly or step.name
+        return str(uuid5(self.attempt.task_id, f"{self.replay.restarts}:{name}"))

@@ -14,6 +14,13 @@ class Malformed(Enum):
     SKIPPED = 2
 
 
+class Inversion(Enum):
+    """The state of a patch whose usual answer did not reproduce the records; see `patches.py`."""
+
+    ACTIVE = 1
+    FAILED = 2
+
+
 class LateCall(Struct, array_like=True, gc=False):
     """A call that followed a timer or I/O, with the fields of its note."""
 
@@ -49,6 +56,23 @@ class Note(Struct, omit_defaults=True, gc=False):
     call: int = field(default=0, name="n")
     """The number of the call among the task's operations, which relates it to the feed. It is 0
     inside another step, and if the call preceded that of an earlier record."""
+
+    function: int = field(default=0, name="u")
+    """For a step of a strict task, the digest of its function's name."""
+    formerly: str = field(default="", name="o")
+    """The step's first name, from which its idempotency key is derived."""
+    signals: list[str] | None = field(default=None, name="s")
+    """The signals of a wait that can have any, unless its name lists them."""
+    is_late: bool = field(default=False, name="d")
+    """Whether a lower version had already passed the point at which it began."""
+    ignored: tuple[str, ...] = field(default=(), name="i")
+    """The task's patches that the calling code lacked."""
+    declined: tuple[str, ...] = field(default=(), name="D")
+    """The patches that had returned False."""
+    before: str = field(default="", name="w")
+    """For the marker of a patch, the operation that was called next."""
+    inversion: Inversion | None = field(default=None, name="q")
+    is_release: bool = field(default=False, name="z")
 
     exception: bytes = field(default=b"", name="e")
     is_try: bool = field(default=False, name="r")

@@ -1,4 +1,4 @@
-"""The retries and the time limit of a step, which `run.options(…)` specifies."""
+"""The retries, the time limit and the former name of a step, which `run.options(…)` specifies."""
 
 from dataclasses import dataclass
 from typing import Final
@@ -21,6 +21,7 @@ class StepPolicy:
     backoff: Backoff | None = None
     timeout_seconds: float | None = None
     retrying: RetryRules = ALWAYS
+    formerly: str = ""
 
     @classmethod
     def of(
@@ -31,6 +32,7 @@ class StepPolicy:
         retry_for: Exceptions | None,
         fail_on: Exceptions,
         default_backoff: Backoff | None,
+        formerly: str,
     ) -> "StepPolicy":
         """Validate the options, or raise InvalidStep."""
         if max_attempts is None and (backoff is not None or retry_for is not None or fail_on):
@@ -48,6 +50,7 @@ class StepPolicy:
                 default_backoff if backoff is None else backoff_of(backoff),
                 None if timeout is None else read_option("timeout", timeout, _seconds),
                 RetryRules.of(retry_for, fail_on),
+                formerly,
             )
         except InvalidRequest as error:
             raise InvalidStep(error.message) from None

@@ -13,7 +13,7 @@ from raftq.app.durable.failures import Failures, StepFailure
 from raftq.app.durable.feed import RunFeed
 from raftq.app.durable.notes import Note
 from raftq.app.durable.operation import DurableOperation
-from raftq.app.durable.state import RunState
+from raftq.app.durable.state import LEFT_BECAUSE, RunState
 from raftq.app.errors import InvalidStep
 from raftq.app.tasks.drafts import in_parts
 from raftq.client.async_client import AsyncClient
@@ -50,6 +50,8 @@ class StepRecorder:
         self._dies_after_step = False
         self._positions = count(1)
         self._unsent: Final[list[FailedStep]] = []
+        self._markers: Final[dict[str, tuple[int, DurableOperation]]] = {}
+        """The unsent markers of patches, with their positions and the operations after them."""
         self._reported_divergence = ""
 
     async def read(self, driver: StepDriver) -> StepList:
@@ -91,13 +93,15 @@ class StepRecorder:
 
     @property
     def has_unsent(self) -> bool:
-        return bool(self._unsent) or self._new_divergence is not None
+        return bool(self._unsent or self._markers) or self._new_divergence is not None
 
     @property
     def _new_divergence(self) -> str | None:
         """A lost order does not replace a divergence, which may be its cause."""
-        text = self._state.divergence or self._reported_divergence or self._state.lost_order
-        return None if text == self._reported_divergence else text
+        reported = self._reported_divergence
+        kept = "" if reported.startswith(LEFT_BECAUSE) else reported
+        text = self._state.divergence or kept or self._state.lost_order or ""
+        return None if text == reported else text
 
     async def require_steps(self, driver: StepDriver) -> None:
         """Find out before a step runs whether old nodes have steps, which no lease shows."""
@@ -173,6 +177,40 @@ class StepRecorder:
         self.step_count, self.has_new_steps = self.step_count + 1, True
         return await self.decoded(driver, step)
 
+    async def widen_wait(self, driver: StepDriver, name: str, signals: list[str]) -> RecordedStep:
+        token, what = self._attempt.token, f"step {name!r}"
+        step = await self._send(driver, what, lambda x: x.widen_wait(token, name, signals))
+        return await self.decoded(driver, step)
+
+    def add_marker(self, name: str, operation: DurableOperation) -> None:
+        """Let the next `record_failures` send the marker of a patch that precedes an operation."""
+        self._markers[name] = self.next_position(), operation
+        self.step_count += 1
+
+    async def _record_marker(self, driver: StepDriver, name: str) -> None:
+        """Record a marker atomically with the failures without which no replay may reach it."""
+        position, operation = self._markers[name]
+        call, held = operation.note, self._failures.held_before(operation)
+        note = Note(call.version, is_branch=call.is_branch, after=call.after, before=operation.name)
+        note.late_ms, now = call.late_ms, time.monotonic()
+        failures = [failure.stored for failure in held]
+        await self._send(
+            driver,
+            f"step {name!r}",
+            lambda client: client.checkpoint(
+                self._attempt.token,
+                name,
+                b"",
+                position=position,
+                note=notes.encode(note),
+                failures=failures,
+                durations=self._durations({**self._periods_of(failures), position: (now, now)}),
+            ),
+        )
+        self._failures.note_recorded(held)
+        self._markers.pop(name, None)
+        self.has_new_steps = True
+
     def forget(self, stored: FailedStep, *, has_dependents: bool) -> None:
         """Let a failed step run again. The next `record_failures` sends this."""
         note = notes.encode(Note(forgotten_at=self.next_position())) if has_dependents else b""
@@ -187,9 +225,12 @@ class StepRecorder:
         self, driver: StepDriver, held: Sequence[StepFailure], escaped_wait: str | None = None
     ) -> bool:
         """Record held failures with everything unsent, and return whether there was anything."""
+        has_markers = bool(self._markers)
+        while self._markers and not (self._state.has_failed or self._state.fatal):
+            await self._record_marker(driver, next(iter(self._markers)))
         divergence = self._new_divergence
-        if not (held or self._unsent or escaped_wait or divergence):
-            return False
+        if not (held or self._unsent or escaped_wait) and divergence is None:
+            return has_markers
         if not self._attempt.keeps_failures:
             if held:
                 advice = "upgrade the nodes; until then, a replay runs a failed step again"
@@ -212,7 +253,8 @@ class StepRecorder:
         for failure in unsent:
             if failure in self._unsent:
                 self._unsent.remove(failure)
-        self._reported_divergence = divergence or self._reported_divergence
+        if divergence is not None:
+            self._reported_divergence = divergence
         return True
 
     def _periods_of(self, failures: Sequence[FailedStep]) -> dict[int, tuple[float, float]]:

@@ -8,7 +8,7 @@ from typing import Final
 
 from raftq.app.durable import notes
 from raftq.app.durable.notes import Malformed, Note
-from raftq.protocol.steps import FailedStep, RecordedStep, StepList
+from raftq.protocol.steps import PATCH_PREFIX, FailedStep, RecordedStep, StepList
 
 
 @dataclass(slots=True, eq=False)
@@ -20,6 +20,7 @@ class StepRecord:
     is_optional: bool = False
     """Whether a correct replay may not reach it, for example because it belongs to the handler of
     a failure that has since been forgotten."""
+    is_called: bool = False
 
     @property
     def name(self) -> str:
@@ -45,7 +46,6 @@ class Replay:
     """The records of a task. A name has one for each call: its failures, and then its value."""
 
     def __init__(self, recorded: StepList, version: int) -> None:
-        self._version: Final = version
         self.restarts: Final = recorded.restarts
         self.has_pending_cancel: Final = recorded.is_cancel_requested and not any(
             step.is_cancel_request for step in recorded.steps
@@ -67,6 +67,32 @@ class Replay:
             )
             calls.append(record)
         ordered = sorted(replayed + values, key=lambda record: record.order)
+        self.records: Final = [record for record in ordered if not record.note.is_release]
+        self._released_until: Final = max(
+            [record.position for record in values if record.note.is_release], default=-1
+        )
+        self.markers: Final = {_patch_of(x): x for x in values if x.note.before}
+        self.inversions: Final = {_patch_of(x): x for x in failures if x.note.inversion}
+        """Both are by the name of the patch; see `patches.py`."""
+        self.version: Final = version or int(bool(self.markers) or self.newest_version() > 1)
+        """A lenient task is strict once newer code has declared a change."""
+        self.older: Final = [
+            record
+            for record in self.records
+            if self.version and not self._binds(record.position, record.note)
+            if not (record.is_optional or record.note.is_loose or record.note.before)
+        ]
+        """The records of a strict task that would be binding if this version had made them."""
+        self.late_names: Final = [record.name for record in ordered if record.note.is_late]
+        self._renamed: Final = {x.note.formerly: x.name for x in ordered if x.note.formerly}
+        self.tried: Final = {
+            failure.name: failure.position
+            for failure in recorded.failures
+            if not (failure.is_replayed or failure.name.startswith(PATCH_PREFIX))
+        }
+        """The steps that have failed and run again, until this run calls them."""
+        self._received: Final[dict[int, int]] = {}
+        """By the version that recorded it, the highest position that this run has received."""
         self.unreached: Final = dict.fromkeys(filter(self.is_binding, ordered))
         """The binding records whose operations this run has not called yet, in order."""
         self.received_until: Final = max([record.note.after for record in ordered], default=0)
@@ -91,7 +117,64 @@ class Replay:
     def is_binding(self, record: StepRecord) -> bool:
         """Return whether every correct replay repeats the call that made a record."""
         is_exempt = record.is_optional or record.note.is_loose or not record.position
-        return not is_exempt and record.note.version == self._version
+        return not is_exempt and self._binds(record.position, record.note)
+
+    def is_checked(self, stored: RecordedStep | FailedStep) -> bool:
+        """Return whether a call that reaches a record must be the same as the one that made it."""
+        return self._binds(stored.position, notes.decode(stored.note))
+
+    def _binds(self, position: int, note: Note) -> bool:
+        is_current = note.version >= self.version if self.version else note.version == 0
+        return is_current and position > self._released_until
+
+    def newest_version(self) -> int:
+        versions = [x.note.version for x in self.records if x.position > self._released_until]
+        return max(versions, default=0)
+
+    def is_ahead(self, record: StepRecord) -> bool:
+        """Return whether this run has neither called a record nor received a later one."""
+        received = self._received.get(record.note.version, 0)
+        return not record.is_called and record.position >= received
+
+    def has_records_ahead(self, *, has_open_operations: bool) -> bool:
+        """Return whether an earlier run has passed the point at which this one is."""
+        if self.unreached or any(map(self.is_ahead, self.older)):
+            return True
+        if has_open_operations:
+            return False  # The remaining records may be their inner steps or their handlers.
+        received = self._last_received
+        return any(not record.is_called and record.position > received for record in self.records)
+
+    def tried_ahead(self) -> set[str]:
+        return {name for name, position in self.tried.items() if position > self._last_received}
+
+    @property
+    def _last_received(self) -> int:
+        return max(self._received.values(), default=0)
+
+    def due_calls(self, *, is_branch: bool) -> Iterator[StepRecord]:
+        """Yield the unreached records that a strict task may have called at this moment."""
+        received = self._last_received
+        for record in self.unreached if self.version else ():
+            if record.note.is_branch is is_branch and not record.note.before:
+                if record.note.after <= received:
+                    yield record
+                if not is_branch:
+                    return
+
+    def skipped_names(self, has_returned: bool) -> list[str]:
+        """Return the older records that this run has passed without calling them."""
+        uncalled = [record for record in self.older if not record.is_called]
+        return [record.name for record in uncalled if has_returned or not self.is_ahead(record)]
+
+    def step_names(self, name: str, formerly: str) -> tuple[str, str]:
+        """Return the name under which this task records a step, and the step's `Note.formerly`."""
+        if not (formerly or self._renamed):
+            return name, ""
+        for known in (name, formerly, self._renamed.get(formerly or name, "")):
+            if calls := self._pending.get(known):
+                return known, calls[0].note.formerly
+        return name, formerly
 
     def has_record(self, name: str) -> bool:
         return bool(self._pending.get(name))
@@ -104,15 +187,32 @@ class Replay:
     def look_up(self, name: str) -> tuple[StepRecord | None, list[StepRecord]]:
         """Return the outcome of the next call of a name, if any, and that call's failed tries."""
         tries: list[StepRecord] = []
+        self.note_call(name)
         for record in self._pending.get(name, ()):
-            self.unreached.pop(record, None)
+            self.reach(record)
             if not record.note.is_try:
                 return record, tries
             tries.append(record)
         return None, tries
 
+    def note_call(self, name: str) -> None:
+        """Reach the markers before an operation, for code from which the `if` has been deleted."""
+        self.tried.pop(name, None)
+        for marker in self.markers.values():
+            if marker.note.before == name and marker.note.version <= self.version:
+                self.reach(marker)
+
+    def reach(self, record: StepRecord) -> None:
+        record.is_called = True
+        self.unreached.pop(record, None)
+
+    def note_received(self, position: int, note: Note) -> None:
+        if not note.is_late and position > self._received.get(note.version, 0):
+            self._received[note.version] = position
+
     def note_return(self, record: StepRecord) -> StepRecord | None:
         """Return a later record that has returned before this one, if there is one."""
+        self.note_received(record.position, record.note)
         if self.is_binding(record):
             if self._furthest is not None and self._furthest.position > record.position:
                 return self._furthest
@@ -141,3 +241,7 @@ class Replay:
         for calls in list(self._pending.values()):
             if calls and not calls[0].is_optional and isinstance(calls[0].stored, RecordedStep):
                 yield calls[0].stored
+
+
+def _patch_of(record: StepRecord) -> str:
+    return record.name.removeprefix(PATCH_PREFIX)

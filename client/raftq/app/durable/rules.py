@@ -13,11 +13,12 @@ from typing import Final, NoReturn, TypeAlias, TypeVar
 
 from msgspec import structs
 
-from raftq.app.durable import exception_records
+from raftq.app.durable import exception_records, older_records
 from raftq.app.durable.drivers import StepDriver
 from raftq.app.durable.journal import StepJournal
 from raftq.app.durable.notes import Note
 from raftq.app.durable.operation import DurableOperation
+from raftq.app.durable.patches import OTHER_BRANCH
 from raftq.app.durable.replay import StepRecord
 from raftq.app.durable.state import Stop
 from raftq.app.durable.turns import POLL_SECONDS, Turn
@@ -30,6 +31,7 @@ from raftq.protocol.steps import FailedStep, RecordedStep, StepKind
 T = TypeVar("T")
 Outcome: TypeAlias = RecordedStep | BaseException
 Perform: TypeAlias = Callable[[DurableOperation], Awaitable[Outcome]]
+Revise: TypeAlias = Callable[[StepRecord], Awaitable[None]]
 _SKIPPED_SHOWN_MAX: Final = 3
 
 
@@ -42,6 +44,7 @@ async def operate(
     perform: Perform,
     adopt: Callable[[], str | None] | None = None,
     settle: Callable[[DurableOperation], Awaitable[None]] | None = None,
+    revise: Revise | None = None,
 ) -> Outcome:
     """Return the outcome of one call: its recorded step, or the exception to raise.
 
@@ -52,6 +55,7 @@ async def operate(
             raises the errors of raftq's own.
         adopt: Returns the name of another record that a call without one takes instead.
         settle: Called when a new operation is interrupted. It may stop the run.
+        revise: Called before a record is returned. It may replace the record's outcome.
     """
     operation = _open(journal, driver, name, kinds, note)
     outcome: Outcome | None = None
@@ -71,7 +75,7 @@ async def operate(
         if operation.record is None:
             outcome = await _perform(journal, driver, operation, perform)
         else:
-            outcome = await _replay(journal, driver, operation, operation.record)
+            outcome = await _replay(journal, driver, operation, operation.record, revise)
         return outcome
     except GeneratorExit:
         raise
@@ -104,6 +108,8 @@ def _open(
     operation = DurableOperation(
         name, note, journal.attempt.token, outer, record, tries, seen_failures
     )
+    if journal.patches.unmarked and record is None and outer is None:
+        journal.patches.mark_before(operation)
     _check_may_call(journal, operation, kinds)
     journal.calls.claim(name, operation)
     if outer is None:
@@ -143,7 +149,11 @@ def _check_may_call(
 
 
 async def _replay(
-    journal: StepJournal, driver: StepDriver, operation: DurableOperation, record: StepRecord
+    journal: StepJournal,
+    driver: StepDriver,
+    operation: DurableOperation,
+    record: StepRecord,
+    revise: Revise | None,
 ) -> Outcome:
     await wait_for_order(driver, operation, record.position)
     journal.state.check_may_continue()
@@ -155,6 +165,10 @@ async def _replay(
             f"the task cancelled step {record.name!r} in an earlier run, but not this time",
         )
     check_arguments(journal, operation, record)
+    if journal.observer is not None:
+        journal.observer(operation)
+    if revise is not None:
+        await revise(record)
     if (later := journal.replay.note_return(record)) is not None:
         journal.state.lose_order(f"{later.name!r} returned before {record.name!r}")
     journal.replay.finish_call(record.name)
@@ -215,6 +229,15 @@ async def _perform(
     _check_may_begin(journal)
     if journal.replay.unreached and not operation.note.is_loose:
         check_skipped(journal, f"reached the new step {operation.name!r}")
+    if journal.replay.older and not operation.note.is_loose:
+        older_records.check_new(journal, operation)
+    if journal.replay.markers or journal.patches.answers:
+        if journal.patches.invert_if_untried():
+            journal.state.halt(OTHER_BRANCH)
+        operation.note.ignored = tuple(journal.patches.unknown())
+        operation.note.declined = tuple(journal.patches.declined())
+    if journal.observer is not None:
+        journal.observer(operation)
     if journal.feed.is_replaying and operation.outer is None:
         journal.feed.skip_records(journal.calls.open)
     if operation.seen_failures or journal.recorder.has_unsent:
@@ -240,6 +263,7 @@ async def _perform(
     await wait_for_order(driver, operation, operation.position or journal.recorder.next_position())
     if not isinstance(outcome, RecordedStep):
         hold_failure(journal, operation, outcome, operation.note)
+    journal.replay.note_received(operation.position, operation.note)
     journal.replay.finish_call(operation.name)
     return outcome
 

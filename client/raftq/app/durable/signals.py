@@ -31,14 +31,16 @@ class Signals:
         self._marks: dict[str, Malformed] = {}
         self._last_position = 0
         self._raised: Final[dict[str, UnreadableResult]] = {}
+        self.unknown: str | None = None
+        """A signal that has ended a wait for which this code does not list it."""
 
     def load(self, unread: Sequence[UnreadSignal], replay: Replay) -> None:
         self._unread, self._marks = unread, replay.malformed
         self._last_position = replay.last_position
 
-    def had_arrived(self, names: Sequence[str]) -> bool:
-        """Return whether one of these signals was unread when the run began."""
-        return any(signal.name in names for signal in self._unread)
+    def arrivals(self, names: Sequence[str]) -> list[int]:
+        """Return when the signals of these names arrived that were unread when the run began."""
+        return [signal.at_ms for signal in self._unread if signal.name in names]
 
     def has_raised(self, error: BaseException) -> bool:
         return error in self._raised.values()
@@ -85,7 +87,10 @@ class Signals:
                 self._mark(name, Malformed.ESCAPED, error)
                 error.add_note("Send a correct signal, and retry the task if it is dead.")
             else:
-                error.add_note(f"Send a correct signal, and retry with --from-step {name!r}.")
+                error.add_note(
+                    f"Send a correct signal, and retry with --from-step {name!r}. That forgets "
+                    "the later steps, so first check that none has charged or undone anything."
+                )
 
     def _mark(self, name: str, mark: Malformed, error: UnreadableResult) -> None:
         prefix = "skipped: " if mark is Malformed.SKIPPED else ""

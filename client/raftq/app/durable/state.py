@@ -24,6 +24,8 @@ from raftq.protocol.versions import ENTRY_VERSION_8, ENTRY_VERSION_10
 
 T = TypeVar("T")
 UPGRADE_POLL_SECONDS: Final = 10.0
+LEFT_BECAUSE: Final = "on an older worker, "
+"""Precedes a divergence that is cleared when the task continues."""
 _REJECTED_ADVICE: Final = (
     "this error is raftq's own, and the step may have had its effect, so do not handle it like a "
     "failure of the step; @app.durable stops the task here"
@@ -65,6 +67,7 @@ class Milestone(Enum):
     CALLED_AGAIN = auto()
     CALLER_UNWOUND = auto()
     """`Suspended` was raised in the function itself, and not only in its other asyncio tasks."""
+    LEFT_TO_NEWER_CODE = auto()
     STEPPED_AFTER_LIMIT = auto()
     """A step was recorded that began after the attempt's time limit."""
 
@@ -188,8 +191,10 @@ class RunState:
         if self._attempt.is_strict:
             message = (
                 f"the replay diverged: {how}. Code outside of steps must do the same in every run, "
-                "so move what varies into a step. If you have changed the code on purpose, raise "
-                "`version` in @app.durable; if you have edited the arguments, use --from-step"
+                "so move what varies into a step. If you have changed the code, put the change "
+                "under `if run.patched(…)`, or give a renamed step run.options(formerly=…), and "
+                "retry the task. If you have edited the arguments, retry it with --from-step, "
+                "which runs that step and all later ones again"
             )
             self.end_strict_task(InvalidStep(message))
         self._attempt.warn("replay_diverged", divergence=how)

@@ -6,7 +6,7 @@ from typing import Any, Final, NoReturn, ParamSpec, TypeVar, cast, overload
 
 from msgspec import Struct, structs
 
-from raftq.app.durable import changed_arguments, digests, rules
+from raftq.app.durable import changed_arguments, digests, older_records, rules
 from raftq.app.durable.boundary import Boundary
 from raftq.app.durable.drivers import Call, StepDriver, run_blocking
 from raftq.app.durable.journal import StepJournal
@@ -74,6 +74,13 @@ class StepCall(Struct):
     def run(self) -> Coroutine[Any, Any, rules.Outcome]:
         note = Note(arguments=digests.of_arguments(self.call[1], self.call[2]))
         function: Any = self.call[0]
+        journal, declared, formerly = self.journal, self.name, self.policy.formerly
+        if journal.attempt.is_strict:
+            note.function = older_records.function_digest(function)
+        self.name, note.formerly = journal.replay.step_names(declared, formerly)
+        journal.calls.claim_key(declared, note.formerly or self.name)
+        if formerly:
+            journal.replay.note_call(formerly)
         if type(function) is StepRunner:
             return function.run(self, note)
         return rules.operate(
@@ -145,7 +152,7 @@ class StepCall(Struct):
 
 
 class StepOptions:
-    """Runs steps with the retries and the time limit that were given to `Context.options`."""
+    """Runs steps with the options that were given to `Context.options`."""
 
     def __init__(self, journal: StepJournal, policy: StepPolicy) -> None:
         self._journal: Final = journal

@@ -70,7 +70,7 @@ async def _stop_or_receive(
     else:
         suspension = SuspendItem(*structs.astuple(item)[: len(SuspendItem.__struct_fields__)])
     stop = Stop(f"the task is suspended at {suspension.name!r}", suspension)
-    if combined is None or not any(journal.signals.had_arrived(x.signals) for x in combined.waits):
+    if combined is None or not any(journal.signals.arrivals(x.signals) for x in combined.waits):
         state.halt(stop)
     # Whatever else happens during the request stops the run, and the replay then finds its record.
     with state.stopping_if_disturbed(stop):

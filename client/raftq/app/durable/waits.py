@@ -6,7 +6,6 @@ journal and continues.
 
 import asyncio
 import hashlib
-import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -15,7 +14,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from msgspec import structs
 
-from raftq.app.durable import rules
+from raftq.app.durable import added_signals, rules
 from raftq.app.durable.drivers import StepDriver
 from raftq.app.durable.journal import StepJournal
 from raftq.app.durable.notes import Note
@@ -35,7 +34,6 @@ from raftq.protocol.steps import ChildOutcome, RecordedStep, StepKind
 V = TypeVar("V")
 _NAMES_CHARACTERS_MAX: Final = 100
 """The part of a generated step name that lists the signals. A longer list ends with its hash."""
-_GENERATED: Final = re.compile(r"signal:(.*?)(?:#\d+)?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +74,7 @@ async def for_signal(
     )
     kind = ClosingWaitItem if is_closing else WaitItem
     item = kind(journal.attempt.token, name, *_limit(timeout), signals=signals)
-    adopt = partial(_adopted_name, journal, signals) if step is None else None
+    adopt = partial(added_signals.adopted_name, journal, signals) if step is None else None
     kinds = StepKind.SIGNAL, StepKind.TIMEOUT
     received = await _receive(journal, driver, item, kinds, annotation, adopt)
     assert isinstance(received, ReceivedSignal)
@@ -153,6 +151,7 @@ async def _receive(
     ended = await _wait(journal, driver, item, kinds, annotation, adopt)
     name, number = ended.name, 1
     while ended.kind is StepKind.SIGNAL:
+        added_signals.check_is_known(journal, ended, item.signals)
         kind = signal_type(journal.attempt.app.serializer, annotation)
         value = await journal.signals.value_of(driver, ended, item.signals, kind, number > 1)
         if value is not SKIPPED:
@@ -175,11 +174,16 @@ async def _wait(
 
     async def perform(operation: DurableOperation) -> RecordedStep:
         operation.signal_type = described_type(annotation)
+        if item.is_first or set(item.signals) != added_signals.listed_in(item.name):
+            operation.note.signals = item.signals
         return await suspend(journal, driver, operation, item)
 
     _check_may_wait(journal)
+    revise = partial(added_signals.with_oldest_signal, journal, driver, item.signals)
     ended = rules.returned(
-        await rules.operate(journal, driver, item.name, kinds, Note(), perform, adopt)
+        await rules.operate(
+            journal, driver, item.name, kinds, Note(), perform, adopt, revise=revise
+        )
     )
     may_raise = ended.kind is StepKind.TIMEOUT or ended.kind is StepKind.TASKS
     if (
@@ -228,7 +232,8 @@ def _checked_signals(journal: StepJournal, names: Sequence[str], count_min: int)
 def _signal_step_name(journal: StepJournal, signals: Sequence[str]) -> str:
     """Name a wait after its signals, as in "signal:yes|no", and number its repeats in one run."""
     listed = _abbreviated(journal.attempt.secrets.text("|".join(signals)))
-    return journal.calls.numbered_name(f"signal:{listed}")
+    name = journal.calls.numbered_name(f"signal:{listed}")
+    return added_signals.recorded_name(journal, name, signals)
 
 
 def _abbreviated(text: str) -> str:
@@ -236,23 +241,6 @@ def _abbreviated(text: str) -> str:
         return text
     digest = hashlib.sha256(text.encode(errors="replace")).hexdigest()[:12]
     return f"{text[:_NAMES_CHARACTERS_MAX]}~{digest}"
-
-
-def _adopted_name(journal: StepJournal, signals: Sequence[str]) -> str | None:
-    """Return the oldest unclaimed wait that one of these signals ended, or that timed out on one.
-
-    New code that adds a signal to a wait also changes the wait's name, and must keep its outcome.
-    """
-    candidates = [
-        step
-        for step in journal.replay.unread_steps()
-        if not journal.calls.is_claimed(step.name)
-        and (generated := _GENERATED.fullmatch(step.name))
-        and not set(signals).isdisjoint(
-            generated[1].split("|") if step.kind is StepKind.TIMEOUT else [step.signal]
-        )
-    ]
-    return min(candidates, key=lambda step: step.position).name if candidates else None
 
 
 def _limit(limit: Duration | datetime | None) -> tuple[int | None, int]:

@@ -1,0 +1,79 @@
+"""Keeps the outcome of a signal wait correct when a deployment adds a name to it."""
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from raftq.app.durable.drivers import StepDriver
+from raftq.app.durable.journal import StepJournal
+from raftq.app.durable.replay import StepRecord
+from raftq.protocol.steps import RecordedStep, StepKind
+
+_GENERATED: Final = re.compile(r"signal:(.*?)(?:#\d+)?")
+
+
+def listed_in(name: str) -> set[str]:
+    """Return the signals in a generated step name, and none for any other name."""
+    generated = _GENERATED.fullmatch(name)
+    return set(generated[1].split("|")) if generated else set()
+
+
+def _can_end(step: RecordedStep, signals: Sequence[str]) -> bool:
+    listed = listed_in(step.name)
+    events = listed if step.kind is StepKind.TIMEOUT else {step.signal}
+    return bool(listed) and not events.isdisjoint(signals)
+
+
+def recorded_name(journal: StepJournal, name: str, signals: Sequence[str]) -> str:
+    """Return the name of the record that this wait has made with more or fewer signals.
+
+    Adding a signal changes a generated name. The record is recognized by the moment of its call,
+    so that it keeps its place in a race.
+    """
+    is_branch = not journal.attempt.is_caller
+    for record in journal.replay.due_calls(is_branch=is_branch):
+        step, listed = record.stored, listed_in(record.name)
+        if record.name == name:
+            break
+        is_changed = listed and (listed < set(signals) or listed > set(signals))
+        if is_changed and isinstance(step, RecordedStep) and _can_end(step, signals):
+            if is_branch and step.kind is StepKind.TIMEOUT:
+                continue  # It may belong to a sibling, whereas a signal goes to the first wait.
+            if not journal.replay.has_record(name):
+                journal.calls.claim(name)
+            return record.name
+    return name
+
+
+def adopted_name(journal: StepJournal, signals: Sequence[str]) -> str | None:
+    """For a wait that would otherwise be new, return the oldest unclaimed one that can end it."""
+    unclaimed = [x for x in journal.replay.unread_steps() if not journal.calls.is_claimed(x.name)]
+    for step in sorted(unclaimed, key=lambda step: step.position):
+        if _can_end(step, signals):
+            return step.name
+        if listed_in(step.name) > set(signals):
+            check_is_known(journal, step, signals)
+    return None
+
+
+def check_is_known(journal: StepJournal, step: RecordedStep, signals: Sequence[str]) -> None:
+    """Keep older code from taking a signal that it lacks for one of its own."""
+    if step.signal not in signals and journal.attempt.is_strict and journal.replay.is_checked(step):
+        journal.signals.unknown = step.signal
+        journal.state.diverge(f"step {step.name!r} has received the other signal {step.signal!r}")
+
+
+async def with_oldest_signal(
+    journal: StepJournal, driver: StepDriver, signals: Sequence[str], record: StepRecord
+) -> None:
+    """Replace the outcome that has woken the task, if a signal of an added name came before it."""
+    step, attempt = record.stored, journal.attempt
+    # An earlier attempt may have acted on the outcome without recording anything.
+    if record.position != journal.replay.last_position or attempt.number > 1:
+        return
+    awaited = set(record.note.signals or ()) or listed_in(record.name)
+    is_known = record.note.signals is not None or bool(awaited)
+    if isinstance(step, RecordedStep) and is_known and awaited < set(signals):
+        added = sorted(set(signals) - awaited)
+        if journal.signals.arrivals(added) and attempt.combines_waits:
+            record.stored = await journal.recorder.widen_wait(driver, step.name, added)

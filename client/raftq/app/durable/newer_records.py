@@ -1,0 +1,85 @@
+"""Leaves a task to another worker if this one cannot reproduce what newer code has recorded."""
+
+import random
+import time
+from typing import Final
+
+from raftq.app.durable import notes
+from raftq.app.durable.failures import shortened
+from raftq.app.durable.journal import StepJournal
+from raftq.app.durable.notes import Note
+from raftq.app.durable.patches import OTHER_BRANCH
+from raftq.app.durable.state import LEFT_BECAUSE, Milestone, Stop
+from raftq.app.errors import UnreadableResult
+from raftq.app.errors.groups import leaves
+from raftq.protocol.commands import WaitItem
+from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL
+
+_DELAY_MS_MIN: Final = 1_000
+_DELAY_MS_MAX: Final = 60_000
+_NAME_CHARACTERS_MAX: Final = 128
+_ADVICE: Final = "start a worker that has this code; `raftq why` shows the alternatives"
+_random: Final = random.SystemRandom()
+"""Tasks may seed the global generator."""
+
+
+def stop_if_unreproduced(journal: StepJournal, error: BaseException | None) -> None:
+    """Replace the failure of a replay with a stop, if another replay may succeed."""
+    state = journal.state
+    cause = state.fatal or error
+    if cause is None or not _is_unreproduced(journal, cause):
+        return
+    if code := _needed_code(journal):
+        # The text is stored unencrypted, and the error's message may quote a value.
+        how = state.divergence or f"the replay raised {type(cause).__qualname__}"
+        state.divergence = shortened(LEFT_BECAUSE + how)
+    is_known = bool(code) and not journal.recorder.has_unsent
+    if not is_known and journal.patches.change_answers():
+        state.divergence = None
+        state.request_stop(OTHER_BRANCH)
+    elif code:
+        state.reach(Milestone.LEFT_TO_NEWER_CODE)
+        state.request_stop(Stop(f"the task needs {code}", _wait_for(journal, code)))
+        if not is_known:
+            text = journal.attempt.secrets.text(f"{type(cause).__qualname__}: {cause}")
+            journal.attempt.warn("newer_code_needed", needs=code, error=text, advice=_ADVICE)
+
+
+def _is_unreproduced(journal: StepJournal, error: BaseException) -> bool:
+    if journal.calls.has_started_any:
+        return journal.state.divergence is not None
+    if journal.state.fatal is not None or journal.replay.unreached:
+        return True
+    # The last record may be a signal of a newer type.
+    is_unreadable = any(isinstance(leaf, UnreadableResult) for leaf in leaves(error))
+    return is_unreadable and journal.replay.newest_version() > journal.attempt.version
+
+
+def _needed_code(journal: StepJournal) -> str | None:
+    replay = journal.replay
+    if (version := replay.newest_version()) > journal.attempt.version:
+        return f"version {version}"
+    for name in journal.patches.unknown():
+        marker = replay.markers[name]
+        # An exception before the marker does not show that this code lacks the patch.
+        if replay.is_checked(marker.stored) and (marker.is_called or journal.state.fatal):
+            return f"patch {name!r}"
+    for record in filter(replay.is_binding, replay.records if journal.state.fatal else ()):
+        if deleted := [x for x in record.note.declined if x not in journal.patches.answers]:
+            return f"the old branch of patch {deleted[0]!r}"
+    return journal.signals.unknown and f"signal {journal.signals.unknown!r}"
+
+
+def _wait_for(journal: StepJournal, code: str) -> WaitItem:
+    """Return a backoff, or the wait that records an operator's release."""
+    token, position = journal.attempt.token, journal.recorder.next_position()
+    woke_at_ms = max(record.stored.at_ms for record in journal.replay.records)
+    # An older release was meant for a state that newer code has since left.
+    if any(at_ms >= woke_at_ms for at_ms in journal.signals.arrivals([RELEASE_SIGNAL])):
+        name, note = f"{RELEASE_SIGNAL}:{position}", notes.encode(Note(is_release=True))
+        return WaitItem(token, name, signals=[RELEASE_SIGNAL], position=position, note=note)
+    # The delay is short during a rolling deployment, and grows after a rollback.
+    waited_ms = int(time.time() * 1_000) - woke_at_ms
+    delay_ms = min(max(waited_ms // 5, 2 * _DELAY_MS_MIN), _DELAY_MS_MAX)
+    name = (NEEDS_PREFIX + code)[:_NAME_CHARACTERS_MAX]
+    return WaitItem(token, name, _random.randint(delay_ms // 2, delay_ms), is_backoff=True)
