@@ -177,6 +177,14 @@ def test_task_waits_for_an_old_branch_that_was_deleted_too_early(shop):
     assert shop.needs == "the old branch of patch 'p'"
 
 
+def test_patch_is_not_inverted_over_unchecked_records(shop):
+    def body(run):
+        shop.follow("card", run) if run.patched("p") else run.step("pay", int)
+
+    shop.start("pay ~1")
+    assert shop.finish(body, 2) == ("dead", "pay")
+
+
 def test_lower_version_never_passes_an_unknown_patch(shop):
     shop.start(EARLY_FLAG, 2)
     shop.wake("~1 pay ~2")

@@ -34,7 +34,7 @@ def stop_if_unreproduced(journal: StepJournal, error: BaseException | None) -> N
         how = state.divergence or f"the replay raised {type(cause).__qualname__}"
         state.divergence = shortened(LEFT_BECAUSE + how)
     is_known = bool(code) and not journal.recorder.has_unsent
-    if not is_known and journal.patches.change_answers():
+    if not is_known and journal.patches.change_answers(has_diverged=state.fatal is not None):
         state.divergence = None
         state.request_stop(OTHER_BRANCH)
     elif code:

@@ -4,9 +4,9 @@ True is recorded as a step, the *marker*, before the next operation begins. Fals
 because the records that have caused it cause it again.
 
 Code that lacks a patch is either older than it, or so new that the `if` has been deleted, and only
-a replay of its records shows which branch it has taken. So if a replay fails, the next one *inverts*
-the answer. If that fails too, a third one decides with the usual answer, because each of them may
-run on another release.
+a replay of its records shows which branch it has taken. So if a replay diverges, the next one
+*inverts* the answer. If that fails too, a third one decides with the usual answer, because each of
+them may run on another release.
 """
 
 from typing import Final
@@ -37,6 +37,8 @@ class Patches:
         """The patches that became True after the latest call of a new operation."""
         self._tried_after: Final[dict[str, set[str]]] = {}
         """For a patch that is False only because of failed steps, the names of those."""
+        self._checked: Final[list[str]] = []
+        """The patches after which a wrong answer diverges before it can run a step."""
 
     def answer(self, name: str, *, has_open_operations: bool) -> bool:
         self._check(name)
@@ -54,6 +56,8 @@ class Patches:
         else:
             self.answers[name] = True
             self.unmarked.append(name)
+        if replay.unreached and not any(map(replay.is_ahead, replay.older)):
+            self._checked.append(name)
         return self.answers[name]
 
     def _check(self, name: str) -> None:
@@ -89,12 +93,12 @@ class Patches:
                 return self._set([name], Inversion.ACTIVE)
         return False
 
-    def change_answers(self) -> bool:
+    def change_answers(self, *, has_diverged: bool) -> bool:
         """After a failed replay, return whether the next one gets other answers."""
         replay = self._replay
         if self._set(self._inversions(Inversion.FAILED), None):
             return False
-        if self._set(self._doubtful(), Inversion.ACTIVE):
+        if has_diverged and self._set(self._doubtful(), Inversion.ACTIVE):
             return True
         last_position = max([record.position for record in replay.records], default=0)
         unproven = [name for name, x in replay.inversions.items() if x.position > last_position]
@@ -104,7 +108,7 @@ class Patches:
 
     def _doubtful(self) -> list[str]:
         """Return the latest patches whose branches code without them may have chosen."""
-        usual = [name for name in self.answers if name not in self._replay.inversions]
+        usual = [name for name in self._checked if name not in self._replay.inversions]
         for record in reversed(self._replay.records):
             if names := [name for name in record.note.ignored if name in usual]:
                 return names
