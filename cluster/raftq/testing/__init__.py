@@ -24,6 +24,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
+    from raftq.app.replaying.findings import ReplayFinding
     from raftq.app.testing.records import EnqueuedCall, RunRecord
     from raftq.app.testing.session import Testing
     from raftq.local_cluster import LocalCluster
@@ -33,11 +34,12 @@ _HOMES: Final = {
     "EnqueuedCall": "raftq.app.testing.records",
     "LocalCluster": "raftq.local_cluster",
     "MemoryBroker": "raftq.testing.memory.broker",
+    "ReplayFinding": "raftq.app.replaying.findings",
     "RunRecord": "raftq.app.testing.records",
     "Testing": "raftq.app.testing.session",
 }
 
-__all__ = ["EnqueuedCall", "LocalCluster", "MemoryBroker", "RunRecord", "Testing"]
+__all__ = ["EnqueuedCall", "LocalCluster", "MemoryBroker", "ReplayFinding", "RunRecord", "Testing"]
 
 
 def __getattr__(name: str) -> object:

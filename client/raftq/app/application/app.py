@@ -5,6 +5,7 @@ import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import cached_property, partial
+from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final, ParamSpec, TypeVar, Unpack, cast, overload
 
@@ -29,6 +30,8 @@ from raftq.app.errors import InvalidTask, TimeLimitExceeded
 from raftq.app.hooks import Hook
 from raftq.app.jobs.connections import ClusterConnection
 from raftq.app.jobs.job import Completing, Job, agather, gather
+from raftq.app.replaying import files
+from raftq.app.replaying.findings import ReplayFinding
 from raftq.app.serialization import envelope
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
 from raftq.app.serialization.stored_results import decode_untyped
@@ -44,7 +47,7 @@ from raftq.client.arguments.ids import AnyId, task_uuid
 from raftq.client.arguments.iterables import in_order, listed, strings
 from raftq.client.arguments.rates import BackoffText, backoff_of
 from raftq.client.arguments.task_options import TaskKeywords
-from raftq.client.arguments.times import Duration
+from raftq.client.arguments.times import Duration, seconds
 from raftq.client.methods.settings import MissedName, OverlapName
 from raftq.protocol.options import Backoff
 
@@ -469,6 +472,46 @@ class App(Declarations, ClusterConnection):
                 hooks apply, as they do on a worker. Defaults to False.
         """
         return Testing(self, start, realistic=realistic)
+
+    def replay(
+        self,
+        source: Job[Any] | str | os.PathLike[str],
+        *,
+        notices: bool = False,
+        stand_ins: Mapping[str, object] = MappingProxyType({}),
+        timeout: Duration = files.TIMEOUT_SECONDS,
+    ) -> list[ReplayFinding]:
+        """Return the problems that a stored task would have with this App's code. Use it in tests.
+
+        A task with records is replayed up to its wait or its first new step, which does not run.
+        Any other task is only decoded. Meanwhile no thread can reach a cluster through this App.
+
+        Example:
+            >>> app.replay(add.enqueue(1, 2))
+            []
+
+        Args:
+            source: A file from `Job.save_records`, or a job, which may be that of another App.
+            notices: Whether to return harmless findings too. Defaults to False.
+            stand_ins: Values for the secrets that the file lists as `omitted`. By default each one
+                is a fixed string or number.
+            timeout: The time limit of the replay. Defaults to 30 seconds.
+
+        Raises:
+            InvalidRequest: The file is damaged, too new, or encrypted with another key.
+            UnknownTask: The job's task has finished.
+        """
+        findings = files.replay(self, source, self.serializer, stand_ins, seconds(timeout))
+        return [finding for finding in findings if notices or not finding.is_notice]
+
+    def _save_records(
+        self, job: Job[Any], path: Path, *, decrypt: bool, reveal_secrets: bool
+    ) -> None:
+        records = files.records_of(job)
+        report = files.check(self, records)
+        files.write_file(
+            self, records, report, path, decrypt=decrypt, reveal_secrets=reveal_secrets
+        )
 
     def run_without_cluster(self) -> None:
         """Run tasks in this process from now on, one at a time, for a development server.

@@ -7,7 +7,7 @@ again, and skips it only if a readable signal is there to replace it.
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from raftq.app.durable import notes
 from raftq.app.durable.attempt import DurableAttempt
@@ -31,6 +31,8 @@ class Signals:
         self._marks: dict[str, Malformed] = {}
         self._last_position = 0
         self._raised: Final[dict[str, UnreadableResult]] = {}
+        self.expected: Final[dict[str, tuple[Sequence[str], Any]]] = {}
+        """By wait, the names and the type that this code has passed. `raftq replay` reads them."""
         self.unknown: str | None = None
         """A signal that has ended a wait for which this code does not list it."""
 

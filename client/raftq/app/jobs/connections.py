@@ -14,6 +14,7 @@ import os
 import re
 import weakref
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
+from contextvars import ContextVar
 from functools import cache
 from typing import Any, Final, Protocol, Self, TypedDict, TypeVar
 
@@ -66,6 +67,17 @@ class ClusterAccess(Protocol):
         ...
 
 
+class Diversion(Protocol):
+    """Receives the requests of a task that is only being checked; see `raftq.app.replaying`."""
+
+    @property
+    def client(self) -> AsyncClient: ...
+    def run(self, call: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T: ...
+
+
+current_diversion: Final[ContextVar[Diversion | None]] = ContextVar("raftq_replay", default=None)
+
+
 def shorten_traceback(error: NoLeader, addresses: str | Sequence[str] | None) -> None:
     """Replace the client's frames, which explain nothing about a missing cluster, with advice."""
     error.__traceback__ = None
@@ -87,9 +99,11 @@ def shorten_traceback(error: NoLeader, addresses: str | Sequence[str] | None) ->
 class Connections:
     """The `ClusterAccess` for a real cluster. The arguments create clients on demand."""
 
+    diversion: Diversion | None = None
+
     @property
     def is_live(self) -> bool:
-        return True
+        return not (current_diversion.get() or self.diversion)
 
     def __init__(
         self,
@@ -115,6 +129,8 @@ class Connections:
         return self._ids.new()
 
     def run(self, call: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
+        if diversion := current_diversion.get() or self.diversion:
+            return diversion.run(call)
         while True:
             shared = self._shared.get(_ALL) or self._new_blocking()
             user = object()
@@ -137,6 +153,8 @@ class Connections:
         return shared
 
     async def client(self) -> AsyncClient:
+        if diversion := current_diversion.get() or self.diversion:
+            return diversion.client
         loop = asyncio.get_running_loop()
         entry = self._by_loop.get(loop)
         if entry is not None:

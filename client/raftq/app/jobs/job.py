@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from itertools import islice
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 from uuid import UUID
 
@@ -64,6 +65,9 @@ class JobOwner(Protocol):
     def remote_exceptions(self) -> Iterable[type[Exception]]: ...
 
     def job(self, id: AnyId) -> "Job[object]": ...
+    def _save_records(
+        self, job: "Job[Any]", path: Path, *, decrypt: bool, reveal_secrets: bool
+    ) -> None: ...
 
 
 @released_names("access end flow_ids is_debounced with_id")
@@ -182,6 +186,24 @@ class Job(JobFeed, Generic[R_co]):
     async def asteps(self) -> StepList:
         """Async version of `steps`."""
         return await (await self._access.client()).steps(self.id)
+
+    def save_records(
+        self, path: str | Path, *, decrypt: bool = False, reveal_secrets: bool = False
+    ) -> None:
+        """Write the call and the records of an unfinished or dead task to a file for `App.replay`.
+
+        The task is replayed once, to learn which of its signals are secret.
+
+        Args:
+            path: The JSON file to create or replace.
+            decrypt: Whether an App with `Encrypt` writes an unencrypted file. False by default.
+            reveal_secrets: Whether to keep `Secret` values, the messages and attributes of
+                exceptions, and the digests that depend on them. False by default.
+
+        Raises:
+            UnknownTask: The task has finished.
+        """
+        self._app._save_records(self, Path(path), decrypt=decrypt, reveal_secrets=reveal_secrets)
 
     # ------------------------------------------------------------ control
 

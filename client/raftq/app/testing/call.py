@@ -21,7 +21,7 @@ from raftq.app.execution.run import Run
 from raftq.app.execution.thread_interrupts import Limited, interrupt_run
 from raftq.app.tasks.task import Invocation
 from raftq.app.testing.control import InlineControl
-from raftq.app.testing.memory_access import AppUnderTest, MemoryCluster
+from raftq.app.testing.memory_access import AppUnderTest, LeaseSource
 
 _FAILURES: Final = (
     Exception,
@@ -40,7 +40,7 @@ class InlineCall:
     def __init__(
         self,
         app: AppUnderTest,
-        cluster: MemoryCluster,
+        cluster: LeaseSource,
         is_interruptible: bool,
         runs: Sequence[Run],
         invocation: Invocation,

@@ -11,7 +11,7 @@ from raftq.app.errors import LimitReached
 from raftq.app.execution.outcomes import Interrupted
 from raftq.app.execution.run import Run
 from raftq.app.jobs.feed_buffer import FeedBuffer
-from raftq.app.testing.memory_access import MemoryCluster
+from raftq.app.testing.memory_access import LeaseSource
 from raftq.protocol.errors import TaskCancelled
 from raftq.protocol.options import NewTask
 
@@ -21,7 +21,7 @@ _POLL_SECONDS: Final = 0.005
 class InlineControl:
     """Controls one call for the attempts `runs`, and reads their leases from the cluster."""
 
-    def __init__(self, cluster: MemoryCluster, runs: Sequence[Run], limit: float | None) -> None:
+    def __init__(self, cluster: LeaseSource, runs: Sequence[Run], limit: float | None) -> None:
         self._cluster = cluster
         self._runs = runs
         self._limit_seconds = limit

@@ -56,7 +56,17 @@ class MemoryClock(Protocol):
         ...
 
 
-class MemoryCluster(Protocol):
+class LeaseSource(Protocol):
+    def lease_error(self, task_id: bytes, token: int) -> str | None:
+        """Return the error code with which a lease has ended, or None if it is still held."""
+        ...
+
+    def write_feed(self, batch: FeedBatch) -> SettledTask:
+        """Append to a running task's feed at once. This is thread-safe."""
+        ...
+
+
+class MemoryCluster(LeaseSource, Protocol):
     """The interface of `raftq.testing.memory.cluster`."""
 
     @property
@@ -75,16 +85,8 @@ class MemoryCluster(Protocol):
         """Advance lease time and wall time equally, firing timers in order."""
         ...
 
-    def lease_error(self, task_id: bytes, token: int) -> str | None:
-        """Return the error code with which a lease has ended, or None if it is still held."""
-        ...
-
     def report_progress(self, lease: LeasedTask, progress: bytes) -> None:
         """Store a running task's progress at once. This is thread-safe."""
-        ...
-
-    def write_feed(self, batch: FeedBatch) -> SettledTask:
-        """Append to a running task's feed at once. This is thread-safe."""
         ...
 
     def client(self) -> Client: ...

@@ -18,6 +18,7 @@ _GROUPS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "worker": ("commands.worker:worker", "Run the tasks of an App."),
         "call": ("commands.call:call", "Enqueue or schedule a call of an App's task."),
         "enqueue": ("commands.enqueue:enqueue", "Enqueue a raw payload."),
+        "replay": ("commands.replay:replay", "Check new code against unfinished tasks."),
     },
     "Monitor and manage": {
         "doctor": ("commands.doctor:doctor", "Find problems and suggest fixes."),

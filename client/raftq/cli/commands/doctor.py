@@ -54,7 +54,7 @@ def doctor(address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = 
             leads = f", {leader} leads" if groups == 1 else f" in {groups} groups"
             print(f"all is well: {output.counted(len(answers), 'node')}{leads}")
         for finding in sorted(findings, key=lambda finding: finding.is_note):
-            _print(finding)
+            print_finding(finding)
     if not is_well:
         is_available = leader and all(finding.code != UNAVAILABLE for finding in findings)
         raise typer.Exit(output.EXIT_FAILED if is_available else output.EXIT_UNAVAILABLE)
@@ -112,7 +112,7 @@ async def _task_findings(client: AsyncClient) -> list[Finding]:
     return findings
 
 
-def _print(finding: Finding) -> None:
+def print_finding(finding: Finding) -> None:
     tone: terminal.Tone = "dim" if finding.is_note else "bad"
     for text in finding_text(finding).split("\n"):
         for line in terminal.fold(output.safe(text), terminal.width_of(sys.stdout), "  "):

@@ -46,9 +46,9 @@ def list_tasks(
     async def body(client: AsyncClient) -> TaskPage:
         is_for_people = not (as_json or ids or count)
         try:
-            page = await _read(client, where, most, newest_first=is_for_people)
+            page = await read_tasks(client, where, most, newest_first=is_for_people)
         except UnknownMethod:  # Older nodes cannot list the newest first.
-            page = await _read(client, where, most, newest_first=False)
+            page = await read_tasks(client, where, most, newest_first=False)
         if not page.matched and "queue" in where:
             await require_queue(client, where["queue"])
         return page
@@ -79,7 +79,7 @@ def list_tasks(
         output.notify(f"there are more than {limit}: --limit N or --all shows them")
 
 
-async def _read(
+async def read_tasks(
     client: AsyncClient, where: FilterKeywords, most: int | None, *, newest_first: bool
 ) -> TaskPage:
     """Read up to `most` tasks (None for all) into one page. With 0, only count them."""

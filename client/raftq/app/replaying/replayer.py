@@ -1,0 +1,252 @@
+"""Replays copies of tasks up to their first new operation, each with a deadline."""
+
+import asyncio
+import threading
+from collections.abc import Generator
+from contextlib import contextmanager
+from typing import Any, Final, cast
+
+import msgspec
+from msgspec.structs import replace
+
+from raftq.app.durable import added_signals, rules, step_calls
+from raftq.app.durable.operation import DurableOperation
+from raftq.app.errors import Suspended, UnknownTaskName, UnreadableResult
+from raftq.app.errors.groups import leaves
+from raftq.app.errors.remote_error import headline
+from raftq.app.execution.outcomes import Interrupted, RunStopped
+from raftq.app.execution.parent_results import with_results
+from raftq.app.execution.run import Run
+from raftq.app.execution.thread_interrupts import interrupt_run
+from raftq.app.jobs.connections import current_diversion
+from raftq.app.replaying.findings import TaskReport
+from raftq.app.replaying.records import TaskRecords, possible_endings
+from raftq.app.replaying.sandbox import Sandbox
+from raftq.app.serialization import envelope
+from raftq.app.serialization.secrets import is_secret
+from raftq.app.tasks.flows import WHEN_FAILED
+from raftq.app.tasks.task import Invocation
+from raftq.app.testing.call import InlineCall
+from raftq.app.testing.memory_access import AppUnderTest
+from raftq.protocol.commands import WaitItem
+from raftq.protocol.fields import TaskState
+from raftq.protocol.options import NewTask
+from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL, PendingWait, RecordedStep, StepKind
+
+_diverting: Final = threading.RLock()
+_RUNS_MAX: Final = 100
+"""How often one task may be requeued. Each run revokes a patch or forgets a failure."""
+
+
+@contextmanager
+def diverted(connections: Any) -> Generator[None]:
+    """Also divert the threads that a task starts, which lack its context variables.
+
+    Args:
+        connections: Those of one App, or their class for all Apps.
+    """
+    with _diverting:
+        before, connections.diversion = connections.diversion, Sandbox()
+        try:
+            yield
+        finally:
+            connections.diversion = before
+
+
+def read_call(
+    app: AppUnderTest, call: envelope.Envelope, queue: str, report: TaskReport
+) -> Invocation | None:
+    """Decode a call as a worker does, or report why that fails."""
+    try:
+        invocation = app._read_packed(call, queue)
+        if call.name == WHEN_FAILED:
+            callback = msgspec.msgpack.decode(cast(bytes, invocation.args[1]), type=NewTask)
+            call = envelope.unpack(callback.payload)
+            report.task = call.name
+            app._read_packed(call)
+    except UnknownTaskName as error:
+        report.add("unknown_task", f"would find no function: {error}")
+    except Exception as error:
+        report.add("unreadable_call", f"cannot be read: {error}")
+    else:
+        return invocation
+    return None
+
+
+class Replayer:
+    """As on a worker, async tasks share an event loop, and the others run in threads."""
+
+    def __init__(self, app: AppUnderTest, timeout_seconds: float) -> None:
+        self._app: Final = app
+        self._timeout_seconds: Final = timeout_seconds
+        self.loop: Final = asyncio.new_event_loop()
+        self._closed: Final = asyncio.Event()
+        self._thread: Final = threading.Thread(target=self._serve, name="raftq-replay", daemon=True)
+        self._thread.start()
+
+    def _serve(self) -> None:
+        with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
+            runner.run(self._closed.wait())
+
+    def close(self) -> None:
+        self.loop.call_soon_threadsafe(self._closed.set)
+
+    async def check(self, records: TaskRecords) -> TaskReport:
+        call, steps, status = records.call, records.steps, records.status
+        report = TaskReport(call.name)
+        if (invocation := read_call(self._app, call, status.queue, report)) is None:
+            return report
+        task = invocation.task
+        if invocation.skipped and status.state is not TaskState.BLOCKED:
+            try:
+                call = await with_results(Sandbox(records).client, status.id, call, task.serializer)
+            except Suspended:
+                report.add("unchecked", "cannot be checked: a parent's result is unavailable")
+                return report
+            read_call(self._app, call, status.queue, report)
+        # An ordinary task may have effects anywhere, so it is called only to reach a record.
+        has_failure = any(task.version or failure.is_replayed for failure in steps.failures)
+        if (steps.steps or steps.wait or has_failure) and not report.has_problem:
+            endings = list(possible_endings(steps, task.version))
+            for wait, ending in endings:
+                woken = replace(steps, steps=[*steps.steps, ending])
+                await self._replay(replace(records, call=call, steps=woken), wait, report)
+                if report.has_problem:
+                    break
+            if not endings:
+                await self._replay(replace(records, call=call), None, report)
+        return report
+
+    async def _replay(
+        self, records: TaskRecords, wait: PendingWait | None, report: TaskReport
+    ) -> None:
+        sandbox = Sandbox(records)
+        for _ in range(_RUNS_MAX):
+            run = _DryRun(self._app, records, sandbox, wait, report)
+            before = current_diversion.set(sandbox)
+            try:
+                await self._call(run.call)
+            except TimeoutError:
+                run.call.control.is_unwanted = True
+                break
+            finally:
+                current_diversion.reset(before)
+            if not run.prepare_next_run():
+                return run.report_outcome()
+        report.add("unchecked", f"did not finish the replay in {self._timeout_seconds:g} s")
+        return None
+
+    async def _call(self, call: InlineCall) -> None:
+        if not call.invocation.task.is_async:
+            await step_calls.acall("replay", call._perform, (), {}, self._timeout_seconds)
+            return
+        running = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call._aperform(), self.loop))
+        await asyncio.wait([running], timeout=self._timeout_seconds)
+        if running.cancel():
+            if asyncio.current_task(self.loop) is call.context._journal.attempt.caller:
+                interrupt_run(cast(int, self._thread.ident), Interrupted)  # It blocks the loop.
+            raise TimeoutError
+        if not running.cancelled():
+            running.result()
+
+
+class _DryRun:
+    """One run of a task's function. `wait` is the pending wait whose record was made up."""
+
+    def __init__(
+        self,
+        app: AppUnderTest,
+        records: TaskRecords,
+        sandbox: Sandbox,
+        wait: PendingWait | None,
+        report: TaskReport,
+    ) -> None:
+        self._sandbox, self._wait, self._report = sandbox, wait, report
+        status = records.status
+        run = Run(status.id, status.queue, status.token or 0, status.attempts + 1, b"")
+        run.has_steps = run._keeps_failures = run._keeps_feeds = run._combines_waits = True
+        invocation = app._read_packed(records.call, status.queue)  # A run may change its arguments.
+        self.call: Final = InlineCall(app, sandbox, False, [run], invocation)
+        self._journal: Final = self.call.context._journal
+        self._journal.observer = self._observe
+
+    def _observe(self, operation: DurableOperation) -> None:
+        journal, record = self._journal, operation.record
+        if record is None:
+            if operation.note.is_late:
+                self._report.add("late", f"would run {operation.name!r} late")
+            journal.state.abandon("the replay has reached a new operation")
+        signals, annotation = journal.signals.expected.get(operation.name, ((), None))
+        if signals and not is_secret(annotation):
+            self._report.public_signals.add(record.name)
+        if (
+            self._wait
+            and record.name == self._wait.name
+            and isinstance(record.stored, RecordedStep)
+        ):
+            if record.stored.signal:
+                added_signals.check_is_known(journal, record.stored, signals)
+            self._report_added_signals(set(signals) - set(self._wait.signals))
+            rules.check_skipped(journal, f"reached its wait {record.name!r}")
+            journal.state.abandon("the replay has reached the task's wait")
+        if not journal.attempt.is_strict and record.position >= self._last_position:
+            journal.state.abandon("the code after the last record may have effects")
+
+    @property
+    def _last_position(self) -> int:
+        steps = self._sandbox.steps
+        failures = [failure for failure in steps.failures if failure.is_replayed]
+        return max(record.position for record in (*steps.steps, *failures))
+
+    def _report_added_signals(self, added: set[str]) -> None:
+        unread = {signal.name for signal in self._sandbox.steps.signals}
+        for name in sorted(added):
+            if name in unread:
+                self._report.add("unread_signal", f"would keep waiting with {name!r} unread")
+            else:
+                self._report.add("added_signal", f"would keep waiting without the name {name!r}")
+
+    def prepare_next_run(self) -> bool:
+        """Return whether the task would run again at once, and record an operator's release."""
+        stop, steps = self._journal.state.stop, self._sandbox.steps
+        if (
+            stop
+            and isinstance(item := stop.suspension, WaitItem)
+            and RELEASE_SIGNAL in item.signals
+        ):
+            step = RecordedStep(item.name, StepKind.SIGNAL, 0, b"", "", item.position, item.note)
+            self._sandbox.steps = replace(steps, steps=[*steps.steps, step], signals=[])
+            return True
+        return stop is not None and not (stop.is_abandoned or stop.suspension)
+
+    def report_outcome(self) -> None:
+        journal, report, ending = self._journal, self._report, self.call.ending
+        wait_name = (ending.wait_name if isinstance(ending, RunStopped) else None) or ""
+        error = journal.state.fatal or self.call.error
+        for name, answer in journal.patches.answers.items():
+            report.patches[name] = answer and report.patches.get(name, True)
+        if self._sandbox.unanswered or isinstance(error, Suspended):
+            request = self._sandbox.unanswered or "from another thread"
+            report.add("unchecked", f"would need the cluster outside of a step ({request})")
+        elif wait_name.startswith(NEEDS_PREFIX):
+            report.add("needs_code", f"would wait for {wait_name.removeprefix(NEEDS_PREFIX)}")
+        elif journal.state.divergence and not journal.attempt.is_strict:
+            report.add("diverges", f"would diverge: {journal.state.divergence}")
+        elif journal.state.divergence:
+            report.add("fails", f"would be dead: {journal.state.divergence}")
+        elif error is not None:
+            self._report_error(error)
+        elif not report.has_problem:
+            for name in journal.replay.skipped_names(ending is None or bool(self._wait)):
+                report.add("skips", f"would skip the recorded {name!r}")
+
+    def _report_error(self, error: BaseException) -> None:
+        """After its last record a task may raise on purpose, for example at a wait's timeout."""
+        journal, (shown, message) = self._journal, headline(error)
+        text = f"{type(shown).__name__}: {journal.attempt.secrets.text(message)}"
+        is_unreadable = any(isinstance(leaf, UnreadableResult) for leaf in leaves(error))
+        is_early = self._wait or journal.replay.unreached or journal.replay.skipped_names(True)
+        if journal.state.fatal or journal.state.stop or is_unreadable or is_early:
+            self._report.add("fails", f"would fail with {text}")
+        else:
+            self._report.add("raises", f"would pass all records, and then raise {text}")

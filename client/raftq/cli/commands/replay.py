@@ -1,0 +1,140 @@
+"""`raftq replay`: check the cluster's tasks against local code before it is deployed."""
+
+import logging
+import sys
+from contextlib import closing, redirect_stdout
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+import typer
+
+from raftq.app.application.loading import load_app
+from raftq.app.hooks.lifespan import open_in_worker
+from raftq.app.jobs.connections import Connections
+from raftq.app.replaying.files import write_file
+from raftq.app.replaying.findings import TaskReport
+from raftq.app.replaying.records import TaskRecords
+from raftq.app.replaying.replayer import Replayer, diverted
+from raftq.app.replaying.survey import DeploymentSurvey, PatchUse, shape_of
+from raftq.cli import output
+from raftq.cli.bulk_progress import progress
+from raftq.cli.commands.doctor import print_finding
+from raftq.cli.commands.task_list import read_tasks
+from raftq.cli.filters import with_filter_options
+from raftq.cli.options import Addresses, AsJson, Timeout, connected, option
+from raftq.cli.suggestions import require_queue
+from raftq.client import AsyncClient, FilterKeywords
+from raftq.client.arguments.times import seconds
+from raftq.protocol.fields import TERMINAL_STATES, TaskState
+from raftq.protocol.replies import Finding
+
+
+@with_filter_options()
+def replay(
+    target: Annotated[str, typer.Argument(metavar="APP", help="The new code, such as shop:app.")],
+    where: FilterKeywords,
+    serves: Annotated[
+        list[str] | None, option("QUEUE", "A queue of this App that none of its tasks declares.")
+    ] = None,
+    time_limit: Annotated[str, option("DURATION", "The time limit of one replay.")] = "30s",
+    working_hooks: Annotated[
+        bool, typer.Option("--working-hooks", help="Enter the hooks' working contexts first.")
+    ] = False,
+    save: Annotated[
+        Path | None,
+        option("DIRECTORY", "Save one task without problems for each sequence of steps."),
+    ] = None,
+    decrypt: Annotated[bool, typer.Option("--decrypt", help="Save without encryption.")] = False,
+    reveal_secrets: Annotated[
+        bool, typer.Option("--reveal-secrets", help="Save secrets and exception attributes too.")
+    ] = False,
+    address: Addresses = "",
+    timeout: Timeout = "10s",
+    as_json: AsJson = False,
+) -> None:
+    """Check what local code would do to the cluster's tasks and schedules.
+
+    Tasks with records are replayed up to their first new step, so their code outside of steps runs
+    here. The others are only decoded. Nothing in the cluster changes. The exit status is 1 if
+    there is a problem.
+    """
+    if (decrypt or reveal_secrets) and save is None:
+        output.abort("--decrypt and --reveal-secrets need --save DIRECTORY")
+    states = [state for state in TaskState if state not in TERMINAL_STATES]
+    selected: FilterKeywords = {"states": states, **where}
+    saved: set[object] = set()
+
+    def save_if_new(records: TaskRecords, report: TaskReport) -> None:
+        if save is not None and (shape := shape_of(records)) not in saved:
+            saved.add(shape)
+            path = save / f"{records.status.uuid}.json"
+            write_file(app, records, report, path, decrypt=decrypt, reveal_secrets=reveal_secrets)
+
+    async def body(client: AsyncClient) -> DeploymentSurvey:
+        total = (await read_tasks(client, selected, 0, newest_first=False)).matched
+        with diverted(Connections), closing(Replayer(app, seconds(time_limit))) as replayer:
+            survey = DeploymentSurvey(app, client, replayer, serves or (), save_if_new)
+            async with open_in_worker(app.hooks if working_hooks else (), replayer.loop):
+                with progress(total, "checked") as update:
+                    await survey.check_tasks(selected, update)
+            if where.keys() <= {"queue", "name"}:
+                await survey.check_schedules(where.get("queue"), where.get("name"))
+        if "queue" in where and not (total or survey.counts["schedules"]):
+            await require_queue(client, where["queue"])
+        return survey
+
+    async def with_apps_client() -> DeploymentSurvey:
+        async with app.new_async_client("raftq-cli") as client:
+            return await body(client)
+
+    with output.exit_on_error(), redirect_stdout(sys.stderr):
+        app = load_app(target)
+        logging.disable(logging.WARNING)  # Every replay would repeat the task's log lines.
+        try:
+            if app.addresses and not address:
+                survey = output.run(with_apps_client)
+            else:
+                survey = connected(address, timeout, body)
+        finally:
+            logging.disable(logging.NOTSET)
+    if save is not None:
+        output.notify(f"saved {output.counted(len(saved), 'task')} in {save}")
+    _report(survey, is_filtered=bool(where), as_json=as_json)
+
+
+def _report(survey: DeploymentSurvey, *, is_filtered: bool, as_json: bool) -> None:
+    counts, counted = survey.counts, output.counted
+    groups = sorted(survey.groups.values(), key=lambda x: (x.is_notice, -x.count, x.task))
+    problems = sum(not group.is_notice for group in groups)
+    doubt = "the filters may hide some" if is_filtered else ""
+    if counts["incomplete"]:
+        doubt = f"{counted(counts['incomplete'], 'replay')} ended early"
+    patches = sorted(survey.patches.values(), key=lambda patch: patch.name)
+    for patch in patches:
+        patch.is_removable = not (patch.old_tasks or patch.dead_tasks or doubt)
+    if as_json:
+        fields = {"is_safe": not problems, **counts, "findings": groups, "patches": patches}
+        output.print_json(msgspec.to_builtins(fields))
+    else:
+        for group in groups:
+            subject = f"`{group.task}` {group.subject}" if group.task else group.subject
+            text = f"{counted(group.count, subject)} {group.text}\n  example: {group.example}"
+            print_finding(Finding(group.kind, text, group.advice, is_note=group.is_notice))
+        for patch in patches:
+            print(f"patch {patch.name!r}: {_patch_text(patch, doubt)}")
+        print(
+            f"{counted(problems, 'problem')} in {counted(counts['tasks'], 'task')} "
+            f"({counts['replayed']:,} with records) and {counted(counts['schedules'], 'schedule')}"
+        )
+    if problems:
+        raise typer.Exit(output.EXIT_FAILED)
+
+
+def _patch_text(patch: PatchUse, doubt: str) -> str:
+    if patch.is_removable:
+        return "no task that this token can read needs it; remove it once every worker has it"
+    text = f"{output.counted(patch.old_tasks, 'task')} would take the old branch"
+    if patch.dead_tasks:
+        text += f", and {output.counted(patch.dead_tasks, 'dead task')} after a retry"
+    return f"{text}, but {doubt}" if doubt else text

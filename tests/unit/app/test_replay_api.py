@@ -1,0 +1,234 @@
+"""`app.replay` predicts what new code does to a stored task, and has no effects of its own."""
+
+import asyncio
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+
+import pytest
+from msgspec.structs import replace
+
+from raftq import App, current
+from raftq.app.replaying import files
+from raftq.app.replaying.replayer import Replayer
+from raftq.codecs import Offload
+
+effects = []
+
+
+def charge() -> int:
+    effects.append("charge")
+    return 7
+
+
+def check() -> str:
+    effects.append("check")
+    return "ok"
+
+
+def release(body, version=1, **settings):
+    """Return an App whose task `order` calls `body`. Version 0 is an ordinary task."""
+    app = App(**settings)
+    declare = app.durable(name="order", version=version) if version else app.task(name="order")
+
+    async def in_loop():
+        await body(current())
+
+    def in_thread():
+        body(current())
+
+    declare(in_loop if body.__name__.startswith("async") else in_thread)
+    return app
+
+
+def original(run):
+    run.step("charge", charge)
+    run.wait_signal("yes", "no")
+
+
+@pytest.fixture
+def asleep():
+    with ExitStack() as stack:
+
+        def start(body=original, version=1):
+            app = release(body, version)
+            testing = stack.enter_context(app.testing())
+            job = app.tasks["order"].enqueue()
+            testing.run_pending()
+            effects.clear()
+            return job
+
+        yield start
+    assert effects == []
+
+
+def kinds(app, job, **options):
+    return [finding.kind for finding in app.replay(job, notices=True, **options)]
+
+
+def wait(run):
+    run.wait_signal("yes", "no")
+    effects.append("after the wait")
+
+
+def inserted(run):
+    run.step("charge", charge)
+    run.step("check", check)
+    wait(run)
+
+
+def patched(run):
+    run.step("charge", charge)
+    if run.patched("check"):
+        run.step("check", check)
+    wait(run)
+
+
+CHANGES = {
+    "none": (original, 1, []),
+    "inserted before the wait": (inserted, 1, ["fails"]),
+    "inserted with a version": (inserted, 2, ["late"]),
+    "patched": (patched, 1, ["old_branch"]),
+    "removed": (wait, 1, ["fails"]),
+    "removed with a version": (wait, 2, ["skips"]),
+    "renamed": (lambda run: (run.step("pay", charge), wait(run)), 2, ["fails"]),
+    "declared": (lambda x: (x.options(formerly="charge").step("pay", charge), wait(x)), 1, []),
+    "other type": (lambda run: (run.step("charge", check), wait(run)), 1, ["fails"]),
+    "no wait": (lambda run: run.step("charge", charge), 1, ["fails"]),
+    "bug": (lambda run: run.step("charge", charge).cents, 1, ["fails"]),
+    "fewer signals": (lambda x: (x.step("charge", charge), x.wait_signal("no")), 1, ["needs_code"]),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize("source", ["job", "file", "older node"])
+def test_a_change_is_checked_without_running_a_step(asleep, tmp_path, monkeypatch, change, source):
+    body, version, expected = CHANGES[change]
+    job, path = asleep(), tmp_path / "order.json"
+    before, records = job.steps(), files.records_of(job)
+    job.save_records(path)
+    if source == "older node":
+        steps = replace(records.steps, open_waits=[], wait_position=0)
+        monkeypatch.setattr(files, "records_of", lambda _: replace(records, steps=steps))
+    assert kinds(release(body, version), path if source == "file" else job) == expected
+    assert job.steps() == before
+
+
+def test_a_rollback_needs_the_newer_code_until_the_task_is_released(asleep):
+    job = asleep(inserted, 2)
+    assert kinds(release(original), job) == ["needs_code"]
+    job.signal("yes")
+    job.signal("raftq.release")
+    assert kinds(release(original), job) == ["skips"]
+
+
+def test_an_added_signal_is_a_notice(asleep):
+    job = asleep()
+    new = release(lambda run: (run.step("charge", charge), run.wait_signal("yes", "no", "undo")))
+    assert kinds(new, job) == ["added_signal"]
+    job.signal("undo")
+    assert (kinds(new, job), new.replay(job)) == (["unread_signal"], [])
+    job.signal("yes")
+    assert kinds(new, job) == []
+
+
+def test_each_open_wait_may_win(asleep):
+    def racing(timer):
+        async def async_race(run):
+            await asyncio.gather(run.await_signal("yes"), timer(run))
+
+        return async_race
+
+    old = racing(lambda run: run.asleep("timer", "1d"))
+    job = asleep(old)
+    assert kinds(release(old), job) == []
+    assert kinds(release(racing(lambda run: run.astep("timer", check))), job) == ["fails"]
+
+
+def test_an_exception_after_the_last_record_is_a_notice(asleep):
+    job = asleep()
+    job.signal("no")
+    assert kinds(release(lambda run: (original(run), 1 / 0)), job) == ["raises"]
+
+
+def test_an_ordinary_task_never_passes_its_last_record(asleep):
+    job = asleep(version=0)
+    job.signal("yes")
+    assert kinds(release(lambda run: (run.step("charge", charge), wait(run)), 0), job) == []
+    assert kinds(release(inserted, 0), job) == ["diverges"]
+
+
+def test_nothing_in_the_body_reaches_a_cluster_or_the_store(asleep, tmp_path):
+    job = asleep()
+
+    def noisy(run):
+        mail.enqueue("x" * 100_000)
+        with ThreadPoolExecutor() as pool:
+            pool.submit(mail.enqueue, "x" * 100_000).result()
+        job.signal("yes")  # This job belongs to another App.
+        run.progress(1)
+        run.emit("status", 1)
+        original(run)
+
+    new = release(noisy, codecs=[Offload(tmp_path)])
+    mail = new.task(name="mail")(lambda text: None)
+    with new.testing() as testing:
+        assert kinds(new, job) == []
+        assert (testing.enqueued(), new._codecs.store._objects) == ([], {})
+    assert kinds(release(lambda _: job.cancel()), job) == ["unchecked"]
+    status = job.status()
+    assert (status.shown_state, status.progress, status.feed_position) == ("waiting", None, 0)
+
+
+def spin(_run):
+    while True:
+        time.sleep(0.001)
+
+
+async def async_spin(run):
+    spin(run)
+
+
+async def async_hang(_run):
+    await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize("body", [spin, async_spin, async_hang])
+def test_a_replay_has_a_deadline(asleep, body):
+    assert kinds(release(body), asleep(), timeout="50ms") == ["unchecked"]
+
+
+def test_stalled_replays_overlap(asleep):
+    barrier, records = asyncio.Barrier(3), files.records_of(asleep(wait))
+
+    async def async_meeting(run):
+        await barrier.wait()
+        await run.await_signal("yes", "no")
+
+    async def main():
+        with closing(Replayer(release(async_meeting), 30)) as replayer:
+            return await asyncio.gather(*[replayer.check(records) for _ in range(3)])
+
+    assert [report.findings for report in asyncio.run(main())] == [[], [], []]
+
+
+def test_a_durable_task_in_a_chain_gets_its_parents_result_and_its_round(tmp_path):
+    app = App()
+    first = app.task(name="first")(lambda: 1)
+
+    @app.durable
+    def count(number: int):
+        run = current()
+        child = run.spawn("child", first.s())
+        run.step(f"check {number + run.join('join', child)}", check)
+        run.wait_signal("next")
+        return run.again(number + 1)
+
+    with app.testing() as testing:
+        job = (first.s() | count.s()).enqueue()
+        assert app.replay(job) == []
+        for _ in range(2):
+            testing.run_pending()
+            job.save_records(tmp_path / "count.json")
+            assert app.replay(job) == app.replay(tmp_path / "count.json") == []
+            job.signal("next")
