@@ -94,6 +94,9 @@ test-memory-cluster: setup ## Run a backlog that outgrows the memory of three no
 test-replays: setup ## Check 20,000 generated durable tasks under faults in testing mode; ARGS=--help lists the options.
 	$(BIN)/python -m tests.support.oracle testing-mode --programs 20000 $(ARGS)
 
+test-deployments: setup ## Check 10,000 generated deployments of new code in testing mode; ARGS=--help lists the options.
+	$(BIN)/python -m tests.support.deployment_oracle --deployments 10000 $(ARGS)
+
 test-replays-real: setup ## Check 300 generated durable tasks on real nodes under faults, and 60 across an upgrade.
 	$(BIN)/python -m tests.support.oracle real-nodes --programs 300 $(ARGS)
 	$(BIN)/python -m tests.support.oracle upgrade --programs 60 $(ARGS)

@@ -1,0 +1,64 @@
+"""What the runs of a task did, as services and an operator would observe it."""
+
+from msgspec import Struct
+
+
+class Effect(Struct, repr_omit_defaults=True):
+    """One call of a step's function, or one run of a child."""
+
+    label: str
+    argument: int
+    step: str
+    key: str = ""
+    is_transient_failure: bool = False
+    is_recorded: bool = False
+
+
+class Run(Struct, repr_omit_defaults=True):
+    release: int
+    round: int = 0
+    state: int = 0
+    effects: list[Effect] = []
+    places: set[str] = set()
+    outcomes: dict[str, object] = {}
+    """By name, the winner of a race, and a wait's signal and value, or None for its timeout."""
+    ending: str = ""
+    """One of "waits", "needs code", "failed", "requeued", "dead" and "done"."""
+    detail: str = ""
+    result: int | None = None
+    fault: str = ""
+    warnings: set[str] = set()
+    records: list[str] = []
+    """The names of the task's steps and failures after the run."""
+    is_released: bool = False
+    """Whether an operator released the task after the run."""
+    findings: dict[str, str] | None = None
+    """By kind, what `app.replay` found, if this release was deployed just before the run."""
+
+    def passes(self, place):
+        self.places.add(place)
+
+    def saw(self, name, outcome):
+        self.outcomes[name] = outcome
+        return outcome
+
+    def received(self, name, signal):
+        return self.saw(name, (signal.name.partition(".")[0], signal.value))
+
+
+class Sent(Struct):
+    """A signal that preceded the run with this index, and the signals that were awaited by then."""
+
+    round: int
+    run_index: int
+    outcome: tuple[str, int]
+    open_signals: list[str]
+
+
+class History(Struct):
+    runs: list[Run] = []
+    signals: list[Sent] = []
+    feed: list = []
+
+    def __str__(self):
+        return "\n".join(map(repr, [*self.runs, *self.signals, *self.feed]))

@@ -1,0 +1,118 @@
+"""The App whose code is deployed, and the functions that the generated source calls."""
+
+import asyncio
+from dataclasses import dataclass
+from functools import cache
+
+from tests.support.deployment_oracle import programs as p
+from tests.support.deployment_oracle.source import source_of
+from tests.support.oracle.faulty_worker import new_codecs
+from tests.support.oracle.programs import mix
+
+import raftq
+
+
+class Declined(Exception):
+    pass
+
+
+class Down(Exception):
+    pass
+
+
+@dataclass
+class Receipt:
+    number: int
+
+    def __int__(self):
+        return self.number
+
+
+@dataclass
+class LongerReceipt(Receipt):
+    remark: str | None = None
+
+
+_RETURN_TYPES = {
+    "charge": int,
+    "ship": int,
+    "as_text": str,
+    "as_receipt": Receipt,
+    "as_longer_receipt": LongerReceipt,
+}
+
+
+async def race(*coroutines):
+    """Return the index of the coroutine that finishes first, and cancel the other."""
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        winner = next(task for task in tasks if task.done())
+        winner.result()
+        return tasks.index(winner)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+@cache
+def shop_for(is_async, has_codecs):
+    return Shop(is_async, has_codecs)
+
+
+class Shop:
+    """An App whose tasks can be replaced while its testing mode keeps the cluster."""
+
+    def __init__(self, is_async, has_codecs):
+        self.app = raftq.App(codecs=new_codecs() if has_codecs else [])
+        self.trial = None
+        self._is_async = is_async
+        self._declare = cache(self._declare)
+        self._names = {name: self._service(name, kind) for name, kind in _RETURN_TYPES.items()}
+        self._names |= {"mix": mix, "gather": asyncio.gather, "race": race, "group": self._group}
+        self._names |= {"Declined": Declined, "WaitTimeout": raftq.WaitTimeout}
+
+    def deploy(self, program, release):
+        kinds = {edit.kind for edit in p.edits_in(program, release)}
+        self._argument_type = LongerReceipt if "child's field" in kinds else Receipt
+        queue = "other" if "child's queue" in kinds else "children"
+        version = p.version_of(program, release)
+        self.app._registry._named = self._declare(version, self._argument_type, queue)
+        exec(source_of(program, release), self._names)
+
+    def _declare(self, version, argument_type, child_queue):
+        def parent(round_: int, state: int) -> int:
+            log = self.trial.start_run(round_, state)
+            return self._names["main"](raftq.current(), log, round_, state)
+
+        def child(label: str, receipt: argument_type) -> int:
+            return self.trial.child_effect(label, receipt.number)
+
+        async def async_parent(round_: int, state: int) -> int:
+            return await parent(round_, state)
+
+        async def async_child(label: str, receipt: argument_type) -> int:
+            return child(label, receipt)
+
+        self.app._registry._named = {}
+        options = {"version": version, "max_attempts": 5, "backoff": 1, "max_crashes": 1_000}
+        self.app.durable(name="parent", **options)(async_parent if self._is_async else parent)
+        self.app.task(name="child", queue=child_queue)(async_child if self._is_async else child)
+        return self.app._registry._named
+
+    def _group(self, name, members, state):
+        child, argument = self.app.tasks["child"], self._argument_type(state)
+        return self.app.group(child.s(f"{name}:{member}", argument) for member in members)
+
+    def _service(self, name, return_type):
+        def call(label, argument, details) -> return_type:
+            return return_type(self.trial.step_effect(label, argument, *details))
+
+        async def async_call(label, argument, details) -> return_type:
+            await self.trial.latency(label)
+            return call(label, argument, details)
+
+        function = async_call if self._is_async else call
+        function.__name__ = function.__qualname__ = name
+        return function
