@@ -124,7 +124,7 @@ class _Round:
 
     def _allows(self, reference, edit):
         """Return whether the task may take the branch that the reference takes at an edit."""
-        arrivals = [run for run in self._runs if edit.name in run.places]
+        arrivals = [x for x in self._runs if edit.name in x.places and x.ending != "needs code"]
         old = [run for run in arrivals if not self._has(run, edit)]
         if not arrivals:
             return True

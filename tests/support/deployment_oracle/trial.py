@@ -1,5 +1,8 @@
 """Carries out a deployment in testing mode, and collects its history."""
 
+from time import monotonic
+from unittest.mock import patch
+
 from tests.support.deployment_oracle import programs as p
 from tests.support.deployment_oracle.history import Effect, History, Run, Sent
 from tests.support.deployment_oracle.rules import check
@@ -12,11 +15,10 @@ from tests.support.oracle.interpreter import Violation
 from tests.support.oracle.programs import mix
 
 import raftq
+from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL
 
 _RUNS_MAX = 200
 _BACKOFF_SECONDS_MAX = 60
-_NEEDS = "raftq.needs:"
-_RELEASE = "raftq.release"
 
 
 def run(deployment):
@@ -59,7 +61,7 @@ class _Trial(FaultyWorker):
             if run.ending == "needs code" and number >= len(releases) - 1:
                 if run.release != p.OLD or any(x.is_released for x in runs):
                     break
-                self._job.signal(_RELEASE)
+                self._job.signal(RELEASE_SIGNAL)
                 run.is_released = True
             if self._status.state in ("done", "dead"):
                 break
@@ -82,14 +84,13 @@ class _Trial(FaultyWorker):
             await self._wake()
 
     def _replay(self):
-        if not hasattr(self._app, "replay"):
-            return None
         self._is_checking, before = True, self._job.steps()
-        findings = self._app.replay(self._job)
+        with patch("time.monotonic", monotonic):  # The check has an event loop of its own.
+            findings = self._app.replay(self._job)
         self._is_checking = False
         if self._job.steps() != before:
             raise Violation("the check changed the task", before)
-        return {str(finding.kind): finding.text for finding in findings}
+        return {str(finding.kind): finding.text.partition(". ")[0] for finding in findings}
 
     def _send_added_signals(self, release):
         sent = {signal.outcome[0] for signal in self.history.signals}
@@ -142,18 +143,18 @@ class _Trial(FaultyWorker):
             return
         steps = self._job.steps()
         self._round, self._wait = steps.rounds, steps.wait
-        run.records = [x.name for x in steps.steps + steps.failures if _NEEDS not in x.name]
+        run.records = [x.name for x in steps.steps + steps.failures if NEEDS_PREFIX not in x.name]
         if steps.rounds > run.round:
             run.ending = "done"
         elif status.state == "dead":
-            run.ending, run.detail = "dead", status.errors[-1].splitlines()[0]
-        elif steps.wait and steps.wait.name.startswith(_NEEDS):
+            run.ending, run.detail = "dead", status.errors[-1].splitlines()[0].partition(". ")[0]
+        elif steps.wait and steps.wait.name.startswith(NEEDS_PREFIX):
             run.ending, run.detail = "needs code", f"{steps.wait.name}: {steps.divergence}"
             self._check_leaving(before, steps)
         elif record and record.suspended_at:
             run.ending, run.detail = "waits", record.suspended_at
         elif status.state == "scheduled" and not steps.wait:
-            run.ending, run.detail = "failed", status.errors[-1].splitlines()[0]
+            run.ending, run.detail = "failed", status.errors[-1].splitlines()[0].partition(". ")[0]
         else:
             run.ending = "requeued"
         self._mark_recorded(run, steps)
