@@ -19,6 +19,7 @@ from tests.support.real_nodes.durable_tasks import (
     dead_with_steps,
     debounced,
     in_backoff,
+    left_to_newer_code,
     suspended,
     waiting_for_first,
     with_failed_steps,
@@ -80,6 +81,16 @@ def test_a_retry_restarts_from_a_chosen_step(page, client, button):
     press(page, "Confirm")
     expect(page.locator("h1")).to_contain_text("ready")
     assert [each.name for each in client.steps(id).steps] == ["reserve"]
+
+
+def test_a_task_that_needs_newer_code_shows_its_version_and_the_remedy(page, client):
+    id = left_to_newer_code(client, "shop.deployed")
+    open_view(page, "tasks?queue=shop.deployed&signal=raftq.release")
+    expect_text(page, "newer code (version 2)")
+    open_view(page, f"task?id={id}")
+    expect_text(page, f"raftq task release {id}", "needs version 2")
+    expect(page.locator("dt:text-is('Version') + dd")).to_have_text("2")
+    expect(page.locator("dt:text-is('Patches') + dd")).to_have_text("fraud-check")
 
 
 def test_failed_steps_are_listed_in_order_and_can_be_run_again(page, client):

@@ -5,12 +5,9 @@ from raftq.cli.output import counted, safe
 from raftq.cli.terminal import Toned
 from raftq.protocol.error_texts import was_retried
 from raftq.protocol.fields import TERMINAL_STATES, TaskState
-from raftq.protocol.steps import (
-    SECRET_VALUE_PREFIX,
-    FailedStep,
-    StepList,
-    Wait,
-)
+from raftq.protocol.steps import SECRET_VALUE_PREFIX, FailedStep, StepList, Wait
+from raftq.protocol.task_code import TaskCode
+from raftq.protocol.waiting import code_advice
 from raftq.protocol.wire import encoded, envelope
 
 
@@ -20,6 +17,8 @@ def signal_names(wait: Wait) -> str:
 
 def wait_fields(steps: StepList, wait: Wait) -> dict[str, object]:
     """Return the fields that describe what a suspended task waits for, and until when."""
+    if code := wait.needed_code:
+        return {"waits for": f"newer code ({safe(code)})", "remedy": code_advice(steps.id)}
     until_ms = steps.wait_until_ms
     types = "; ".join(f"{name}: {text}" for name, text in (wait.value_types or {}).items())
     return {
@@ -27,6 +26,12 @@ def wait_fields(steps: StepList, wait: Wait) -> dict[str, object]:
         **({"expects": safe(types)} if types else {}),
         "until": "no timeout" if until_ms is None else times.timestamp(until_ms, times.now_ms()),
     }
+
+
+def code_fields(code: TaskCode) -> dict[str, object]:
+    versions = [*map(str, code.versions), *["<encrypted>"] * code.is_encrypted]
+    fields = {"version": versions, "patches": code.patches}
+    return {name: safe(", ".join(values)) for name, values in fields.items() if values}
 
 
 def lifecycle_fields(steps: StepList, is_finished: bool) -> dict[str, object]:

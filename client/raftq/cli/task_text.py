@@ -14,6 +14,7 @@ from raftq.cli.terminal import Tone, Toned
 from raftq.client import Reason, TaskStatus
 from raftq.protocol.history import TaskReport
 from raftq.protocol.options import TaskOptions
+from raftq.protocol.steps import NEEDS_PREFIX
 from raftq.protocol.waiting import TaskWait
 from raftq.protocol.wire import encoded, envelope
 from raftq.protocol.wire.json_form import to_json
@@ -91,6 +92,8 @@ def wait_text(wait: TaskWait, now_ms: int) -> str:
     """Return what a task waits for and how long, such as `signal approved, times out in 2d`."""
     if wait.until_ms is None:
         return f"{safe(wait.text)}, no timeout"
+    if wait.is_backoff and wait.step.startswith(NEEDS_PREFIX):
+        return safe(wait.text)  # Its timer is only the next check.
     verb = "times out" if wait.signals or wait.tasks else "ends"
     return f"{safe(wait.text)}, {verb} in {times.span(wait.until_ms - now_ms)}"
 

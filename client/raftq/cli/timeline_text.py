@@ -19,6 +19,7 @@ _CALL_WIDTH_MAX: Final = 40
 _LABELS: Final = {
     "signal": "waiting for a signal",
     "join": "waiting for tasks",
+    "code": "waiting for newer code",
     "sleep": "sleeping",
     "unknown": "not recorded",
 }

@@ -134,3 +134,6 @@ export function Action({ needs, label, title = label, ask, act }) {
       </dialog>`
     }`;
 }
+
+export const withCode = (text) =>
+  text.split("`").map((part, n) => (n % 2 ? html`<code>${part}</code>` : part));

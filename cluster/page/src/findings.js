@@ -1,14 +1,12 @@
 // The problems at the top of the Overview. It reports health only if every check has succeeded.
 import { get, useRead } from "./api.js";
-import { html, Notice } from "./components.js";
+import { html, Notice, withCode } from "./components.js";
 import { link, number, pluralize, sum } from "./format.js";
 import { addRows, askGroups, coverageOf, groupsWith, hasGroups, named } from "./groups.js";
 import { isLate } from "./queues.js";
 
 const RECENT_MS = 15 * 60e3;
 const SHOWN = 8;
-const withCode = (text) =>
-  text.split("`").map((part, n) => (n % 2 ? html`<code>${part}</code>` : part));
 const to = (label, view, query) => html`<a href=${link(view, query)}>${label}</a>`;
 const LINKS = {
   failing_task: ({ subject, queue }) =>
@@ -17,6 +15,8 @@ const LINKS = {
     to("View statistics", "statistics", { name: subject, queue, group: hasGroups() && group }),
   failing_schedule: ({ subject }) => to("View runs", "schedule", { name: subject }),
   no_worker: () => to("View workers", "workers"),
+  needs_code: ({ subject, queue }) =>
+    to("View tasks", "tasks", { name: subject, queue, signal: "raftq.release" }),
 };
 
 function nodeProblems({ number, cluster, members }) {

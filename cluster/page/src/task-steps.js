@@ -1,6 +1,7 @@
 // The parts of a task's view that show the values of steps, unread signals and what it waits for.
 import { Hidden, html, Table, TaskLink } from "./components.js";
 import { number, pluralize, span, timestamp } from "./format.js";
+import { neededCode } from "./waiting.js";
 
 export const NIL_BASE64 = "wA=="; // None in MessagePack. Any other null could not be decoded.
 const CHARACTERS_SHOWN = 200;
@@ -37,9 +38,9 @@ function awaited({ wait, children }, started) {
   ${left.slice(0, TASKS_SHOWN).map((id) => html`<div><${TaskLink} of=${started.find((each) => each.id === id) ?? { id }} /></div>`)}`;
 }
 
-// The rows that a suspended task adds to its summary.
+// The rows that a suspended task adds to its summary. `why` explains a wait for newer code.
 export function waitDetails({ steps, children }, now) {
-  if (!steps?.wait) return {};
+  if (!steps?.wait || neededCode(steps.wait)) return {};
   const until = steps.wait_until_ms;
   return {
     Status: `suspended in the step ${steps.wait.name}`,

@@ -18,6 +18,7 @@ const TICK_STEPS_MS = [
 const LABELS = {
   signal: "waiting for a signal",
   join: "waiting for tasks",
+  code: "waiting for newer code",
   sleep: "sleeping",
   unknown: "not recorded",
 };
@@ -45,7 +46,7 @@ function lookOf({ kind, outcome, counts }) {
       "idle"
     );
   if (kind === "running" || kind === "attempt" || kind === "step") return "work";
-  if (["sleep", "signal", "join"].includes(kind)) return `suspended ${kind}`;
+  if (["sleep", "signal", "join", "code"].includes(kind)) return `suspended ${kind}`;
   return { backoff: "retry", dead: "stopped", unknown: "unrecorded" }[kind] ?? "idle";
 }
 

@@ -9,6 +9,7 @@ import {
   renderResult,
   State,
   TaskLink,
+  withCode,
 } from "./components.js";
 import { link, whyHidden } from "./format.js";
 import { groupName, hasGroups, readTask } from "./groups.js";
@@ -59,7 +60,7 @@ function attemptsOf({ task, status, attempts, isFinished }) {
 }
 
 function Summary({ record, readAt }) {
-  const { task, status, why, schedule, workflow, started_by: parent } = record;
+  const { task, status, why, code, schedule, workflow, started_by: parent } = record;
   const keys = Object.entries(status?.options ?? {}).filter(([name]) => name.endsWith("_key"));
   const call = record.fullCall || task.call;
   const encoding = ENCODED_CALL.exec(call)?.[1];
@@ -73,9 +74,11 @@ function Summary({ record, readAt }) {
     Arguments: encoding && html`<${Hidden} why=${whyHidden(encoding)} />`,
     Result: valueOf(record, "result"),
     Error: task.state !== "done" && task.error && html`<code class="failed">${task.error}</code>`,
-    Status: reasons?.map((each) => each.text).join("; "),
+    Status: reasons?.length > 0 && withCode(reasons.map((each) => each.text).join("; ")),
     ...waitDetails(record, readAt),
     ...lifecycleDetails(record.steps, task.finished_at_ms, readAt),
+    Version: code && [...code.versions, ...(code.is_encrypted ? ["encrypted"] : [])].join(", "),
+    Patches: code?.patches.join(", "),
     Diverged: divergence && html`<span class="failed">${divergence}</span>`,
     "Started by": parent && html`<${TaskLink} of=${parent} /><${State} of=${parent.state} />`,
     Children: record.children?.length > 0 && html`<${Counts} of=${record.child_counts} />`,

@@ -4,6 +4,10 @@ import { html } from "./html.js";
 
 export const shownState = (task) => (task.wait ? "waiting" : task.state);
 
+// Return the newer code that a wait is for, such as "version 2", if there is any.
+export const neededCode = (wait) =>
+  wait?.is_backoff && /^raftq\.needs:(.+)/.exec(wait.step ?? wait.name)?.[1];
+
 // Return counts by state in which the waiting tasks are separate from the scheduled ones.
 export function shownCounts(counts, waiting) {
   if (!waiting) return counts;
@@ -13,6 +17,8 @@ export function shownCounts(counts, waiting) {
 
 // Return the alternatives that end a wait. `signal` renders the name of a signal.
 function ends({ step, signals, tasks, is_first, is_backoff }, signal) {
+  const code = neededCode({ step, is_backoff });
+  if (code) return [`newer code (${code})`];
   const children = `${is_first && tasks > 1 ? "one of " : ""}${pluralize(tasks, "task")}`;
   const parts = [
     ...signals.map((name, n) => [n ? "" : "signal ", signal(name)]),
@@ -27,6 +33,7 @@ export const waitText = (wait) => ends(wait, String).join("");
 
 // What a task waits for, and until when. A signal links to the tasks of `query` that wait for it.
 export function Wait({ of, now, query }) {
+  if (neededCode(of)) return html`<div class="dim wait">${waitText(of)}</div>`;
   const signal = (name) => html`<a href=${link("tasks", { ...query, signal: name })}>${name}</a>`;
   const isTimeout = of.signals.length > 0 || of.tasks > 0;
   const until = of.until_ms

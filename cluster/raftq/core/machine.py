@@ -359,6 +359,10 @@ class Machine:
         """Return one bounded part of a search, upwards from a sequence number."""
         return Search(self._table, wanted, after, until, skips=True, has_text=has_text)
 
+    def needing_code(self, count_max: int) -> list[TaskRecord]:
+        """Return tasks that wait for newer code, in no particular order."""
+        return [self._table.tasks.objects[x] for x in islice(self._table.needing_code, count_max)]
+
     def queue_of_task(self, task_id: TaskId) -> str | None:
         """Return the queue of a task, or None if neither the task nor its tombstone is stored."""
         task = self._table.tasks.get_by_id(task_id)

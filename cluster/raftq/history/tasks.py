@@ -54,7 +54,9 @@ def outcome(db: sqlite3.Connection, request: GetOutcome) -> TaskStatus | None:
     if status is None or until_ms <= request.now_ms:
         return None
     latest = status.feed_latest if request.with_feed_latest else []
-    return structs.replace(status, steps=[], failed_steps=[], divergence="", feed_latest=latest)
+    return structs.replace(
+        status, steps=[], failed_steps=[], divergence="", feed_latest=latest, code=None
+    )
 
 
 def _finished(db: sqlite3.Connection, task_id: bytes) -> tuple[TaskSummary, TaskStatus, int] | None:

@@ -17,10 +17,14 @@ from raftq.history.messages import StoredRecord, TimelineEvents, encode
 from raftq.history.workflows import decode_parents, starter_among
 from raftq.protocol import limits
 from raftq.protocol.history import RecordCall
+from raftq.protocol.steps import NEEDS_PREFIX
 from raftq.protocol.timeline import ChildrenStarted, Relative, RunEnded, TimelineEvent
 
 decode_events: Final = msgspec.msgpack.Decoder(list[TimelineEvent]).decode
 INSERT_ROW: Final = "INSERT OR IGNORE INTO timelines VALUES (?, ?, ?, ?, ?, ?)"
+_EARLIER_ROWS: Final = (
+    "SELECT events FROM timelines WHERE (id, sequence) = (?, ?) AND idx < ? ORDER BY idx DESC"
+)
 _ROWS_PER_PRUNING: Final = 256
 
 
@@ -28,9 +32,18 @@ def begins_round(event: TimelineEvent) -> TypeGuard[RunEnded]:
     return isinstance(event, RunEnded) and event.end == "again"
 
 
+def _needs_code(event: TimelineEvent) -> bool:
+    return isinstance(event, RunEnded) and event.wait.startswith(NEEDS_PREFIX)
+
+
 def add(db: sqlite3.Connection, change: TimelineEvents, index: int, at_ms: int) -> None:
     """Add a row. A new round replaces the earlier rows, so that an endless task stays small."""
     key = (change.task_id, change.sequence)
+    if len(change.events) == 1 and _needs_code(change.events[0]):
+        # Workers may leave a task to newer code every minute for days, which is all one wait.
+        latest = db.execute(f"{_EARLIER_ROWS} LIMIT 1", (*key, index)).fetchone()
+        if latest and _needs_code(decode_events(latest[0])[-1]):
+            return
     if any(map(begins_round, change.events)):
         db.execute("DELETE FROM timelines WHERE (id, sequence) = (?, ?) AND idx < ?", (*key, index))
     stored = encode(change.events)
@@ -61,10 +74,7 @@ def _prune(db: sqlite3.Connection, task_id: bytes, sequence: int) -> None:
 def run_ms_before_waits(db: sqlite3.Connection, task_id: bytes, sequence: int, index: int) -> int:
     """Return how long the attempt that ends at a log index had run before its last lease."""
     total_ms = 0
-    query = (
-        "SELECT events FROM timelines WHERE (id, sequence) = (?, ?) AND idx < ? ORDER BY idx DESC"
-    )
-    with closing(db.execute(query, (task_id, sequence, index))) as rows:
+    with closing(db.execute(_EARLIER_ROWS, (task_id, sequence, index))) as rows:
         for event in (x for (stored,) in rows for x in reversed(decode_events(stored))):
             if not isinstance(event, RunEnded) or event.end == "requeued":
                 continue

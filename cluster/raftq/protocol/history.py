@@ -30,6 +30,7 @@ from raftq.protocol.fields import ShownState as ShownState
 from raftq.protocol.options import TaskFilter
 from raftq.protocol.readable import TimeOf, UuidOf
 from raftq.protocol.steps import StepList, StepName
+from raftq.protocol.task_code import TaskCode
 from raftq.protocol.task_ids import parse_task_id
 from raftq.protocol.timeline import Relative, Timeline
 from raftq.protocol.waiting import ShownStateOf, TaskWait, with_waiting
@@ -363,6 +364,8 @@ class TaskReport(Struct, array_like=True, frozen=True, tag=81):
     children: list[Relative] = []
     """The tasks that it has enqueued in that way, or the 1,000 of them that matter most."""
     child_counts: dict[str, int] = {}
+    code: TaskCode | None = None
+    """The versions and patches of a durable task's current round, if its records have any."""
 
 
 class Percentiles(Struct, array_like=True, frozen=True, gc=False):
@@ -561,7 +564,7 @@ class ScheduleRuns(Struct, array_like=True, frozen=True, tag=86):
 
 
 class TaskFinding(Struct, array_like=True, frozen=True):
-    """A problem with tasks: `failing_task`, `slow_task`, `failing_schedule` or `no_worker`."""
+    """A problem: `failing_task`, `slow_task`, `failing_schedule`, `no_worker` or `needs_code`."""
 
     code: str
     subject: str

@@ -19,6 +19,7 @@ from raftq.protocol.options import (
 )
 from raftq.protocol.readable import TimeOf, UuidOf
 from raftq.protocol.steps import FailedStep, Recorded, RecordedStep, StepList, WaitEnded
+from raftq.protocol.task_code import TaskCode
 from raftq.protocol.topics import BindingList, Published
 from raftq.protocol.values import Sum, ValueList
 from raftq.protocol.waiting import ShownStateOf, TaskWait, with_waiting
@@ -227,6 +228,8 @@ class TaskStatus(Struct, array_like=True, frozen=True, tag=103):
     """Only the history stores this. Replies leave it empty; see `FeedHeadCall`."""
     wait: TaskWait | None = None
     """Set if the task is waiting. Its `state` is then `scheduled`."""
+    code: TaskCode | None = None
+    """Only the history stores this. Replies leave it empty; see `TaskReport`."""
 
     uuid = UuidOf("id")
     shown_state = ShownStateOf()

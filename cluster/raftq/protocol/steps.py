@@ -4,7 +4,7 @@ The commands that change this are in `commands.py`.
 
 A worker numbers the values, failures and waits of a task in the order in which the task sees them.
 These *positions* start at 1 and may have gaps. Position 0 marks a record of an older worker or
-node. A *note* holds what a worker needs for a replay. The cluster never interprets or displays it.
+node. A *note* holds what a worker needs for a replay. The cluster only displays its version.
 """
 
 from enum import StrEnum

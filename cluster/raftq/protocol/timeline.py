@@ -80,7 +80,8 @@ class Bar(Struct, array_like=True, gc=False):
     """One bar of a timeline.
 
     `kind` is `delayed`, `blocked`, `queued`, `running`, `sleep`, `signal`, `join`, `backoff`,
-    `dead` or `unknown`. A row can also be an `attempt`, a `step`, a `child` or a `group` of rows.
+    `code` (a wait for newer code), `dead` or `unknown`. A row can also be an `attempt`, a `step`, a
+    `child` or a `group` of rows.
     `began_at_ms` is null if only the end was recorded, and `ended_at_ms` is null while the period
     lasts. `left` and `right` are positions on the axis, from 0 to 1. `attempt`, `step` and
     `failure` are indexes into the record's `attempts`, `steps.steps` and `steps.failures`.

@@ -16,7 +16,7 @@ from raftq.protocol.fields import TERMINAL_STATES, TaskState
 from raftq.protocol.history import AttemptRecord
 from raftq.protocol.placement import home_option
 from raftq.protocol.replies import TaskStatus
-from raftq.protocol.steps import FailedStep, RecordedStep, StepKind, StepList, Wait
+from raftq.protocol.steps import NEEDS_PREFIX, FailedStep, RecordedStep, StepKind, StepList, Wait
 from raftq.protocol.timeline import (
     Bar,
     Died,
@@ -85,6 +85,9 @@ def build(
     sources = (life.attempt_rows(), life.step_rows(), life.failure_rows(), life.phase_rows(phases))
     rows = list(paced(chain(*sources), pause))
     rows.sort(key=life.order)
+    for bar in chain(phases, rows):
+        if bar.kind == "backoff" and bar.name.startswith(NEEDS_PREFIX):
+            bar.kind, bar.name = "code", f"needs {bar.name.removeprefix(NEEDS_PREFIX)}"
     totals = Counter[str]()
     for phase in phases:
         totals[phase.kind] += (phase.ended_at_ms or life.now_ms) - (phase.began_at_ms or 0)
@@ -243,9 +246,10 @@ class _Life:
         times = self._step_times
         if previous.end in _WAITS:  # The wait itself ends with a step.
             until_ms -= 1
-        is_suspended = self._steps.wait is not None and until_ms >= self.ended_at_ms - 1
-        if is_suspended and self._steps.wait and previous.wait != self._steps.wait.name:
-            return False
+        wait = self._steps.wait if until_ms >= self.ended_at_ms - 1 else None
+        if wait is not None and previous.wait != wait.name:
+            # The history keeps only the first of successive waits for newer code.
+            return bool(wait.needed_code) and previous.wait.startswith(NEEDS_PREFIX)
         return bisect_right(times, until_ms) <= bisect_right(times, from_ms)
 
     # ------------------------------------------------------------ rows

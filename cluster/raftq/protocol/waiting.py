@@ -5,11 +5,13 @@ reply therefore keeps that state and adds a `wait`, and people see the task as `
 """
 
 from typing import Protocol, TypeVar, overload
+from uuid import UUID
 
 from msgspec import Struct
 
 from raftq.protocol.fields import ShownState
 from raftq.protocol.readable import TimeOf
+from raftq.protocol.steps import NEEDS_PREFIX
 
 State_co = TypeVar("State_co", covariant=True)
 
@@ -34,12 +36,20 @@ class TaskWait(Struct, array_like=True, frozen=True, gc=False):
     @property
     def text(self) -> str:
         """A description for people, such as `signal approved`, `3 tasks` or `sleep`."""
+        if self.is_backoff and self.step.startswith(NEEDS_PREFIX):
+            return f"newer code ({self.step.removeprefix(NEEDS_PREFIX)})"
         parts = [f"signal {' or '.join(self.signals)}"] if self.signals else []
         if self.tasks == 1:
             parts.append("1 task")
         elif self.tasks:
             parts.append(f"{'one of ' if self.is_first else ''}{self.tasks:,} tasks")
         return " or ".join(parts) or (f"retry of step {self.step}" if self.is_backoff else "sleep")
+
+
+def code_advice(task_id: bytes) -> str:
+    """Return the remedy for a task that waits for newer code."""
+    release = f"`raftq task release {UUID(bytes=task_id)}`"
+    return f"start a worker with that code, or let older code continue the task with {release}"
 
 
 class _WithState(Protocol[State_co]):

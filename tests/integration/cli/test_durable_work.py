@@ -13,6 +13,7 @@ from tests.support.real_nodes.durable_tasks import (
     dead_group,
     dead_with_steps,
     in_backoff,
+    left_to_newer_code,
     suspended,
     waiting_for_first,
     with_failed_steps,
@@ -28,6 +29,7 @@ from raftq.local_cluster import LocalCluster
 from raftq.protocol.commands import RecordStep, WaitItem
 from raftq.protocol.history import RetryTask
 from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL, SECRET_VALUE_PREFIX, FailedStep
+from raftq.protocol.wire.encoded import PREFIX
 
 GRANTS = {"admin": "", "mail": ":queue=mail*", "view": ":role=view", "produce": ":role=produce"}
 DAY_MS = 86_400_000
@@ -303,6 +305,46 @@ def test_notes_are_never_shown(client, http, raftq, queue):
         assert NOTE.decode() not in text and base64.b64encode(NOTE).decode() not in text
     record = client.record(id).steps
     assert not any(each.note for each in (*record.steps, *record.failures))
+
+
+def test_a_wait_for_newer_code_is_described_with_its_remedy(client, raftq, queue):
+    id = min(left_to_newer_code(client, queue) for _ in range(2))
+    in_backoff(client, queue)
+    assert [reason.rule for reason in client.why(id).reasons] == ["needs_code"]
+    (finding,) = [x for x in client.findings().findings if x.queue == queue]
+    assert finding.text.startswith("2 fulfil tasks") and f"release {id}" in finding.advice
+    listing = ["task", "list", "-q", queue, "--signal", RELEASE_SIGNAL]
+    for command in (["task", "show", id], ["task", "why", id], listing):
+        text = raftq(*command).out
+        assert "newer code (version 2)" in text and NEEDS_PREFIX not in text
+
+
+def test_repeated_checks_for_newer_code_are_one_row_of_the_timeline(client, queue):
+    rows = client.record(left_to_newer_code(client, queue, polls=3)).timeline.rows
+    waits = [(row.name, row.ended_at_ms) for row in rows if row.kind in ("code", "backoff")]
+    assert waits == [("needs version 2", None)]
+
+
+def test_versions_and_patches_are_shown_after_the_task_has_finished(client, raftq, queue):
+    id = left_to_newer_code(client, queue)
+    client.signal(id, RELEASE_SIGNAL)
+    (lease,) = client.lease(queue, worker="old", takes_failures=True)
+    withdrawal = FailedStep("raftq.patch:undone", 5, "", False, msgspec.msgpack.encode({"v": 1}))
+    client.checkpoint(lease.token, withdrawal.name, b"", position=4, failures=[withdrawal])
+    client.ack(lease.token)
+    code = json.loads(raftq("task", "show", id, "--json").out)["code"]
+    assert code == {"versions": [1, 2], "patches": ["fraud-check"], "is_encrypted": False}
+
+
+@pytest.mark.parametrize(
+    ("prefix", "shown"), [(b"", "3"), (PREFIX + b"p", "3"), (PREFIX + b"e", "<encrypted>")]
+)
+def test_a_pending_wait_shows_its_version_but_not_its_note(client, raftq, queue, prefix, shown):
+    lease, note = with_steps(client, queue), prefix + msgspec.msgpack.encode({"v": 3})
+    client.suspend_many([WaitItem(lease.token, "nap", DAY_MS, position=3, note=note)])
+    assert re.search(rf"^version:? +{shown}$", raftq("task", "show", str(lease.uuid)).out, re.M)
+    assert client.steps(lease.uuid).open_waits[0].note == note
+    assert client.record(lease.uuid).steps.open_waits[0].note == b""
 
 
 def test_the_history_keeps_failed_steps_until_the_task_is_erased(client, raftq, queue):

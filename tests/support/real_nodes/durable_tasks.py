@@ -10,7 +10,7 @@ from raftq.protocol.commands import (
     WaitItem,
 )
 from raftq.protocol.options import NewTask, TaskOptions
-from raftq.protocol.steps import FailedStep
+from raftq.protocol.steps import NEEDS_PREFIX, PATCH_PREFIX, FailedStep
 
 DECISION = "Decision(by: str, ok: bool)"
 NOTE = b"secret-note!"
@@ -56,6 +56,18 @@ def with_failed_steps(client, queue, tries=2):
 def in_backoff(client, queue):
     lease = with_failed_steps(client, queue)
     client.suspend_many([WaitItem(lease.token, "ship", timeout_ms=3_600_000, is_backoff=True)])
+    return str(lease.uuid)
+
+
+def left_to_newer_code(client, queue, polls=0):
+    """Return the id of a patched task of version 2, which older workers have left repeatedly."""
+    lease, note = with_steps(client, queue), msgspec.msgpack.encode({"v": 2})
+    client.checkpoint(lease.token, f"{PATCH_PREFIX}fraud-check", b"", position=3, note=note)
+    needs = f"{NEEDS_PREFIX}version 2"
+    for _ in range(polls):
+        client.suspend_many([WaitItem(lease.token, needs, 2, is_backoff=True)])
+        (lease,) = client.lease(queue, worker="old", wait=10, takes_failures=True)
+    client.suspend_many([WaitItem(lease.token, needs, 3_600_000, is_backoff=True)])
     return str(lease.uuid)
 
 

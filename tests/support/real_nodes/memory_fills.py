@@ -237,11 +237,12 @@ async def keyed_signals(client, filler):
     await gather(client.signal(task.id, "news", value, idempotency_key=str(n)) for n in range(90))
 
 
-@kind("end_wait")
+@kind("end_wait widen_wait")
 async def open_waits(client, filler):
     waits = [OpenWait(str(n), n * DAY_MS) for n in range(200)]
     leases = await filler.leases(20)
     await gather(client.end_wait(AnyWaitItem(x.token, "0", waits=waits)) for x in leases)
+    await gather(client.widen_wait(x.token, "0", ["news"]) for x in leases)
     await client.end_runs([AnyWaitItem(x.token, "1", waits=waits[1:]) for x in leases])
 
 

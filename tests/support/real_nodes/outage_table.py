@@ -64,8 +64,8 @@ def _rows(needs):
 home, every, task, queue, chosen, partial, picked = map(_rows, Needs)
 
 
-def leased(call):
-    return task(call, "leased", waits=True)
+def leased(call, **more):
+    return task(call, "leased", waits=True, **more)
 
 
 def work(call, state="ready", **more):
@@ -128,6 +128,7 @@ CLIENT = {
     "signal": task(lambda m, s: m(s.id, "go"), waits=True),
     "signal_with_start": task(lambda m, s: m("spread", s.new_task, "go"), waits=True),
     "end_wait": leased(lambda m, s: m(AnyWaitItem(s.token, "nap", waits=[OpenWait("nap", 0)]))),
+    "widen_wait": leased(lambda m, s: m(s.token, "nap", ["go"]), answer="no step"),
     "end_runs": leased(lambda m, s: m([AgainItem(s.token, b"x")])),
     "cancel": task(by_id),
     "cancel_many": task(lambda m, s: m([s.id])),

@@ -67,6 +67,7 @@ from raftq.protocol.commands import (
     TimedFailures,
     TimedStep,
     WaitItem,
+    WidenWait,
     WorkerLease,
     waits_of,
 )
@@ -588,6 +589,7 @@ _any_waits = st.builds(
 any_waits = _any_waits.map(lambda item: EndRuns([item]))
 OF_OPEN_WAITS: Final[Kinds] = {
     EndWait: _any_waits.map(lambda item: EndWait(*astuple(item))),
+    WidenWait: st.builds(WidenWait, _tokens, _step_names, st.just(["yes", "no"])),
     KeyedSignal: OF_STEPS[Signal].map(lambda x: KeyedSignal(*astuple(x), f"key {x.value}")),
     KeyedSignalWithStart: OF_LIFECYCLE[SignalWithStart].map(
         lambda x: KeyedSignalWithStart(*astuple(x), "key")
@@ -811,7 +813,7 @@ class Scene:
             case Checkpoint():
                 children = self._parts(drawn.follow_ups)
                 return replace(drawn, token=self._token(drawn.token), follow_ups=children)
-            case RecordFailures():
+            case RecordFailures() | WidenWait():
                 return replace(drawn, token=self._token(drawn.token))
             case EndWait():
                 return self._suspension(drawn)

@@ -2,6 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
+from tests.support.state_machine import machines
 from tests.support.state_machine.waiting import ID, A, Waiting
 
 from raftq.protocol import limits
@@ -157,8 +158,11 @@ def test_a_release_wakes_a_closed_and_full_task_and_affects_nothing_else(cluster
 
 
 @pytest.mark.parametrize(("version", "state"), [(10, "scheduled"), (11, "cancelled")])
-def test_the_release_filter_selects_a_task_that_needs_code_from_version_11_on(version, state):
-    cluster = Deployed(version=version)
+def test_the_release_filter_selects_a_task_that_needs_code_from_version_11_on(
+    version, state, monkeypatch
+):
+    monkeypatch.setattr(machines, "ENTRY_VERSION", version)
+    cluster = Deployed()
     cluster.add(1)
     cluster.one(Fail([FailItem(cluster.take(), "error")]))
     cluster.elapse(60_000)

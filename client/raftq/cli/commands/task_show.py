@@ -19,6 +19,7 @@ from raftq.protocol.errors import RequestError
 from raftq.protocol.fields import TaskState
 from raftq.protocol.history import AttemptRecord, ShownState, TaskReport
 from raftq.protocol.steps import StepList
+from raftq.protocol.task_code import TaskCode, code_of
 from raftq.protocol.tracebacks import fold_traceback
 
 Id = Annotated[str, typer.Argument(metavar="TASK_ID", help="The task's id.")]
@@ -32,6 +33,13 @@ class _Details(NamedTuple):
     payload: bytes | None
     report: TaskReport | None
     steps: StepList | None
+
+    @property
+    def code(self) -> TaskCode | None:
+        if self.report is not None:
+            return self.report.code
+        steps = self.steps
+        return None if steps is None else code_of(steps.steps, steps.failures, steps.open_waits)
 
 
 def show(
@@ -115,6 +123,8 @@ def _json(details: _Details) -> dict[str, object]:
         fields = record["task"] | {x: record[x] for x in record if x.startswith("result")}
     if details.steps is not None and details.steps != StepList(details.steps.id):
         fields["steps"] = output.json_of(details.steps)
+    if code := details.code:
+        fields["code"] = output.json_of(code)
     return fields | call_json(details.payload) | {"record": record}
 
 
@@ -144,6 +154,8 @@ def _print(details: _Details, *, all_logs: bool, all_steps: bool, full_traceback
     if steps is not None:
         is_finished = status is None or status.finished_at_ms is not None
         fields |= step_text.lifecycle_fields(steps, is_finished)
+    if code := details.code:
+        fields |= step_text.code_fields(code)
     if steps is not None and steps.divergence:
         fields["diverged"] = Toned(output.safe(steps.divergence), "warning")
     if report is not None:

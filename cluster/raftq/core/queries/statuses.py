@@ -88,12 +88,12 @@ def step_list(task: TaskRecord) -> StepList:
         is_closed(task),
         request is not None,
         None if request is None else request.by_ms or None,
-        _pending_waits(durable),
+        pending_waits(durable),
         durable.wait_position,
     )
 
 
-def _pending_waits(durable: Durable) -> list[PendingWait]:
+def pending_waits(durable: Durable) -> list[PendingWait]:
     if durable.wait is None or durable.wait.is_backoff:
         return []
     waits = [(x, x.note) for _, x in durable.awaited()] or [(durable.wait, durable.wait_note)]

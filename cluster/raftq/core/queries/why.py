@@ -27,6 +27,7 @@ from raftq.protocol.fields import FINISHED_STATES, TaskState
 from raftq.protocol.replies import Cause, Reason
 from raftq.protocol.requeue_reason import from_progress
 from raftq.protocol.steps import FailedStep, Wait
+from raftq.protocol.waiting import code_advice
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _LATEST_MS = 253_402_300_799_000
@@ -43,8 +44,9 @@ def reasons(table: Table, task: TaskRecord) -> list[Reason]:
         left_ms = max(request.by_ms - table.wall_now_ms, 0)
         text = f"it was asked to clean up, and its grace period ends in {left_ms // 1_000} s"
         if not request.is_delivered and (wait := task.durable.wait) and wait.is_backoff:
+            tries = f"the tries of the step {wait.name!r} end"
             text += (
-                f"; the request is not delivered until the tries of the step {wait.name!r} end, "
+                f"; the request is not delivered until {'it runs' if wait.needed_code else tries}, "
                 "and no clean-up runs if the grace period ends first"
             )
         found.append(Reason("cancel_requested", text, {"cancel_by_ms": request.by_ms}))
@@ -56,6 +58,9 @@ def reasons(table: Table, task: TaskRecord) -> list[Reason]:
 
 def _state_reasons(table: Table, task: TaskRecord) -> list[Reason]:
     if (durable := task.durable) is not None and durable.wait is not None:
+        if code := durable.wait.needed_code:
+            text = f"it waits for newer code ({code}): {code_advice(task.id)}"
+            return [Reason("needs_code", text, {"code": code, "until_ms": task.not_before_at_ms})]
         waits = durable.awaited()
         found = [_suspended(durable, wait, x.until_ms or 0) for x, wait in waits[:_SHOWN_MAX]]
         if len(waits) > 1:

@@ -294,6 +294,7 @@ def _load_task_parts(table: Table, chunk: _TaskPartsChunk) -> None:
                 task = _task_of(table, sequence)
                 task.durable = durable
                 table.waiting.update(task)
+                table.needing_code.update(task)
                 table.durable.add(sequence, durable)
                 if durable.lifecycle and durable.cancellation and durable.cancellation.by_ms:
                     table.grace_timers.add(durable.cancellation.by_ms, sequence, task)

@@ -4,7 +4,7 @@ from collections import Counter
 from itertools import pairwise
 
 from raftq.core.state.debounced_calls import DebouncedCalls
-from raftq.core.state.refined_states import is_retrying, is_waiting
+from raftq.core.state.refined_states import is_retrying, is_waiting, needed_code
 from raftq.core.state.table import Table
 from raftq.core.state.values import RESULT_OVERHEAD_BYTES, Values
 from raftq.core.tasks.durable import Durable, DurableTasks, bytes_of, failure_bytes
@@ -52,6 +52,7 @@ def check_invariants(table: Table) -> None:
     assert table.retrying.by_queue == retrying, "retrying tasks are miscounted"
     waiting = Counter(task.queue for task in tasks if is_waiting(task))
     assert table.waiting.by_queue == waiting, "waiting tasks are miscounted"
+    assert {*table.needing_code} == {x.sequence for x in tasks if needed_code(x)}, "a stale index"
     _check_resumable(table, tasks)
     _check_durable(table, tasks)
     _check_debounced(table, tasks)

@@ -4,7 +4,7 @@ These states refine the ones that the state machine stores, and no task is in bo
 """
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from raftq.core.tasks.task import SCHEDULED, TaskRecord
 from raftq.protocol.commands import WAITING
@@ -29,7 +29,9 @@ def needed_code(task: TaskRecord) -> str:
 
 
 def wait_of(task: TaskRecord) -> TaskWait | None:
-    if task.durable is None or (wait := task.durable.wait) is None or not is_waiting(task):
+    if task.durable is None or (wait := task.durable.wait) is None:
+        return None
+    if not (is_waiting(task) or needed_code(task)):
         return None
     until_ms = task.not_before_at_ms if wait.has_timeout else None
     signals = list(wait.signals)  # Tasks share their waits, so a caller must not get the original.
@@ -39,10 +41,14 @@ def wait_of(task: TaskRecord) -> TaskWait | None:
 class QueueCounts:
     """The number of tasks in each queue for which `is_counted` is true."""
 
-    def __init__(self, is_counted: Callable[[TaskRecord], bool]) -> None:
+    def __init__(self, is_counted: Callable[[TaskRecord], object]) -> None:
         self.by_queue: Counter[str] = Counter()
         self._is_counted = is_counted
         self._queue_of: dict[int, str] = {}
+
+    def __iter__(self) -> Iterator[int]:
+        """Yield the tasks' sequence numbers, in an order that differs between replicas."""
+        return iter(self._queue_of)
 
     def update(self, task: TaskRecord) -> None:
         """Count a task again after its state or its queue has changed."""

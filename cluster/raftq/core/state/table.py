@@ -31,7 +31,7 @@ from raftq.core.state.groups import Groups
 from raftq.core.state.history_events import Finished, HistoryEvent
 from raftq.core.state.limit_keys import LimitKeys
 from raftq.core.state.order_keys import OrderKeys
-from raftq.core.state.refined_states import QueueCounts, is_retrying, is_waiting
+from raftq.core.state.refined_states import QueueCounts, is_retrying, is_waiting, needed_code
 from raftq.core.state.schedules import Schedules
 from raftq.core.state.signal_keys import SignalKeys
 from raftq.core.state.state_hash import FIRST, MASK, PRIME, fold_move
@@ -126,6 +126,7 @@ class Table:
         "limit_keys",
         "live_payload_bytes",
         "live_tasks",
+        "needing_code",
         "notified_until",
         "order_keys",
         "outcomes",
@@ -187,6 +188,7 @@ class Table:
         """Both lists collect what the current entry adds to the history."""
         self.retrying = QueueCounts(is_retrying)
         self.waiting = QueueCounts(is_waiting)
+        self.needing_code = QueueCounts(needed_code)
         self.signal_keys = SignalKeys()
         self.durable = DurableTasks()
         self.feeds = Feeds()
@@ -344,6 +346,8 @@ class Table:
             self.retrying.update(task)
         if task.durable is not None:
             self.waiting.update(task)
+            if task.durable.has_raced_or_backed_off:
+                self.needing_code.update(task)
         self.hash = fold_move(self.hash, task.sequence, STATE_NUMBERS[state], task.token)
         self.note(state, task.queue, [task.id], [task.label])
         return queue
@@ -436,6 +440,7 @@ class Table:
         task.queue = to_queue
         self.retrying.update(task)
         self.waiting.update(task)
+        self.needing_code.update(task)
         self.tasks.add_references(task)
         self.mix(task.sequence, new.number)
 

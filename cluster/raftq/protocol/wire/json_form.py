@@ -64,6 +64,7 @@ _OMITTED: Final = {
     "TaskStatus.failed_steps",
     "TaskStatus.feed_latest",
     "TaskStatus.divergence",
+    "TaskStatus.code",
     "Settings.quota",
 }
 """A retry looks like the first response, notes are secret, and the quota has its own route."""
@@ -72,6 +73,7 @@ _ONLY_IF_SET: Final = {
     "TaskStatus.cause",
     "TaskStatus.replaced_by",
     "TaskStatus.wait",
+    "TaskReport.code",
     "Wait.value_types",
     "TaskSummary.wait",
     "WorkflowTask.wait",

@@ -51,6 +51,7 @@ from raftq.protocol.history import (
 )
 from raftq.protocol.statistics import StatisticsPeriod
 from raftq.protocol.steps import StepList
+from raftq.protocol.task_code import code_of
 from raftq.server.history import in_memory, timelines
 from raftq.server.history.link import HistoryUnavailable
 from raftq.server.history.local import SWITCHED_OFF, History
@@ -242,9 +243,11 @@ def _report(
         attempts.append(
             AttemptRecord(status.attempts, status.worker, status.leased_at_ms, None, "running")
         )
-    steps = None
+    steps, code = None, status.code
     if live is not None and live.durable is not None:
-        steps = _without_notes(step_list(live))
+        listed = step_list(live)
+        steps = _without_notes(listed)
+        code = code_of(listed.steps, listed.failures, listed.open_waits)
     elif status.steps or status.failed_steps or status.divergence:
         steps = StepList(
             task.id, status.steps, failures=status.failed_steps, divergence=status.divergence
@@ -252,6 +255,7 @@ def _report(
     report = TaskReport(
         *(task, status.result, status.is_call, attempts, stored.workflow, stored.schedule),
         *(coverage, steps, status.is_resumable, status.replaced_by),
+        code=code,
     )
     return timelines.with_timeline(machine, report, status, stored, call.scope, now_ms)
 

@@ -11,11 +11,14 @@ from raftq.consensus.background.long_reads import LongReads
 from raftq.consensus.background.pausable import pause
 from raftq.consensus.contract import Replica
 from raftq.core.machine import Machine
+from raftq.core.state.refined_states import needed_code
 from raftq.history.messages import GetFailures, GetSlowdowns
 from raftq.history.slowdowns import Slowdown
 from raftq.protocol import limits
 from raftq.protocol.history import ScheduleRun, ShownState, TaskFinding, TaskFindings
 from raftq.protocol.replies import Finding
+from raftq.protocol.timeline_layout import paced
+from raftq.protocol.waiting import code_advice
 from raftq.server.history.answers import live_run
 from raftq.server.history.in_memory import is_in_scope
 from raftq.server.history.link import HistoryUnavailable
@@ -26,6 +29,7 @@ _FAILURES_MIN: Final = 5
 _FAILURE_RATIO_MIN: Final = 0.25
 _UNSERVED_MS: Final = 15 * limits.SECOND_MS
 _FINDINGS_MAX: Final = 200
+_TASKS_COUNTED_MAX: Final = 20_000
 _READ_SECONDS: Final = 2.0
 _REUSE_PER_READ_SECOND: Final = 20
 """A search for slowdowns that takes 0.1 s is reused for 2 s."""
@@ -90,6 +94,7 @@ class TaskProblems:
                 _slow_tasks(slowdowns, now_ms),
                 _failing_schedules(machine, dict(zip(names, stored[1], strict=False))),
                 _unserved_queues(machine, self._served(), now_ms),
+                _tasks_needing_code(machine),
             )
             findings: list[TaskFinding] = []
             for kind in kinds:
@@ -167,6 +172,19 @@ def _unserved_queues(
             text = f"no worker serves the queue {queue}, which has {counts['ready']:,} ready tasks"
             advice = "start a worker for it, or pause the queue if that is intended"
             yield TaskFinding("no_worker", queue, queue, text, advice)
+
+
+def _tasks_needing_code(machine: Machine) -> Iterator[TaskFinding]:
+    tasks = machine.needing_code(_TASKS_COUNTED_MAX)
+    groups: dict[tuple[str, str, str], list[bytes]] = {}
+    for task in paced(tasks, pause):
+        if code := needed_code(task):  # It may have woken during a pause.
+            groups.setdefault((task.label.name or "", task.queue, code), []).append(task.id)
+    for (name, queue, code), ids in paced(sorted(groups.items()), pause):
+        count = "at least " * (len(tasks) == _TASKS_COUNTED_MAX) + f"{len(ids):,}"
+        noun, verb = ("task", "waits") if len(ids) == 1 else ("tasks", "wait")
+        text = f"{count} {name or 'unnamed'} {noun} in {queue} {verb} for newer code ({code})"
+        yield TaskFinding("needs_code", name, queue, text, code_advice(min(ids)))
 
 
 def are_results_cut(history: History, now_ms: int) -> bool:

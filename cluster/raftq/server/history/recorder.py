@@ -11,6 +11,7 @@ from msgspec import Raw, structs
 from raftq.consensus.background.pausable import pause
 from raftq.consensus.contract import Replica
 from raftq.core.machine import Machine
+from raftq.core.queries.statuses import pending_waits
 from raftq.core.state import history_events as events
 from raftq.core.state.effects import Applied
 from raftq.core.tasks.durable import Durable
@@ -22,6 +23,7 @@ from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.feeds import Emitted
 from raftq.protocol.history import Erase, ReportAttempts
 from raftq.protocol.steps import SECRET_VALUE_PREFIX, FailedStep, RecordedStep
+from raftq.protocol.task_code import code_of
 from raftq.protocol.timeline import ChildrenStarted, TimelineEvent
 from raftq.protocol.wire.summaries import CallSummary, size_summary, summary_of
 from raftq.server.history.link import HistoryLink
@@ -321,8 +323,9 @@ class _EntryReader:
         status = structs.replace(status, worker=None, leased_at_ms=None, result=None, errors=[])
         if (durable := self._durable.get(task.sequence)) is not None:
             steps, failures = [*map(_as_recorded, durable.steps)], _recorded_failures(durable)
+            code = code_of(durable.steps, (durable.failures or {}).values(), pending_waits(durable))
             status = structs.replace(
-                status, steps=steps, failed_steps=failures, divergence=durable.divergence
+                status, steps=steps, failed_steps=failures, divergence=durable.divergence, code=code
             )
             self._count_work(len(steps) + len(failures))
         if (feed := self._feeds.get(task.sequence)) is not None:

@@ -24,7 +24,9 @@ _ROWS: Final[dict[type, tuple[str, str]]] = {
     replies.WorkerList: ("workers", "worker"),
 }
 """For each type of page: the field with its rows, and the row field that serves as the cursor."""
-_ABOUT_OWN_STEPS: Final = frozenset({"sleep", "backoff", "signal", "diverged", "cancel_requested"})
+_ABOUT_OWN_STEPS: Final = frozenset(
+    {"sleep", "backoff", "needs_code", "signal", "diverged", "cancel_requested"}
+)
 """The reasons that quote only what the task itself has recorded, where any UUID may occur."""
 
 
