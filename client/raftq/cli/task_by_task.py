@@ -7,7 +7,6 @@ changed twice. The client's idempotency keys cover a request that is retried on 
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, TypeAlias
 from uuid import UUID
@@ -26,6 +25,7 @@ from raftq.client.arguments.times import seconds
 from raftq.protocol.commands import swept_states
 from raftq.protocol.fields import SweepAction
 
+Action: TypeAlias = Callable[[AsyncClient, TaskStatus, bool], Awaitable[None]]
 Selection: TypeAlias = Callable[[AsyncClient], Awaitable[list[TaskStatus]]]
 _POLL_SECONDS: Final = 0.2
 _ADVICE: Final[output.Advice] = {
@@ -56,14 +56,12 @@ def matching(where: FilterKeywords, like: SweepAction) -> Selection:
     return select
 
 
-@dataclass
 class TaskByTask:
     """One run of an action. `act` changes a task, or only checks it if passed True."""
 
-    done: str
-    act: Callable[[AsyncClient, TaskStatus, bool], Awaitable[None]]
-    options: BulkOptions
-    _left: dict[UUID, Skipped | RequestError] = field(default_factory=dict, init=False)
+    def __init__(self, done: str, act: Action, options: BulkOptions) -> None:
+        self.done, self.act, self.options = done, act, options
+        self._left: dict[UUID, Skipped | RequestError] = {}
 
     def run(self, select: Selection, warning: str = "", effect: Effect | None = None) -> None:
         """Check the tasks, ask for confirmation, change them and print the totals."""

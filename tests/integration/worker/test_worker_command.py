@@ -1,16 +1,20 @@
 """`raftq worker` on a real cluster: deployments, deaths and hangs do not affect other tasks."""
 
 import os
+import shutil
 import signal
+import subprocess
+import sys
 from collections.abc import Generator
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from tests.integration.worker import jobs
 from tests.integration.worker.command import WorkerCommand
 from tests.support.processes import exists, is_running
-from tests.support.real_nodes.clusters import wait_until
+from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
 
 from raftq.app.serialization import envelope
 from raftq.client import Client, EnqueuedTask, TaskState
@@ -309,6 +313,57 @@ def test_sighup_reloads_the_code_without_interrupting_attempts(
     wait_until(lambda: is_done(client, running))
     assert client.task(running.id).attempts == 1
     wait_until(lambda: len(worker.worker_pids()) == 2 and not old & set(worker.worker_pids()))
+    worker.send(signal.SIGTERM)
+    assert worker.wait() == 0
+
+
+SHOP = """
+import os, sys
+from raftq import App
+app = App()
+
+@app.task(name="origins", execution="process")
+def origins():
+    import lazy
+    return [__file__, lazy.__file__, sys.prefix, os.getcwd()]
+"""
+
+
+def deploy(release):
+    (release / "lib").mkdir(parents=True)
+    (release / "lib" / "lazy.py").touch()
+    (release / "shop.py").write_text(SHOP)
+    (release / "venv" / "bin").mkdir(parents=True)
+    for name in ("bin/python", "lib", "pyvenv.cfg"):
+        (release / "venv" / name).symlink_to(Path(sys.prefix, name))
+    release.with_name("next").symlink_to(release)
+    release.with_name("next").replace(release.with_name("current"))
+
+
+def test_only_a_reload_follows_a_symlink_to_a_new_release(worker, client):
+    root = worker.directory.resolve()
+
+    def releases_in_use():
+        task = client.enqueue("default", envelope.pack("origins", [], {}, envelope.Extras()))
+        wait_until(lambda: is_done(client, task))
+        paths = msgspec.msgpack.decode(client.task(task.id).result)
+        return {Path(path).relative_to(root).parts[0] for path in paths}
+
+    deploy(root / "first")
+    variables = {"RAFTQ_ADDRESSES": worker.addresses, "PYTHONPATH": f"{root}/current/lib"}
+    command = [root / "first/venv/bin/python", "-m", "raftq.cli.main", "worker", "shop:app"]
+    with (root / "log").open("ab") as log:
+        worker.process = subprocess.Popen(
+            command, cwd=root / "current", env=ENVIRONMENT | variables, stdout=log, stderr=log
+        )
+    wait_until(lambda: worker.events("worker_ready"))
+    deploy(root / "second")
+    assert releases_in_use() == {"first"}
+    shutil.rmtree(root / "first")
+    worker.send(signal.SIGHUP)
+    wait_until(lambda: worker.events("worker_process_replaced"))
+    assert releases_in_use() == {"second"}
+    assert worker.events("worker_reloads")[-1]["directory"] == str(root / "second")
     worker.send(signal.SIGTERM)
     assert worker.wait() == 0
 

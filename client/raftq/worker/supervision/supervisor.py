@@ -24,6 +24,7 @@ from typing import Final
 from raftq.client.consuming.keeper.handle import SILENT_SECONDS
 from raftq.worker.loop.settings import WorkerSettings
 from raftq.worker.supervision import link
+from raftq.worker.supervision.releases import Release, Releases
 from raftq.worker.supervision.worker_process import WorkerProcess
 
 _log = logging.getLogger(__name__)
@@ -51,6 +52,8 @@ class Supervisor:
     ) -> None:
         self._settings = settings
         self._waits_for_changes = waits_for_changes
+        self._releases = Releases()
+        self._release = self._releases.current()
         self._processes = [
             self._new_process(number, self._start_rest) for number in range(1, processes + 1)
         ]
@@ -214,8 +217,12 @@ class Supervisor:
         self._starts.pop(process.number, None)
         if self._is_stopping:
             return
+        release = self._release
+        if not all(map(os.path.exists, release.roots)):
+            release = self._releases.current()
+            _log.warning("release_deleted", extra={"advice": "send SIGHUP before you delete one"})
         try:
-            process.start()
+            process.start(release)
         except OSError as error:  # The system is temporarily out of resources.
             self._restart_later(process, {"number": process.number, "error": str(error)})
         self._allow_retirements()
@@ -242,23 +249,24 @@ class Supervisor:
         """
         if self._is_stopping:
             return
-        _log.info("worker_reloads")
+        release = self._releases.current()
+        _log.info("worker_reloads", extra={"directory": release.directory, "roots": release.roots})
         # An earlier reload is still importing, and this one supersedes it.
         for process in self._next:
             process.kill()
         self._draining += [process for process in self._next if process.is_running]
         replacements = [
-            self._new_process(process.number, lambda: self._replace(replacements))
+            self._new_process(process.number, lambda: self._replace(replacements, release))
             for process in self._processes
         ]
         self._next = replacements
         try:
-            replacements[0].start()
+            replacements[0].start(release)
         except OSError as error:
             self._next = []
             _log.error("reload_failed", extra={"error": str(error)})
 
-    def _replace(self, replacements: list[WorkerProcess]) -> None:
+    def _replace(self, replacements: list[WorkerProcess], release: Release) -> None:
         """Drain the old processes and start the remaining new ones, now that one has loaded."""
         if replacements is self._next and not self._is_stopping:
             timeout = self._settings.drain_seconds + link.EXTRA_SECONDS
@@ -273,7 +281,7 @@ class Supervisor:
                         timeout, _kill_if_running, process
                     )
                     self._timers.append(timer)
-            self._processes, self._next = replacements, []
+            self._processes, self._next, self._release = replacements, [], release
         self._start_rest()
 
     def _on_hangup(self, had_terminal: bool) -> None:

@@ -15,9 +15,9 @@ import msgspec
 
 from raftq.client.groups import shared_views
 from raftq.common import started_programs
-from raftq.common.interpreter import module_command
 from raftq.worker.loop.settings import WorkerSettings
 from raftq.worker.supervision import link
+from raftq.worker.supervision.releases import Release
 
 _log = logging.getLogger(__name__)
 _READ_BYTES: Final = 4_096
@@ -65,12 +65,11 @@ class WorkerProcess:
     def pid(self) -> int | None:
         return None if self._process is None else self._process.pid
 
-    def start(self) -> None:
+    def start(self, release: Release) -> None:
         """Start the process. Raises OSError if the system cannot."""
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
         settings = msgspec.json.encode(self._settings).decode()
-        module = "raftq.worker.supervision.process"
         arguments = [settings, str(theirs.fileno()), str(self.number)]
         self.is_registered &= self.follows_retirement
         if self.is_registered:
@@ -83,7 +82,9 @@ class WorkerProcess:
         # it. The subprocesses of tasks can also be killed together with it.
         try:
             self._process = subprocess.Popen(
-                [*module_command(module), *arguments],
+                [*release.command, *arguments],
+                cwd=release.directory,
+                env=release.environment,
                 stdin=subprocess.DEVNULL,
                 pass_fds=descriptors,
                 start_new_session=True,

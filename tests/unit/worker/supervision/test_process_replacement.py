@@ -55,10 +55,11 @@ class FakeSystem:
         self.can_start = self.has_terminal = True
         self.suspended_seconds = 0
 
-    def start(self, command, pass_fds, **_options):
+    def start(self, command, pass_fds, cwd, **_options):
         if not self.can_start:
             raise BlockingIOError("no more processes")
         self.started.append(FakeProcess(self, command, pass_fds[0]))
+        self.started[-1].directory = cwd
         return self.started[-1]
 
     def killpg(self, pid, _number):
@@ -337,3 +338,22 @@ async def test_only_the_subprocesses_of_a_dead_process_are_killed(system, caplog
         dead.exit(1)
         assert [program.session for program in system.leftovers] == [alive.pid]
         assert logged(caplog, "left_behind", "number") == [1]
+
+
+@in_virtual_time
+async def test_a_successor_keeps_its_release_until_that_is_deleted(system, tmp_path, monkeypatch):
+    old, new, current = (tmp_path / name for name in ("old", "new", "current"))
+    old.mkdir()
+    new.mkdir()
+    current.symlink_to(old)
+    monkeypatch.chdir(current)
+    monkeypatch.setenv("PWD", str(current))
+    async with system.supervising():
+        current.unlink()
+        current.symlink_to(new)
+        system.supervisor.reload()
+        system.started.pop().exit(link.EXIT_USAGE)  # The new release cannot be imported.
+        system.started[0].exit(link.EXIT_RECYCLE)
+        old.rmdir()
+        system.started[1].exit(link.EXIT_RECYCLE)
+        assert [process.directory for process in system.started] == [str(old), str(old), str(new)]

@@ -218,11 +218,11 @@ async def test_failed_process_start_is_retried(
     starts: list[int] = []
     real = WorkerProcess.start
 
-    def fail_once(child: WorkerProcess) -> None:
+    def fail_once(child: WorkerProcess, release) -> None:
         starts.append(child.number)
         if len(starts) == 1:
             raise BlockingIOError(11, "Resource temporarily unavailable")
-        real(child)
+        real(child, release)
 
     monkeypatch.setattr(WorkerProcess, "start", fail_once)
     async with FakeCluster(1) as cluster:

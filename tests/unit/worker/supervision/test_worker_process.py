@@ -8,8 +8,11 @@ import pytest
 from tests.support.asyncs import asynchronous, until
 
 from raftq.worker.loop.settings import WorkerSettings
-from raftq.worker.supervision import link, worker_process
+from raftq.worker.supervision import link
+from raftq.worker.supervision.releases import Release
 from raftq.worker.supervision.worker_process import WorkerProcess
+
+SLEEPER = Release(["sh", "-c", "exec sleep 60"], None, {}, [])
 
 
 @pytest.mark.filterwarnings("always::ResourceWarning")
@@ -23,16 +26,15 @@ def test_a_process_that_cannot_be_started_leaves_nothing_open(
     process = WorkerProcess(1, WorkerSettings(target="module:app"), lambda: None)
     with warnings.catch_warnings(record=True) as left_open:
         with pytest.raises(OSError, match="no more"):
-            process.start()
+            process.start(SLEEPER)
         assert not process.is_running
     assert [str(each.message) for each in left_open] == []
 
 
 @asynchronous
-async def test_a_process_that_reads_no_commands_does_not_block_the_supervisor(monkeypatch):
-    monkeypatch.setattr(worker_process, "module_command", lambda _: ["sh", "-c", "exec sleep 60"])
+async def test_a_process_that_reads_no_commands_does_not_block_the_supervisor():
     process = WorkerProcess(1, WorkerSettings(target="module:app"), lambda: None)
-    process.start()
+    process.start(SLEEPER)
     for _ in range(20_000):  # The socket buffers fewer commands.
         process.request_stop(link.DRAIN)
     process.kill()
