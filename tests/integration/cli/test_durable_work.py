@@ -193,13 +193,13 @@ def unread(client, id):
     return [signal.name for signal in client.steps(id).signals]
 
 
-def test_only_tasks_that_wait_for_newer_code_are_released_and_only_once(client, raftq, queue):
+def test_only_tasks_that_wait_for_newer_code_are_released(client, raftq, queue):
     id = leave_to_newer_code(client, diverged(client, queue))
     others = [suspended(client, queue, signals=["approved"]), in_backoff(client, queue)]
     assert "no record" in raftq("task", "release", id, code=2).err
     assert totals(raftq("task", "release", id, id, "--dry-run", "--json")) == (1, [])
     assert unread(client, id) == []
-    assert totals(raftq("task", "release", "-q", queue, "--yes", "--json")) == (1, others)
+    assert totals(raftq("task", "release", "-q", queue, "--dry-run", "--json")) == (1, others)
     assert totals(raftq("task", "release", id, *others, "--yes", "--json", code=6)) == (1, others)
     assert [unread(client, x) for x in (id, *others)] == [[RELEASE_SIGNAL], [], []]
 

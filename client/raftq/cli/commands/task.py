@@ -394,8 +394,6 @@ def release(task_ids: Ids = None, *, where: FilterKeywords, options: BulkOptions
 
     The older code runs its own steps that have no record, even if the newer code did the same work
     under another name and function. Deploying the newer code again is safer.
-
-    A task continues when a worker next checks it, within a minute.
     """
 
     async def release_one(client: AsyncClient, task: TaskStatus, dry_run: bool) -> None:
@@ -405,7 +403,7 @@ def release(task_ids: Ids = None, *, where: FilterKeywords, options: BulkOptions
             if records.wait is None and records.divergence:
                 raise Undecided("the task is queued or running; try again if it waits afterwards")
             if records.wait is not None and records.wait.needed_code:
-                if not dry_run and RELEASE_SIGNAL not in [x.name for x in records.signals]:
+                if not dry_run:
                     await client.signal(task.id, RELEASE_SIGNAL)
                 return
         raise (Conflict if task_ids else Skipped)("the task does not wait for newer code")
@@ -418,8 +416,8 @@ def release(task_ids: Ids = None, *, where: FilterKeywords, options: BulkOptions
         if {"waiting", "scheduled", "retrying"} & set(states := task_filter(where).states):
             where["states"] = [*states, "blocked", "ready", "leased"]
     warning = (
-        "within a minute of the release, older code runs its own steps that have no record, even "
-        "if newer code did the same work under another name and function"
+        "older code runs its own steps that have no record, even if newer code did the "
+        "same work under another name and function"
     )
     named = partial(_named, given_ids(task_ids or []))
     select = named if is_by_id else matching(where, SweepAction.CANCEL)
