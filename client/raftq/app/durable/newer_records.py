@@ -18,7 +18,7 @@ from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL
 _DELAY_MS_MIN: Final = 1_000
 _DELAY_MS_MAX: Final = 60_000
 _NAME_CHARACTERS_MAX: Final = 128
-_ADVICE: Final = "start a worker that has this code; `raftq why` shows the alternatives"
+_ADVICE: Final = "start a worker that has this code; `raftq task why` shows the alternatives"
 _random: Final = random.SystemRandom()
 """Tasks may seed the global generator."""
 
