@@ -21,8 +21,8 @@ def child(annotation=object, name="child", **options):
     return App().task(function, name=name, **{"delay": "30d"} | options)
 
 
-def deploy(before, after, *, version=1, kind="durable"):
-    """Return the index of the old job that each new member gets, or the parent's error."""
+def deploy(before, after, *, versions=(1, 1), kind="durable"):
+    """Return the index of the old job that each new member gets, or why the parent stopped."""
     app, started = App(), []
 
     @getattr(app, kind)
@@ -34,13 +34,16 @@ def deploy(before, after, *, version=1, kind="durable"):
         current().sleep("pause", "1m")
 
     with app.testing() as testing:
+        parent.version = parent.version and versions[0]
         job = parent.enqueue()
         testing.run_pending()
-        parent.version *= version
+        parent.version = parent.version and versions[1]
         testing.advance("1m")
         testing.run_pending(fail_fast=False)
         if job.status().state == "dead":
             return job.status().errors[-1]
+        if wait := job.steps().wait:
+            return wait.needed_code
     return [started[0].index(id_) for id_ in started[1]]
 
 
@@ -143,6 +146,15 @@ def test_the_stored_digest_of_a_call_does_not_change():
     assert digests.of_calls([[draft._call_outline()]]).hex() == "dcc8c59cd7e3d7a03ba1"
 
 
+def test_spawns_share_a_digest_if_they_start_the_same_child():
+    def started(task, values):
+        calls = digests.of_calls([[task.draft(value)._call_outline()] for value in values])
+        return digests.of_any_job(notes.Note(child_calls=calls))
+
+    assert started(OLD, "ab") & started(MOVED, "bc")
+    assert not started(OLD, "ab") & started(MOVED, "cd")
+
+
 def test_the_largest_group_can_move():
     numbers = range(limits.FOLLOW_UPS_MAX)
     assert deploy([*map(OLD.s, numbers)], [*map(MOVED.s, numbers)]) == [*numbers]
@@ -150,7 +162,12 @@ def test_the_largest_group_can_move():
 
 @pytest.mark.parametrize("after", ["xab", "abx", "b", "ax", "xy", ""])
 def test_a_higher_version_stops_at_a_changed_group(after):
-    assert "other members" in deploy([*map(OLD.s, "ab")], [*map(OLD.s, after)], version=2)
+    assert "other members" in deploy([*map(OLD.s, "ab")], [*map(OLD.s, after)], versions=(1, 2))
+
+
+def test_a_lower_version_leaves_another_child_to_newer_code():
+    assert deploy(OLD.s(1), OLD.s(2), versions=(2, 1)) == "version 2"
+    assert deploy(MOVED.s(1), OLD.s(1), versions=(2, 1)) == [0]
 
 
 def test_a_higher_version_can_move_the_children_of_a_released_worker(monkeypatch):
@@ -158,9 +175,9 @@ def test_a_higher_version_can_move_the_children_of_a_released_worker(monkeypatch
     monkeypatch.setattr(notes, "encode", lambda note: encode(replace(note, child_calls=b"")))
     before, moved = ([task.s(1), task.s(2), OTHER.s(3)] for task in (OLD, MOVED))
     assert "other child tasks" in deploy(before, moved)
-    assert deploy(before, moved, version=2) == [0, 1, 2]
+    assert deploy(before, moved, versions=(1, 2)) == [0, 1, 2]
     for changed in (moved[:2], moved[::-1], [OLD.s(9), *before[1:]]):
-        assert "other members" in deploy(before, changed, version=2)
+        assert "other members" in deploy(before, changed, versions=(1, 2))
 
 
 @pytest.mark.parametrize(

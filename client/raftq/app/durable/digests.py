@@ -128,6 +128,12 @@ def find_jobs(planned: _Jobs, calls: _Jobs, note: Note) -> dict[int, int]:
     return pairs
 
 
+def of_any_job(note: Note) -> set[bytes]:
+    """Return digests that two spawns share if they start the same child, even a changed one."""
+    calls, size = note.child_calls, 2 * _CALL_BYTES
+    return {*(note.children or ()), *(calls[at : at + size] for at in range(0, len(calls), size))}
+
+
 def task_names(outlines: Sequence[Raw]) -> tuple[str, ...]:
     return tuple(_outline_decoder.decode(outline)[0] for outline in outlines)
 

@@ -126,7 +126,7 @@ def _match_children(
     if not len(pairs) == len(planned) == count:
         # Without `child_calls`, only a higher version can declare that a change is compatible.
         may_be_same = len(planned) == count and not note.child_calls and _is_uniform(planned, pairs)
-        if note.version == journal.attempt.version:
+        if journal.replay.is_checked(step):
             journal.state.diverge(f"step {step.name!r} was recorded with other child tasks")
         elif is_group and journal.attempt.is_strict and not may_be_same:
             journal.state.diverge(

@@ -24,7 +24,7 @@ def without_defaults(value: Any, encode: Callable[[object], bytes]) -> object:
     kind = value.__class__
     if kind in KEPT or kind is Decimal:  # A number equals a default of another numeric type.
         return value
-    if issubclass(kind, COLLECTIONS) and not is_named_tuple(kind):
+    if issubclass(value.__class__, COLLECTIONS) and not is_named_tuple(kind):
         return [without_defaults(item, encode) for item in value]
     if issubclass(kind, Mapping):
         return {encode(key): without_defaults(item, encode) for key, item in value.items()}
