@@ -166,6 +166,9 @@ bench-clients: setup ## Measure the memory that slow readers, unfinished request
 bench-replays: setup ## Measure the replays of a task with many children or signals.
 	$(BIN)/python -m tests.support.benchmarks.replay_costs $(ARGS)
 
+bench-replay-command: setup ## Measure `raftq replay` on 10,000 waiting tasks.
+	$(BIN)/python -m tests.support.benchmarks.replay_command $(ARGS)
+
 bench-steps: dbos ## Compare durable steps with DBOS; installs PostgreSQL from Debian if it is missing, which needs root.
 	.venv-dbos/bin/python -m tests.peers.steps $(ARGS)
 

@@ -4,11 +4,13 @@ import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from raftq import App, current
+from raftq.app.durable.transactions import transactional_step
 from raftq.app.replaying import files
 from raftq.app.replaying.replayer import Replayer
 from raftq.codecs import Offload
@@ -232,3 +234,17 @@ def test_a_durable_task_in_a_chain_gets_its_parents_result_and_its_round(tmp_pat
             job.save_records(tmp_path / "count.json")
             assert app.replay(job) == app.replay(tmp_path / "count.json") == []
             job.signal("next")
+
+
+def test_a_cancelled_transaction_does_not_reach_the_database(asleep):
+    database = Mock()
+
+    async def async_impatient(run):
+        step = asyncio.create_task(run.astep("book", transactional_step(database, charge)))
+        await asyncio.sleep(0)
+        step.cancel()
+        await asyncio.gather(step, return_exceptions=True)
+        await run.await_signal("yes", "no")
+
+    release(async_impatient).replay(asleep(wait), timeout="1s")
+    assert database.mock_calls == []

@@ -148,6 +148,7 @@ class _Transaction:
             journal.attempt.is_unwanted
             or journal.state.stop is not None
             or journal.state.fatal is not None
+            or journal.observer is not None  # `raftq replay` must not write to the database.
         ):
             return  # The task can no longer act.
         step.is_running = True

@@ -8,7 +8,7 @@ _PROBLEMS: Final = {
     "diverges": "the task continues anyway; check that it repeats no effect",
     "late": "put a new step under `if run.patched(…)`, or give a renamed one formerly=",
     "needs_code": "keep workers with the newer code until these tasks finish, or release them",
-    "unknown_task": "keep a task with the old name, or cancel these tasks and delete its schedules",
+    "unknown_task": "keep a task with the old name, or cancel its tasks and delete its schedules",
     "unreadable_call": "accept the old arguments too, for example with a default value",
     "unserved_queue": "move the tasks, or pass --serves QUEUE if a worker still names that queue",
     "unchecked": "nothing is known about these tasks; remove the cause, and replay again",
@@ -53,6 +53,8 @@ class TaskReport:
     patches: dict[str, bool] = field(default_factory=dict[str, bool])
     public_signals: set[str] = field(default_factory=set[str])
     """The recorded waits whose `type` is known to contain no `Secret`."""
+    known_signals: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
+    """The pending waits, with each signal that they accept. These need no further replay."""
 
     def add(self, kind: str, text: str) -> None:
         advice = _NOTICES.get(kind) or _PROBLEMS[kind]

@@ -109,10 +109,9 @@ class Replayer:
         if (steps.steps or steps.wait or has_failure) and not report.has_problem:
             endings = list(possible_endings(steps, task.version))
             for wait, ending in endings:
-                woken = replace(steps, steps=[*steps.steps, ending])
-                await self._replay(replace(records, call=call, steps=woken), wait, report)
-                if report.has_problem:
-                    break
+                if not (report.has_problem or (wait.name, ending.signal) in report.known_signals):
+                    woken = replace(steps, steps=[*steps.steps, ending])
+                    await self._replay(replace(records, call=call, steps=woken), wait, report)
             if not endings:
                 await self._replay(replace(records, call=call), None, report)
         return report
@@ -186,6 +185,7 @@ class _DryRun:
         ):
             if record.stored.signal:
                 added_signals.check_is_known(journal, record.stored, signals)
+            self._report.known_signals.update((record.name, name) for name in signals)
             self._report_added_signals(set(signals) - set(self._wait.signals))
             rules.check_skipped(journal, f"reached its wait {record.name!r}")
             journal.state.abandon("the replay has reached the task's wait")
@@ -233,7 +233,7 @@ class _DryRun:
         elif journal.state.divergence and not journal.attempt.is_strict:
             report.add("diverges", f"would diverge: {journal.state.divergence}")
         elif journal.state.divergence:
-            report.add("fails", f"would be dead: {journal.state.divergence}")
+            report.add("fails", f"would die: {journal.state.divergence}")
         elif error is not None:
             self._report_error(error)
         elif not report.has_problem:
@@ -243,7 +243,7 @@ class _DryRun:
     def _report_error(self, error: BaseException) -> None:
         """After its last record a task may raise on purpose, for example at a wait's timeout."""
         journal, (shown, message) = self._journal, headline(error)
-        text = f"{type(shown).__name__}: {journal.attempt.secrets.text(message)}"
+        text = f"{type(shown).__name__}: {journal.attempt.secrets.text(message)}".removesuffix(": ")
         is_unreadable = any(isinstance(leaf, UnreadableResult) for leaf in leaves(error))
         is_early = self._wait or journal.replay.unreached or journal.replay.skipped_names(True)
         if journal.state.fatal or journal.state.stop or is_unreadable or is_early:

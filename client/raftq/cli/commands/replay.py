@@ -26,6 +26,7 @@ from raftq.cli.options import Addresses, AsJson, Timeout, connected, option
 from raftq.cli.suggestions import require_queue
 from raftq.client import AsyncClient, FilterKeywords
 from raftq.client.arguments.times import seconds
+from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.fields import TERMINAL_STATES, TaskState
 from raftq.protocol.replies import Finding
 
@@ -67,9 +68,14 @@ def replay(
 
     def save_if_new(records: TaskRecords, report: TaskReport) -> None:
         if save is not None and (shape := shape_of(records)) not in saved:
-            saved.add(shape)
             path = save / f"{records.status.uuid}.json"
-            write_file(app, records, report, path, decrypt=decrypt, reveal_secrets=reveal_secrets)
+            try:
+                write_file(
+                    app, records, report, path, decrypt=decrypt, reveal_secrets=reveal_secrets
+                )
+                saved.add(shape)
+            except InvalidRequest as error:
+                output.notify(error.message)
 
     async def body(client: AsyncClient) -> DeploymentSurvey:
         total = (await read_tasks(client, selected, 0, newest_first=False)).matched
@@ -133,7 +139,7 @@ def _report(survey: DeploymentSurvey, *, is_filtered: bool, as_json: bool) -> No
 
 def _patch_text(patch: PatchUse, doubt: str) -> str:
     if patch.is_removable:
-        return "no task that this token can read needs it; remove it once every worker has it"
+        return "no task needs its old branch; delete the `if` once every worker has the patch"
     text = f"{output.counted(patch.old_tasks, 'task')} would take the old branch"
     if patch.dead_tasks:
         text += f", and {output.counted(patch.dead_tasks, 'dead task')} after a retry"

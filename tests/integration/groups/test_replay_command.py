@@ -1,0 +1,150 @@
+"""`raftq replay` checks encrypted tasks in two groups with a token that may only view them."""
+
+import json
+import sys
+
+import pytest
+from tests.peers.processes import process
+from tests.support.real_nodes.clusters import raftq, wait_until
+from tests.support.real_nodes.group_reads import guarded
+from tests.support.real_nodes.installations import one_per_group
+
+from raftq import App
+from raftq.app.application.loading import load_app
+
+SOURCE = """
+from pathlib import Path
+from raftq import App, FailedTask, current
+from raftq.codecs import Encrypt, Offload
+
+store = Offload(Path(__file__).parents[1] / "store", above="1KiB")
+app = App(spread=["mail"], codecs=[Encrypt(["k" * 32]), store])
+
+@app.durable(queue="mail", version=1, max_attempts=1)
+def fulfil(text: str) -> None:
+    run = current()
+    print("not part of the report")
+    run.step(f"charge {len(text)}", str.upper, text)
+    assert text
+    run.wait_signal("approved")
+
+@app.task(queue="plain", on="paid")
+def send(address: str) -> str:
+    raise SystemExit
+
+@app.task(queue="plain")
+def alert(failure: FailedTask) -> None: ...
+
+@app.batch(queue="batches")
+def index(items: list[int]) -> None: ...
+
+@app.schedule(every="1000d")
+@app.task(queue="nightly")
+def tidy() -> None: ...
+"""
+BEFORE_CHARGE = '    print("not'
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory):
+    root = tmp_path_factory.mktemp("replay")
+    (root / "old").mkdir()
+    (root / "old" / "replayed_shop.py").write_text(SOURCE)
+    with guarded(root, 2, "mail") as nodes, pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(root / "old")
+        for name, value in (nodes.variables | {"PYTHONPATH": str(root / "old")}).items():
+            patch.setenv(name, value)
+        worker = sys.executable, "-m", "raftq", "worker", "replayed_shop:app", "-q", "mail"
+        with load_app("replayed_shop:app") as app, App() as other, process(root, *worker):
+            fulfil, send, alert, index, _ = app.tasks.values()
+            jobs, dead = [], fulfil.enqueue("")
+
+            def order():
+                jobs.append(fulfil.enqueue("x" * (2_000 + len(jobs))))
+                return jobs[-1]
+
+            one_per_group(order, {0, 1})
+            app.sync_bindings()
+            app.sync_schedules()
+            app.publish("paid", "a@example.org")
+            (send.s("a@example.org") | send.s()).on_failure(alert.s()).enqueue()
+            index.enqueue(1)
+            other.task(name="foreign", queue="theirs")(lambda: None).enqueue()
+            wait_until(lambda: all(x.status().wait for x in jobs) and dead.status().state == "dead")
+        yield root, nodes, len(jobs)
+    del sys.modules["replayed_shop"]
+
+
+@pytest.fixture
+def replay(shop, tmp_path):
+    root, nodes, _ = shop
+
+    def run(edits, *words, code=0, token=nodes.token):
+        source, directory = SOURCE, root / tmp_path.name
+        for old, new in edits.items():
+            source = source.replace(old, new)
+        directory.mkdir(exist_ok=True)
+        (directory / "replayed_shop.py").write_text(source)
+        variables = nodes.variables | {"PYTHONPATH": str(directory), "RAFTQ_TOKEN": token}
+        ended = raftq("replay", "replayed_shop:app", *words, **variables)
+        print(ended.err, ended.out)
+        assert ended.code == code
+        return json.loads(ended.out) if "--json" in words else ended.out
+
+    return run
+
+
+def problems(report):
+    rows = [row for row in report["findings"] if not row["is_notice"]]
+    return {(row["kind"], row["task"], row["subject"]): row["count"] for row in rows}
+
+
+def test_a_viewer_finds_a_late_step_in_all_groups(shop, replay):
+    root, nodes, orders = shop
+    stored = set((root / "store").rglob("*"))
+    body = '    send.enqueue(text)\n    run.step("check", exit)\n'
+    edits = {"version=1": "version=2", BEFORE_CHARGE: body + BEFORE_CHARGE}
+    shown = replay(edits, "--queue", "mail", code=1, token=nodes.mail_token)
+    assert f"{orders} `fulfil` tasks would run 'check' late" in shown
+    assert set((root / "store").rglob("*")) == stored
+
+
+def test_calls_that_no_longer_fit_are_grouped(shop, replay):
+    edits = {
+        "address: str": "address: str, subject: str",
+        "def alert": "def alarm",
+        '"batches"': '"bulk"',
+        "def tidy": "def clean",
+        '"nightly"': '"daily"',
+        'f"charge': 'f"pay',
+        '("approved")': '("approved"), run.patched("later")',
+    }
+    report = replay(edits, "--json", code=1)
+    assert problems(report) == {
+        ("fails", "fulfil", "task"): shop[2],
+        ("unreadable_call", "send", "task"): 3,
+        ("unknown_task", "alert", "task"): 1,
+        ("unserved_queue", "index", "task"): 1,
+        ("unknown_task", "tidy", "schedule"): 1,
+    }
+    assert [patch["is_removable"] for patch in report["patches"]] == [False]
+
+
+def test_a_patch_is_removable_only_if_no_task_can_need_it(shop, replay):
+    edits = {
+        BEFORE_CHARGE: '    run.patched("early")\n' + BEFORE_CHARGE,
+        '("approved")': '("approved"), run.patched("later")',
+    }
+    assert replay(edits, "--json")["patches"] == [
+        {"name": "early", "old_tasks": shop[2], "dead_tasks": 1, "is_removable": False},
+        {"name": "later", "old_tasks": 0, "dead_tasks": 0, "is_removable": True},
+    ]
+    filtered = replay(edits, "--json", "--queue", "theirs", "--serves", "theirs", code=1)
+    assert problems(filtered) == {("unknown_task", "foreign", "task"): 1}
+    assert not any(patch["is_removable"] for patch in filtered["patches"])
+
+
+def test_one_task_is_saved_for_each_path(replay, tmp_path):
+    replay({}, "--name", "fulfil", "--save", str(tmp_path))
+    app = load_app("replayed_shop:app")
+    assert [app.replay(path) for path in tmp_path.iterdir()] == [[], []]
