@@ -267,6 +267,7 @@ def test_higher_version_stops_at_a_renamed_spawn(shop):
         shop.calls.do("child")
 
     shop.start(lambda run: (run.spawn("a", child.s()), run.sleep("pause", "1m")))
+    child = App().task(child.function, queue="moved")
     assert shop.finish(lambda run: run.spawn("b", child.s()), 2) == ("dead", "child")
 
 

@@ -83,8 +83,8 @@ class Children:
             outcome = self._outcomes.get(job.id.bytes)
             if outcome is None:
                 raise InvalidStep(
-                    f"step {name!r} waited for other tasks than {job.id}, so this run has enqueued "
-                    "its tasks again; start them with `spawn`, which does that once"
+                    f"step {name!r} waited for other tasks than {job.id}; start them with `spawn`, "
+                    "which does that once, and declare a change of the code with run.patched"
                 )
             if self._codec and (error := self._codec.undecodable_children.get(outcome.id)):
                 self._state.fail(error)

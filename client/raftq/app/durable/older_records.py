@@ -46,7 +46,7 @@ def check_new(journal: StepJournal, operation: DurableOperation) -> None:
 
 def _is_same_work(new: Note, old: Note) -> bool:
     if new.children and old.children:
-        return not set(new.children).isdisjoint(old.children)
+        return not digests.of_any_job(new).isdisjoint(digests.of_any_job(old))
     return bool(new.function) and (new.function, new.arguments) == (old.function, old.arguments)
 
 

@@ -135,8 +135,8 @@ def _check_may_call(
         and not (stored.is_cancel_request and StepKind.VALUE not in kinds)
     ):
         raise InvalidStep(
-            f"step {operation.name!r} was recorded as another kind of step ({stored.kind}); give "
-            "the new step a new name"
+            f"step {operation.name!r} was recorded as another kind of step ({stored.kind}); "
+            "declare the change with run.patched, and give the new step a new name"
         )
     if stored is None and journal.recorder.step_count >= limits.STEPS_MAX:
         raise InvalidStep(

@@ -170,5 +170,7 @@ def _recorded_ids(step: RecordedStep, *, is_group: bool) -> list[list[UUID]]:
     except msgspec.DecodeError:
         recorded = None
     if recorded is None or not (is_group or len(recorded) == 1):
-        raise InvalidStep(f"step {step.name!r} was recorded for other work; give it a new name")
+        raise InvalidStep(
+            f"step {step.name!r} was recorded for other work; declare that with run.patched"
+        )
     return recorded

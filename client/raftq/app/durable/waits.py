@@ -133,7 +133,7 @@ async def first(
     if winner is None:
         raise InvalidStep(
             f"step {name!r} was recorded for other tasks; start them with `spawn`, which does that "
-            "once, or give the step a new name"
+            "once, and declare a change of the code with run.patched"
         )
     journal.children.fill_outcomes(name, [winner])
     return winner
