@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from raftq import App, current
+from raftq import App, TaskState, current
 from raftq.app.durable.transactions import transactional_step
 from raftq.app.replaying import files
 from raftq.app.replaying.replayer import Replayer
@@ -122,6 +122,12 @@ def test_a_rollback_needs_the_newer_code_until_the_task_is_released(asleep):
     job.signal("yes")
     job.signal("raftq.release")
     assert kinds(release(original), job) == ["skips"]
+
+
+def test_a_patch_that_a_worker_would_invert_is_replayed_again(asleep):
+    job = asleep(inserted)
+    assert kinds(release(patched), job) == []
+    assert job.steps().failures == []
 
 
 def test_an_added_signal_is_a_notice(asleep):
@@ -246,5 +252,7 @@ def test_a_cancelled_transaction_does_not_reach_the_database(asleep):
         await asyncio.gather(step, return_exceptions=True)
         await run.await_signal("yes", "no")
 
-    release(async_impatient).replay(asleep(wait), timeout="1s")
+    records = files.records_of(asleep(wait))
+    running = replace(records, status=replace(records.status, state=TaskState.LEASED))
+    files.check(release(async_impatient), running)
     assert database.mock_calls == []

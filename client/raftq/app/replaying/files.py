@@ -52,11 +52,10 @@ def write_file(
     omitted: list[str] = []
     if not reveal_secrets:
         records, omitted = redacted(app, records, report.public_signals)
-    plain, steps = msgspec.msgpack.encode(records), records.steps
+    plain = msgspec.msgpack.encode(records)
     stored = plain if decrypt else app._codecs.encode_inline(plain)
-    names = [step.name for step in (*steps.steps, *steps.open_waits)]
-    omits_exceptions = bool(steps.failures) and not reveal_secrets
-    file = _File(FORMAT, records.call.name, names, omitted, omits_exceptions, stored)
+    omits_exceptions = bool(records.steps.failures) and not reveal_secrets
+    file = _File(FORMAT, records.call.name, records.names, omitted, omits_exceptions, stored)
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(msgspec.json.format(msgspec.json.encode(file)) + b"\n")
 
@@ -64,7 +63,7 @@ def write_file(
 def _read_file(app: AppUnderTest, path: Path) -> tuple[_File, TaskRecords]:
     try:
         fields = msgspec.convert(json.loads(path.read_bytes()), dict[str, Any])
-        if (version := fields.get("raftq_records", FORMAT)) == FORMAT:
+        if (version := msgspec.convert(fields.get("raftq_records", FORMAT), int)) == FORMAT:
             file = msgspec.convert(fields, _File)
             plain = app._codecs.decode_inline(file.records)
             return file, msgspec.msgpack.decode(plain, type=TaskRecords)

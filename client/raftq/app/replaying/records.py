@@ -10,6 +10,7 @@ from raftq.app.codecs.payloads import decode_call
 from raftq.app.codecs.pipeline import Codecs, escaped
 from raftq.app.codecs.step_records import StepCodec
 from raftq.app.durable import notes
+from raftq.app.durable.replay import Replay
 from raftq.app.serialization import envelope
 from raftq.app.tasks.patterns import for_listener
 from raftq.client.async_client import AsyncClient
@@ -30,6 +31,13 @@ class TaskRecords(Struct, frozen=True):
     @property
     def has_progress(self) -> bool:
         return bool(self.steps.steps or self.steps.failures or self.steps.wait)
+
+    @property
+    def names(self) -> list[str]:
+        """The names of its steps, failures and pending waits."""
+        steps = self.steps
+        recorded = [step.name for step in steps.steps] + [step.name for step in steps.failures]
+        return recorded + [wait.name for wait in steps.open_waits]
 
 
 async def fetch_call(client: AsyncClient, task_id: bytes) -> envelope.Envelope:
@@ -80,7 +88,7 @@ def possible_endings(steps: StepList, version: int) -> Iterator[tuple[PendingWai
     waits, position, wait = steps.open_waits, steps.wait_position, steps.wait
     if wait is not None and not wait.is_backoff and not waits:
         # Older nodes do not list the wait's note, so assume the version of the last record.
-        position = 1 + max((x.position for x in (*steps.steps, *steps.failures)), default=0)
+        position = 1 + Replay(steps, version).last_position
         version = notes.decode(steps.steps[-1].note).version if steps.steps else version
         note = notes.encode(notes.Note(version, is_branch=True))
         waits = [PendingWait(wait.name, wait.signals, wait.tasks, wait.has_timeout, note)]

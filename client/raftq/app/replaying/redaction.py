@@ -68,11 +68,12 @@ def redacted(
     declared = [other._arguments for other in app.tasks.values()]
     hides_results = any(arguments._result.is_secret for arguments in declared)
     hides_results |= bool(invocation.skipped) and task._arguments.parameter_at(0).is_secret
-    for other in (*steps.children, *records.related):
+    others: list[ChildOutcome | TaskStatus] = [*steps.children, *records.related]
+    for other in others:
         add(f"result {other.uuid}", untyped(other.result), hides_results)
     mask = SecretMask.union([invocation.secrets, SecretMask([values[x] for x in secret])])
     texts = SecretMask([values[label] for label in secret if isinstance(values[label], str)])
-    names = " ".join(record.name for record in (*steps.steps, *steps.failures, *steps.open_waits))
+    names = " ".join(records.names)
     if texts.text(names) != names:
         raise InvalidRequest(
             f"task {steps.uuid} cannot be saved without its secrets, because a step's name has one"

@@ -189,14 +189,8 @@ class _DryRun:
             self._report_added_signals(set(signals) - set(self._wait.signals))
             rules.check_skipped(journal, f"reached its wait {record.name!r}")
             journal.state.abandon("the replay has reached the task's wait")
-        if not journal.attempt.is_strict and record.position >= self._last_position:
+        if not journal.attempt.is_strict and record.order >= journal.replay.records[-1].order:
             journal.state.abandon("the code after the last record may have effects")
-
-    @property
-    def _last_position(self) -> int:
-        steps = self._sandbox.steps
-        failures = [failure for failure in steps.failures if failure.is_replayed]
-        return max(record.position for record in (*steps.steps, *failures))
 
     def _report_added_signals(self, added: set[str]) -> None:
         unread = {signal.name for signal in self._sandbox.steps.signals}

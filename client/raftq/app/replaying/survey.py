@@ -155,9 +155,7 @@ class DeploymentSurvey:
 
 def shape_of(records: TaskRecords) -> tuple[str, ...]:
     """Return a key that is equal for the tasks which have taken the same path through the code."""
-    steps = records.steps
-    names = [f"{step.name} {step.signal}" for step in steps.steps]
-    names += [step.name for step in (*steps.failures, *steps.open_waits)]
+    names = records.names + [step.signal for step in records.steps.steps]
     return records.call.name, *dict.fromkeys(_IDENTIFIER.sub("#", name) for name in names)
 
 
