@@ -21,27 +21,31 @@ class TaskCode(Struct, array_like=True, frozen=True, gc=False):
     is_encrypted: bool
 
 
-class _NotedVersion(Struct, gc=False):
+class _Note(Struct, gc=False):
+    """The part of an App's note that is displayed."""
+
     version: int = field(default=0, name="v")
+    inversion: int = field(default=0, name="q")
 
 
-_decode: Final = msgspec.msgpack.Decoder(_NotedVersion).decode
+_INVERTED: Final = 1
+_decode: Final = msgspec.msgpack.Decoder(_Note).decode
 
 
 def code_of(
     steps: Collection[RecordedStep], failures: Collection[FailedStep], waits: Iterable[PendingWait]
 ) -> TaskCode | None:
-    notes = {record.note for records in (steps, failures, waits) for record in records}
-    versions: set[int] = set()
-    for note in notes:
+    stored = {record.note for records in (steps, failures, waits) for record in records}
+    notes = dict.fromkeys(stored, _Note())
+    for note in stored - {b""}:
         try:
-            versions.add(_decode(note.removeprefix(PREFIX + EncodedForm.PLAIN)).version)
+            notes[note] = _decode(note.removeprefix(PREFIX + EncodedForm.PLAIN))
         except (msgspec.DecodeError, ValueError, RecursionError):
-            continue  # A worker may store any bytes.
-    versions.discard(0)
-    withdrawn = {failure.name for failure in failures if failure.note}
-    names = [step.name for step in steps if step.name not in withdrawn]
+            notes[note] = _Note(0, _INVERTED)  # That is the usual state of a patch that has a note.
+    versions = sorted({note.version for note in notes.values()} - {0})
+    inverted = {x.name for x in failures if notes[x.note].inversion == _INVERTED}
+    names = sorted({step.name for step in steps} ^ inverted)
     patches = [name.removeprefix(PATCH_PREFIX) for name in names if name.startswith(PATCH_PREFIX)]
-    is_encrypted = any([note.startswith(PREFIX + EncodedForm.ENCRYPTED) for note in notes])
+    is_encrypted = any([note.startswith(PREFIX + EncodedForm.ENCRYPTED) for note in stored])
     is_known = versions or patches or is_encrypted
-    return TaskCode(sorted(versions), patches, is_encrypted) if is_known else None
+    return TaskCode(versions, patches, is_encrypted) if is_known else None

@@ -26,6 +26,7 @@ from raftq.protocol.commands import (
     ChosenLease,
     Edit,
     EndRuns,
+    EndWait,
     Enqueue,
     Lease,
     OpenWait,
@@ -41,6 +42,7 @@ from raftq.protocol.commands import (
     SuspendItem,
     Sweep,
     WaitItem,
+    WidenWait,
 )
 from raftq.protocol.feeds import Emit
 from raftq.protocol.fields import SweepAction
@@ -48,6 +50,7 @@ from raftq.protocol.groups import RetireGroup
 from raftq.protocol.history import Erase
 from raftq.protocol.options import KeyLimit, NewTask, Rate, TaskFilter, TaskOptions
 from raftq.protocol.recall import RecalledTask, RecallTasks
+from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL
 from raftq.protocol.versions import ENTRY_VERSION
 from raftq.protocol.wire.entries import EntryIdempotencyKey, encode_entry
 
@@ -105,7 +108,12 @@ _rate_limits = st.just(SetLimit("l1", KeyLimit(rate=Rate(1, 5_000, 1))))
 _limited = _ids.map(
     lambda new_id: Enqueue("a", [NewTask(new_id, b"", options=TaskOptions(limit_key="l1"))])
 )
-_cancellations = _ids.map(lambda known_id: RequestCancel(known_id, 60_000))
+_unique = _ids.map(
+    lambda new_id: Enqueue(
+        "a", [NewTask(new_id, b"", options=TaskOptions(unique_key="u", unique_ms=9_000))]
+    )
+)
+_cancellations = st.builds(RequestCancel, _ids, st.sampled_from([50_000, 60_000]))
 _signals = _ids.map(lambda known_id: Signal(known_id, "unread", b""))
 _sleeps = st.builds(
     lambda token, name: StartWaits([WaitItem(token, name, 500, position=1)]),
@@ -119,6 +127,12 @@ _listeners = st.builds(
     _tokens,
     st.sampled_from("stuv"),
 )
+_deployments = [
+    *[st.builds(Signal, _ids, st.sampled_from(["yes", "no", RELEASE_SIGNAL]), st.just(b""))] * 4,
+    *[_tokens.map(lambda x: EndWait(x, "s", waits=[OpenWait("s", 0, signals=["yes"])]))] * 2,
+    _tokens.map(lambda token: WidenWait(token, "s", ["no"])),
+    _tokens.map(lambda x: StartWaits([WaitItem(x, f"{NEEDS_PREFIX}code", 900, is_backoff=True)])),
+]
 _schedules = st.builds(SetSchedule, some.schedule_names, some.schedules, st.just(START_AT_MS))
 _HOME_GROUP, _EXTRA_GROUP = ([some.in_groups] for _ in range(2))
 _MIXES = [
@@ -130,7 +144,7 @@ _MIXES = [
     [_enqueues, _leases, _acks, *[_children] * 3, some.deaths, _retries, some.cancels],
     [_enqueues, _leases, _acks, some.emits, some.emits, some.plain_reports],
     [_schedules, some.fires, some.settings, _leases, _acks, *some.OF_TOPICS.values()],
-    [_rate_limits, _limited, _limited, _leases, some.KINDS[ChosenLease], _acks],
+    [_rate_limits, _limited, _limited, _unique, _leases, some.KINDS[ChosenLease], _acks],
     [
         *[_enqueues, _leases, _leases, _listeners, some.any_waits, some.any_waits] * 2,
         *[_sleeps, _acks, _cancellations, some.deaths, _retries, *some.OF_OPEN_WAITS.values()],
@@ -139,6 +153,7 @@ _MIXES = [
     [some.plain_commands],
     *[[commands] for commands in some.DURABLE.values()],
     *[[some.commands_about(some.tasks_with(options))] for options in some.THEMES.values()],
+    [_enqueues, _leases, _leases, _cancellations, *_deployments],
 ]
 """The frequent commands of a log. Add a mix for state that the others reach too rarely."""
 _STEPS_MS = [0, 0, 0, 0, 1, 50, 50, 400, 400, 1_000]

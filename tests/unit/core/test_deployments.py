@@ -141,6 +141,15 @@ def test_a_task_with_a_successor_stays_closed(cluster):
     assert cluster.widen("no") == step
 
 
+def test_a_release_replaces_an_unread_one_without_making_a_later_signal_earlier(cluster):
+    cluster.send(RELEASE_SIGNAL)
+    step = cluster.end_wait(replace(CLOSING, is_closing=False))
+    cluster.send("no")
+    cluster.send(RELEASE_SIGNAL)
+    assert [signal.name for signal in cluster.listed.signals] == ["no", RELEASE_SIGNAL]
+    assert cluster.widen("no") == step
+
+
 def test_a_release_wakes_a_closed_and_full_task_and_affects_nothing_else(cluster, monkeypatch):
     monkeypatch.setattr(limits, "SIGNALS_UNREAD_MAX", 1)
     cluster.send("no")

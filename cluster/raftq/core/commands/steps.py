@@ -52,7 +52,9 @@ def checkpoint(table: Table, command: Checkpoint) -> Recorded | Rejected:
         return rejection
     if rejection := _size_rejection(table, known, changes, step_bytes, len(note)):
         return rejection
-    if task.durable is not None and not (changes or children or known.open_waits):
+    if task.durable is not None and not (
+        changes or children or known.open_waits or known.overtaking
+    ):
         # Most steps take this path. `changing` would double its cost.
         table.work += 20
         table.add_step(task, step)

@@ -184,8 +184,6 @@ def signal(table: Table, command: Signal) -> Done | Rejected:
         return Rejected(Conflict.code, f"the task is {task.state}, so it cannot receive a signal")
     known = task.durable or NO_STEPS
     releases = is_release(table, command.name)
-    if releases and command.name in [each.name for each in known.signals]:
-        return Done(False, table.index)
     if known.lifecycle is not None and is_closed(task) and not releases:
         return Rejected(Conflict.code, "the task is ending, because no signal had arrived in time")
     is_awaited = known.wait is not None and command.name in known.wait.signals
@@ -198,6 +196,8 @@ def signal(table: Table, command: Signal) -> Done | Rejected:
         if table.durable.size_bytes + len(command.value) > limits.DURABLE_BYTES_MAX:
             return ALL_FULL
     with changing(table, task) as durable:
+        if releases and command.name in (names := [each.name for each in durable.signals]):
+            durable.take_signal(names.index(command.name))  # Workers ignore an outdated release.
         index = table.index if table.entry_version >= ENTRY_VERSION_8 else 0
         durable.signals += (UnreadSignal(command.name, command.value, table.wall_now_ms, index),)
         table.mix(task.sequence, crc32c(command.name.encode()), crc32c(command.value))

@@ -82,7 +82,7 @@ class StartedWait(Struct, array_like=True, gc=False):
         return size_bytes
 
 
-class Overtaking(Struct, array_like=True, frozen=True, gc=False):
+class Overtaking(Struct, array_like=True, gc=False):
     """The event that ended a wait although older signals, which it did not list, were unread."""
 
     signals_before: int
@@ -154,7 +154,7 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
     def size_bytes(self) -> int:
         items = 1 + len(self.steps) + len(self.signals) + len(self.children or ())
         signal_bytes = sum([len(each.name) + len(each.value) for each in self.signals])
-        items += len(self.failures or ()) + len(self.arrivals or ())
+        items += len(self.failures or ()) + len(self.arrivals or ()) + bool(self.overtaking)
         note_bytes = self.note_bytes + len(self.wait_note) + len(self.divergence)
         result_bytes = self.result_bytes + self.pinned_bytes
         if self.lifecycle is not None:
@@ -193,8 +193,9 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
 
     def take_signal(self, at: int) -> None:
         self.signals = self.signals[:at] + self.signals[at + 1 :]
-        if (request := self.cancellation) is not None and at < request.signals_before:
-            request.signals_before -= 1
+        for event in (self.cancellation, self.overtaking):
+            if event is not None and at < event.signals_before:
+                event.signals_before -= 1
 
     def restore_signal(self, at: int, signal: UnreadSignal) -> None:
         """Undo `take_signal`. No wait receives a signal that follows an undelivered request."""
