@@ -160,6 +160,10 @@ class _Generator:
     def deployment(self):
         kind = self._pick(*DEPLOYMENTS, *DEPLOYMENTS[:3], DEPLOYMENTS[0])
         program = self._program(kind)
+        # Without the call, a task between a patch and its edit has the records of an old task.
+        is_early = any(edit.declaration in p.PATCHES[1:] for edit in program.edits)
+        if kind == "if deleted gradually" and is_early:
+            program = replace(program, keeps_patch_calls=True)
         return p.Deployment(
             program,
             self._releases(kind, program),
@@ -271,7 +275,10 @@ def _simpler_programs(program):
     for block, _, put in p.blocks_in(program):
         for at, node in enumerate(block):
             for simpler in dict.fromkeys(_simpler_nodes(node)):
-                yield put((*block[:at], *simpler, *block[at + 1 :]))
+                changed = put((*block[:at], *simpler, *block[at + 1 :]))
+                yield changed
+                if isinstance(node, p.Edit) and (flag := p.Flag(node.name)) in changed.body:
+                    yield replace(changed, body=tuple(x for x in changed.body if x != flag))
 
 
 def _simpler_nodes(node):
@@ -289,4 +296,5 @@ def _is_valid(program):
     nodes = list(p.walk(program))
     flags = [p.Flag(edit.name) for edit in program.edits if edit.declaration == "patched flag"]
     needs_loop = any(isinstance(node, p.Gather | p.Race) for node in nodes)
-    return all(flag in nodes for flag in flags) and (program.is_async or not needs_loop)
+    has_its_flags = {node for node in nodes if isinstance(node, p.Flag)} == set(flags)
+    return has_its_flags and (program.is_async or not needs_loop)

@@ -110,6 +110,8 @@ class Program(Node):
     emits: bool = False
     has_codecs: bool = False
     has_early_signals: bool = False
+    keeps_patch_calls: bool = False
+    """Whether the release that deletes an `if` still calls `patched`, and ignores the answer."""
     seed: int = 0
 
     @property

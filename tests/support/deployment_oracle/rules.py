@@ -274,7 +274,9 @@ class _Round:
         elif events:
             _require(findings.keys() & events, "the check found another problem", findings)
         elif runs[-1].ending == "done":
-            _require(not findings, "false alarm of the check", findings)
+            # The check also tries the signals that could end the wait, but that nobody has sent.
+            certain = [x for x in findings.values() if f"wait for signal '{p.ADDED}" not in x]
+            _require(not certain, "false alarm of the check", findings)
 
     def _problems(self, earlier, run):
         if self._is_by_name and earlier and run.effects:

@@ -110,7 +110,9 @@ class _Writer:
         return [*self._branches(*map(self._node, race.rivals)), f"state = mix(state, {winner})"]
 
     def _flag(self, flag):
-        is_patched = self._has_patches and flag.name in self._edits
+        is_patched = (
+            self._has_patches or self._program.keeps_patch_calls
+        ) and flag.name in self._edits
         call = f'{flag.name} = run.patched("{flag.name}")'
         return [f'log.passes("{flag.name}")', *[call] * is_patched]
 
@@ -126,4 +128,6 @@ class _Writer:
         if edit.declaration in p.PATCHES and self._has_patches:
             condition = edit.name if is_flag else f'run.patched("{edit.name}")'
             return [*start, f"if {condition}:", *_indented(new), "else:", *_indented(old)]
+        if edit.declaration in p.PATCHES and self._program.keeps_patch_calls and not is_flag:
+            start += [f'run.patched("{edit.name}")']
         return start + new

@@ -86,7 +86,7 @@ class _Trial(FaultyWorker):
     def _replay(self):
         self._is_checking, before = True, self._job.steps()
         with patch("time.monotonic", monotonic):  # The check has an event loop of its own.
-            findings = self._app.replay(self._job)
+            findings = self._app.replay(self._job, timeout=10)
         self._is_checking = False
         if self._job.steps() != before:
             raise Violation("the check changed the task", before)
