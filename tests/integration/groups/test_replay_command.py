@@ -106,6 +106,7 @@ def test_a_viewer_finds_a_late_step_in_all_groups(shop, replay):
     edits = {"version=1": "version=2", BEFORE_CHARGE: body + BEFORE_CHARGE}
     shown = replay(edits, "--queue", "mail", code=1, token=nodes.mail_token)
     assert f"{orders} `fulfil` tasks would run 'check' late" in shown
+    assert "'check' late" in replay(edits, "--accept-late")
     assert set((root / "store").rglob("*")) == stored
 
 

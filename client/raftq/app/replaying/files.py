@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from raftq.app.errors import UndecodableValue
 from raftq.app.jobs.job import Job
-from raftq.app.replaying.findings import ReplayFinding, TaskReport
+from raftq.app.replaying.findings import ReplayFinding, ReplayReport
 from raftq.app.replaying.records import TaskRecords, fetch_records
 from raftq.app.replaying.redaction import redacted, with_stand_ins
 from raftq.app.replaying.replayer import Replayer, diverted
@@ -43,7 +43,7 @@ class _File(Struct):
 def write_file(
     app: AppUnderTest,
     records: TaskRecords,
-    report: TaskReport,
+    report: ReplayReport,
     path: Path,
     *,
     decrypt: bool,
@@ -82,7 +82,9 @@ def records_of(job: Job[Any]) -> TaskRecords:
     return job._access.run(fetch)
 
 
-def check(app: AppUnderTest, records: TaskRecords, seconds: float = TIMEOUT_SECONDS) -> TaskReport:
+def check(
+    app: AppUnderTest, records: TaskRecords, seconds: float = TIMEOUT_SECONDS
+) -> ReplayReport:
     with diverted(app._access), closing(Replayer(app, seconds)) as replayer:
         return run_on_new_loop(replayer.check(records))
 

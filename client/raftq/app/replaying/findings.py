@@ -3,11 +3,14 @@
 from dataclasses import dataclass, field
 from typing import Final
 
+_DECLARE: Final = (
+    "use `if run.patched(…)` with any old code under `else`, or formerly= for a rename"
+)
 _PROBLEMS: Final = {
-    "fails": "restore the code, or declare the change with run.patched or formerly=",
+    "fails": f"restore the code, or {_DECLARE}",
     "diverges": "the task continues anyway; check that it repeats no effect",
-    "late": "put a new step under `if run.patched(…)`, or give a renamed one formerly=",
-    "needs_code": "keep workers with the newer code until these tasks finish, or release them",
+    "late": _DECLARE,
+    "needs_code": "keep workers with that code, or release the tasks, which may repeat work",
     "unknown_task": "keep a task with the old name, or cancel its tasks and delete its schedules",
     "unreadable_call": "accept the old arguments too, for example with a default value",
     "unserved_queue": "move the tasks, or pass --serves QUEUE if a worker still names that queue",
@@ -45,7 +48,7 @@ class ReplayFinding:
 
 
 @dataclass(slots=True)
-class TaskReport:
+class ReplayReport:
     """The result of checking one task or schedule."""
 
     task: str

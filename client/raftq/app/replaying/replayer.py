@@ -19,7 +19,7 @@ from raftq.app.execution.parent_results import with_results
 from raftq.app.execution.run import Run
 from raftq.app.execution.thread_interrupts import interrupt_run
 from raftq.app.jobs.connections import current_diversion
-from raftq.app.replaying.findings import TaskReport
+from raftq.app.replaying.findings import ReplayReport
 from raftq.app.replaying.records import TaskRecords, possible_endings
 from raftq.app.replaying.sandbox import Sandbox
 from raftq.app.serialization import envelope
@@ -54,7 +54,7 @@ def diverted(connections: Any) -> Generator[None]:
 
 
 def read_call(
-    app: AppUnderTest, call: envelope.Envelope, queue: str, report: TaskReport
+    app: AppUnderTest, call: envelope.Envelope, queue: str, report: ReplayReport
 ) -> Invocation | None:
     """Decode a call as a worker does, or report why that fails."""
     try:
@@ -91,9 +91,9 @@ class Replayer:
     def close(self) -> None:
         self.loop.call_soon_threadsafe(self._closed.set)
 
-    async def check(self, records: TaskRecords) -> TaskReport:
+    async def check(self, records: TaskRecords) -> ReplayReport:
         call, steps, status = records.call, records.steps, records.status
-        report = TaskReport(call.name)
+        report = ReplayReport(call.name)
         if (invocation := read_call(self._app, call, status.queue, report)) is None:
             return report
         task = invocation.task
@@ -117,7 +117,7 @@ class Replayer:
         return report
 
     async def _replay(
-        self, records: TaskRecords, wait: PendingWait | None, report: TaskReport
+        self, records: TaskRecords, wait: PendingWait | None, report: ReplayReport
     ) -> None:
         sandbox = Sandbox(records)
         for _ in range(_RUNS_MAX):
@@ -158,7 +158,7 @@ class _DryRun:
         records: TaskRecords,
         sandbox: Sandbox,
         wait: PendingWait | None,
-        report: TaskReport,
+        report: ReplayReport,
     ) -> None:
         self._sandbox, self._wait, self._report = sandbox, wait, report
         status = records.status

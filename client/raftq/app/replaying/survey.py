@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from raftq.app.errors import CodecError, UnreadablePayload
-from raftq.app.replaying.findings import TaskReport
+from raftq.app.replaying.findings import ReplayReport
 from raftq.app.replaying.records import TaskRecords, decoded, fetch_records
 from raftq.app.replaying.replayer import Replayer, read_call
 from raftq.app.serialization.envelope import Envelope
@@ -55,7 +55,7 @@ class DeploymentSurvey:
         client: AsyncClient,
         replayer: Replayer,
         queues: Iterable[str],
-        save: Callable[[TaskRecords, TaskReport], None],
+        save: Callable[[TaskRecords, ReplayReport], None],
     ) -> None:
         self._app, self._client, self._replayer, self._save = app, client, replayer, save
         tasks = app.tasks.values()
@@ -87,8 +87,8 @@ class DeploymentSurvey:
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
 
-    async def _check_task(self, status: TaskStatus) -> TaskReport:
-        report, is_served = TaskReport(status.name or ""), status.queue in self._queues
+    async def _check_task(self, status: TaskStatus) -> ReplayReport:
+        report, is_served = ReplayReport(status.name or ""), status.queue in self._queues
         if not (is_served or self._is_own(call_of(await self._client.payload(status.id) or b""))):
             return _of_other_app(status.queue)
         try:
@@ -112,7 +112,7 @@ class DeploymentSurvey:
             if call is None or queue not in (None, stored.queue) or name not in (None, call.name):
                 continue
             self.counts["schedules"] += 1
-            report, is_served = TaskReport(call.name), stored.queue in self._queues
+            report, is_served = ReplayReport(call.name), stored.queue in self._queues
             if is_served and declared_name(entry.name, stored.payload) in self._app.schedules:
                 continue  # A new worker replaces it when it starts.
             if not (is_served or self._is_own(call)):
@@ -133,11 +133,11 @@ class DeploymentSurvey:
         module = call.extras.module
         return call.name in self._app.tasks if module is None else module in self._modules
 
-    def _check_queue(self, queue: str, report: TaskReport) -> None:
+    def _check_queue(self, queue: str, report: ReplayReport) -> None:
         if queue not in self._queues and not getattr(self._app, "uses_any_queue", False):
             report.add("unserved_queue", f"would find no worker for the queue {queue!r}")
 
-    def _add(self, report: TaskReport, subject: str, example: str) -> None:
+    def _add(self, report: ReplayReport, subject: str, example: str) -> None:
         is_dead = subject == "dead task"  # It is harmless until someone retries it.
         keyed = {
             (x.kind, x.task, subject, _IDENTIFIER.sub("#", x.text) if x.task else x.text): x
@@ -159,8 +159,8 @@ def shape_of(records: TaskRecords) -> tuple[str, ...]:
     return records.call.name, *dict.fromkeys(_IDENTIFIER.sub("#", name) for name in names)
 
 
-def _of_other_app(queue: str) -> TaskReport:
-    report = TaskReport("")
+def _of_other_app(queue: str) -> ReplayReport:
+    report = ReplayReport("")
     report.add("other_app", f"on the queue {queue!r} may belong to another App")
     return report
 

@@ -13,7 +13,7 @@ from raftq.app.application.loading import load_app
 from raftq.app.hooks.lifespan import open_in_worker
 from raftq.app.jobs.connections import Connections
 from raftq.app.replaying.files import write_file
-from raftq.app.replaying.findings import TaskReport
+from raftq.app.replaying.findings import ReplayReport
 from raftq.app.replaying.records import TaskRecords
 from raftq.app.replaying.replayer import Replayer, diverted
 from raftq.app.replaying.survey import DeploymentSurvey, PatchUse, shape_of
@@ -38,6 +38,9 @@ def replay(
     serves: Annotated[
         list[str] | None, option("QUEUE", "A queue of this App that none of its tasks declares.")
     ] = None,
+    accept_late: Annotated[
+        bool, typer.Option("--accept-late", help="Report steps that would run late only as notes.")
+    ] = False,
     time_limit: Annotated[str, option("DURATION", "The time limit of one replay.")] = "30s",
     working_hooks: Annotated[
         bool, typer.Option("--working-hooks", help="Enter the hooks' working contexts first.")
@@ -66,7 +69,7 @@ def replay(
     selected: FilterKeywords = {"states": states, **where}
     saved: set[object] = set()
 
-    def save_if_new(records: TaskRecords, report: TaskReport) -> None:
+    def save_if_new(records: TaskRecords, report: ReplayReport) -> None:
         if save is not None and (shape := shape_of(records)) not in saved:
             path = save / f"{records.status.uuid}.json"
             try:
@@ -106,6 +109,8 @@ def replay(
             logging.disable(logging.NOTSET)
     if save is not None:
         output.notify(f"saved {output.counted(len(saved), 'task')} in {save}")
+    for group in survey.groups.values():
+        group.is_notice |= accept_late and group.kind == "late"
     _report(survey, is_filtered=bool(where), as_json=as_json)
 
 
