@@ -34,12 +34,13 @@ class Deployment(ExitStack):
         self.callback(self._print_logs)
         heal(cluster)
 
-    def start(self, log, *arguments, **options):
+    def start(self, log, *arguments, cwd=None, **options):
+        cwd = cwd or self.directory
         with (self.directory / f"{log}.log").open("ab") as output:
             process = Program(
                 [sys.executable, *map(str, arguments)],
-                cwd=self.directory,
-                env=self.environment,
+                cwd=cwd,
+                env=self.environment | {"PWD": str(cwd)},
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
