@@ -1,5 +1,6 @@
 """Carries out a deployment in testing mode, and collects its history."""
 
+import asyncio
 from time import monotonic
 from unittest.mock import patch
 
@@ -13,6 +14,7 @@ from tests.support.oracle.faults import Fault, ManyFaults, NoFaults, Point
 from tests.support.oracle.faulty_worker import FaultyWorker
 from tests.support.oracle.interpreter import Violation
 from tests.support.oracle.programs import mix
+from tests.support.oracle.virtual_loop import VirtualLoop
 
 import raftq
 from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL
@@ -31,6 +33,11 @@ def run(deployment):
         violation.add_note(f"{deployment!r}\n{source_of(deployment.program, p.NEW)}")
         violation.add_note(f"{trial.history}\nfaults: {trial.faults}")
         raise
+
+
+def _loop_time():
+    loop = asyncio._get_running_loop()
+    return loop.time() if isinstance(loop, VirtualLoop) else monotonic()
 
 
 class _Trial(FaultyWorker):
@@ -85,8 +92,9 @@ class _Trial(FaultyWorker):
 
     def _replay(self):
         self._is_checking, before = True, self._job.steps()
-        with patch("time.monotonic", monotonic):  # The check has an event loop of its own.
-            findings = self._app.replay(self._job, timeout=10)
+        # An async replay that diverges first waits five seconds for timers outside of steps.
+        with patch("asyncio.new_event_loop", VirtualLoop), patch("time.monotonic", _loop_time):
+            findings = self._app.replay(self._job)
         self._is_checking = False
         if self._job.steps() != before:
             raise Violation("the check changed the task", before)
