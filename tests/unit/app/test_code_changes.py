@@ -92,12 +92,56 @@ def test_failed_try_keeps_its_branch(shop, before, effects):
     assert shop.finish("p?card:pay") == ("done", effects)
 
 
-def test_older_code_does_not_replace_a_step_that_a_patch_has_tried(shop):
-    shop.calls.failures.update(card=1)
-    shop.start("p?card:pay")
+@pytest.mark.parametrize(
+    ("newer", "version", "needs"),
+    [
+        ("a p?card:pay", 1, "patch 'p'"),
+        ("p?: a p?card:pay", 1, "patch 'p'"),
+        ("a card", 2, "version 2"),
+    ],
+)
+def test_older_code_does_not_replace_a_step_that_newer_code_has_tried(shop, newer, version, needs):
+    shop.calls.failures.update(card=4)
+    shop.start(newer, version)
+    for _ in range(3):
+        shop.finish(newer, version)
+    assert len(shop.job.steps().failures) == 2
     retry(shop.testing, shop.job)
-    shop.wake("pay")
-    assert (shop.needs, shop.calls) == ("patch 'p'", ["card"])
+    shop.wake("a pay")
+    assert (shop.needs, set(shop.calls)) == (needs, {"a", "card"})
+
+
+def test_patch_does_not_replace_a_step_that_older_code_has_tried_since(shop):
+    shop.calls.failures.update(pay=1)
+    shop.start("p?: ~1 p?card:pay")
+    shop.wake("~1 pay")
+    assert shop.finish("p?: ~1 p?card:pay") == ("done", "pay pay")
+
+
+@pytest.mark.parametrize("after", ["log p?card:pay", "p?: log p?card:pay"])
+def test_step_before_a_failed_try_does_not_change_its_branch(shop, after):
+    shop.calls.failures.update(pay=1)
+    shop.start("pay")
+    assert shop.finish(after, 2) == ("done", "pay log pay")
+
+
+def test_try_that_the_task_has_caught_keeps_its_branch(shop):
+    def body(run):
+        with suppress(Down):
+            shop.calls.step(run, "pay")
+        raise RuntimeError
+
+    shop.calls.failures.update(pay=1)
+    shop.start(body)
+    assert shop.finish("p?card:pay") == ("done", "pay pay")
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [("pay ~1", "p?: pay ~1 p?card:\0"), ("p?pay: ~1", "pay ~1 \0")]
+)
+def test_invalid_call_after_all_records_fails_the_task(shop, before, after):
+    shop.start(before)
+    assert shop.finish(after) == ("dead", "pay")
 
 
 def test_late_step_does_not_hide_that_a_task_has_passed_a_patch(shop):
@@ -208,14 +252,14 @@ def test_release_does_not_cover_later_records(shop):
     assert shop.needs == "version 2"
 
 
-def paying(shop, name, formerly=None, keys=None):
+def paying(shop, name, formerly=None, keys=None, max_attempts=3):
     def pay():
         if keys is not None:
             keys.add(current().idempotency_key)
         shop.calls.do("pay")
 
     def body(run):
-        run.options(formerly=formerly, max_attempts=3).step(name, pay)
+        run.options(formerly=formerly, max_attempts=max_attempts).step(name, pay)
         run.sleep("pause", "1m")
 
     return body
@@ -233,6 +277,15 @@ def test_renamed_step_keeps_its_record_and_key(shop, before, after, failures):
     shop.start(paying(shop, *before, keys))
     assert shop.finish(paying(shop, *after, keys))[0] == "done"
     assert (len(shop.calls), len(keys)) == (1 + failures, 1)
+
+
+@pytest.mark.parametrize(("before", "after"), [(None, "a"), ("a", None), ("a", "a")])
+def test_failed_step_keeps_its_key_when_its_former_name_comes_or_goes(shop, before, after):
+    keys = set()
+    shop.calls.failures.update(pay=2)
+    shop.start(paying(shop, "b", before, keys, None))
+    shop.finish(paying(shop, "b", after, keys, None))
+    assert (shop.finish(shop.body), len(keys)) == (("done", "pay pay pay"), 1)
 
 
 def test_former_name_cannot_be_used_again(shop):
@@ -259,6 +312,19 @@ def test_higher_version_stops_at_a_renamed_step_but_not_at_inserted_ones(shop, k
     shop.start(partial(body, "a"))
     assert shop.finish(partial(body, "b"), 2) == ("dead", "pay one two")
     assert "formerly" in shop.job.status().errors[-1]
+
+
+@pytest.mark.parametrize(
+    "call", [lambda x: [lambda: x], lambda x: [lambda x=x: x], lambda x: [len, {"to": x}]]
+)
+def test_higher_version_distinguishes_steps_by_what_they_capture(shop, call):
+    def body(names, run):
+        for name in names:
+            run.step(name, *call(name))
+        run.sleep("pause", "1m")
+
+    shop.start(partial(body, "b"))
+    assert shop.finish(partial(body, "ab"), 2)[0] == "done"
 
 
 def test_higher_version_stops_at_a_renamed_spawn(shop):

@@ -28,7 +28,8 @@ def recorded_name(journal: StepJournal, name: str, signals: Sequence[str]) -> st
     """Return the name of the record that this wait has made with more or fewer signals.
 
     Adding a signal changes a generated name. The record is recognized by the moment of its call,
-    so that it keeps its place in a race.
+    so that it keeps its place in a race. The wait's own name is then reserved, so that later
+    waits get the same numbers in both releases.
     """
     is_branch = not journal.attempt.is_caller
     for record in journal.replay.due_calls(is_branch=is_branch):

@@ -82,9 +82,9 @@ class Children:
         for job in jobs:
             outcome = self._outcomes.get(job.id.bytes)
             if outcome is None:
-                raise InvalidStep(
-                    f"step {name!r} waited for other tasks than {job.id}; start them with `spawn`, "
-                    "which does that once, and declare a change of the code with run.patched"
+                raise self._state.mismatch(
+                    f"step {name!r} waited for other tasks than {job.id}",
+                    "start them with `spawn`, which does that once",
                 )
             if self._codec and (error := self._codec.undecodable_children.get(outcome.id)):
                 self._state.fail(error)

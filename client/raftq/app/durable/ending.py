@@ -17,6 +17,8 @@ from raftq.app.errors.groups import leaves
 from raftq.protocol.commands import CancelledItem, SuspendItem
 from raftq.protocol.errors import RaftqError
 
+_OTHER_TRIES_MAX: Final = 10
+"""A large cancelled TaskGroup must not use up the task's limit of failures."""
 _RETRY_ADVICE: Final = (
     "the retry runs the failed step again, although the task has run other steps since it failed; "
     "if those undo anything, declare the task with @app.durable, or raise DoNotRetry after them"
@@ -109,6 +111,8 @@ async def _record_escapes(
         _explain(journal, verdict, error)
         for stored, has_dependents in verdict.forgotten_records():
             journal.recorder.forget(stored, has_dependents=has_dependents)
+        if journal.attempt.is_strict:
+            _record_other_tries(journal, verdict)
         wait = escapes.escaped_wait(journal.calls.last_step, error)
         journal.signals.note_failed_attempt(journal.calls.last_step)
     else:
@@ -119,6 +123,19 @@ async def _record_escapes(
         await journal.recorder.record_failures(driver, [], wait)
     except RaftqError as rejection:  # It must not hide the task's own error.
         journal.attempt.warn("failure_not_recorded", error=str(rejection))
+
+
+def _record_other_tries(journal: StepJournal, verdict: escapes.Verdict) -> None:
+    """Record the latest cancelled and caught steps too, so that no patch replaces them."""
+    recorded = {stored.name for stored, _ in verdict.forgotten_records()}
+    tried = {
+        failure.stored.name: failure.stored
+        for failure in journal.failures.held()
+        if failure.operation.began_at and failure.note.function and not failure.note.is_loose
+        if failure.stored.name not in recorded
+    }
+    for stored in list(tried.values())[-_OTHER_TRIES_MAX:]:
+        journal.recorder.forget(stored, has_dependents=False)
 
 
 def verdict_of(journal: StepJournal, error: BaseException) -> escapes.Verdict:

@@ -67,7 +67,7 @@ class StepJournal:
             self.replay = Replay(recorded, version)
             self.patches = Patches(self.attempt, self.recorder, self.replay)
             version = self.replay.version
-            self.recorder.continue_after(self.replay.last_position)
+            self.recorder.continue_after(self.replay)
             self.failures.load(recorded.failures)
             self.signals.load(recorded.signals, self.replay)
             self.children.load(recorded.children, self.recorder.codec)

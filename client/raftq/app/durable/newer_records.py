@@ -8,6 +8,7 @@ from raftq.app.durable import notes
 from raftq.app.durable.failures import shortened
 from raftq.app.durable.journal import StepJournal
 from raftq.app.durable.notes import Note
+from raftq.app.durable.operation import DurableOperation
 from raftq.app.durable.patches import OTHER_BRANCH
 from raftq.app.durable.state import LEFT_BECAUSE, Milestone, Stop
 from raftq.app.errors import UnreadableResult
@@ -23,6 +24,18 @@ _random: Final = random.SystemRandom()
 """Tasks may seed the global generator."""
 
 
+def check_tries(journal: StepJournal, operation: DurableOperation) -> None:
+    """Diverge instead of replacing a step that a higher version or the other branch has tried."""
+    for record in journal.replay.tries:
+        if record.note.version and journal.replay.is_binding(record) and not record.is_called:
+            is_newer = record.note.version > journal.attempt.version
+            if is_newer or journal.patches.differs_from(record):
+                journal.state.diverge(
+                    f"the task reached the new step {operation.name!r} without calling the failed "
+                    f"{record.name!r}"
+                )
+
+
 def stop_if_unreproduced(journal: StepJournal, error: BaseException | None) -> None:
     """Replace the failure of a replay with a stop, if another replay may succeed."""
     state = journal.state
@@ -33,22 +46,24 @@ def stop_if_unreproduced(journal: StepJournal, error: BaseException | None) -> N
         # The text is stored unencrypted, and the error's message may quote a value.
         how = state.divergence or f"the replay raised {type(cause).__qualname__}"
         state.divergence = shortened(LEFT_BECAUSE + how)
-    is_known = bool(code) and not journal.recorder.has_unsent
-    if not is_known and journal.patches.change_answers(has_diverged=state.fatal is not None):
+    is_reported = bool(code) and not journal.recorder.has_unsent
+    if not is_reported and journal.patches.change_answers(has_diverged=state.fatal is not None):
         state.divergence = None
         state.request_stop(OTHER_BRANCH)
     elif code:
         state.reach(Milestone.LEFT_TO_NEWER_CODE)
         state.request_stop(Stop(f"the task needs {code}", _wait_for(journal, code)))
-        if not is_known:
+        if not is_reported:
             text = journal.attempt.secrets.text(f"{type(cause).__qualname__}: {cause}")
             journal.attempt.warn("newer_code_needed", needs=code, error=text, advice=_ADVICE)
 
 
 def _is_unreproduced(journal: StepJournal, error: BaseException) -> bool:
+    if journal.state.divergence is not None or journal.replay.unreached:
+        return True
     if journal.calls.has_started_any:
-        return journal.state.divergence is not None
-    if journal.state.fatal is not None or journal.replay.unreached:
+        return False
+    if isinstance(journal.state.fatal, UnreadableResult):
         return True
     # The last record may be a signal of a newer type.
     is_unreadable = any(isinstance(leaf, UnreadableResult) for leaf in leaves(error))
@@ -73,13 +88,13 @@ def _needed_code(journal: StepJournal) -> str | None:
 def _wait_for(journal: StepJournal, code: str) -> WaitItem:
     """Return a backoff, or the wait that records an operator's release."""
     token, position = journal.attempt.token, journal.recorder.next_position()
-    woke_at_ms = max(record.stored.at_ms for record in journal.replay.records)
+    recorded_at_ms = max(x.stored.at_ms for x in (*journal.replay.records, *journal.replay.tries))
     # An older release was meant for a state that newer code has since left.
-    if any(at_ms >= woke_at_ms for at_ms in journal.signals.arrivals([RELEASE_SIGNAL])):
+    if any(at_ms >= recorded_at_ms for at_ms in journal.signals.arrivals([RELEASE_SIGNAL])):
         name, note = f"{RELEASE_SIGNAL}:{position}", notes.encode(Note(is_release=True))
         return WaitItem(token, name, signals=[RELEASE_SIGNAL], position=position, note=note)
     # The delay is short during a rolling deployment, and grows after a rollback.
-    waited_ms = int(time.time() * 1_000) - woke_at_ms
+    waited_ms = int(time.time() * 1_000) - recorded_at_ms
     delay_ms = min(max(waited_ms // 5, 2 * _DELAY_MS_MIN), _DELAY_MS_MAX)
     name = (NEEDS_PREFIX + code)[:_NAME_CHARACTERS_MAX]
     return WaitItem(token, name, _random.randint(delay_ms // 2, delay_ms), is_backoff=True)

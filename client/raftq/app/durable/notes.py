@@ -58,7 +58,7 @@ class Note(Struct, omit_defaults=True, gc=False):
     inside another step, and if the call preceded that of an earlier record."""
 
     function: int = field(default=0, name="u")
-    """For a step of a strict task, the digest of its function's name."""
+    """For a step of a strict task, the digest of its function and of what that captures."""
     formerly: str = field(default="", name="o")
     """The step's first name, from which its idempotency key is derived."""
     signals: list[str] | None = field(default=None, name="s")

@@ -1,8 +1,12 @@
 """The checks that remain for the records of a lower version, which a replay may skip or reorder."""
 
 import inspect
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from itertools import islice
+from types import FunctionType
+from typing import Any, Final, cast
 from zlib import crc32
 
 from raftq.app.durable import digests
@@ -10,26 +14,50 @@ from raftq.app.durable.journal import StepJournal
 from raftq.app.durable.notes import Note
 from raftq.app.durable.operation import DurableOperation
 
+_COMPOUND: Final = frozenset({dict, tuple, FunctionType})
+_PARTS_MAX: Final = 16
 _REPLACED_ADVICE: Final = (
     "if the late step replaces a skipped one, that work was done twice; declare such a change with "
     "run.patched or run.options(formerly=…), and check it with `raftq replay`"
 )
 
 
-def function_digest(function: Any) -> int:
-    """Identify a step's function in a way that is equal in every process and release."""
+def function_digest(function: Any, args: Sequence[object], kwargs: Mapping[str, object]) -> int:
+    """Identify a step's function, with what `Note.arguments` omits, in every process alike.
+
+    Objects are left out, so a doubtful step stops the task instead of repeating an effect.
+    """
     if hasattr(function, "__wrapped__"):
         function = inspect.unwrap(function)
-    if isinstance(function, partial):
-        bound: Any = function
-        arguments = digests.of_arguments(bound.args, bound.keywords) or b""
-        return crc32(arguments, function_digest(bound.func))
-    name = str(getattr(function, "__qualname__", type(function).__qualname__))
-    if name.endswith("<lambda>"):  # Only the names and strings that it uses distinguish it.
-        code = function.__code__
-        words = [*code.co_names, *code.co_freevars, *code.co_consts]
-        name = ascii([word for word in words if isinstance(word, str)])
-    return crc32(f"{getattr(function, '__module__', '')}.{name}".encode())
+    values = [x for x in (*args, *map(kwargs.get, sorted(kwargs))) if type(x) in _COMPOUND]
+    while isinstance(function, partial):
+        bound = cast(Any, function)
+        values += [*bound.args, bound.keywords]
+        function = bound.func
+    if type(function) is FunctionType and "<" in function.__qualname__:
+        values += function.__defaults__ or ()
+        for cell in function.__closure__ or ():
+            with suppress(ValueError):  # The variable has no value yet.
+                if type(cell.cell_contents) is not dict:  # Steps often share and change one.
+                    values.append(cell.cell_contents)
+    details = digests.of_arguments([x for value in values for x in _parts(value)], {})
+    return crc32(_name_of(function).encode() + (details or b""))
+
+
+def _parts(value: Any) -> Iterable[object]:
+    """Lists are left out as well, because a step may have changed them."""
+    kind = value.__class__ if type(value) in _COMPOUND else None
+    if kind is FunctionType:
+        return [_name_of(value)]
+    return islice(value.values() if kind is dict else value, _PARTS_MAX) if kind else [value]
+
+
+def _name_of(function: Any) -> str:
+    name = getattr(function, "__qualname__", type(function).__qualname__)
+    if type(function) is FunctionType and function.__name__ == "<lambda>":
+        code = function.__code__  # Only the names and strings that it uses distinguish it.
+        name = ascii([x for x in (*code.co_names, *code.co_consts) if isinstance(x, str)])
+    return f"{getattr(function, '__module__', '')}.{name}"
 
 
 def check_new(journal: StepJournal, operation: DurableOperation) -> None:
@@ -39,7 +67,11 @@ def check_new(journal: StepJournal, operation: DurableOperation) -> None:
             journal.state.diverge(
                 f"the new step {operation.name!r} would repeat the recorded {record.name!r}"
             )
-    operation.note.is_late = any(map(journal.replay.is_ahead, journal.replay.older))
+    replay = journal.replay
+    # The tries of version 1 have no note, and so have version 0.
+    is_before_try = any(max(x.note.version, 1) < replay.version for x in replay.tries_ahead())
+    is_before_try &= not any(record.is_called for record in replay.tries)
+    operation.note.is_late = is_before_try or any(map(replay.is_ahead, replay.older))
     if operation.note.is_late:
         journal.replay.late_names.append(operation.name)
 

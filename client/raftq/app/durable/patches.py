@@ -16,7 +16,7 @@ from raftq.app.durable.attempt import DurableAttempt
 from raftq.app.durable.notes import Inversion, Note
 from raftq.app.durable.operation import DurableOperation
 from raftq.app.durable.recorder import StepRecorder
-from raftq.app.durable.replay import Replay
+from raftq.app.durable.replay import Replay, StepRecord
 from raftq.app.durable.state import Stop
 from raftq.app.errors import InvalidStep
 from raftq.protocol.steps import PATCH_PREFIX, FailedStep
@@ -35,8 +35,8 @@ class Patches:
         self.answers: Final[dict[str, bool]] = {}
         self.unmarked: Final[list[str]] = []
         """The patches that became True after the latest call of a new operation."""
-        self._tried_after: Final[dict[str, set[str]]] = {}
-        """For a patch that is False only because of failed steps, the names of those."""
+        self._tried_after: Final[dict[str, list[StepRecord]]] = {}
+        """By patch, the failed tries that are the only sign that the task has passed it."""
         self._checked: Final[list[str]] = []
         """The patches after which a wrong answer diverges before it can run a step."""
 
@@ -49,14 +49,15 @@ class Patches:
         if name in replay.markers:
             replay.reach(replay.markers[name])
             self.answers[name] = not is_inverted
-        elif is_inverted or replay.has_records_ahead(has_open_operations=has_open_operations):
+        elif replay.has_records_ahead(has_open_operations=has_open_operations):
             self.answers[name] = is_inverted
-        elif tried := replay.tried_ahead():
-            self.answers[name], self._tried_after[name] = False, tried
+        elif (tries := replay.tries_ahead()) or is_inverted:
+            self.answers[name], self._tried_after[name] = is_inverted, tries
         else:
             self.answers[name] = True
             self.unmarked.append(name)
-        if replay.unreached and not any(map(replay.is_ahead, replay.older)):
+        has_evidence = replay.unreached or any(name in x.note.ignored for x in replay.tries)
+        if has_evidence and not any(map(replay.is_ahead, replay.older)):
             self._checked.append(name)
         return self.answers[name]
 
@@ -80,36 +81,48 @@ class Patches:
 
     def unknown(self) -> list[str]:
         """Return the patches that have a marker, and that this run has not asked about."""
-        known = {*self.answers, *self._inversions(Inversion.ACTIVE)}
-        return [name for name in self._replay.markers if name not in known]
+        return [name for name in self._replay.markers if name not in self.answers]
 
     def declined(self) -> list[str]:
         return [name for name, answer in self.answers.items() if not answer]
 
+    def differs_from(self, record: StepRecord) -> bool:
+        """Return whether only one of this code and that of a record has an earlier patch."""
+        return any(
+            (name in self.answers) == (name in record.note.ignored)
+            for name, marker in self._replay.markers.items()
+            if marker.position < record.position
+        )
+
     def invert_if_untried(self) -> bool:
-        """Before a new operation, invert a patch whose old branch lacks the steps that failed."""
-        for name, tried in reversed(self._tried_after.items()):
-            if tried <= self._replay.tried.keys():
-                return self._set([name], Inversion.ACTIVE)
+        """Before a new operation, return whether the other branch may have the failed steps."""
+        for name, tries in reversed(self._tried_after.items()):
+            is_missed = bool(tries) and not any(record.is_called for record in tries)
+            if is_missed and name not in self._inversions(Inversion.FAILED):
+                self._record([name], Inversion.FAILED if self.answers[name] else Inversion.ACTIVE)
+                return True
         return False
 
     def change_answers(self, *, has_diverged: bool) -> bool:
         """After a failed replay, return whether the next one gets other answers."""
-        replay = self._replay
-        if self._set(self._inversions(Inversion.FAILED), None):
+        if failed := self._inversions(Inversion.FAILED):
+            self._record(failed, None)  # Another release may try again.
             return False
-        if has_diverged and self._set(self._doubtful(), Inversion.ACTIVE):
+        if has_diverged and (doubtful := self._doubtful()):
+            self._record(doubtful, Inversion.ACTIVE)
             return True
+        replay = self._replay
         last_position = max([record.position for record in replay.records], default=0)
         unproven = [name for name, x in replay.inversions.items() if x.position > last_position]
-        return not self.answers.keys().isdisjoint(unproven) and self._set(
-            unproven, Inversion.FAILED
-        )
+        if self.answers.keys().isdisjoint(unproven):
+            return False
+        self._record(unproven, Inversion.FAILED)
+        return True
 
     def _doubtful(self) -> list[str]:
         """Return the latest patches whose branches code without them may have chosen."""
         usual = [name for name in self._checked if name not in self._replay.inversions]
-        for record in reversed(self._replay.records):
+        for record in reversed([*self._replay.records, *self._replay.tries]):
             if names := [name for name in record.note.ignored if name in usual]:
                 return names
         return [name for name in usual if not self.answers[name]][-1:]
@@ -117,12 +130,11 @@ class Patches:
     def _inversions(self, state: Inversion) -> list[str]:
         return [name for name, x in self._replay.inversions.items() if x.note.inversion is state]
 
-    def _set(self, names: list[str], state: Inversion | None) -> bool:
-        """Record the state of some patches as failures of their steps; return whether any exist."""
+    def _record(self, names: list[str], state: Inversion | None) -> None:
+        """Record the state of some patches as failures of their steps."""
         text = _INVERTED if state is Inversion.ACTIVE else _RESTORED
         note = notes.encode(Note(inversion=state)) if state else b""
         for name in names:
             earlier = self._replay.inversions.get(name)
             position = earlier.position if earlier else self._recorder.next_position()
             self._recorder.add_unsent(FailedStep(PATCH_PREFIX + name, position, text, False, note))
-        return bool(names)

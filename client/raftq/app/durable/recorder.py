@@ -13,6 +13,7 @@ from raftq.app.durable.failures import Failures, StepFailure
 from raftq.app.durable.feed import RunFeed
 from raftq.app.durable.notes import Note
 from raftq.app.durable.operation import DurableOperation
+from raftq.app.durable.replay import Replay
 from raftq.app.durable.state import LEFT_BECAUSE, RunState
 from raftq.app.errors import InvalidStep
 from raftq.app.tasks.drafts import in_parts
@@ -52,6 +53,8 @@ class StepRecorder:
         self._unsent: Final[list[FailedStep]] = []
         self._markers: Final[dict[str, tuple[int, DurableOperation]]] = {}
         """The unsent markers of patches, with their positions and the operations after them."""
+        self._has_patches = False
+        self._origins: set[tuple[str, int, tuple[str, ...]]] = set()
         self._reported_divergence = ""
 
     async def read(self, driver: StepDriver) -> StepList:
@@ -81,8 +84,9 @@ class StepRecorder:
         decoding = codec.decode_step(step, may_block=driver.turns is None)
         return await self._state.unless_codecs_fail(decoding)
 
-    def continue_after(self, position: int) -> None:
-        self._positions = count(position + 1)
+    def continue_after(self, replay: Replay) -> None:
+        self._positions, self._has_patches = count(replay.last_position + 1), bool(replay.markers)
+        self._origins = {(x.name, x.note.version, x.note.ignored) for x in replay.tries}
 
     def next_position(self) -> int:
         return next(self._positions)
@@ -185,7 +189,7 @@ class StepRecorder:
     def add_marker(self, name: str, operation: DurableOperation) -> None:
         """Let the next `record_failures` send the marker of a patch that precedes an operation."""
         self._markers[name] = self.next_position(), operation
-        self.step_count += 1
+        self.step_count, self._has_patches = self.step_count + 1, True
 
     async def _record_marker(self, driver: StepDriver, name: str) -> None:
         """Record a marker atomically with the failures without which no replay may reach it."""
@@ -213,8 +217,26 @@ class StepRecorder:
 
     def forget(self, stored: FailedStep, *, has_dependents: bool) -> None:
         """Let a failed step run again. The next `record_failures` sends this."""
-        note = notes.encode(Note(forgotten_at=self.next_position())) if has_dependents else b""
-        self._unsent.append(FailedStep(stored.name, stored.position, stored.error, False, note))
+        note = self._origin_of(stored)
+        if has_dependents:
+            note.forgotten_at = self.next_position()
+        encoded = b"" if note == Note() else notes.encode(note)
+        self._unsent.append(FailedStep(stored.name, stored.position, stored.error, False, encoded))
+
+    def _origin_of(self, stored: FailedStep) -> Note:
+        """Return which code has tried a step, if the task has declared a change.
+
+        The cluster keeps every failure that has a note, so the same origin is recorded only once.
+        """
+        call = notes.decode(stored.note)
+        origin = stored.name, call.version, call.ignored
+        is_declared = call.version > 1 or self._has_patches or call.formerly
+        if origin in self._origins or not is_declared:
+            return Note()
+        self._origins.add(origin)
+        return Note(
+            call.version, is_loose=call.is_loose, formerly=call.formerly, ignored=call.ignored
+        )
 
     def add_unsent(self, stored: FailedStep) -> None:
         """Let the next `record_failures` send a record, such as a failed try of a step."""

@@ -71,10 +71,18 @@ class Replay:
         self._released_until: Final = max(
             [record.position for record in values if record.note.is_release], default=-1
         )
+        self.tries: Final = [
+            record
+            for record in failures
+            if record.name not in self._pending and not record.name.startswith(PATCH_PREFIX)
+            if not any(start < record.position <= end for start, end in forgotten)
+        ]
+        """The failures of steps that run again. They may have had an effect."""
         self.markers: Final = {_patch_of(x): x for x in values if x.note.before}
         self.inversions: Final = {_patch_of(x): x for x in failures if x.note.inversion}
         """Both are by the name of the patch; see `patches.py`."""
-        self.version: Final = version or int(bool(self.markers) or self.newest_version() > 1)
+        has_declared_change = bool(self.markers) or self.newest_version() > 1
+        self.version: Final = max(version, 1) if has_declared_change else version
         """A lenient task is strict once newer code has declared a change."""
         self.older: Final = [
             record
@@ -84,13 +92,9 @@ class Replay:
         ]
         """The records of a strict task that would be binding if this version had made them."""
         self.late_names: Final = [record.name for record in ordered if record.note.is_late]
-        self._renamed: Final = {x.note.formerly: x.name for x in ordered if x.note.formerly}
-        self.tried: Final = {
-            failure.name: failure.position
-            for failure in recorded.failures
-            if not (failure.is_replayed or failure.name.startswith(PATCH_PREFIX))
+        self._renamed: Final = {
+            x.note.formerly: x.name for x in (*self.tries, *ordered) if x.note.formerly
         }
-        """The steps that have failed and run again, until this run calls them."""
         self._received: Final[dict[int, int]] = {}
         """By the version that recorded it, the highest position that this run has received."""
         self.unreached: Final = dict.fromkeys(filter(self.is_binding, ordered))
@@ -128,8 +132,8 @@ class Replay:
         return is_current and position > self._released_until
 
     def newest_version(self) -> int:
-        versions = [x.note.version for x in self.records if x.position > self._released_until]
-        return max(versions, default=0)
+        records = [x for x in (*self.records, *self.tries) if x.position > self._released_until]
+        return max([record.note.version for record in records], default=0)
 
     def is_ahead(self, record: StepRecord) -> bool:
         """Return whether this run has neither called a record nor received a later one."""
@@ -145,8 +149,8 @@ class Replay:
         received = self._last_received
         return any(not record.is_called and record.position > received for record in self.records)
 
-    def tried_ahead(self) -> set[str]:
-        return {name for name, position in self.tried.items() if position > self._last_received}
+    def tries_ahead(self) -> list[StepRecord]:
+        return [x for x in self.tries if not x.is_called and x.position > self._last_received]
 
     @property
     def _last_received(self) -> int:
@@ -172,7 +176,7 @@ class Replay:
         if not (formerly or self._renamed):
             return name, ""
         for known in (name, formerly, self._renamed.get(formerly or name, "")):
-            if calls := self._pending.get(known):
+            if calls := self._pending.get(known) or [x for x in self.tries if x.name == known]:
                 return known, calls[0].note.formerly
         return name, formerly
 
@@ -196,8 +200,9 @@ class Replay:
         return None, tries
 
     def note_call(self, name: str) -> None:
-        """Reach the markers before an operation, for code from which the `if` has been deleted."""
-        self.tried.pop(name, None)
+        """Reach an operation's tries and, for code whose `if` has been deleted, its markers."""
+        for record in self.tries:
+            record.is_called |= name == record.name
         for marker in self.markers.values():
             if marker.note.before == name and marker.note.version <= self.version:
                 self.reach(marker)

@@ -13,7 +13,7 @@ from typing import Final, NoReturn, TypeAlias, TypeVar
 
 from msgspec import structs
 
-from raftq.app.durable import exception_records, older_records
+from raftq.app.durable import exception_records, newer_records, older_records
 from raftq.app.durable.drivers import StepDriver
 from raftq.app.durable.journal import StepJournal
 from raftq.app.durable.notes import Note
@@ -134,9 +134,9 @@ def _check_may_call(
         and stored.kind not in kinds
         and not (stored.is_cancel_request and StepKind.VALUE not in kinds)
     ):
-        raise InvalidStep(
-            f"step {operation.name!r} was recorded as another kind of step ({stored.kind}); "
-            "declare the change with run.patched, and give the new step a new name"
+        raise journal.state.mismatch(
+            f"step {operation.name!r} was recorded as another kind of step ({stored.kind})",
+            "give the new step a new name",
         )
     if stored is None and journal.recorder.step_count >= limits.STEPS_MAX:
         raise InvalidStep(
@@ -229,13 +229,8 @@ async def _perform(
     _check_may_begin(journal)
     if journal.replay.unreached and not operation.note.is_loose:
         check_skipped(journal, f"reached the new step {operation.name!r}")
-    if journal.replay.older and not operation.note.is_loose:
-        older_records.check_new(journal, operation)
-    if journal.replay.markers or journal.patches.answers:
-        if journal.patches.invert_if_untried():
-            journal.state.halt(OTHER_BRANCH)
-        operation.note.ignored = tuple(journal.patches.unknown())
-        operation.note.declined = tuple(journal.patches.declined())
+    if not operation.note.is_loose:
+        _check_other_code(journal, operation)
     if journal.observer is not None:
         journal.observer(operation)
     if journal.feed.is_replaying and operation.outer is None:
@@ -266,6 +261,19 @@ async def _perform(
     journal.replay.note_received(operation.position, operation.note)
     journal.replay.finish_call(operation.name)
     return outcome
+
+
+def _check_other_code(journal: StepJournal, operation: DurableOperation) -> None:
+    """Keep a new operation from repeating what another release has recorded or tried."""
+    replay, patches = journal.replay, journal.patches
+    if replay.older or replay.tries:
+        newer_records.check_tries(journal, operation)
+        older_records.check_new(journal, operation)
+    if replay.markers or patches.answers:
+        if patches.invert_if_untried():
+            journal.state.halt(OTHER_BRANCH)
+        operation.note.ignored = tuple(patches.unknown())
+        operation.note.declined = tuple(patches.declined())
 
 
 def _invalid_step_in(outcome: Outcome) -> Exception | None:

@@ -72,7 +72,7 @@ async def spawn(
     step = rules.returned(
         await rules.operate(journal, driver, name, (StepKind.VALUE,), note, perform)
     )
-    recorded = _recorded_ids(step, is_group=is_group)
+    recorded = _recorded_ids(journal, step, is_group=is_group)
     jobs, indexes = match or (jobs, _match_children(journal, step, children, calls, is_group))
     # These jobs have other ids in a replay, and only supply the types of the results.
     models = chain(jobs, repeat(jobs[-1] if jobs else journal.attempt.app.job(_NO_ID)))
@@ -164,13 +164,12 @@ def _check_plan(name: str, plan: DraftBatch[Any], jobs: Sequence[object]) -> Non
         )
 
 
-def _recorded_ids(step: RecordedStep, *, is_group: bool) -> list[list[UUID]]:
+def _recorded_ids(journal: StepJournal, step: RecordedStep, *, is_group: bool) -> list[list[UUID]]:
     try:
         recorded = decode_ids(step.value)
     except msgspec.DecodeError:
         recorded = None
     if recorded is None or not (is_group or len(recorded) == 1):
-        raise InvalidStep(
-            f"step {step.name!r} was recorded for other work; declare that with run.patched"
-        )
+        how = f"step {step.name!r} was recorded for other work"
+        raise journal.state.mismatch(how, "give it a new name")
     return recorded

@@ -179,6 +179,11 @@ class RunState:
     def note_divergence(self, how: str) -> None:
         self.divergence = self.divergence or shortened(how)
 
+    def mismatch(self, how: str, advice: str) -> InvalidStep:
+        """Return the error for a divergence after which not even a lenient task can continue."""
+        self.note_divergence(how)
+        return InvalidStep(f"{how}; {advice}, and declare a change of the code with run.patched")
+
     def lose_order(self, how: str) -> None:
         """Report that the replay continues in another order, which is often harmless."""
         text = f"it continued although {how}, which matters only if the two are in a race"
@@ -191,10 +196,10 @@ class RunState:
         if self._attempt.is_strict:
             message = (
                 f"the replay diverged: {how}. Code outside of steps must do the same in every run, "
-                "so move what varies into a step. If you have changed the code, put the change "
-                "under `if run.patched(…)`, or give a renamed step run.options(formerly=…), and "
-                "retry the task. If you have edited the arguments, retry it with --from-step, "
-                "which runs that step and all later ones again"
+                "so move what varies into a step. If you have changed the code, put the new code "
+                "under `if run.patched(…)` and the old under `else`, or give a renamed step "
+                "run.options(formerly=…), and retry the task. If you have edited the arguments, "
+                "retry it with --from-step, which runs that step and all later ones again"
             )
             self.end_strict_task(InvalidStep(message))
         self._attempt.warn("replay_diverged", divergence=how)

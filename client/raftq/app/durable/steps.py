@@ -76,7 +76,7 @@ class StepCall(Struct):
         function: Any = self.call[0]
         journal, declared, formerly = self.journal, self.name, self.policy.formerly
         if journal.attempt.is_strict:
-            note.function = older_records.function_digest(function)
+            note.function = older_records.function_digest(*self.call)
         self.name, note.formerly = journal.replay.step_names(declared, formerly)
         journal.calls.claim_key(declared, note.formerly or self.name)
         if formerly:

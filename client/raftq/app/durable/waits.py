@@ -131,9 +131,9 @@ async def first(
         return ended
     winner = next((job for job in jobs if job.id.bytes == ended.value), None)
     if winner is None:
-        raise InvalidStep(
-            f"step {name!r} was recorded for other tasks; start them with `spawn`, which does that "
-            "once, and declare a change of the code with run.patched"
+        raise journal.state.mismatch(
+            f"step {name!r} was recorded for other tasks",
+            "start them with `spawn`, which does that once",
         )
     journal.children.fill_outcomes(name, [winner])
     return winner

@@ -17,10 +17,10 @@ _PROBLEMS: Final = {
     "unchecked": "nothing is known about these tasks; remove the cause, and replay again",
 }
 _NOTICES: Final = {
-    "skips": "check that no later step repeats or needs its effect",
+    "skips": "a later step with its function and arguments would stop the task; see run.patched",
     "raises": "check that this is the intended outcome",
     "added_signal": "the new signal does not wake them; they receive it when their wait ends",
-    "unread_signal": "they receive it only when their wait ends; send an old signal to end it now",
+    "unread_signal": "they receive it only when their wait ends, so handle urgent ones by hand",
     "old_branch": "keep the old branch",
     "other_app": "replay that App too, or pass --serves QUEUE if the queue is this App's",
 }
