@@ -132,7 +132,7 @@ def test_a_failed_tool_is_retried_without_asking_the_model_again(load):
 
 
 def test_a_killed_worker_repeats_only_the_call_that_was_running(load, monkeypatch, tmp_path):
-    worker = ["-m", "raftq", "worker", "assistant:app", "--lease", "4s"]
+    worker = ["-m", "raftq", "worker", "assistant:app"]
     with (
         LocalCluster(tmp_path / "nodes") as cluster,
         Deployment("assistant", cluster, tmp_path, ARCHIVE_SECONDS="3600") as support,
@@ -140,7 +140,7 @@ def test_a_killed_worker_repeats_only_the_call_that_was_running(load, monkeypatc
         monkeypatch.setenv("RAFTQ_ADDRESSES", cluster.addresses)
         example = load()
         support.callback(example.app.close)
-        first = support.start("first", *worker)
+        first = support.start("first", *worker, "--lease", "4s")
         job = example.answer.enqueue("Refund, please")
         wait_until(lambda: len(job.steps().steps) == 3, "the two fast tools", WAIT_SECONDS)
         kill(first)
