@@ -99,7 +99,7 @@ class _Generator:
 
     def _with_edit(self, program, name, declarations):
         places = [x for x in p.blocks_in(program) if _may_hold_an_edit(x[1])]
-        block, around, put = self._pick(places[0], *places)
+        block, around, put = self._pick(*places)
         in_branch = any(isinstance(node, p.Gather) for node in around)
         declaration = self._pick(*declarations)
         kinds = {"formerly": ["rename"], "compatible": ["add a signal", *COMPATIBLE_EDITS]}
@@ -173,8 +173,11 @@ class _Generator:
         )
 
     def _program(self, kind):
+        body = self._block(2, False, 3)
+        if self._is_async and self._one_in(4):
+            body = (p.Gather(self._block(1, True), self._block(0, True)),)
         program = p.Program(
-            self._block(2, False, 3),
+            body,
             self._is_async,
             rounds=1 + self._one_in(6),
             emits=self._one_in(6),

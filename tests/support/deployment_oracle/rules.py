@@ -46,9 +46,10 @@ class _Round:
         self._effects = [(run, effect) for run in runs for effect in run.effects]
         self.releases = {run.release for run in runs}
         self._is_released = any(run.is_released for run in runs)
-        self._is_versioned = len({p.version_of(program, x) for x in self.releases}) > 1
-        self._is_by_name = self._is_released or self._is_versioned
+        is_versioned = len({p.version_of(program, x) for x in self.releases}) > 1
         self._is_undeclared = any(map(self._lacks_declaration, self._edits))
+        is_reordered = self._is_undeclared and any("replay_order_lost" in x.warnings for x in runs)
+        self._is_by_name = self._is_released or is_versioned or is_reordered
 
     def _has(self, run, edit):
         return edit in self._edits[: run.release]
@@ -145,12 +146,9 @@ class _Round:
 
     def _check_effects(self, reference):
         done = set()
-        has_warned = any("replay_order_lost" in run.warnings for run in self._runs)
-        has_lost_order = self._is_undeclared and has_warned
         for run, effect in self._effects:
             expected = reference.effects.get(effect.label)
-            is_expected = expected and expected.argument == effect.argument
-            if is_expected and (expected.after <= done or has_lost_order):
+            if expected and expected.argument == effect.argument and expected.after <= done:
                 if not effect.is_transient_failure:
                     done.add(effect.label)
             else:
@@ -161,7 +159,16 @@ class _Round:
         """No worker can know of a step that was interrupted before it had a record."""
         if effect.is_transient_failure and self._is_undeclared:
             return True
+        firsts = [x.new[0] for x in self._edits if self._marks_its_first_step(run, x)]
+        if effect.step in [step.name for step in firsts]:
+            return False
         return bool(run.fault) and not effect.is_recorded and run.ending != "done"
+
+    def _marks_its_first_step(self, run, edit):
+        """Return whether the run has recorded a patch just before a step that old code lacks."""
+        is_marked = edit.declaration == "patched" and f"raftq.patch:{edit.name}" in run.records
+        is_new = edit.kind in ("insert", "replace") and isinstance(edit.new[0], p.Step)
+        return is_marked and is_new and len(self._edits) == 1
 
     def _check_end(self, run, reference, done):
         if run.ending == "done":
@@ -222,8 +229,10 @@ class _Round:
             reference.conflicts,
         )
         self._check_end(run, reference, done)
-        if self._has_stopped(run):
-            may_stop = reference.conflicts or any(self._reuses_name(run, x) for x in self._edits)
+        if self._has_stopped(run) and not self._is_undeclared:
+            tried = {x.label: x for _, x in self._effects if x.step in run.records}
+            conflicts = reference.conflicts or self._continued(run, tried).conflicts
+            may_stop = conflicts or any(self._reuses_name(run, x) for x in self._edits)
             _require(may_stop, "task stopped under a version", run.detail)
 
     def _reuses_name(self, run, edit):

@@ -29,8 +29,16 @@ class Receipt:
 
 
 @dataclass
-class LongerReceipt(Receipt):
+class LongerReceipt:
+    """The next release's `Receipt`."""
+
+    number: int
     remark: str | None = None
+
+    __int__ = Receipt.__int__
+
+
+LongerReceipt.__name__ = LongerReceipt.__qualname__ = "Receipt"
 
 
 _RETURN_TYPES = {

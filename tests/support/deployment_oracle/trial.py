@@ -100,6 +100,11 @@ class _Trial(FaultyWorker):
             raise Violation("the check changed the task", before)
         return {str(finding.kind): finding.text.partition(". ")[0] for finding in findings}
 
+    def _block_on(self, call):
+        """Bypass the shortcut while the check diverts the App's requests."""
+        access = self._app._access
+        return type(access).run(access, call) if access.diversion else super()._block_on(call)
+
     def _send_added_signals(self, release):
         sent = {signal.outcome[0] for signal in self.history.signals}
         for edit in p.edits_in(self._program, release):
