@@ -327,6 +327,19 @@ def test_higher_version_distinguishes_steps_by_what_they_capture(shop, call):
     assert shop.finish(partial(body, "ab"), 2)[0] == "done"
 
 
+@pytest.mark.parametrize(
+    ("before", "after", "state"),
+    [("ab~", "b~c", "done"), ("a~", "~c", "dead"), ("ab~", "ac~", "dead")],
+)
+def test_higher_version_may_remove_one_of_several_equal_calls(shop, before, after, state):
+    def body(names, run):
+        for name in names:
+            run.sleep(name, "1m") if name == "~" else run.step(name, int)
+
+    shop.start(partial(body, before))
+    assert shop.finish(partial(body, after), 2)[0] == state
+
+
 def test_higher_version_stops_at_a_renamed_spawn(shop):
     @shop.testing.app.task
     def child():
@@ -398,6 +411,16 @@ def test_older_code_leaves_a_task_whose_signal_it_lacks(shop, kind):
     shop.job.signal("no")
     shop.wake(deciding(kind, "yes"))
     assert shop.needs == "signal 'no'"
+
+
+@pytest.mark.parametrize("timeout", ["7d", None])
+def test_ending_a_wait_by_hand_delivers_an_added_signal(shop, timeout):
+    shop.start(lambda run: run.wait_signal("yes", timeout=timeout).name)
+    shop.job.signal("no")
+    with shop.testing.client() as client:
+        client.edit(shop.job.id, delay=0)
+    shop.wake(lambda run: run.wait_signal("yes", "no", timeout=timeout).name)
+    assert shop.job.result() == "no"
 
 
 def test_older_code_does_not_take_the_record_of_a_later_wait(shop):

@@ -62,12 +62,15 @@ def _name_of(function: Any) -> str:
 
 def check_new(journal: StepJournal, operation: DurableOperation) -> None:
     """Stop a new operation that would repeat a record, and note whether it is late."""
-    for record in journal.replay.older:
-        if not record.is_called and _is_same_work(operation.note, record.note):
+    replay = journal.replay
+    same = [record for record in replay.older if _is_same_work(operation.note, record.note)]
+    # If the task has made this call under several names, a skipped one of them is no evidence.
+    is_routine = any(record.is_called for record in same)
+    for record in same:
+        if replay.is_ahead(record) or not is_routine:
             journal.state.diverge(
                 f"the new step {operation.name!r} would repeat the recorded {record.name!r}"
             )
-    replay = journal.replay
     # The tries of version 1 have no note, and so have version 0.
     is_before_try = any(max(x.note.version, 1) < replay.version for x in replay.tries_ahead())
     is_before_try &= not any(record.is_called for record in replay.tries)

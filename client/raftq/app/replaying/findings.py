@@ -20,7 +20,7 @@ _NOTICES: Final = {
     "skips": "a later step with its function and arguments would stop the task; see run.patched",
     "raises": "check that this is the intended outcome",
     "added_signal": "the new signal does not wake them; they receive it when their wait ends",
-    "unread_signal": "they receive it only when their wait ends, so handle urgent ones by hand",
+    "unread_signal": "after the rollout, end each one's wait with `raftq task edit ID --delay 0`",
     "old_branch": "keep the old branch",
     "other_app": "replay that App too, or pass --serves QUEUE if the queue is this App's",
 }
