@@ -5,8 +5,7 @@ from raftq.cli.output import counted, safe
 from raftq.cli.terminal import Toned
 from raftq.protocol.error_texts import was_retried
 from raftq.protocol.fields import TERMINAL_STATES, TaskState
-from raftq.protocol.steps import SECRET_VALUE_PREFIX, FailedStep, StepList, Wait
-from raftq.protocol.task_code import TaskCode
+from raftq.protocol.steps import SECRET_VALUE_PREFIX, FailedStep, StepList, TaskCode, Wait
 from raftq.protocol.waiting import code_advice
 from raftq.protocol.wire import encoded, envelope
 

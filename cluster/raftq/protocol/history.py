@@ -29,8 +29,7 @@ from raftq.protocol.fields import SearchText as SearchText
 from raftq.protocol.fields import ShownState as ShownState
 from raftq.protocol.options import TaskFilter
 from raftq.protocol.readable import TimeOf, UuidOf
-from raftq.protocol.steps import StepList, StepName
-from raftq.protocol.task_code import TaskCode
+from raftq.protocol.steps import StepList, StepName, TaskCode
 from raftq.protocol.task_ids import parse_task_id
 from raftq.protocol.timeline import Relative, Timeline
 from raftq.protocol.waiting import ShownStateOf, TaskWait, with_waiting

@@ -18,8 +18,7 @@ from raftq.protocol.options import (
     WorkerDescription,
 )
 from raftq.protocol.readable import TimeOf, UuidOf
-from raftq.protocol.steps import FailedStep, Recorded, RecordedStep, StepList, WaitEnded
-from raftq.protocol.task_code import TaskCode
+from raftq.protocol.steps import FailedStep, Recorded, RecordedStep, StepList, TaskCode, WaitEnded
 from raftq.protocol.topics import BindingList, Published
 from raftq.protocol.values import Sum, ValueList
 from raftq.protocol.waiting import ShownStateOf, TaskWait, with_waiting

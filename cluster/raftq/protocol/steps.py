@@ -178,6 +178,17 @@ class ChildOutcome(Struct, array_like=True, frozen=True, gc=False):
     uuid = UuidOf("id")
 
 
+class TaskCode(Struct, array_like=True, frozen=True, gc=False):
+    """The versions that have recorded a task's steps and waits, and the patches that it has taken.
+
+    If `is_encrypted` is true, an App's codecs hide some or all of the versions.
+    """
+
+    versions: list[int]
+    patches: list[str]
+    is_encrypted: bool
+
+
 class StepsCall(Struct, array_like=True, frozen=True, tag=89, forbid_unknown_fields=True):
     """Read the steps of an unfinished or dead task."""
 

@@ -48,7 +48,7 @@ class TaskWait(Struct, array_like=True, frozen=True, gc=False):
 
 def code_advice(task_id: bytes) -> str:
     """Return the remedy for a task that waits for newer code."""
-    release = f"`raftq task release {UUID(bytes=task_id)}`"
+    release = f"`raftq task release {UUID(bytes=task_id)}`, which may repeat work"
     return f"start a worker with that code, or let older code continue the task with {release}"
 
 

@@ -128,9 +128,8 @@ _listeners = st.builds(
     st.sampled_from("stuv"),
 )
 _deployments = [
-    *[st.builds(Signal, _ids, st.sampled_from(["yes", "no", RELEASE_SIGNAL]), st.just(b""))] * 4,
-    *[_tokens.map(lambda x: EndWait(x, "s", waits=[OpenWait("s", 0, signals=["yes"])]))] * 2,
-    _tokens.map(lambda token: WidenWait(token, "s", ["no"])),
+    _ids.map(lambda known_id: Signal(known_id, RELEASE_SIGNAL, b"")),
+    *[some.KINDS[WidenWait]] * 3,
     _tokens.map(lambda x: StartWaits([WaitItem(x, f"{NEEDS_PREFIX}code", 900, is_backoff=True)])),
 ]
 _schedules = st.builds(SetSchedule, some.schedule_names, some.schedules, st.just(START_AT_MS))
@@ -139,7 +138,10 @@ _MIXES = [
     _HOME_GROUP,
     _EXTRA_GROUP,
     [_debounced, _debounced, _leases, some.deaths, _retries, some.DURABLE["debounce"]],
-    [_enqueues, _leases, _signals, _cancellations, _sleeps, _listeners, some.KINDS[EndRuns]],
+    [
+        *[_enqueues, _leases, _signals, _cancellations, _sleeps, _listeners, some.KINDS[EndRuns]],
+        *[_enqueues, _leases, *_deployments],
+    ],
     [_enqueues, _leases, _acks, _acks, _leases, _joins, _joins, some.DURABLE["steps"]],
     [_enqueues, _leases, _acks, *[_children] * 3, some.deaths, _retries, some.cancels],
     [_enqueues, _leases, _acks, some.emits, some.emits, some.plain_reports],
@@ -153,7 +155,6 @@ _MIXES = [
     [some.plain_commands],
     *[[commands] for commands in some.DURABLE.values()],
     *[[some.commands_about(some.tasks_with(options))] for options in some.THEMES.values()],
-    [_enqueues, _leases, _leases, _cancellations, *_deployments],
 ]
 """The frequent commands of a log. Add a mix for state that the others reach too rarely."""
 _STEPS_MS = [0, 0, 0, 0, 1, 50, 50, 400, 400, 1_000]
@@ -172,6 +173,16 @@ def _draw(rng, strategies):
     while len(drawn) < len(strategies):
         draw_some.hypothesis.fuzz_one_input(rng.randbytes(8_000))
     return drawn
+
+
+def _prepared(command, machine):
+    """Precede a `WidenWait` with a wait that overtakes signals, which rarely happens by chance."""
+    task = isinstance(command, WidenWait) and machine._table.by_token.get(command.token)
+    if not task:
+        return [command]
+    signals = [Signal(task.id, name, b"") for name in ("unread", "no", "last")]
+    wait = OpenWait(command.name, signals=["last"])
+    return [*signals, EndWait(command.token, wait.name, waits=[wait]), command]
 
 
 class GeneratedLog:
@@ -205,6 +216,7 @@ class GeneratedLog:
         pools = rng.choices([self._usual, self._rare], [6, 1], k=rng.randint(1, 5))
         drawn, self._first = self._first or [*map(rng.choice, pools)], None
         commands = [self._adapted(scene.command(command), machine) for command in drawn]
+        commands = [x for command in commands for x in _prepared(command, machine)]
         keys = [
             EntryIdempotencyKey(
                 place, task_id(rng.randrange(20)), rng.choice(_STEPS_MS), rng.random() < 0.5

@@ -18,9 +18,9 @@ from raftq.protocol import timeline_periods
 from raftq.protocol.errors import RequestError
 from raftq.protocol.fields import TaskState
 from raftq.protocol.history import AttemptRecord, ShownState, TaskReport
-from raftq.protocol.steps import StepList
-from raftq.protocol.task_code import TaskCode, code_of
+from raftq.protocol.steps import StepList, TaskCode
 from raftq.protocol.tracebacks import fold_traceback
+from raftq.protocol.wire.task_code import code_of
 
 Id = Annotated[str, typer.Argument(metavar="TASK_ID", help="The task's id.")]
 Freshness = Annotated[Consistency, typer.Option(help="With stale, one node answers alone.")]

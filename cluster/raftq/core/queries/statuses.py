@@ -9,9 +9,10 @@ from raftq.core.state.refined_states import wait_of
 from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Durable
 from raftq.core.tasks.task import CANCELLED, DONE, TaskRecord, is_closed, ready_since_ms
+from raftq.protocol.commands import OpenWait
 from raftq.protocol.fields import TaskState
 from raftq.protocol.replies import HeldTask, QueueStatus, TaskPage, TaskStatus
-from raftq.protocol.steps import ChildOutcome, PendingWait, StepList
+from raftq.protocol.steps import ChildOutcome, PendingWait, StepList, Wait
 
 _REPLACEMENTS_FOLLOWED_MAX = 1_000
 
@@ -96,7 +97,8 @@ def step_list(task: TaskRecord) -> StepList:
 def pending_waits(durable: Durable) -> list[PendingWait]:
     if durable.wait is None or durable.wait.is_backoff:
         return []
-    waits = [(x, x.note) for _, x in durable.awaited()] or [(durable.wait, durable.wait_note)]
+    waits: list[tuple[Wait | OpenWait, bytes]] = [(x, x.note) for _, x in durable.awaited()]
+    waits = waits or [(durable.wait, durable.wait_note)]
     return [PendingWait(x.name, x.signals, x.tasks, x.has_timeout, note) for x, note in waits]
 
 

@@ -51,7 +51,7 @@ from raftq.protocol.history import (
 )
 from raftq.protocol.statistics import StatisticsPeriod
 from raftq.protocol.steps import StepList
-from raftq.protocol.task_code import code_of
+from raftq.protocol.wire.task_code import code_of
 from raftq.server.history import in_memory, timelines
 from raftq.server.history.link import HistoryUnavailable
 from raftq.server.history.local import SWITCHED_OFF, History

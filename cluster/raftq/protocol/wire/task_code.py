@@ -6,19 +6,8 @@ from typing import Final
 import msgspec
 from msgspec import Struct, field
 
-from raftq.protocol.steps import PATCH_PREFIX, FailedStep, PendingWait, RecordedStep
+from raftq.protocol.steps import PATCH_PREFIX, FailedStep, PendingWait, RecordedStep, TaskCode
 from raftq.protocol.wire.encoded import PREFIX, EncodedForm
-
-
-class TaskCode(Struct, array_like=True, frozen=True, gc=False):
-    """The versions that have recorded a task's steps and waits, and the patches that it has taken.
-
-    If `is_encrypted` is true, an App's codecs hide some or all of the versions.
-    """
-
-    versions: list[int]
-    patches: list[str]
-    is_encrypted: bool
 
 
 class _Note(Struct, gc=False):
