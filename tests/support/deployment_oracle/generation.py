@@ -136,7 +136,8 @@ class _Generator:
             case "rename":
                 old, new = step, replace(step, is_renamed=True)
             case "type":
-                old, is_renamed = self._step(), declaration in p.PATCHES and self._one_in(2)
+                old = replace(self._step(), function="charge")
+                is_renamed = declaration in p.PATCHES and self._one_in(2)
                 new = replace(old, function="as_text", is_renamed=is_renamed)
             case "add a field":
                 old = replace(self._step(), function="as_receipt")
@@ -161,7 +162,10 @@ class _Generator:
         kind = self._pick(*DEPLOYMENTS, *DEPLOYMENTS[:3], DEPLOYMENTS[0])
         program = self._program(kind)
         # Without the call, a task between a patch and its edit has the records of an old task.
-        is_early = any(edit.declaration in p.PATCHES[1:] for edit in program.edits)
+        is_early = any(
+            edit.declaration in p.PATCHES[1:] or p.is_patched_in_branch(program, edit)
+            for edit in program.edits
+        )
         if kind == "if deleted gradually" and is_early:
             program = replace(program, keeps_patch_calls=True)
         return p.Deployment(

@@ -35,6 +35,11 @@ class Run(Struct, repr_omit_defaults=True):
     findings: dict[str, str] | None = None
     """By kind, what `app.replay` found, if this release was deployed just before the run."""
 
+    was_undecided: bool = False
+    """Whether any of several events could still wake the task when `app.replay` checked it."""
+    has_foreign_signal: bool = False
+    """Whether a wait returned a signal that it did not name."""
+
     def passes(self, place):
         self.places.add(place)
 
@@ -42,8 +47,10 @@ class Run(Struct, repr_omit_defaults=True):
         self.outcomes[name] = outcome
         return outcome
 
-    def received(self, name, signal):
-        return self.saw(name, (signal.name.partition(".")[0], signal.value))
+    def received(self, name, signal, awaited):
+        outcome = signal.name.partition(".")[0], signal.value
+        self.has_foreign_signal |= outcome[0] not in awaited
+        return self.saw(name, outcome)
 
 
 class Sent(Struct):

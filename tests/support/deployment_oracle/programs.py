@@ -127,6 +127,12 @@ def edits_in(program, release):
     return program.edits[:release]
 
 
+def is_patched_in_branch(program, edit):
+    """A wait after such a patch has no record if another branch wakes the task."""
+    is_inside = any(edit in walk(node) for node in walk(program) if isinstance(node, Gather))
+    return is_inside and edit.declaration in ("patched", "patched prefix")
+
+
 def version_of(program, release):
     return 1 + sum(edit.declaration == "version" for edit in edits_in(program, release))
 

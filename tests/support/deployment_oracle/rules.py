@@ -106,6 +106,7 @@ class _Round:
     def _check_exact(self):
         for run in self._runs:
             _require(self._is_undeclared or not self._has_stopped(run), "task stopped", run.detail)
+            _require(not run.has_foreign_signal, "a wait received another signal", run.outcomes)
         outcomes = {name: x for run in self._runs for name, x in run.outcomes.items()}
         references = [
             Reference(self._program, edits, self._last.state, outcomes)
@@ -133,16 +134,13 @@ class _Round:
         if len(old) in (0, len(arrivals)):
             return is_new == (not old)
         first = arrivals[0]
-        is_decided = first.ending == "waits" and not first.fault and not self._is_in_branch(edit)
+        has_record = first.ending in ("waits", "failed") and not first.fault
+        is_decided = has_record and not p.is_patched_in_branch(self._program, edit)
         if edit.declaration not in p.PATCHES or self._is_undeclared or not is_decided:
             return True
         if not self._has(first, edit):
             return not is_new
         return is_new or any(f"old {edit.name}" in run.places for run in old)
-
-    def _is_in_branch(self, edit):
-        gathers = [node for node in p.walk(self._program) if isinstance(node, p.Gather)]
-        return edit.declaration != "patched flag" and any(edit in p.walk(x) for x in gathers)
 
     def _check_effects(self, reference):
         done = set()
@@ -280,12 +278,12 @@ class _Round:
         _require(findings or not events, "the check missed a problem", events)
         if "late" in findings:  # What follows may depend on the value of the late step.
             _require(self._may_be_late(earlier, runs[0]), "false alarm of the check", findings)
+        elif runs[0].was_undecided:
+            return  # The check tries each event, and only one of them happens.
         elif events:
             _require(findings.keys() & events, "the check found another problem", findings)
         elif runs[-1].ending == "done":
-            # The check also tries the signals that could end the wait, but that nobody has sent.
-            certain = [x for x in findings.values() if f"wait for signal '{p.ADDED}" not in x]
-            _require(not certain, "false alarm of the check", findings)
+            _require(not findings, "false alarm of the check", findings)
 
     def _problems(self, earlier, run):
         if self._is_by_name and earlier and run.effects:

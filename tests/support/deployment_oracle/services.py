@@ -48,6 +48,8 @@ _RETURN_TYPES = {
     "as_receipt": Receipt,
     "as_longer_receipt": LongerReceipt,
 }
+_RETYPED = {"as_text": "charge", "as_longer_receipt": "as_receipt"}
+"""These stand for the next release of another function, and so have its name."""
 
 
 async def race(*coroutines):
@@ -122,5 +124,5 @@ class Shop:
             return call(label, argument, details)
 
         function = async_call if self._is_async else call
-        function.__name__ = function.__qualname__ = name
+        function.__name__ = function.__qualname__ = _RETYPED.get(name, name)
         return function

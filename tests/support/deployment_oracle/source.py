@@ -52,7 +52,7 @@ class _Writer:
         options = [f"max_attempts=3, backoff={WAIT_SECONDS}"] * (step.failure == "retried")
         options += [f"formerly={label}"] * has_former_name
         owner = f"run.options({', '.join(options)})" if options else "run"
-        details = f'({name}, "{step.failure}")'  # raftq does not compare a tuple.
+        details = f'[{name}, "{step.failure}"]'  # raftq does not compare a list.
         call = self._call("step", name, step.function, label, "state", details, owner=owner)
         lines = [f"state = mix(state, int({call}))" if step.is_used else call]
         if step.failure == "caught":
@@ -73,7 +73,7 @@ class _Writer:
             call = self._call(
                 "wait_signal", *arguments, *[f"step={name}"] * (wait.style == "explicit")
             )
-        lines = [f"state = mix(state, log.received({name}, {call}))"]
+        lines = [f"state = mix(state, log.received({name}, {call}, {wait.signals}))"]
         if has_timeout:
             return ["try:", *_indented(lines), "except WaitTimeout:", f"    log.saw({name}, None)"]
         return lines

@@ -86,11 +86,11 @@ class _Trial(FaultyWorker):
         if run.release != self.history.runs[-1].release:
             self._shop.deploy(self._program, run.release)
             self._send_added_signals(run.release)
-            run.findings = self._replay()
+            self._replay(run)
         if not self._deployment.wakes_first:
             await self._wake()
 
-    def _replay(self):
+    def _replay(self, run):
         self._is_checking, before = True, self._job.steps()
         # An async replay that diverges first waits five seconds for timers outside of steps.
         with patch("asyncio.new_event_loop", VirtualLoop), patch("time.monotonic", _loop_time):
@@ -98,7 +98,8 @@ class _Trial(FaultyWorker):
         self._is_checking = False
         if self._job.steps() != before:
             raise Violation("the check changed the task", before)
-        return {str(finding.kind): finding.text.partition(". ")[0] for finding in findings}
+        run.findings = {finding.kind: finding.text.partition(". ")[0] for finding in findings}
+        run.was_undecided = sum(len(wait.signals) or 1 for wait in before.open_waits) > 1
 
     def _block_on(self, call):
         """Bypass the shortcut while the check diverts the App's requests."""
