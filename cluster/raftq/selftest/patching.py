@@ -3,6 +3,7 @@
 import builtins
 from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
+from inspect import unwrap
 from types import FunctionType
 from typing import Any, Final, TypeAlias
 
@@ -63,13 +64,14 @@ class WatchedPatches:
 
     def _tracked(self, where: str, function: Any) -> Callable[..., Any]:
         self._unused.add(where)
+        own_files = (__file__, function.__code__.co_filename, unwrap(function).__code__.co_filename)
 
         def wrapper(*arguments: Any, **named: Any) -> Any:
             self._unused.discard(where)
             try:
                 return function(*arguments, **named)
             except (AssertionError, AttributeError, TypeError) as error:
-                if _raised_in(error) in (__file__, function.__code__.co_filename):
+                if _raised_in(error) in own_files:
                     self._errors.setdefault(where, repr(error))
                 raise
 

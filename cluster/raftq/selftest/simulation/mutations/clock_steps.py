@@ -3,21 +3,12 @@
 from typing import Final
 
 from raftq.consensus.clocks.leader_clock import LeaderClock
-from raftq.selftest.patching import Patch
-from raftq.selftest.simulation.mutations.mutation import Inside, Mutation
-
-
-def _expected_step() -> list[Patch]:
-    def nothing(_self: Inside) -> int:
-        return 0
-
-    return [(LeaderClock, "_held_back_ms", nothing)]
-
+from raftq.selftest.simulation.mutations.mutation import Mutation, returning
 
 MUTATIONS: Final[dict[str, Mutation]] = {
     "expected-step": Mutation(
         "a step of the clocks across a restart counts as time that has passed",
-        _expected_step,
+        lambda: returning(LeaderClock, "_held_back_ms", 0),
         ("corrected-clocks",),
     ),
 }

@@ -5,17 +5,15 @@ from typing import Final
 from raftq.consensus.health.divergence import DivergenceDetector
 from raftq.consensus.syncobj.engine import Engine
 from raftq.selftest.simulation.harness.observer import Inside
-from raftq.selftest.simulation.mutations.mutation import Mutation
+from raftq.selftest.simulation.mutations.mutation import Mutation, replaces, returning
 from raftq.storage.divergence_marker import DivergenceMarker
 
 
 def _stubbed(summary: str, scenario: str, owner: type, name: str, result: object) -> Mutation:
-    def stub(*_: object, **__: object) -> object:
-        return result
-
-    return Mutation(summary, lambda: [(owner, name, stub)], (scenario,))
+    return Mutation(summary, lambda: returning(owner, name, result), (scenario,))
 
 
+@replaces(Engine, "reload_state")
 def _reload_without_log(engine: Inside) -> None:
     last, previous = engine._snapshots.load()
     engine.log.clear()
@@ -47,7 +45,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     ),
     "rebuild-keeps-log": Mutation(
         "a node discards its log when it takes the state that won a dispute",
-        lambda: [(Engine, "reload_state", _reload_without_log)],
+        _reload_without_log,
         ("resolved-dispute",),
     ),
     "disputed-snapshot": _stubbed(

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Final, cast
+from typing import Final
 
 from raftq.consensus.leader.leadership import Leadership
 from raftq.consensus.raft import raft_log as raft_log_module
@@ -12,9 +12,15 @@ from raftq.consensus.replica.raft_replica import RaftReplica
 from raftq.consensus.state_machine.snapshotter import Snapshotter
 from raftq.consensus.syncobj.engine import Engine
 from raftq.protocol.errors import StorageError
-from raftq.selftest.patching import Patch, original
+from raftq.selftest.patching import Patch
 from raftq.selftest.simulation.environment.disk import SimDisk
-from raftq.selftest.simulation.mutations.mutation import Inside, Mutation
+from raftq.selftest.simulation.mutations.mutation import (
+    Inside,
+    Mutation,
+    around,
+    replaces,
+    returning,
+)
 from raftq.storage import data_dir as data_dir_module
 from raftq.storage import files as files_module
 from raftq.storage import journal as journal_module
@@ -35,87 +41,55 @@ def _lying(lies: Callable[[Path], bool]) -> Callable[[], list[Patch]]:
     return lambda: [(SimDisk, "lies_about", staticmethod(lies))]
 
 
-def _vote_file() -> list[Patch]:
-    def store(self: Inside, term: int, voted_for: str | None) -> None:
-        self.term, self.voted_for = term, voted_for
-
-    return [(VoteFile, "store", store)]
+@replaces(VoteFile, "store")
+def _vote_file(self: Inside, term: int, voted_for: str | None) -> None:
+    self.term, self.voted_for = term, voted_for
 
 
-def _vote_needs_space() -> list[Patch]:
-    store: Inside = original(VoteFile, "store")
-
-    def with_new_copy(self: Inside, term: int, voted_for: str | None) -> None:
-        self.has_copy = False
-        store(self, term, voted_for)
-
-    return [(VoteFile, "store", with_new_copy)]
+@around(VoteFile, "store")
+def _vote_needs_space(store: Inside, self: Inside, term: int, voted_for: str | None) -> None:
+    self.has_copy = False
+    store(self, term, voted_for)
 
 
-def _unstored_term() -> list[Patch]:
-    view: Inside = original(RaftReplica, "view")
-
-    def with_term_of_engine(self: RaftReplica) -> object:
-        return replace(view(self), term=self.engine.term)
-
-    return [(RaftReplica, "view", with_term_of_engine)]
+@around(RaftReplica, "view")
+def _unstored_term(view: Inside, self: RaftReplica) -> object:
+    return replace(view(self), term=self.engine.term)
 
 
-def _stopped_leader() -> list[Patch]:
-    def stop(self: Leadership) -> None:
-        self.is_leader = False
-
-    return [(Leadership, "stop", stop)]
+@replaces(Leadership, "stop")
+def _stopped_leader(self: Leadership) -> None:
+    self.is_leader = False
 
 
-def _log_reconcile() -> list[Patch]:
-    reconcile = cast("Callable[[Inside, SnapshotMeta], None]", original(RaftLog, "_reconcile"))
-
-    def clear(self: Inside, snapshot: SnapshotMeta) -> None:
-        """Discard a log that does not start at the snapshot, as PySyncObj would."""
-        if self.journal.first_index != snapshot.previous_index:
-            self.journal.reset()
-        reconcile(self, snapshot)
-
-    return [(RaftLog, "_reconcile", clear)]
+@around(RaftLog, "_reconcile")
+def _log_reconcile(reconcile: Inside, self: Inside, snapshot: SnapshotMeta) -> None:
+    """Discard a log that does not start at the snapshot, as PySyncObj would."""
+    if self.journal.first_index != snapshot.previous_index:
+        self.journal.reset()
+    reconcile(self, snapshot)
 
 
-def _sync_failure() -> list[Patch]:
-    run = cast("Callable[[Inside], None]", original(SyncJob, "run"))
-
-    def retry(self: Inside) -> None:
-        try:
-            run(self)
-        except Exception:
-            self.failure = None
-            run(self)
-
-    return [(SyncJob, "run", retry)]
+@around(SyncJob, "run")
+def _sync_failure(run: Inside, self: Inside) -> None:
+    try:
+        run(self)
+    except Exception:
+        self.failure = None
+        run(self)
 
 
 def _snapshot_cancel() -> list[Patch]:
     def cancel(self: Inside) -> None:
         """Let the child keep running."""
 
-    def is_newer(self: Inside, meta: SnapshotMeta) -> bool:
-        return False
-
-    return [(Snapshotter, "cancel", cancel), (SnapshotStore, "_is_newer", is_newer)]
+    return [(Snapshotter, "cancel", cancel), *returning(SnapshotStore, "_is_newer", False)]
 
 
-def _snapshot_before_cut() -> list[Patch]:
-    def take_over(self: Inside, _meta: SnapshotMeta) -> bool:
-        return True
-
-    return [(Snapshotter, "_take_over", take_over)]
-
-
-def _snapshot_damage() -> list[Patch]:
-    def deserialize(self: Inside, _path: str) -> tuple[JournalEntry, JournalEntry, list[object]]:
-        last, previous = self._snapshots.load()
-        return last, previous, []
-
-    return [(Engine, "_deserialize", deserialize)]
+@replaces(Engine, "_deserialize")
+def _snapshot_damage(self: Inside, _path: str) -> tuple[JournalEntry, JournalEntry, list[object]]:
+    last, previous = self._snapshots.load()
+    return last, previous, []
 
 
 def _checksums() -> list[Patch]:
@@ -125,23 +99,14 @@ def _checksums() -> list[Patch]:
     return [(module, "crc32c", constant) for module in (record_module, journal_module)]
 
 
-def _torn_end() -> list[Patch]:
-    def never(_data: bytes, _offset: int, _seed: int) -> bool:
-        return False
-
-    return [(segment_module, "was_synced", never)]
-
-
-def _page_cache() -> list[Patch]:
-    def believe(files: Files, path: Path, content: bytes) -> None:
-        """Sync the file as it is, which does nothing for pages that a failed sync lost."""
-        if read_file(files, path) != content:
-            renew_file(files, path, content)  # Its end is torn.
-            return
-        file = files.open_append(path)
-        file.sync()
-
-    return [(recovery_module, "renew_file", believe)]
+@replaces(recovery_module, "renew_file")
+def _page_cache(files: Files, path: Path, content: bytes) -> None:
+    """Sync the file as it is, which does nothing for pages that a failed sync lost."""
+    if read_file(files, path) != content:
+        renew_file(files, path, content)  # Its end is torn.
+        return
+    file = files.open_append(path)
+    file.sync()
 
 
 def _without(*, snapshot: bool) -> list[Patch]:
@@ -169,16 +134,12 @@ def _journal_reserve() -> list[Patch]:
     return [(module, "check_journal_reserve", spare) for module in (files_module, received_module)]
 
 
-def _received_failure() -> list[Patch]:
-    receive = cast("Callable[..., bool]", original(Snapshotter, "receive"))
-
-    def swallow(self: Inside, part: bytes, **options: bool) -> bool:
-        try:
-            return receive(self, part, **options)
-        except StorageError:
-            return False
-
-    return [(Snapshotter, "receive", swallow)]
+@around(Snapshotter, "receive")
+def _received_failure(receive: Inside, self: Inside, part: bytes, **options: bool) -> object:
+    try:
+        return receive(self, part, **options)
+    except StorageError:
+        return False
 
 
 _POWER: Final = ("blackout", "power-loss", "mixed")
@@ -272,7 +233,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     ),
     "snapshot-before-cut": Mutation(
         "the log is compacted before the snapshot is durable",
-        _snapshot_before_cut,
+        lambda: returning(Snapshotter, "_take_over", True),
         ("lagging", "crashes", "mixed"),
     ),
     "snapshot-damage": Mutation(
@@ -280,6 +241,8 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     ),
     "checksums": Mutation("damaged records are trusted", _checksums, ("bit-rot", "blackout")),
     "torn-end": Mutation(
-        "damage to the newest segment is taken for a torn end", _torn_end, ("rot-in-majority",)
+        "damage to the newest segment is taken for a torn end",
+        lambda: returning(segment_module, "was_synced", False),
+        ("rot-in-majority",),
     ),
 }

@@ -15,7 +15,13 @@ from raftq.protocol.commands import Checkpoint, Signal, WorkerLease
 from raftq.protocol.replies import Done
 from raftq.protocol.steps import Recorded
 from raftq.selftest.patching import Patch, original
-from raftq.selftest.simulation.mutations.mutation import Inside, Mutation, returning
+from raftq.selftest.simulation.mutations.mutation import (
+    Inside,
+    Mutation,
+    around,
+    replaces,
+    returning,
+)
 from raftq.selftest.simulation.mutations.task_model import without_order_keys
 from raftq.worker.loop import batch_runner
 
@@ -24,16 +30,12 @@ _STEPS: Final = ("durable-steps",)
 _DEBOUNCE: Final = ("debounce",)
 
 
-def _children_again() -> list[Patch]:
-    checkpoint: Inside = original(steps, "checkpoint")
-
-    def with_children(table: Table, command: Checkpoint) -> object:
-        reply: object = checkpoint(table, command)
-        if isinstance(reply, Recorded) and not reply.is_new:
-            enqueue_parts(table, command.follow_ups)
-        return reply
-
-    return [(steps, "checkpoint", with_children)]
+@around(steps, "checkpoint")
+def _children_again(checkpoint: Inside, table: Table, command: Checkpoint) -> object:
+    reply: object = checkpoint(table, command)
+    if isinstance(reply, Recorded) and not reply.is_new:
+        enqueue_parts(table, command.follow_ups)
+    return reply
 
 
 def _unfenced() -> list[Patch]:
@@ -52,64 +54,44 @@ def _unfenced() -> list[Patch]:
     return [(lease, "_granted", noted), (steps, "checkpoint", with_newest_token)]
 
 
-def _early_signals_dropped() -> list[Patch]:
-    signal: Inside = original(waits, "signal")
-
-    def only_if_awaited(table: Table, command: Signal) -> object:
-        task = table.tasks.get_by_id(command.id)
-        is_awaited = task and task.durable and task.durable.wait and task.durable.wait.signals
-        return signal(table, command) if is_awaited else Done(True, table.index)
-
-    return [(waits, "signal", only_if_awaited)]
+@around(waits, "signal")
+def _early_signals_dropped(signal: Inside, table: Table, command: Signal) -> object:
+    task = table.tasks.get_by_id(command.id)
+    is_awaited = task and task.durable and task.durable.wait and task.durable.wait.signals
+    return signal(table, command) if is_awaited else Done(True, table.index)
 
 
-def _timeout_stays() -> list[Patch]:
-    end_wait: Inside = original(waits, "_end_wait_if_satisfied")
-
-    def keeping_it(table: Table, task: TaskRecord, durable: Durable) -> None:
-        wait = durable.wait
-        end_wait(table, task, durable)
-        durable.wait = wait
-
-    return [(waits, "_end_wait_if_satisfied", keeping_it)]
+@around(waits, "_end_wait_if_satisfied")
+def _timeout_stays(end_wait: Inside, table: Table, task: TaskRecord, durable: Durable) -> None:
+    wait = durable.wait
+    end_wait(table, task, durable)
+    durable.wait = wait
 
 
-def _no_deadline() -> list[Patch]:
-    start: Inside = original(debounce, "start")
-
-    def without_it(table: Table, task: TaskRecord, _: Debounce) -> None:
-        start(table, task, Debounce(0))
-
-    return [(debounce, "start", without_it)]
+@around(debounce, "start")
+def _no_deadline(start: Inside, table: Table, task: TaskRecord, _: Debounce) -> None:
+    start(table, task, Debounce(0))
 
 
-def _dropped_during_a_run() -> list[Patch]:
-    start: Inside = original(debounce, "start")
-
-    def unless_running(table: Table, task: TaskRecord, debounced: Debounce) -> None:
-        start(table, task, debounced)
-        assert task.extras is not None
-        holder = table.order_keys.holder(task.extras.options.order_key or "")
-        if holder and table.tasks.objects[holder].state is LEASED:
-            task_end.cancel(table, task)
-
-    return [(debounce, "start", unless_running)]
+@around(debounce, "start")
+def _dropped_during_a_run(
+    start: Inside, table: Table, task: TaskRecord, debounced: Debounce
+) -> None:
+    start(table, task, debounced)
+    assert task.extras is not None
+    holder = table.order_keys.holder(task.extras.options.order_key or "")
+    if holder and table.tasks.objects[holder].state is LEASED:
+        task_end.cancel(table, task)
 
 
-def _outcomes_reversed() -> list[Patch]:
-    decode: Inside = original(batch_runner, "decode_outcomes")
-
-    def backwards(result: bytes | None) -> object:
-        return decode(result)[::-1]
-
-    return [(batch_runner, "decode_outcomes", backwards)]
+@around(batch_runner, "decode_outcomes")
+def _outcomes_reversed(decode: Inside, result: bytes | None) -> object:
+    return decode(result)[::-1]
 
 
-def _never_split() -> list[Patch]:
-    def blame_all(_: object, part: list[object], _error_type: str) -> object:
-        return part, list[object]()
-
-    return [(Bisection, "failed", blame_all)]
+@replaces(Bisection, "failed")
+def _never_split(_: object, part: list[object], _error_type: str) -> object:
+    return part, list[object]()
 
 
 MUTATIONS: Final[dict[str, Mutation]] = {

@@ -16,7 +16,13 @@ from raftq.consensus.syncobj.engine import Engine
 from raftq.core.commands import clock as clock_module
 from raftq.protocol import limits
 from raftq.selftest.patching import Patch, original
-from raftq.selftest.simulation.mutations.mutation import Inside, Mutation
+from raftq.selftest.simulation.mutations.mutation import (
+    Inside,
+    Mutation,
+    around,
+    replaces,
+    returning,
+)
 
 
 def _pre_vote() -> list[Patch]:
@@ -24,40 +30,26 @@ def _pre_vote() -> list[Patch]:
         self._deadline = now + self._pause()
         self._raft.campaign()
 
-    return [(Elector, "_start_pre_vote", campaign), *_stickiness()]
+    return [
+        (Elector, "_start_pre_vote", campaign),
+        *returning(Elector, "_follows_living_leader", False),
+    ]
 
 
-def _stickiness() -> list[Patch]:
-    def follows(self: Inside) -> bool:
-        return False
-
-    return [(Elector, "_follows_living_leader", follows)]
-
-
-def _stale_term_response() -> list[Patch]:
-    on_message = cast("Callable[[Inside, str, object], None]", original(Elector, "on_message"))
-
-    def ignoring(self: Inside, peer: str, message: object) -> None:
-        if not isinstance(message, StaleTermResponse):
-            on_message(self, peer, message)
-
-    return [(Elector, "on_message", ignoring)]
+@around(Elector, "on_message")
+def _stale_term_response(on_message: Inside, self: Inside, peer: str, message: object) -> None:
+    if not isinstance(message, StaleTermResponse):
+        on_message(self, peer, message)
 
 
-def _step_down() -> list[Patch]:
-    init = cast("Callable[..., None]", original(Engine, "__init__"))
-
-    def stubborn(self: Inside, *args: object, **settings: object) -> None:
-        init(self, *args, **{**settings, "fallback": 30.0})
-
-    return [(Engine, "__init__", stubborn)]
+@around(Engine, "__init__")
+def _step_down(init: Inside, self: Inside, *args: object, **settings: object) -> None:
+    init(self, *args, **{**settings, "fallback": 30.0})
 
 
-def _read_barrier() -> list[Patch]:
-    def confirm(self: Inside, done: Callable[[bool], None]) -> None:
-        done(self._raft.is_leader)
-
-    return [(Elector, "confirm_read", confirm)]
+@replaces(Elector, "confirm_read")
+def _read_barrier(self: Inside, done: Callable[[bool], None]) -> None:
+    done(self._raft.is_leader)
 
 
 def _read_round() -> list[Patch]:
@@ -81,11 +73,9 @@ def _read_own_term() -> list[Patch]:
     return [(Engine, "read_index", property(any_term))]
 
 
-def _transfer_tag() -> list[Patch]:
-    def tag(self: Inside, message: RaftMessage) -> RaftMessage:
-        return message
-
-    return [(Elector, "tag", tag)]
+@replaces(Elector, "tag")
+def _transfer_tag(self: Inside, message: RaftMessage) -> RaftMessage:
+    return message
 
 
 def _lease_step() -> list[Patch]:
@@ -96,24 +86,16 @@ def _grace() -> list[Patch]:
     return [(leader_clock_module, "GRACE_MS", 0.0)]
 
 
-def _wall_max() -> list[Patch]:
-    advance = cast("Callable[[Inside, int, int], None]", original(clock_module, "advance"))
-
-    def back(table: Inside, lease_advance_ms: int, wall_at_ms: int) -> None:
-        table.wall_now_ms = min(table.wall_now_ms, wall_at_ms)
-        advance(table, lease_advance_ms, wall_at_ms)
-
-    return [(clock_module, "advance", back)]
+@around(clock_module, "advance")
+def _wall_max(advance: Inside, table: Inside, lease_advance_ms: int, wall_at_ms: int) -> None:
+    table.wall_now_ms = min(table.wall_now_ms, wall_at_ms)
+    advance(table, lease_advance_ms, wall_at_ms)
 
 
-def _votes_once() -> list[Patch]:
-    incoming: Inside = original(Guard, "incoming")
-
-    def without_memory(self: Inside, peer: str, message: Inside) -> None:
-        self._votes_seen.clear()
-        incoming(self, peer, message)
-
-    return [(Guard, "incoming", without_memory)]
+@around(Guard, "incoming")
+def _votes_once(incoming: Inside, self: Inside, peer: str, message: Inside) -> None:
+    self._votes_seen.clear()
+    incoming(self, peer, message)
 
 
 def _cluster_time() -> list[Patch]:
@@ -131,39 +113,26 @@ def _clock_quorum() -> list[Patch]:
     return [(LeaderClock, "is_known", property(lambda _: True))]
 
 
-def _clock_round_trip() -> list[Patch]:
-    record_clock = cast("Callable[..., None]", original(LeaderClock, "record_clock"))
-
-    def on_arrival(self: Inside, voter: str, wall_at_ms: int, _round_trip_ms: float) -> None:
-        self._readings.pop(voter, None)
-        record_clock(self, voter, wall_at_ms, 0.0)
-
-    return [(LeaderClock, "record_clock", on_arrival)]
+@around(LeaderClock, "record_clock")
+def _clock_round_trip(
+    record_clock: Inside, self: Inside, voter: str, wall_at_ms: int, _round_trip_ms: float
+) -> None:
+    self._readings.pop(voter, None)
+    record_clock(self, voter, wall_at_ms, 0.0)
 
 
-def _carried_time() -> list[Patch]:
-    def applied(self: Inside, wall_now_ms: int) -> None:
-        """Ignore the applied time, so that only the median counts."""
-
-    return [(LeaderClock, "applied", applied)]
+@replaces(LeaderClock, "applied")
+def _carried_time(self: Inside, wall_now_ms: int) -> None:
+    """Ignore the applied time, so that only the median counts."""
 
 
-def _lease_backlog() -> list[Patch]:
-    def stamp(self: Inside) -> tuple[int, int]:
-        """Carry over to the next entry what this one cannot hold."""
-        self.tick()
-        carried_ms = min(int(self._pending_ms), limits.LEASE_TIME_STEP_MAX_MS)
-        self._pending_ms -= carried_ms
-        return carried_ms, self.wall_ms
-
-    return [(LeaderClock, "stamp", stamp)]
-
-
-def _takeover_timeout() -> list[Patch]:
-    def is_making_progress(_self: Inside, _applied_index: int) -> bool:
-        return True
-
-    return [(NodeHealth, "is_making_progress", is_making_progress)]
+@replaces(LeaderClock, "stamp")
+def _lease_backlog(self: Inside) -> tuple[int, int]:
+    """Carry over to the next entry what this one cannot hold."""
+    self.tick()
+    carried_ms = min(int(self._pending_ms), limits.LEASE_TIME_STEP_MAX_MS)
+    self._pending_ms -= carried_ms
+    return carried_ms, self.wall_ms
 
 
 MUTATIONS: Final[dict[str, Mutation]] = {
@@ -173,7 +142,9 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ("rejoin",),
     ),
     "stickiness": Mutation(
-        "candidates get votes while the leader is alive", _stickiness, ("rejoin",)
+        "candidates get votes while the leader is alive",
+        lambda: returning(Elector, "_follows_living_leader", False),
+        ("rejoin",),
     ),
     "term-note": Mutation(
         "a deposed leader ignores the notice of a newer term",
@@ -244,7 +215,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     ),
     "begin-to-lead": Mutation(
         "an elected node that cannot start serving remains the leader",
-        _takeover_timeout,
+        lambda: returning(NodeHealth, "is_making_progress", True),
         ("unable",),
     ),
     "clock-jump": Mutation("a clock that jumps is trusted", _clock_jump, ("time-server",)),

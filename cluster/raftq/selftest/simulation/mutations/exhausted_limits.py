@@ -6,13 +6,9 @@ from typing import Final
 from raftq.core.state.used_keys import UsedKeys
 from raftq.core.tasks.names import Names
 from raftq.protocol.options import NewTask
-from raftq.selftest.simulation.mutations.mutation import Mutation
+from raftq.selftest.simulation.mutations.mutation import Mutation, returning
 
 _count_new: Final = Names.count_new
-
-
-def _nothing(*_: object) -> None:
-    return None
 
 
 def _count_new_without_overflow(names: Names, tasks: Sequence[NewTask], _: object) -> list[int]:
@@ -22,7 +18,7 @@ def _count_new_without_overflow(names: Names, tasks: Sequence[NewTask], _: objec
 MUTATIONS: Final[dict[str, Mutation]] = {
     "used-keys": Mutation(
         "an idempotency key is evicted together with its response",
-        lambda: [(UsedKeys, "add", _nothing)],
+        lambda: returning(UsedKeys, "add", None),
         ("exhausted-limits",),
     ),
     "unnumbered-names": Mutation(

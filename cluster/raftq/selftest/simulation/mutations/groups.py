@@ -16,40 +16,33 @@ from raftq.protocol.errors import OutcomeUnknown, UnavailableError
 from raftq.protocol.groups import CopySettings
 from raftq.selftest.patching import Patch, original
 from raftq.selftest.simulation.mutations import durable_work, task_model
-from raftq.selftest.simulation.mutations.mutation import Inside, Mutation
+from raftq.selftest.simulation.mutations.mutation import (
+    Inside,
+    Mutation,
+    around,
+    replaces,
+    returning,
+)
 from raftq.worker import Worker
 
 
-def _returning(target: object, name: str, result: object) -> Callable[[], list[Patch]]:
-    def constant(*_: object) -> object:
-        return result
-
-    return lambda: [(target, name, constant)]
-
-
-def _moves_after_unknown_outcome() -> list[Patch]:
-    async def send_once(
-        directory: Inside, group: Inside, send: Callable[[float], Awaitable[object]]
-    ) -> object:
-        try:
-            return await send(2.0)
-        except (UnavailableError, OutcomeUnknown):
-            directory.failed(group)
-            return None
-
-    return [(spreading, "_send_impatiently", send_once)]
+@replaces(spreading, "_send_impatiently")
+async def _moves_after_unknown_outcome(
+    directory: Inside, group: Inside, send: Callable[[float], Awaitable[object]]
+) -> object:
+    try:
+        return await send(2.0)
+    except (UnavailableError, OutcomeUnknown):
+        directory.failed(group)
+        return None
 
 
-def _skips_last_group() -> list[Patch]:
-    update = cast("Callable[[GroupLeases], None]", original(GroupLeases, "_update_sources"))
-
-    def update_some(leases: Inside) -> None:
-        wanted = leases._wanted_sources
-        leases._wanted_sources = lambda: dict(sorted(wanted().items())[:2])
-        update(leases)
-        leases._wanted_sources = wanted
-
-    return [(GroupLeases, "_update_sources", update_some)]
+@around(GroupLeases, "_update_sources")
+def _skips_last_group(update: Inside, leases: Inside) -> None:
+    wanted = leases._wanted_sources
+    leases._wanted_sources = lambda: dict(sorted(wanted().items())[:2])
+    update(leases)
+    leases._wanted_sources = wanted
 
 
 def _slot_per_group() -> list[Patch]:
@@ -72,44 +65,30 @@ def _copies_to(selects: Callable[[Inside], bool]) -> Callable[[], list[Patch]]:
     return lambda: [(settings, "_unretired", chosen)]
 
 
-def _last_copy_wins() -> list[Patch]:
-    spread_queue = cast("Callable[..., object]", original(groups, "_spread_queue"))
-
-    def overwrite(table: Inside, command: Inside) -> object:
-        if type(command) is CopySettings:
-            table.groups.revisions.pop(command.spread.queue, None)
-        return spread_queue(table, command)
-
-    return [(groups, "_spread_queue", overwrite)]
+@around(groups, "_spread_queue")
+def _last_copy_wins(spread_queue: Inside, table: Inside, command: Inside) -> object:
+    if type(command) is CopySettings:
+        table.groups.revisions.pop(command.spread.queue, None)
+    return spread_queue(table, command)
 
 
-def _retires_with_tasks() -> list[Patch]:
-    def retire(table: Inside) -> bool:
-        table.groups.is_retired = True
-        return True
-
-    return [(groups, "_retire", retire)]
+@replaces(groups, "_retire")
+def _retires_with_tasks(table: Inside) -> bool:
+    table.groups.is_retired = True
+    return True
 
 
-def _retired_takes_tasks() -> list[Patch]:
-    check = cast("Callable[..., object]", original(group_rules, "_check_in_extra_group"))
-
-    def check_as_open(table: Inside, command: object) -> object:
-        real, table.groups = table.groups, structs.replace(table.groups, is_retired=False)
-        rejection = check(table, command)
-        table.groups = real
-        return rejection
-
-    return [(group_rules, "_check_in_extra_group", check_as_open)]
+@around(group_rules, "_check_in_extra_group")
+def _retired_takes_tasks(check: Inside, table: Inside, command: object) -> object:
+    real, table.groups = table.groups, structs.replace(table.groups, is_retired=False)
+    rejection = check(table, command)
+    table.groups = real
+    return rejection
 
 
-def _steps_go_home() -> list[Patch]:
-    names_extra_group: Inside = original(by_task, "names_extra_group")
-
-    def except_steps(call: object) -> object:
-        return not isinstance(call, Checkpoint) and names_extra_group(call)
-
-    return [(by_task, "names_extra_group", except_steps)]
+@around(by_task, "names_extra_group")
+def _steps_go_home(names_extra_group: Inside, call: object) -> object:
+    return not isinstance(call, Checkpoint) and names_extra_group(call)
 
 
 def _with_groups(name: str, rule: str) -> Mutation:
@@ -127,7 +106,7 @@ def _mutation(
 MUTATIONS: Final[dict[str, Mutation]] = {
     "group-of-id": _mutation(
         "the home group creates a task whose id names another group",
-        _returning(group_rules, "_check_in_home_group", None),
+        lambda: returning(group_rules, "_check_in_home_group", None),
         "group-answers",
         "id-twice",
     ),
@@ -139,7 +118,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     ),
     "group-keys": _mutation(
         "an extra group accepts a task with a unique key",
-        _returning(group_rules, "home_option", None),
+        lambda: returning(group_rules, "home_option", None),
         "group-hosts",
         "not-at-home",
     ),
@@ -157,13 +136,13 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     ),
     "group-avoidance": _mutation(
         "producers keep choosing a group that is down",
-        _returning(Directory, "failed", None),
+        lambda: returning(Directory, "failed", None),
         "home-outage",
         "group-stalls-others",
     ),
     "group-isolation": _mutation(
         "a crashed task waits for an outcome that a failed group cannot record",
-        _returning(Isolation, "shorten", None),
+        lambda: returning(Isolation, "shorten", None),
         "group-suspect",
         "group-stalls-others",
     ),
@@ -199,7 +178,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     ),
     "group-tokens": _mutation(
         "every group counts its fencing tokens from zero",
-        _returning(groups, "first_token", 0),
+        lambda: returning(groups, "first_token", 0),
         "group-hosts",
         "foreign-token",
     ),

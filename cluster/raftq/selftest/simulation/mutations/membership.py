@@ -18,7 +18,7 @@ from raftq.consensus.raft.member_list import MemberHistory, MemberList, encode_l
 from raftq.consensus.raft.quorum import Quorum, quorum_of
 from raftq.consensus.syncobj.engine import Engine
 from raftq.selftest.patching import Patch, original
-from raftq.selftest.simulation.mutations.mutation import Inside, Mutation
+from raftq.selftest.simulation.mutations.mutation import Inside, Mutation, replaces, returning
 
 
 def _one_at_a_time() -> list[Patch]:
@@ -28,11 +28,9 @@ def _one_at_a_time() -> list[Patch]:
     return [(Membership, "is_settled", property(settled))]
 
 
-def _own_term_first() -> list[Patch]:
-    def may_change(self: Inside) -> bool:
-        return bool(self._engine.is_leader and self._membership.is_settled)
-
-    return [(Leadership, "may_change_members", may_change)]
+@replaces(Leadership, "may_change_members")
+def _own_term_first(self: Inside) -> bool:
+    return bool(self._engine.is_leader and self._membership.is_settled)
 
 
 def _learners_count() -> list[Patch]:
@@ -83,59 +81,36 @@ def _farewell() -> list[Patch]:
     def ignore(self: Inside, peer: str, message: object) -> None:
         """Ignore the notice."""
 
-    def accept_all(self: Inside, hello: object) -> None:
-        return None
-
     def keep_guests(self: Inside, index: int, linked: object) -> None:
         """Close no link."""
 
     return [
         (Membership, "_on_not_member", ignore),
-        (Handshake, "check_hello", accept_all),
+        *returning(Handshake, "check_hello", None),
         (Membership, "_disconnect_guests", keep_guests),
     ]
 
 
 def _any_directory() -> list[Patch]:
-    def listed(_members: Inside, _node: str, _directory: str) -> bool:
-        return True
-
-    def never_another(_self: Inside, _peer: str, _members: Inside) -> bool:
-        return False
-
-    def no_others(self: Inside, members: Inside) -> tuple[str, ...]:
-        return ()
-
     return [
-        (membership_module, "is_listed", listed),
-        (handshake_module, "is_listed", listed),
-        (DataDirectories, "others", no_others),
-        (DataDirectories, "is_another", never_another),
+        *returning(membership_module, "is_listed", True),
+        *returning(handshake_module, "is_listed", True),
+        *returning(DataDirectories, "others", ()),
+        *returning(DataDirectories, "is_another", False),
     ]
 
 
-def _replaced_directories() -> list[Patch]:
-    def never(_self: Inside, _node: str, _directory: str) -> bool:
-        return False
-
-    return [(MemberList, "is_replaced", never)]
-
-
-def _any_dismissal() -> list[Patch]:
-    def believe(
-        _self: Inside, _peer: str, message: NotMember, _members: Inside, index: int, _term: int
-    ) -> bool:
-        return message.members_index > index
-
-    return [(RemovalNotices, "record", believe)]
+@replaces(RemovalNotices, "record")
+def _any_dismissal(
+    _self: Inside, _peer: str, message: NotMember, _members: Inside, index: int, _term: int
+) -> bool:
+    return message.members_index > index
 
 
-def _snapshot_members() -> list[Patch]:
-    def stored_at(self: Inside, index: int) -> bytes:
-        """Return the list that the node was started with."""
-        return encode_list(0, self._bootstrap)
-
-    return [(MemberHistory, "stored_at", stored_at)]
+@replaces(MemberHistory, "stored_at")
+def _snapshot_members(self: Inside, index: int) -> bytes:
+    """Return the list that the node was started with."""
+    return encode_list(0, self._bootstrap)
 
 
 MUTATIONS: Final[dict[str, Mutation]] = {
@@ -144,7 +119,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     ),
     "replaced-directories": Mutation(
         "a directory that was replaced on probation counts as a new one",
-        _replaced_directories,
+        lambda: returning(MemberList, "is_replaced", False),
         ("replaced-on-probation",),
     ),
     "dismissal": Mutation(

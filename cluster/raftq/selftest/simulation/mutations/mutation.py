@@ -2,12 +2,14 @@
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial, wraps
 from typing import Any, TypeAlias
 
-from raftq.selftest.patching import Patch
+from raftq.selftest.patching import Patch, original
 
 Inside: TypeAlias = Any
 """A production object whose private attributes a mutation accesses on purpose."""
+_Decorator: TypeAlias = Callable[[Callable[..., object]], Callable[[], list[Patch]]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +36,31 @@ class Mutation:
 
 
 def returning(owner: object, name: str, result: object) -> list[Patch]:
-    def constant(*_: object) -> object:
+    def constant(*_: object, **__: object) -> object:
         return result
 
     return [(owner, name, constant)]
+
+
+def replaces(owner: object, name: str) -> _Decorator:
+    """Turn a function into the `patches` of a mutation, which replace an attribute with it."""
+
+    def decorate(replacement: Callable[..., object]) -> Callable[[], list[Patch]]:
+        return lambda: [(owner, name, replacement)]
+
+    return decorate
+
+
+def around(owner: object, name: str) -> _Decorator:
+    """Replace a function with a wrapper that receives it as its first argument."""
+
+    def patches(wrapper: Callable[..., object]) -> list[Patch]:
+        function = original(owner, name)
+
+        @wraps(wrapper)
+        def wrapped(*arguments: object, **named: object) -> object:
+            return wrapper(function, *arguments, **named)
+
+        return [(owner, name, wrapped)]
+
+    return lambda wrapper: partial(patches, wrapper)

@@ -6,8 +6,8 @@ from raftq.consensus.state_machine.payload_store import EntryPayloads, PayloadSt
 from raftq.consensus.state_machine.snapshotter import Snapshotter
 from raftq.core.machine import Machine
 from raftq.protocol.replies import LeasedTask
-from raftq.selftest.patching import Patch, original
-from raftq.selftest.simulation.mutations.mutation import Inside, Mutation
+from raftq.selftest.patching import Patch
+from raftq.selftest.simulation.mutations.mutation import Inside, Mutation, around, replaces
 from raftq.storage import entry_reader as entry_module
 from raftq.storage.record import HEAD_BYTES, Record, read_head, read_record
 
@@ -59,23 +59,17 @@ def _checksums() -> list[Patch]:
     ]
 
 
-def _change_over() -> list[Patch]:
-    def change_to(self: Inside, snapshot: Inside, last_sequence: int) -> None:
-        """Keep using the previous snapshot."""
-        snapshot.close()
-
-    return [(PayloadStore, "change_to", change_to)]
+@replaces(PayloadStore, "change_to")
+def _change_over(self: Inside, snapshot: Inside, last_sequence: int) -> None:
+    """Keep using the previous snapshot."""
+    snapshot.close()
 
 
-def _too_early() -> list[Patch]:
-    take_over = original(Snapshotter, "_take_over")
-
-    def early(self: Inside, meta: Inside) -> object:
-        """Assume that the snapshot contains every task that exists now."""
-        self._last_sequence = self._state.machine.last_sequence
-        return cast("Inside", take_over)(self, meta)
-
-    return [(Snapshotter, "_take_over", early)]
+@around(Snapshotter, "_take_over")
+def _too_early(take_over: Inside, self: Inside, meta: Inside) -> object:
+    """Assume that the snapshot contains every task that exists now."""
+    self._last_sequence = self._state.machine.last_sequence
+    return take_over(self, meta)
 
 
 MUTATIONS: Final[dict[str, Mutation]] = {

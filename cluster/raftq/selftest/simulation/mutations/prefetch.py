@@ -3,14 +3,11 @@
 from typing import Final
 
 from raftq.core.commands import lease
-from raftq.selftest.simulation.mutations.mutation import Mutation
+from raftq.selftest.simulation.mutations.mutation import Mutation, returning
 
 
 def _always(summary: str, name: str, *, result: bool) -> Mutation:
-    def constant(*_: object) -> bool:
-        return result
-
-    return Mutation(summary, lambda: [(lease, name, constant)], ("prefetch",))
+    return Mutation(summary, lambda: returning(lease, name, result), ("prefetch",))
 
 
 MUTATIONS: Final[dict[str, Mutation]] = {

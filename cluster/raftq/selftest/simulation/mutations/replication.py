@@ -24,7 +24,13 @@ from raftq.consensus.replica.message_router import MessageRouter
 from raftq.consensus.syncobj import engine as engine_module
 from raftq.consensus.syncobj.messages import to_pysyncobj
 from raftq.selftest.patching import Patch, original
-from raftq.selftest.simulation.mutations.mutation import Inside, Mutation
+from raftq.selftest.simulation.mutations.mutation import (
+    Inside,
+    Mutation,
+    around,
+    replaces,
+    returning,
+)
 from raftq.storage.record import Record
 from raftq.storage.record_chain import IncomingChain
 
@@ -47,14 +53,12 @@ def _append_filter() -> list[Patch]:
     ]
 
 
-def _pipeline() -> list[Patch]:
-    def count_ack(self: Inside, peer: str, ack: AppendEntriesResponse) -> None:
-        self._raft.deliver(peer, ack)
-        if ack.success:
-            progress = self._progress[peer]
-            progress.match_index = max(progress.match_index, ack.next_index - 1)
-
-    return [(Guard, "_count_ack", count_ack)]
+@replaces(Guard, "_count_ack")
+def _pipeline(self: Inside, peer: str, ack: AppendEntriesResponse) -> None:
+    self._raft.deliver(peer, ack)
+    if ack.success:
+        progress = self._progress[peer]
+        progress.match_index = max(progress.match_index, ack.next_index - 1)
 
 
 def _append_hint() -> list[Patch]:
@@ -71,16 +75,12 @@ def _append_hint() -> list[Patch]:
     ]
 
 
-def _commit_clamp() -> list[Patch]:
-    append = cast("Callable[[Inside, str, AppendEntries], None]", original(Guard, "_append"))
-
-    def unclamped(self: Inside, peer: str, message: AppendEntries) -> None:
-        append(self, peer, message)
-        decision = append_rule_module.decide(message, self._log, self._raft.commit_index)
-        if isinstance(decision, Acknowledge):
-            self._raft.follow_leader(peer, message.term, message.commit_index)
-
-    return [(Guard, "_append", unclamped)]
+@around(Guard, "_append")
+def _commit_clamp(append: Inside, self: Inside, peer: str, message: AppendEntries) -> None:
+    append(self, peer, message)
+    decision = append_rule_module.decide(message, self._log, self._raft.commit_index)
+    if isinstance(decision, Acknowledge):
+        self._raft.follow_leader(peer, message.term, message.commit_index)
 
 
 def _ack_term() -> list[Patch]:
@@ -109,19 +109,15 @@ def _ack_term() -> list[Patch]:
     return [(Guard, "_ack", ack), (DurableAcks, "on_durable", any_term)]
 
 
-def _follower_gate() -> list[Patch]:
-    def outgoing(self: Inside, peer: str, message: AppendEntriesResponse) -> None:
-        self._send(peer, message)
-
-    return [(DurableAcks, "outgoing", outgoing)]
+@replaces(DurableAcks, "outgoing")
+def _follower_gate(self: Inside, peer: str, message: AppendEntriesResponse) -> None:
+    self._send(peer, message)
 
 
-def _leader_gate() -> list[Patch]:
-    def incoming(self: Inside, peer: str, message: AppendEntriesResponse) -> bool:
-        self._count(peer, message)
-        return True
-
-    return [(DurableAcks, "incoming", incoming)]
+@replaces(DurableAcks, "incoming")
+def _leader_gate(self: Inside, peer: str, message: AppendEntriesResponse) -> bool:
+    self._count(peer, message)
+    return True
 
 
 def _snapshot_commit() -> list[Patch]:
@@ -136,13 +132,11 @@ def _snapshot_commit() -> list[Patch]:
     return [(engine_module, "to_pysyncobj", moving)]
 
 
-def _snapshot_not_needed() -> list[Patch]:
-    def skip(self: Inside, peer: str, part: SnapshotPart, _last_index: int) -> None:
-        self._snapshots.start(peer, part)
-        if self._snapshots.accept(peer, part):
-            self._raft.deliver(peer, part)
-
-    return [(Guard, "_skip_snapshot", skip)]
+@replaces(Guard, "_skip_snapshot")
+def _snapshot_not_needed(self: Inside, peer: str, part: SnapshotPart, _last_index: int) -> None:
+    self._snapshots.start(peer, part)
+    if self._snapshots.accept(peer, part):
+        self._raft.deliver(peer, part)
 
 
 def _snapshot_stream() -> list[Patch]:
@@ -156,9 +150,6 @@ def _snapshot_stream() -> list[Patch]:
         data, is_first, is_last = chunk
         return SnapshotPart(term, (self._boot_id, 0), int(not is_first), data, is_last, *snapshot)
 
-    def accept(self: Inside, peer: str, part: SnapshotPart) -> bool:
-        return True
-
     def add(self: Inside, part: bytes) -> list[Record]:
         return []
 
@@ -167,17 +158,15 @@ def _snapshot_stream() -> list[Patch]:
 
     return [
         (SnapshotSender, "part", part),
-        (SnapshotReceiver, "accept", accept),
+        *returning(SnapshotReceiver, "accept", True),
         (IncomingChain, "add", add),
         (IncomingChain, "finish", finish),
     ]
 
 
-def _snapshot_pause() -> list[Patch]:
-    def pause(self: Inside, peer: str) -> None:
-        """Let PySyncObj ask again at once."""
-
-    return [(MessageRouter, "pause", pause)]
+@replaces(MessageRouter, "pause")
+def _snapshot_pause(self: Inside, peer: str) -> None:
+    """Let PySyncObj ask again at once."""
 
 
 def _snapshot_once() -> list[Patch]:
@@ -193,11 +182,9 @@ def _snapshot_once() -> list[Patch]:
     return [(Guard, "_send_ack", keep_hint), (router_module, "_INSTALL_SECONDS_MAX", 0.0)]
 
 
-def _batch_size() -> list[Patch]:
-    def small(**settings: object) -> SyncObjConf:
-        return SyncObjConf(**{**settings, "appendEntriesBatchSizeBytes": 400})
-
-    return [(engine_module, "SyncObjConf", small)]
+@replaces(engine_module, "SyncObjConf")
+def _batch_size(**settings: object) -> SyncObjConf:
+    return SyncObjConf(**{**settings, "appendEntriesBatchSizeBytes": 400})
 
 
 def _connection_epoch() -> list[Patch]:
@@ -205,9 +192,6 @@ def _connection_epoch() -> list[Patch]:
         if link.peer in self._links:
             self.receiver.on_link_down(link.peer)
         self._links[link.peer] = link
-
-    def is_current(self: Inside, link: Inside) -> bool:
-        return True
 
     drop = cast("Callable[[Inside, Inside], None]", original(TcpLinks, "_drop"))
 
@@ -219,7 +203,7 @@ def _connection_epoch() -> list[Patch]:
 
     return [
         (TcpLinks, "_supersede", supersede),
-        (TcpLinks, "is_current", is_current),
+        *returning(TcpLinks, "is_current", True),
         (TcpLinks, "_drop", dropped),
         *_ack_term(),
     ]

@@ -7,7 +7,7 @@ from raftq.core.state.schedules import ScheduleEntry, ScheduleRow, Schedules
 from raftq.protocol.commands import FireSchedule
 from raftq.protocol.options import Schedule
 from raftq.selftest.patching import Patch, original, patched
-from raftq.selftest.simulation.mutations.mutation import Inside, Mutation
+from raftq.selftest.simulation.mutations.mutation import Inside, Mutation, around, replaces
 from raftq.server.schedules import firing as firing_module
 from raftq.server.schedules.ticks import TickDecision
 
@@ -26,24 +26,18 @@ def _tick_match() -> list[Patch]:
     return [(Schedules, "fire_check", fire_check), (firing_module.Firing, "fire", propose_again)]
 
 
-def _schedule_dump() -> list[Patch]:
-    def rows(self: Inside) -> list[ScheduleRow]:
-        return []
-
-    return [(Schedules, "rows", rows)]
+@replaces(Schedules, "rows")
+def _schedule_dump(self: Inside) -> list[ScheduleRow]:
+    return []
 
 
-def _fresh_missed() -> list[Patch]:
-    decide_ticks: Inside = original(firing_module, "decide_ticks")
-
-    def newest_only(*given: Inside) -> list[TickDecision]:
-        """Fire only the newest of several missed ticks."""
-        judged: list[TickDecision] = decide_ticks(*given)
-        last = judged[-1]
-        first = judged[0].tick_at_ms
-        return [TickDecision(first, last.next_at_ms, last.runs, len(judged) - 1)]
-
-    return [(firing_module, "decide_ticks", newest_only)]
+@around(firing_module, "decide_ticks")
+def _fresh_missed(decide_ticks: Inside, *given: Inside) -> list[TickDecision]:
+    """Fire only the newest of several missed ticks."""
+    judged: list[TickDecision] = decide_ticks(*given)
+    last = judged[-1]
+    first = judged[0].tick_at_ms
+    return [TickDecision(first, last.next_at_ms, last.runs, len(judged) - 1)]
 
 
 def _replay_index() -> list[Patch]:

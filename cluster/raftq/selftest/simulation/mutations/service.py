@@ -1,6 +1,6 @@
 """Mutations of the state machine, the nodes' request handling and the client's retries."""
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from itertools import count
 from typing import Final, cast
 
@@ -20,10 +20,21 @@ from raftq.protocol.calls import Call, LeaseCall
 from raftq.protocol.commands import Command, Enqueue, Requeue
 from raftq.protocol.errors import NoLeader
 from raftq.protocol.options import NewTask
-from raftq.protocol.replies import CommandReply, Leased, Reply
+from raftq.protocol.replies import CommandReply, Leased
 from raftq.selftest.patching import Patch, original
-from raftq.selftest.simulation.mutations.mutation import Inside, Mutation
+from raftq.selftest.simulation.mutations.mutation import (
+    Inside,
+    Mutation,
+    around,
+    replaces,
+    returning,
+)
 from raftq.server.service import Service
+
+
+@replaces(calling_module, "_at_deadline")
+def _last_error(last: NoLeader, may_have_happened: bool) -> NoLeader:
+    return last
 
 
 def _lost_leadership() -> list[Patch]:
@@ -37,12 +48,9 @@ def _lost_leadership() -> list[Patch]:
                 if not item.future.done():
                     item.future.set_exception(NoLeader("this node lost leadership"))
 
-    def at_deadline(last: NoLeader, may_have_happened: bool) -> NoLeader:
-        return last
-
     return [
         (Proposer, "lose_leadership", certain),
-        (calling_module, "_at_deadline", at_deadline),
+        *_last_error(),
     ]
 
 
@@ -53,93 +61,66 @@ def _commit_timeout() -> list[Patch]:
                 if item.deadline <= now and not item.future.done():
                     item.future.set_exception(NoLeader("not committed before the deadline"))
 
-    def at_deadline(last: NoLeader, may_have_happened: bool) -> NoLeader:
-        return last
-
-    return [(Proposer, "expire", expire), (calling_module, "_at_deadline", at_deadline)]
+    return [(Proposer, "expire", expire), *_last_error()]
 
 
-def _lost_link() -> list[Patch]:
-    def on_link_down(self: Inside, peer: str) -> None:
-        for leader, future in self._pending.values():
-            if leader == peer and not future.done():
-                future.set_exception(NoLeader(f"the connection to {peer} broke"))
-
-    return [(Forwarder, "on_link_down", on_link_down)]
+@replaces(Forwarder, "on_link_down")
+def _lost_link(self: Inside, peer: str) -> None:
+    for leader, future in self._pending.values():
+        if leader == peer and not future.done():
+            future.set_exception(NoLeader(f"the connection to {peer} broke"))
 
 
-def _client_outcome() -> list[Patch]:
-    def at_deadline(last: Exception, may_have_happened: bool) -> Exception:
-        return NoLeader(f"no answer before the deadline ({last})")
-
-    return [(calling_module, "_at_deadline", at_deadline)]
+@replaces(calling_module, "_at_deadline")
+def _client_outcome(last: Exception, may_have_happened: bool) -> Exception:
+    return NoLeader(f"no answer before the deadline ({last})")
 
 
-def _late_callers() -> list[Patch]:
-    def resolve(self: Inside, number: int, result: object, is_committed: bool) -> None:
-        batch: list[Inside] = self._in_flight.pop(number, None) or []
-        replies = result.replies if isinstance(result, Applied) else []
-        for item, reply in zip(batch, replies, strict=False):
-            item.future.set_result(self._state.machine.answer(reply))
-        if self._waiting:
-            self._wake()
-
-    return [(Proposer, "_resolve", resolve)]
+@replaces(Proposer, "_resolve")
+def _late_callers(self: Inside, number: int, result: object, is_committed: bool) -> None:
+    batch: list[Inside] = self._in_flight.pop(number, None) or []
+    replies = result.replies if isinstance(result, Applied) else []
+    for item, reply in zip(batch, replies, strict=False):
+        item.future.set_result(self._state.machine.answer(reply))
+    if self._waiting:
+        self._wake()
 
 
-def _client_ids() -> list[Patch]:
-    attempt = cast("Callable[..., object]", original(ClusterTransport, "_attempt"))
-
-    def with_new_ids(self: Inside, address: object, call: Call, *rest: object) -> object:
-        if isinstance(call, Enqueue):
-            tasks = [
-                NewTask(
-                    self._random.randbytes(16),
-                    task.payload,
-                    task.priority,
-                    task.delay_ms,
-                    task.attempts_max,
-                )
-                for task in call.tasks
-            ]
-            call = Enqueue(call.queue, tasks)
-        return attempt(self, address, call, *rest)
-
-    return [(ClusterTransport, "_attempt", with_new_ids)]
+@around(ClusterTransport, "_attempt")
+def _client_ids(
+    attempt: Inside, self: Inside, address: object, call: Call, *rest: object
+) -> object:
+    if isinstance(call, Enqueue):
+        tasks = [
+            NewTask(
+                self._random.randbytes(16),
+                task.payload,
+                task.priority,
+                task.delay_ms,
+                task.attempts_max,
+            )
+            for task in call.tasks
+        ]
+        call = Enqueue(call.queue, tasks)
+    return attempt(self, address, call, *rest)
 
 
-def _enqueue_once() -> list[Patch]:
-    enqueue_plain = cast("Callable[..., bool]", original(enqueue_module, "_enqueue_plain"))
-
-    def forgetful(table: Inside, queue: str, new_tasks: Sequence[NewTask]) -> bool:
-        tasks = table.tasks
-        for new in new_tasks:
-            sequence = tasks.find(new.id)
-            if sequence and tasks.get(sequence).lease is None:
-                tasks.ids.remove([(new.id, sequence)])
-        return enqueue_plain(table, queue, new_tasks)
-
-    return [(enqueue_module, "_enqueue_plain", forgetful)]
+@around(enqueue_module, "_enqueue_plain")
+def _enqueue_once(
+    enqueue_plain: Inside, table: Inside, queue: str, new_tasks: Sequence[NewTask]
+) -> object:
+    tasks = table.tasks
+    for new in new_tasks:
+        sequence = tasks.find(new.id)
+        if sequence and tasks.get(sequence).lease is None:
+            tasks.ids.remove([(new.id, sequence)])
+    return enqueue_plain(table, queue, new_tasks)
 
 
 def _retry_memory() -> list[Patch]:
     """Evict tasks without a tombstone, as entries of version 2 do."""
     version = cast("int", original(completion_module, "ENTRY_VERSION_WITH_IDEMPOTENCY"))
     return [(completion_module, "ENTRY_VERSION_WITH_IDEMPOTENCY", version + 1_000)]
-
-
-def _lease_once() -> list[Patch]:
-    def recall(self: Inside, worker: str, request_id: str) -> tuple[int, ...]:
-        return ()
-
-    return [(LeaseRequests, "recall", recall)]
-
-
-def _first_answers() -> list[Patch]:
-    def recall(self: Inside, key: bytes) -> bytes | None:
-        return None
-
-    return [(StoredResponses, "recall", recall)]
 
 
 def _fencing() -> list[Patch]:
@@ -174,27 +155,19 @@ def _apply_shell() -> list[Patch]:
     return [(execute_module, "_execute_shielded", bare)]
 
 
-def _empty_answers() -> list[Patch]:
-    lead = cast("Callable[..., Awaitable[Reply]]", original(Service, "_lead"))
-
-    async def sure(self: Inside, call: Call, deadline: float) -> Reply:
-        if isinstance(call, LeaseCall):
-            return cast("Leased", await self._lease(call, deadline))
-        return await lead(self, call, deadline)
-
-    return [(Service, "_lead", sure)]
+@around(Service, "_lead")
+async def _empty_answers(lead: Inside, self: Inside, call: Call, deadline: float) -> object:
+    if isinstance(call, LeaseCall):
+        return cast("Leased", await self._lease(call, deadline))
+    return await lead(self, call, deadline)
 
 
-def _whole_dump() -> list[Patch]:
-    install = cast(
-        "Callable[[Inside, Inside, Inside, int], None]", original(ReplicatedState, "install")
-    )
-
-    def forgetful(self: Inside, machine: Inside, payloads: Inside, index: int) -> None:
-        machine._table.lease_requests = LeaseRequests()
-        install(self, machine, payloads, index)
-
-    return [(ReplicatedState, "install", forgetful)]
+@around(ReplicatedState, "install")
+def _whole_dump(
+    install: Inside, self: Inside, machine: Inside, payloads: Inside, index: int
+) -> None:
+    machine._table.lease_requests = LeaseRequests()
+    install(self, machine, payloads, index)
 
 
 def _determinism() -> list[Patch]:
@@ -246,11 +219,13 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ("large-results", "mixed"),
     ),
     "lease-once": Mutation(
-        "a retried lease call grants other leases", _lease_once, ("crashes", "mixed")
+        "a retried lease call grants other leases",
+        lambda: returning(LeaseRequests, "recall", ()),
+        ("crashes", "mixed"),
     ),
     "first-answers": Mutation(
         "a retried call is executed again, or rejected because it was executed",
-        _first_answers,
+        lambda: returning(StoredResponses, "recall", None),
         ("flapping",),
     ),
     "fencing": Mutation("the token of a lost lease is accepted", _fencing, ("freezes",)),

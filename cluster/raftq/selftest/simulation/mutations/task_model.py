@@ -1,6 +1,6 @@
 """Mutations of task options and of event delivery."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Final, cast
 
 from msgspec.structs import replace
@@ -13,24 +13,13 @@ from raftq.core.state.table import Table
 from raftq.core.tasks.task import Blocked
 from raftq.protocol.events import Subscribe
 from raftq.selftest.patching import Patch, original
-from raftq.selftest.simulation.mutations.mutation import Inside, Mutation
+from raftq.selftest.simulation.mutations.mutation import Inside, Mutation, around, returning
 
 
-def without_order_keys() -> list[Patch]:
-    enter = cast("Callable[[OrderKeys, str, int], bool]", original(OrderKeys, "enter"))
-
-    def always(self: OrderKeys, key: str, sequence: int) -> bool:
-        enter(self, key, sequence)
-        return True
-
-    return [(OrderKeys, "enter", always)]
-
-
-def _limit_key() -> list[Patch]:
-    def admits(self: LimitKeys, key: str, now_ms: int, *, needs_token: bool = True) -> bool:
-        return True
-
-    return [(LimitKeys, "admits", admits)]
+@around(OrderKeys, "enter")
+def without_order_keys(enter: Inside, self: OrderKeys, key: str, sequence: int) -> bool:
+    enter(self, key, sequence)
+    return True
 
 
 def _without_gate(ignored: Blocked) -> list[Patch]:
@@ -45,30 +34,20 @@ def _without_gate(ignored: Blocked) -> list[Patch]:
     return [(readiness_module, "_blocked_by", blocked_by_another)]
 
 
-def _event_resume() -> list[Patch]:
-    link = cast("Callable[..., Awaitable[object]]", original(SubscriptionManager, "link"))
-
-    async def link_from_now(
-        self: SubscriptionManager, address: Inside, timeout: float, asked: Subscribe
-    ) -> object:
-        return await link(
-            self, address, timeout, replace(asked, after_index=None, after_number=None)
-        )
-
-    return [(SubscriptionManager, "link", link_from_now)]
-
-
-def _never_yield() -> list[Patch]:
-    def never(self: Table) -> None: ...
-
-    return [(Table, "may_pause", never)]
+@around(SubscriptionManager, "link")
+async def _event_resume(
+    link: Inside, self: SubscriptionManager, address: Inside, timeout: float, asked: Subscribe
+) -> object:
+    return await link(self, address, timeout, replace(asked, after_index=None, after_number=None))
 
 
 MUTATIONS: Final[dict[str, Mutation]] = {
     "order-key": Mutation(
         "tasks of an order key run together", without_order_keys, ("task-model",)
     ),
-    "limit-key": Mutation("limit keys admit every task", _limit_key, ("task-model",)),
+    "limit-key": Mutation(
+        "limit keys admit every task", lambda: returning(LimitKeys, "admits", True), ("task-model",)
+    ),
     "parents-gate": Mutation(
         "a join waits for none of its parents",
         lambda: _without_gate(Blocked.PARENTS),
@@ -81,7 +60,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     ),
     "short-turns": Mutation(
         "an entry is applied in one event-loop iteration, however long it takes",
-        _never_yield,
+        lambda: returning(Table, "may_pause", None),
         ("heavy",),
     ),
     "event-resume": Mutation(

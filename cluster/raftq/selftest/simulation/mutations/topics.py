@@ -5,16 +5,13 @@ from typing import Final
 from raftq.consensus.state_machine import payload_store
 from raftq.core.state.bindings import Bindings
 from raftq.core.state.values import Values
-from raftq.selftest.simulation.mutations.mutation import Mutation
+from raftq.selftest.simulation.mutations.mutation import Mutation, returning
 from raftq.server.presence.queue_expiry import QueueExpiry
 from raftq.server.presence.queue_users import QueueUsers
 
 
 def _without(summary: str, owner: object, name: str) -> Mutation:
-    def nothing(*_: object) -> bytes:
-        return b""
-
-    return Mutation(summary, lambda: [(owner, name, nothing)], ("topics",))
+    return Mutation(summary, lambda: returning(owner, name, b""), ("topics",))
 
 
 def _no_queues(*_: object) -> set[str]:
