@@ -253,8 +253,7 @@ class SimCluster:
             disk.uncut()
             if node.process is not None:
                 node.process.resume()
-            if not node.is_up:
-                node.start()
+            node.start_if_down()
         for client in self.clients:
             if client.process is not None:
                 client.process.resume()

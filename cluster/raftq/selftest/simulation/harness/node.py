@@ -170,6 +170,10 @@ class SimNode:
         self.world.note(f"{self.name} starts")
         process.call_soon(self._launch, process)
 
+    def start_if_down(self) -> None:
+        if not self.is_up:
+            self.start()
+
     def _launch(self, process: SimProcess) -> None:
         task = process.create_task(self._main(process), name=process.name)
         task.add_done_callback(lambda done: self._on_exit(process, done))

@@ -7,6 +7,7 @@ from raftq.selftest.simulation.harness.cluster import SimCluster
 from raftq.selftest.simulation.harness.node import SimNode
 from raftq.selftest.simulation.scenarios.cluster_faults import (
     caught_up,
+    leaders,
     others,
     separate,
     the_leader,
@@ -55,10 +56,7 @@ async def rebuild(cluster: SimCluster) -> None:
 async def divergence(cluster: SimCluster) -> None:
     """A partitioned leader builds a long divergent log, which another leader must overwrite."""
     await asyncio.sleep(0.8)
-    for _ in range(3):
-        leader = await the_leader(cluster)
-        if leader is None:
-            return
+    async for leader in leaders(cluster, rounds=3):
         cluster.world.note(f"{leader.name} is partitioned")
         rest = others(cluster, leader)
         separate(cluster, [leader], rest)
@@ -81,10 +79,7 @@ async def divergence(cluster: SimCluster) -> None:
 async def received_power(cluster: SimCluster) -> None:
     """A follower loses power right after it installs a snapshot, which must be durable."""
     await asyncio.sleep(0.8)
-    for _ in range(3):
-        leader = await the_leader(cluster)
-        if leader is None:
-            return
+    async for leader in leaders(cluster, rounds=3):
         node = others(cluster, leader)[0]
         node.kill()
         await asyncio.sleep(cluster.random.uniform(0.8, 1.4))

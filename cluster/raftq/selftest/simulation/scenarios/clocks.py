@@ -11,6 +11,7 @@ from raftq.selftest.simulation.harness.node import SimNode
 from raftq.selftest.simulation.scenarios.cluster_faults import (
     bring_back,
     freeze,
+    leaders,
     others,
     pause,
     the_leader,
@@ -116,10 +117,7 @@ async def slow_links(cluster: SimCluster) -> None:
     The late readings must not hold wall time back, or delays would end early afterwards.
     """
     await asyncio.sleep(1.0)
-    for _ in range(4):
-        leader = await the_leader(cluster)
-        if leader is None:
-            return
+    async for leader in leaders(cluster, rounds=4):
         for first, second in permutations(others(cluster, leader), 2):
             cluster.network.slow[first.name, second.name] = cluster.random.uniform(0.06, 0.12)
         leader.kill()
@@ -163,10 +161,7 @@ async def isolated_clock(cluster: SimCluster) -> None:
     wrong = cluster.random.choice(cluster.nodes)
     wrong.clock.wall_error_ms = _FAR_MS
     cluster.world.note(f"{wrong.name} wall clock is off by {wrong.clock.wall_error_ms:.0f} ms")
-    for _ in range(8):
-        leader = await the_leader(cluster)
-        if leader is None:
-            return
+    async for leader in leaders(cluster, rounds=8):
         leader.kill()
         new = await _newly_elected(others(cluster, leader))
         if new is not None:

@@ -1,6 +1,7 @@
 """The faults and waiting helpers from which scenarios are built."""
 
 import asyncio
+from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
 
@@ -54,8 +55,7 @@ async def crash(cluster: SimCluster, node: SimNode, *, power: bool) -> None:
 async def bring_back(cluster: SimCluster, node: SimNode, mean: float) -> None:
     """Start a node after a random delay, unless it is already running."""
     await pause(cluster, mean)
-    if not node.is_up:
-        node.start()
+    node.start_if_down()
 
 
 def is_trusted_voter(node: SimNode) -> bool:
@@ -141,8 +141,7 @@ async def starve(cluster: SimCluster, node: SimNode) -> None:
     free_bytes = limits.JOURNAL_RESERVE_BYTES + cluster.random.randint(0, 20_000)
     cluster.world.note(f"{node.name} has {free_bytes} bytes free")
     files.capacity_bytes = files.used_bytes() + free_bytes
-    if not node.is_up:
-        node.start()
+    node.start_if_down()
     await pause(cluster, 0.8)
     node.disk.files.capacity_bytes = None
     await bring_back(cluster, node, 0.1)
@@ -226,6 +225,15 @@ async def the_leader(cluster: SimCluster, seconds: float = 5.0) -> SimNode | Non
             return max(leading, key=term_of)
         await asyncio.sleep(0.01)
     return None
+
+
+async def leaders(cluster: SimCluster, *, rounds: int) -> AsyncIterator[SimNode]:
+    """Yield the leader at the start of each round, and stop early if none is elected."""
+    for _ in range(rounds):
+        leader = await the_leader(cluster)
+        if leader is None:
+            return
+        yield leader
 
 
 def term_of(node: SimNode) -> int:

@@ -13,6 +13,7 @@ from raftq.selftest.simulation.scenarios.cluster_faults import (
     caught_up,
     is_trusted_voter,
     kept,
+    leaders,
     may_lose_disk,
     others,
     remove_some,
@@ -120,8 +121,7 @@ async def lost_pages(cluster: SimCluster) -> None:
         node.disk.syncs_to_fail = 1
         await asyncio.sleep(cluster.random.uniform(0.05, 0.3))
         node.disk.syncs_to_fail = 0
-        if not node.is_up:
-            node.start()
+        node.start_if_down()
         await asyncio.sleep(cluster.random.uniform(0.3, 0.8))
         node.lose_power(Keep.NOTHING)
         await asyncio.sleep(0.1)
@@ -135,10 +135,7 @@ async def missing_files(cluster: SimCluster) -> None:
     Some committed entries are then only on the leader's disk, so no other node may be elected.
     """
     await asyncio.sleep(1.5)
-    for _ in range(2):
-        leader = await the_leader(cluster)
-        if leader is None:
-            return
+    async for leader in leaders(cluster, rounds=2):
         node, *lagging = others(cluster, leader)
         if not may_lose_disk(cluster, node):
             return  # The previous victim has not caught up yet.
@@ -153,8 +150,7 @@ async def missing_files(cluster: SimCluster) -> None:
         await start_or_rebuild(cluster, node)
         await asyncio.sleep(cluster.random.uniform(1.0, 2.0))
         for each in down:
-            if not each.is_up:
-                each.start()
+            each.start_if_down()
         await caught_up(cluster, node)
         await asyncio.sleep(1.0)  # Let its probation end.
 
@@ -189,8 +185,7 @@ async def no_space(cluster: SimCluster) -> None:
     node.disk.files.capacity_bytes = None
     await asyncio.sleep(0.5)
     for each in cluster.nodes:
-        if not each.is_up:
-            each.start()
+        each.start_if_down()
     await caught_up(cluster, node)
 
 
@@ -208,10 +203,7 @@ async def _elected(cluster: SimCluster, seconds: float) -> bool:
 async def received_error(cluster: SimCluster) -> None:
     """The sync of a received snapshot fails, and the node must stop."""
     await asyncio.sleep(0.8)
-    for _ in range(3):
-        leader = await the_leader(cluster)
-        if leader is None:
-            return
+    async for leader in leaders(cluster, rounds=3):
         node = others(cluster, leader)[0]
         node.kill()
         await asyncio.sleep(cluster.random.uniform(1.0, 1.5))
@@ -221,8 +213,7 @@ async def received_error(cluster: SimCluster) -> None:
         await asyncio.sleep(1.5)
         node.disk.fails = lambda _: True
         node.disk.syncs_to_fail = 0
-        if not node.is_up:
-            node.start()
+        node.start_if_down()
         await caught_up(cluster, node)
 
 
@@ -247,10 +238,7 @@ async def rot_in_the_majority(cluster: SimCluster) -> None:
     The follower must not mistake the corruption for a torn write and be elected without them.
     """
     await asyncio.sleep(1.0)
-    for _ in range(2):
-        leader = await the_leader(cluster)
-        if leader is None:
-            return
+    async for leader in leaders(cluster, rounds=2):
         await settled(cluster)
         rotten, *absent = others(cluster, leader)
         separate(cluster, absent, [leader, rotten])
@@ -278,10 +266,7 @@ async def rot_in_the_majority(cluster: SimCluster) -> None:
 async def bit_rot(cluster: SimCluster) -> None:
     """A synced bit flips while a node is down. If it matters, the node must reject its data."""
     await asyncio.sleep(1.2)
-    for _ in range(3):
-        leader = await the_leader(cluster)
-        if leader is None:
-            return
+    async for leader in leaders(cluster, rounds=3):
         node = others(cluster, leader)[0]
         await settled(cluster)
         node.lose_power(Keep.EVERYTHING)

@@ -101,8 +101,7 @@ async def resolved(cluster: SimCluster) -> None:
         await asyncio.sleep(random.choice((0.0, random.uniform(0.0, 0.3))))
         node.lose_power(random)
     for node in cluster.nodes:
-        if not node.is_up:
-            node.start()
+        node.start_if_down()
     await _until(lambda: all(map(_is_rebuilt, cluster.nodes)), _REBUILD_SECONDS)
     for node in cluster.nodes:
         cluster.expect(_is_rebuilt(node), "unresolved", f"{node.name} lacks the chosen state")

@@ -29,8 +29,7 @@ async def concurrent_settings(installation: SimInstallation) -> None:
             installation.world.after(random.uniform(0.0, 0.2), node.kill)
         changes = [_change(installation, random.choice(installation.groups[1:])) for _ in range(3)]
         await asyncio.gather(pause_and_resume(installation), *changes)
-        if not node.is_up:
-            node.start()
+        node.start_if_down()
         await asyncio.gather(*(_change(installation, each) for each in installation.groups))
         expect_equal_settings(installation)
 

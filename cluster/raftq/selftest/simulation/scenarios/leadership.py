@@ -7,6 +7,7 @@ from raftq.selftest.memory_files import Keep
 from raftq.selftest.simulation.harness.cluster import SimCluster
 from raftq.selftest.simulation.harness.node import SimNode
 from raftq.selftest.simulation.scenarios.cluster_faults import (
+    leaders,
     others,
     separate,
     term_of,
@@ -20,10 +21,7 @@ _LOYAL: Final = ("reader1", "reader2", "reader3", "worker1", "worker2")
 async def rejoin(cluster: SimCluster) -> None:
     """A follower rejoins after a full or one-way partition, and must not depose the leader."""
     await asyncio.sleep(1.0)
-    for _ in range(3):
-        leader = await the_leader(cluster)
-        if leader is None:
-            return
+    async for leader in leaders(cluster, rounds=3):
         term, follower = term_of(leader), others(cluster, leader)[0]
         way = cluster.random.choice(("out of reach", "deaf", "deaf to the leader"))
         cluster.world.note(f"{follower.name} is {way}")
@@ -46,10 +44,7 @@ async def deposed(cluster: SimCluster) -> None:
     It must step down, and must not serve stale reads before that.
     """
     await asyncio.sleep(1.0)
-    for _ in range(3):
-        leader = await the_leader(cluster)
-        if leader is None:
-            return
+    async for leader in leaders(cluster, rounds=3):
         term = term_of(leader)
         cluster.world.note(f"{leader.name} is cut off")
         separate(cluster, [leader], others(cluster, leader))
@@ -159,10 +154,7 @@ async def left_behind(cluster: SimCluster) -> None:
     The leader continues in the older term, and must adopt the newer one when the candidate returns.
     """
     await asyncio.sleep(1.0)
-    for _ in range(3):
-        leader = await the_leader(cluster)
-        if leader is None:
-            return
+    async for leader in leaders(cluster, rounds=3):
         term, rest = term_of(leader), others(cluster, leader)
         separate(cluster, [leader], rest)
         deadline = cluster.world.now + 0.8
@@ -182,10 +174,7 @@ async def left_behind(cluster: SimCluster) -> None:
 async def usurpers(cluster: SimCluster) -> None:
     """A voter loses power right after voting, and then meets another candidate of that term."""
     await asyncio.sleep(1.0)
-    for _ in range(3):
-        leader = await the_leader(cluster)
-        if leader is None:
-            return
+    async for leader in leaders(cluster, rounds=3):
         rival, *rest = others(cluster, leader)
         # The rival is isolated while the others elect a leader in the next term.
         separate(cluster, [rival], [leader, *rest])
@@ -219,10 +208,7 @@ async def single_gateway(cluster: SimCluster) -> None:
     were committed, so their outcome must be reported as unknown.
     """
     await asyncio.sleep(0.8)
-    for _ in range(3):
-        leader = await the_leader(cluster)
-        if leader is None:
-            return
+    async for leader in leaders(cluster, rounds=3):
         gateway = others(cluster, leader)[0]
         cluster.world.note(f"{gateway.name} is the only node that clients reach")
         for client in cluster.clients:

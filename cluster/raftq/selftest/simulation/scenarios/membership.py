@@ -15,6 +15,7 @@ from raftq.selftest.simulation.scenarios.cluster_faults import (
     crash,
     freeze,
     is_trusted_voter,
+    leaders,
     minority,
     others,
     partition,
@@ -94,10 +95,7 @@ async def wiped_follower(cluster: SimCluster) -> None:
     Some committed entries are then only on the leader's disk, so no other node may be elected.
     """
     await asyncio.sleep(1.0)
-    for _ in range(2):
-        leader = await the_leader(cluster)
-        if leader is None:
-            return
+    async for leader in leaders(cluster, rounds=2):
         wiped, *behind = others(cluster, leader)
         behind = behind[: len(cluster.nodes) // 2]
         kept = [node for node in cluster.nodes if node not in (leader, wiped, *behind)]

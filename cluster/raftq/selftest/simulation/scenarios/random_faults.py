@@ -162,8 +162,7 @@ async def lagging(cluster: SimCluster) -> None:
         elif node.is_up:
             await crash(cluster, node, power=cluster.random.random() < 0.3)
             await asyncio.sleep(cluster.random.uniform(0.1, 1.0))
-            if not node.is_up:
-                node.start()
+            node.start_if_down()
         await asyncio.sleep(cluster.random.uniform(0.0, 0.3))
         if cluster.random.random() < 0.5:
             break_some(cluster)

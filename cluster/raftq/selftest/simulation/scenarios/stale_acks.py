@@ -33,8 +33,7 @@ async def _repeat(cluster: SimCluster, *, breaks: bool) -> None:
         far = await _try(cluster, leader, breaks=breaks)
         cluster.world.note(f"the scenario got to: {far}")
         for node in cluster.nodes:
-            if not node.is_up:
-                node.start()
+            node.start_if_down()
         for client in cluster.clients:
             client.resume()
         cluster.network.heal()

@@ -236,5 +236,4 @@ async def backlog(cluster: SimCluster) -> None:
         if node is not None:
             node.kill()
             await asyncio.sleep(cluster.random.uniform(0.1, 0.5))
-            if not node.is_up:
-                node.start()
+            node.start_if_down()
