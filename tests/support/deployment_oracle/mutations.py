@@ -27,7 +27,6 @@ from raftq.app.durable.patches import Patches
 from raftq.app.durable.replay import Replay
 from raftq.app.durable.signals import Signals
 from raftq.app.replaying import replayer
-from raftq.app.replaying.findings import TaskReport
 from raftq.app.tasks import task
 
 
@@ -146,6 +145,6 @@ MUTATIONS = {
         _deploy(_AT_ONCE, _edit("wait", "none", Sleep("old"), Sleep("new"))),
     ),
     "the check reports nothing": Mutation(
-        _returning(TaskReport, "add"), _deploy(_AT_ONCE, _replaced("version"))
+        _returning(replayer.TaskReport, "add"), _deploy(_AT_ONCE, _replaced("version"))
     ),
 }

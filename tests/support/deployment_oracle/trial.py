@@ -165,7 +165,7 @@ class _Trial(FaultyWorker):
         elif steps.wait and steps.wait.name.startswith(NEEDS_PREFIX):
             run.ending, run.detail = "needs code", f"{steps.wait.name}: {steps.divergence}"
             self._check_leaving(before, steps)
-        elif record and record.suspended_at:
+        elif record and record.state and record.suspended_at:
             run.ending, run.detail = "waits", record.suspended_at
         elif status.state == "scheduled" and not steps.wait:
             run.ending, run.detail = "failed", status.errors[-1].splitlines()[0].partition(". ")[0]
