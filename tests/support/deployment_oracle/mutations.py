@@ -145,6 +145,6 @@ MUTATIONS = {
         _deploy(_AT_ONCE, _edit("wait", "none", Sleep("old"), Sleep("new"))),
     ),
     "the check reports nothing": Mutation(
-        _returning(replayer.TaskReport, "add"), _deploy(_AT_ONCE, _replaced("version"))
+        _returning(replayer.ReplayReport, "add"), _deploy(_AT_ONCE, _replaced("version"))
     ),
 }
