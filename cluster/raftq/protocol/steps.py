@@ -33,7 +33,7 @@ CANCEL_REQUEST: Final = "cancel"
 older clients unable to read the task's steps."""
 PATCH_PREFIX: Final = "raftq.patch:"
 """Precedes a patch's name in the step which records that `run.patched` has returned True. A
-failure of that step with a note means that the task has since taken the old branch."""
+failure of that step can invert the answer, after other code has taken the other branch."""
 NEEDS_PREFIX: Final = "raftq.needs:"
 """Precedes the name of a backoff with which a worker leaves a task to newer code."""
 RELEASE_SIGNAL: Final = "raftq.release"
