@@ -22,7 +22,6 @@ from tests.support.deployment_oracle.programs import (
 )
 
 from raftq.app.durable import added_signals, newer_records, older_records, spawns
-from raftq.app.durable.journal import StepJournal
 from raftq.app.durable.patches import Patches
 from raftq.app.durable.replay import Replay
 from raftq.app.durable.signals import Signals
@@ -99,7 +98,7 @@ MUTATIONS = {
         _deploy(_AT_ONCE, _renamed("formerly")),
     ),
     "a renamed step has a new key": Mutation(
-        _replacing(StepJournal, "idempotency_key", lambda _journal, step: step.name),
+        _replacing(Replay, "step_names", lambda _replay, name, _former: (name, "")),
         _deploy(_AT_ONCE, _renamed("formerly", "escapes")),
     ),
     "a higher version is not binding": Mutation(
