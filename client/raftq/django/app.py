@@ -18,6 +18,7 @@ from raftq.app.durable.state import stop_for_upgrade
 from raftq.app.errors import UnstorableResult
 from raftq.app.errors.remote_error import RemoteError
 from raftq.app.execution.outcomes import Interrupted
+from raftq.app.serialization.annotations import signature_of
 from raftq.app.serialization.envelope import Envelope
 from raftq.app.tasks.arguments import Arguments
 from raftq.app.tasks.decorated_arguments import arguments_of
@@ -87,6 +88,8 @@ class DjangoApp(App):
                 declared = self.tasks[task.module_path]
                 own = arguments_of(task.func, declared.name, declared.serializer)
                 declared._positional_names = partial(_positional_names, own, takes_context(task))
+                bind = signature_of(task.func, follow_wrapped=False).bind
+                declared._check_call = partial(bind, None) if takes_context(task) else bind
         return self.tasks[task.module_path]
 
     def _resolve_task(self, packed: Envelope) -> Task[..., Any]:

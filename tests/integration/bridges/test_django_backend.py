@@ -337,3 +337,15 @@ with pytest.raises(ImproperlyConfigured, match={expected!r}):
     from raftq.django import RaftqBackend
 """
     site.run(program, prelude="")
+
+
+def test_replay_finds_a_call_that_no_longer_fits(site):
+    site.run("""
+import datetime
+later = export.using(run_after=datetime.datetime.now(datetime.UTC) + datetime.timedelta(1))
+later.enqueue(1), later.enqueue(rows=1)
+""")
+    command = [sys.executable, "-m", "django", "raftq_replay", "--name=shop.tasks.export", "--json"]
+    ended = Program.run(command, capture_output=True, text=True, timeout=100, **site.options)
+    (finding,) = json.loads(ended.stdout)["findings"]
+    assert (ended.returncode, finding["kind"], finding["count"]) == (1, "unreadable_call", 1)

@@ -149,3 +149,26 @@ def test_one_task_is_saved_for_each_path(replay, tmp_path):
     replay({}, "--name", "fulfil", "--save", str(tmp_path))
     app = load_app("replayed_shop:app")
     assert [app.replay(path) for path in tmp_path.iterdir()] == [[], []]
+
+
+def test_the_app_is_loaded_as_by_a_worker(shop, replay, tmp_path, capsys):
+    root, nodes, _ = shop
+    replay({'on="paid"': 'check_queue="checks"'}, code=2)
+    assert "no check" in capsys.readouterr().out
+    alerts = 'from replayed_shop import *\napp.task(queue="plain")(alert)'
+    (root / tmp_path.name / "alerts.py").write_text(alerts)
+    edits = {'@app.task(queue="plain")': "", "App(": f"App(token={nodes.token!r}, "}
+    replay(edits, "--include", "alerts", token="")
+
+
+def test_a_thread_that_hangs_does_not_keep_the_command_alive(replay):
+    edits = {
+        "from pathlib": "import asyncio, time\nfrom pathlib",
+        "def fulfil": "async def fulfil",
+        "run = current()": "await asyncio.to_thread(time.sleep, 1_000)",
+    }
+    assert "time limit" in replay(edits, "--time-limit", "100ms", code=1)
+
+
+def test_a_directory_that_cannot_be_written_is_an_error(replay):
+    replay({}, "--save", __file__, code=2)

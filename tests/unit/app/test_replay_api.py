@@ -206,20 +206,6 @@ def test_a_replay_has_a_deadline(asleep, body):
     assert kinds(release(body), asleep(), timeout="50ms") == ["unchecked"]
 
 
-def test_stalled_replays_overlap(asleep):
-    barrier, records = asyncio.Barrier(3), files.records_of(asleep(wait))
-
-    async def async_meeting(run):
-        await barrier.wait()
-        await run.await_signal("yes", "no")
-
-    async def main():
-        with closing(Replayer(release(async_meeting), 30)) as replayer:
-            return await asyncio.gather(*[replayer.check(records) for _ in range(3)])
-
-    assert [report.findings for report in asyncio.run(main())] == [[], [], []]
-
-
 def test_a_durable_task_in_a_chain_gets_its_parents_result_and_its_round(tmp_path):
     app = App()
     first = app.task(name="first")(lambda: 1)
@@ -256,3 +242,71 @@ def test_a_cancelled_transaction_does_not_reach_the_database(asleep):
     running = replace(records, status=replace(records.status, state=TaskState.LEASED))
     files.check(release(async_impatient), running)
     assert database.mock_calls == []
+
+
+@pytest.mark.parametrize(
+    ("method", "before", "after", "expected"),
+    [
+        ("join", 1, 2, ["fails"]),
+        ("join", 2, 1, []),
+        ("first", 2, 1, ["fails"]),
+        ("first", 1, 2, []),
+    ],
+)
+def test_the_jobs_of_a_pending_wait_are_compared(method, before, after, expected):
+    def parent(run):
+        jobs = [run.spawn(name, child.s()) for name in "ab"][:count]
+        return run.join("end", jobs) if method == "join" else run.first("end", *jobs)
+
+    app, count = release(parent), before
+    child = app.task(name="child")(lambda: wait(current()))
+    with app.testing() as testing:
+        job = app.tasks["order"].enqueue()
+        testing.run_pending()
+        count = after
+        assert kinds(app, job) == expected
+
+
+@pytest.mark.parametrize("body", [original, wait])
+def test_a_rollback_to_an_ordinary_task_does_not_call_it(asleep, body):
+    assert kinds(release(lambda _: charge(), 0), asleep(body)) == ["unchecked"]
+
+
+def check_many(body, job, count, seconds=30):
+    async def main():
+        with closing(Replayer(release(body), seconds)) as replayer:
+            return await asyncio.gather(*[replayer.check(records) for _ in range(count)])
+
+    records = files.records_of(job)
+    return [finding.kind for report in asyncio.run(main()) for finding in report.findings]
+
+
+def test_stalled_replays_overlap(asleep):
+    barrier = asyncio.Barrier(40)
+
+    async def async_meeting(run):
+        await barrier.wait()
+        await run.await_signal("yes", "no")
+
+    assert check_many(async_meeting, asleep(wait), 40) == []
+
+
+def test_busy_replays_do_not_use_up_each_others_time_limits(asleep):
+    active, counts = set(), []
+
+    async def async_busy(run):
+        active.add(asyncio.current_task())
+        for _ in range(50):
+            await asyncio.sleep(0)
+        counts.append(len(active))
+        active.remove(asyncio.current_task())
+        await run.await_signal("yes", "no")
+
+    assert check_many(async_busy, asleep(wait), 60) == []
+    assert max(counts) <= 16
+
+
+def test_a_function_that_always_hangs_is_not_called_for_every_task(asleep):
+    calls = []
+    found = check_many(lambda run: (calls.append(1), spin(run)), asleep(), 100, 0.05)
+    assert found == ["unchecked"] * 100 and len(calls) < 40

@@ -116,10 +116,27 @@ def test_a_handler_that_reads_an_attribute_needs_it_revealed(save):
     assert app.replay(save(pay, reveal_secrets=True)) == []
 
 
-def test_a_secret_in_a_step_name_is_not_saved(save):
+def new_card() -> Card:
+    return Card("hunter-card")
+
+
+def new_pin() -> Secret[int]:
+    return 4711
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        lambda run: run.sleep(run.step("get", token), "1d"),
+        lambda run: run.sleep(run.step("get", new_card).number, "1d"),
+        lambda run: run.sleep(f"use {run.step('get', new_pin)}", "1d"),
+        lambda run: run.wait_signal(run.step("get", token), step="link"),
+    ],
+)
+def test_a_secret_in_a_name_is_not_saved(save, body):
     @App().durable
     def leak():
-        current().sleep(current().step("token", token), "1d")
+        body(current())
 
     with pytest.raises(InvalidRequest, match="secrets"):
         save(leak)

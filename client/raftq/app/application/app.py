@@ -509,9 +509,7 @@ class App(Declarations, ClusterConnection):
     ) -> None:
         records = files.records_of(job)
         report = files.check(self, records)
-        files.write_file(
-            self, records, report, path, decrypt=decrypt, reveal_secrets=reveal_secrets
-        )
+        files.RecordsWriter(self, decrypt, reveal_secrets).write(records, report, path)
 
     def run_without_cluster(self) -> None:
         """Run tasks in this process from now on, one at a time, for a development server.

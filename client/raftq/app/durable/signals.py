@@ -18,6 +18,7 @@ from raftq.app.durable.recorder import StepRecorder
 from raftq.app.durable.replay import Replay
 from raftq.app.errors import UnreadableResult
 from raftq.app.serialization.step_values import ValueType
+from raftq.protocol.commands import WaitItem
 from raftq.protocol.steps import FailedStep, RecordedStep, StepKind, UnreadSignal
 
 SKIPPED: Final = object()
@@ -31,8 +32,8 @@ class Signals:
         self._marks: dict[str, Malformed] = {}
         self._last_position = 0
         self._raised: Final[dict[str, UnreadableResult]] = {}
-        self.expected: Final[dict[str, tuple[Sequence[str], Any]]] = {}
-        """By wait, the names and the type that this code has passed. `raftq replay` reads them."""
+        self.expected: Final[dict[str, tuple[WaitItem, Any]]] = {}
+        """By name, this code's waits and their signals' types. `raftq replay` reads them."""
         self.unknown: str | None = None
         """A signal that has ended a wait for which this code does not list it."""
 

@@ -179,7 +179,7 @@ async def _wait(
         return await suspend(journal, driver, operation, item)
 
     _check_may_wait(journal)
-    journal.signals.expected[item.name] = item.signals, annotation
+    journal.signals.expected[item.name] = item, annotation
     revise = partial(added_signals.with_oldest_signal, journal, driver, item.signals)
     ended = rules.returned(
         await rules.operate(

@@ -40,24 +40,21 @@ class _File(Struct):
     """`TaskRecords` as MessagePack, which may be encrypted."""
 
 
-def write_file(
-    app: AppUnderTest,
-    records: TaskRecords,
-    report: ReplayReport,
-    path: Path,
-    *,
-    decrypt: bool,
-    reveal_secrets: bool,
-) -> None:
-    omitted: list[str] = []
-    if not reveal_secrets:
-        records, omitted = redacted(app, records, report.public_signals)
-    plain = msgspec.msgpack.encode(records)
-    stored = plain if decrypt else app._codecs.encode_inline(plain)
-    omits_exceptions = bool(records.steps.failures) and not reveal_secrets
-    file = _File(FORMAT, records.call.name, records.names, omitted, omits_exceptions, stored)
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_bytes(msgspec.json.format(msgspec.json.encode(file)) + b"\n")
+class RecordsWriter(Struct):
+    app: AppUnderTest
+    decrypt: bool
+    reveal_secrets: bool
+
+    def write(self, records: TaskRecords, report: ReplayReport, path: Path) -> None:
+        omitted: list[str] = []
+        if not self.reveal_secrets:
+            records, omitted = redacted(self.app, records, report.public_signals)
+        plain = msgspec.msgpack.encode(records)
+        stored = plain if self.decrypt else self.app._codecs.encode_inline(plain)
+        omits_exceptions = bool(records.steps.failures) and not self.reveal_secrets
+        file = _File(FORMAT, records.call.name, records.names, omitted, omits_exceptions, stored)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(msgspec.json.format(msgspec.json.encode(file)) + b"\n")
 
 
 def _read_file(app: AppUnderTest, path: Path) -> tuple[_File, TaskRecords]:
@@ -82,10 +79,8 @@ def records_of(job: Job[Any]) -> TaskRecords:
     return job._access.run(fetch)
 
 
-def check(
-    app: AppUnderTest, records: TaskRecords, seconds: float = TIMEOUT_SECONDS
-) -> ReplayReport:
-    with diverted(app._access), closing(Replayer(app, seconds)) as replayer:
+def check(app: AppUnderTest, records: TaskRecords, limit: float = TIMEOUT_SECONDS) -> ReplayReport:
+    with diverted(app._access), closing(Replayer(app, limit)) as replayer:
         return run_on_new_loop(replayer.check(records))
 
 

@@ -29,8 +29,10 @@ class TaskRecords(Struct, frozen=True):
     """Its parents, and the children whose results are too large for `steps`."""
 
     @property
-    def has_progress(self) -> bool:
-        return bool(self.steps.steps or self.steps.failures or self.steps.wait)
+    def is_durable(self) -> bool:
+        """Whether `@app.durable` has made its newest record."""
+        newest = self.steps.open_waits or self.steps.steps or self.steps.failures
+        return bool(newest and notes.decode(newest[-1].note).version)
 
     @property
     def names(self) -> list[str]:

@@ -72,12 +72,10 @@ def redacted(
     for other in others:
         add(f"result {other.uuid}", untyped(other.result), hides_results)
     mask = SecretMask.union([invocation.secrets, SecretMask([values[x] for x in secret])])
-    texts = SecretMask([values[label] for label in secret if isinstance(values[label], str)])
-    names = " ".join(records.names)
-    if texts.text(names) != names:
-        raise InvalidRequest(
-            f"task {steps.uuid} cannot be saved without its secrets, because a step's name has one"
-        )
+    names = records.names + [x.signal for x in steps.steps] + [x.name for x in steps.signals]
+    names += [name for wait in (steps.wait, *steps.open_waits) if wait for name in wait.signals]
+    if mask.value(names) is not names:
+        raise InvalidRequest(f"task {steps.uuid} was not saved: a step or signal name has secrets")
     stand_ins = {
         label: _STAND_INS.get(type(value), HIDDEN)
         for label, value in values.items()
@@ -85,7 +83,8 @@ def redacted(
     }
     # A digest confirms a guess, so none is kept from the first omitted value on.
     omitted_at = [step.position for step in steps.steps if f"step {step.name}" in stand_ins]
-    omitted_at += [x.position for x in steps.failures if _was_caught(x)]
+    failures = [(failure.position, notes.decode(failure.note)) for failure in steps.failures]
+    omitted_at += [position for position, note in failures if note.exception and not note.is_try]
     if invocation.secrets or not all(label.startswith("step ") for label in stand_ins):
         omitted_at.append(-1)
     hides_children = any(arguments.secret_names for arguments in declared)
@@ -152,11 +151,6 @@ def with_stand_ins(
         records.status,
         [*map(result, records.related)],
     )
-
-
-def _was_caught(failure: FailedStep) -> bool:
-    note = notes.decode(failure.note)
-    return bool(note.exception) and not note.is_try
 
 
 def _only_classes(error: Error) -> Error:

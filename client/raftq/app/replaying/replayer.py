@@ -2,6 +2,8 @@
 
 import asyncio
 import threading
+from asyncio import run_coroutine_threadsafe
+from collections import Counter
 from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Any, Final, cast
@@ -36,15 +38,15 @@ from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL, PendingWait, Reco
 _diverting: Final = threading.RLock()
 _RUNS_MAX: Final = 100
 """How often one task may be requeued. Each run revokes a patch or forgets a failure."""
+_BUSY_MAX: Final = 16
+"""How many replays compute at a time. More would use up each other's time limits."""
+_BUSY_ITERATIONS: Final = 100
+"""After these event-loop iterations, an async replay presumably waits, and frees its slot."""
 
 
 @contextmanager
 def diverted(connections: Any) -> Generator[None]:
-    """Also divert the threads that a task starts, which lack its context variables.
-
-    Args:
-        connections: Those of one App, or their class for all Apps.
-    """
+    """Divert one App's `Connections`, or their class. A task's own threads lack its context."""
     with _diverting:
         before, connections.diversion = connections.diversion, Sandbox()
         try:
@@ -59,17 +61,17 @@ def read_call(
     """Decode a call as a worker does, or report why that fails."""
     try:
         invocation = app._read_packed(call, queue)
+        invocation.task._check_call(*invocation.args, **invocation.kwargs)
         if call.name == WHEN_FAILED:
             callback = msgspec.msgpack.decode(cast(bytes, invocation.args[1]), type=NewTask)
             call = envelope.unpack(callback.payload)
             report.task = call.name
             app._read_packed(call)
+        return invocation
     except UnknownTaskName as error:
         report.add("unknown_task", f"would find no function: {error}")
     except Exception as error:
         report.add("unreadable_call", f"cannot be read: {error}")
-    else:
-        return invocation
     return None
 
 
@@ -80,6 +82,8 @@ class Replayer:
         self._app: Final = app
         self._timeout_seconds: Final = timeout_seconds
         self.loop: Final = asyncio.new_event_loop()
+        self.slots: Final = asyncio.Semaphore(_BUSY_MAX)
+        self.timeouts: Final = Counter[str]()
         self._closed: Final = asyncio.Event()
         self._thread: Final = threading.Thread(target=self._serve, name="raftq-replay", daemon=True)
         self._thread.start()
@@ -106,7 +110,9 @@ class Replayer:
             read_call(self._app, call, status.queue, report)
         # An ordinary task may have effects anywhere, so it is called only to reach a record.
         has_failure = any(task.version or failure.is_replayed for failure in steps.failures)
-        if (steps.steps or steps.wait or has_failure) and not report.has_problem:
+        if not task.version and records.is_durable:
+            report.add("unchecked", "would run as an ordinary task, which a replay must not call")
+        elif (steps.steps or steps.wait or has_failure) and not report.has_problem:
             endings = list(possible_endings(steps, task.version))
             for wait, ending in endings:
                 if not (report.has_problem or (wait.name, ending.signal) in report.known_signals):
@@ -119,83 +125,83 @@ class Replayer:
     async def _replay(
         self, records: TaskRecords, wait: PendingWait | None, report: ReplayReport
     ) -> None:
-        sandbox = Sandbox(records)
+        sandbox, status = Sandbox(records), records.status
+        current_diversion.set(sandbox)  # Each check has an asyncio task of its own.
         for _ in range(_RUNS_MAX):
-            run = _DryRun(self._app, records, sandbox, wait, report)
-            before = current_diversion.set(sandbox)
+            run = Run(status.id, status.queue, status.token or 0, status.attempts + 1, b"")
+            run.has_steps = run._keeps_failures = run._keeps_feeds = run._combines_waits = True
+            invocation = self._app._read_packed(records.call, status.queue)  # A run may change it.
+            call = InlineCall(self._app, sandbox, False, [run], invocation)
+            dry_run = _DryRun(call, sandbox, wait, report)
             try:
-                await self._call(run.call)
+                await self._call(call)
             except TimeoutError:
-                run.call.control.is_unwanted = True
+                call.control.is_unwanted = True
+                self.timeouts[invocation.task.name] += 1
                 break
-            finally:
-                current_diversion.reset(before)
-            if not run.prepare_next_run():
-                return run.report_outcome()
-        report.add("unchecked", f"did not finish the replay in {self._timeout_seconds:g} s")
-        return None
+            if not dry_run.prepare_next_run():
+                return dry_run.report_outcome()
+        return report.add("unchecked", f"exceeded the time limit of {self._timeout_seconds:g} s")
 
-    async def _call(self, call: InlineCall) -> None:
-        if not call.invocation.task.is_async:
-            await step_calls.acall("replay", call._perform, (), {}, self._timeout_seconds)
-            return
-        running = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call._aperform(), self.loop))
-        await asyncio.wait([running], timeout=self._timeout_seconds)
+    async def _call(self, call: InlineCall) -> object:
+        task, seconds = call.invocation.task, self._timeout_seconds
+        async with self.slots:
+            if self.timeouts[task.name] >= _BUSY_MAX:
+                raise TimeoutError  # Waiting for thousands of such tasks would take hours.
+            if not task.is_async:
+                return await step_calls.acall("replay", call._perform, (), {}, seconds)
+            running = asyncio.wrap_future(run_coroutine_threadsafe(call._aperform(), self.loop))
+            busy = asyncio.wrap_future(run_coroutine_threadsafe(_while_busy(running), self.loop))
+            await asyncio.wait([busy], timeout=seconds)
+        await asyncio.wait([running], timeout=seconds if busy.done() else 0)
         if running.cancel():
             if asyncio.current_task(self.loop) is call.context._journal.attempt.caller:
                 interrupt_run(cast(int, self._thread.ident), Interrupted)  # It blocks the loop.
             raise TimeoutError
-        if not running.cancelled():
-            running.result()
+        return None if running.cancelled() else running.result()
+
+
+async def _while_busy(running: asyncio.Future[None]) -> None:
+    for _ in range(_BUSY_ITERATIONS):
+        if not running.done():
+            await asyncio.sleep(0)
 
 
 class _DryRun:
     """One run of a task's function. `wait` is the pending wait whose record was made up."""
 
     def __init__(
-        self,
-        app: AppUnderTest,
-        records: TaskRecords,
-        sandbox: Sandbox,
-        wait: PendingWait | None,
-        report: ReplayReport,
+        self, call: InlineCall, sandbox: Sandbox, wait: PendingWait | None, report: ReplayReport
     ) -> None:
-        self._sandbox, self._wait, self._report = sandbox, wait, report
-        status = records.status
-        run = Run(status.id, status.queue, status.token or 0, status.attempts + 1, b"")
-        run.has_steps = run._keeps_failures = run._keeps_feeds = run._combines_waits = True
-        invocation = app._read_packed(records.call, status.queue)  # A run may change its arguments.
-        self.call: Final = InlineCall(app, sandbox, False, [run], invocation)
-        self._journal: Final = self.call.context._journal
+        self._call, self._sandbox, self._wait, self._report = call, sandbox, wait, report
+        self._journal: Final = call.context._journal
         self._journal.observer = self._observe
 
     def _observe(self, operation: DurableOperation) -> None:
-        journal, record = self._journal, operation.record
+        journal, record, wait = self._journal, operation.record, self._wait
         if record is None:
             if operation.note.is_late:
                 self._report.add("late", f"would run {operation.name!r} late")
             journal.state.abandon("the replay has reached a new operation")
-        signals, annotation = journal.signals.expected.get(operation.name, ((), None))
-        if signals and not is_secret(annotation):
+        item, annotation = journal.signals.expected.get(operation.name, (None, None))
+        if item and not is_secret(annotation):
             self._report.public_signals.add(record.name)
-        if (
-            self._wait
-            and record.name == self._wait.name
-            and isinstance(record.stored, RecordedStep)
-        ):
-            if record.stored.signal:
-                added_signals.check_is_known(journal, record.stored, signals)
-            self._report.known_signals.update((record.name, name) for name in signals)
-            self._report_added_signals(set(signals) - set(self._wait.signals))
+        if item and wait and record.name == wait.name and isinstance(record.stored, RecordedStep):
+            if record.stored.kind is StepKind.SIGNAL:
+                added_signals.check_is_known(journal, record.stored, item.signals)
+            self._compare_waits(wait, item)
             rules.check_skipped(journal, f"reached its wait {record.name!r}")
             journal.state.abandon("the replay has reached the task's wait")
         if not journal.attempt.is_strict and record.order >= journal.replay.records[-1].order:
             journal.state.abandon("the code after the last record may have effects")
 
-    def _report_added_signals(self, added: set[str]) -> None:
-        unread = {signal.name for signal in self._sandbox.steps.signals}
-        for name in sorted(added):
-            if name in unread:
+    def _compare_waits(self, pending: PendingWait, item: WaitItem) -> None:
+        old, new = set(pending.tasks), set(item.tasks)
+        if (old - new) if item.is_first else (new - old):
+            self._report.add("fails", f"may die: step {item.name!r} waits for other tasks")
+        self._report.known_signals.update((pending.name, name) for name in item.signals)
+        for name in sorted(set(item.signals) - set(pending.signals)):
+            if self._journal.signals.arrivals([name]):
                 self._report.add("unread_signal", f"would keep waiting with {name!r} unread")
             else:
                 self._report.add("added_signal", f"would keep waiting without the name {name!r}")
@@ -203,20 +209,17 @@ class _DryRun:
     def prepare_next_run(self) -> bool:
         """Return whether the task would run again at once, and record an operator's release."""
         stop, steps = self._journal.state.stop, self._sandbox.steps
-        if (
-            stop
-            and isinstance(item := stop.suspension, WaitItem)
-            and RELEASE_SIGNAL in item.signals
-        ):
+        item = stop and stop.suspension
+        if isinstance(item, WaitItem) and RELEASE_SIGNAL in item.signals:
             step = RecordedStep(item.name, StepKind.SIGNAL, 0, b"", "", item.position, item.note)
             self._sandbox.steps = replace(steps, steps=[*steps.steps, step], signals=[])
             return True
         return stop is not None and not (stop.is_abandoned or stop.suspension)
 
     def report_outcome(self) -> None:
-        journal, report, ending = self._journal, self._report, self.call.ending
+        journal, report, ending = self._journal, self._report, self._call.ending
         wait_name = (ending.wait_name if isinstance(ending, RunStopped) else None) or ""
-        error = journal.state.fatal or self.call.error
+        error = journal.state.fatal or self._call.error
         for name, answer in journal.patches.answers.items():
             report.patches[name] = answer and report.patches.get(name, True)
         if self._sandbox.unanswered or isinstance(error, Suspended):

@@ -4,6 +4,7 @@ import ast
 import asyncio
 import inspect
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
@@ -23,9 +24,12 @@ from raftq.protocol.replies import TaskStatus
 from raftq.protocol.wire.envelope import call_of
 from raftq.protocol.wire.scheduled_calls import declared_name
 
-_CONCURRENT_MAX: Final = 256
-_IDENTIFIER: Final = re.compile(r"[0-9a-f-]*\d[0-9a-f-]*")
-"""Findings that differ only in numbers and ids, as in step names, belong to one group."""
+_CONCURRENT_MAX: Final = 4_096
+"""An async replay that diverges first stalls for seconds, so many of them must overlap."""
+_GROUPS_MAX: Final = 10
+"""The limit for one kind of finding of one task, because step names may contain anything."""
+_RANDOM_ID: Final = re.compile(r"(?=[A-Za-z]*\d|(?:[a-z]*[A-Z]){5})[0-9A-Za-z]{12,}")
+_NUMBER: Final = re.compile(r"[0-9a-f-]*\d[0-9a-f-]*")
 
 
 class FindingGroup(Struct):
@@ -58,39 +62,40 @@ class DeploymentSurvey:
         save: Callable[[TaskRecords, ReplayReport], None],
     ) -> None:
         self._app, self._client, self._replayer, self._save = app, client, replayer, save
-        tasks = app.tasks.values()
-        self._queues = {*queues, *(x.queue for x in tasks), *(x._policy.check_queue for x in tasks)}
-        self._modules = {task._module for task in tasks} - {None}
+        self._queues = set(queues)
+        self._origins = {*app.tasks, *(task._module for task in app.tasks.values())}
+        self._variants = Counter[tuple[str, str, str]]()
         self.groups: Final[dict[object, FindingGroup]] = {}
         self.patches: Final = {name: PatchUse(name) for name in _patches_in_source(app)}
         self.counts: Final = dict.fromkeys(("tasks", "replayed", "incomplete", "schedules"), 0)
 
     async def check_tasks(self, where: FilterKeywords, progress: Callable[[int], None]) -> None:
-        statuses, lock = self._client.tasks(**where), asyncio.Lock()
+        capacity = asyncio.Semaphore(_CONCURRENT_MAX)
 
-        async def work() -> None:
-            while True:
-                async with lock:
-                    status = await anext(statuses, None)
-                if status is None:
-                    return
-                with suppress(UnknownTask):  # It has finished since it was listed.
-                    subject = "dead task" if status.state is TaskState.DEAD else "task"
-                    self._add(await self._check_task(status), subject, str(status.uuid))
-                    self.counts["tasks"] += 1
-                progress(self.counts["tasks"])
+        async def check(status: TaskStatus) -> None:
+            with suppress(UnknownTask):  # It has finished since it was listed.
+                subject = "dead task" if status.state is TaskState.DEAD else "task"
+                self._add(await self._check_task(status), subject, str(status.uuid))
+                self.counts["tasks"] += 1
+            progress(self.counts["tasks"])
+            capacity.release()
 
         try:
             async with asyncio.TaskGroup() as group:
-                for _ in range(_CONCURRENT_MAX):
-                    group.create_task(work())
+                # In the other order, producers could extend the listing forever.
+                async for status in self._client.tasks(newest_first=True, **where):
+                    await capacity.acquire()
+                    async with self._replayer.slots:  # Do not read far ahead of the replays.
+                        group.create_task(check(status))
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
 
     async def _check_task(self, status: TaskStatus) -> ReplayReport:
-        report, is_served = ReplayReport(status.name or ""), status.queue in self._queues
-        if not (is_served or self._is_own(call_of(await self._client.payload(status.id) or b""))):
-            return _of_other_app(status.queue)
+        report = ReplayReport(status.name or "")
+        if status.queue not in self._queues:
+            call = call_of(await self._client.payload(status.id) or b"")
+            if other := self._of_other_app(status.queue, call):
+                return other
         try:
             records = await fetch_records(self._client, self._app._codecs, status)
         except (UnreadablePayload, CodecError) as error:
@@ -98,7 +103,7 @@ class DeploymentSurvey:
             self.counts["incomplete"] += 1
             return report
         report = await self._replayer.check(records)
-        if records.has_progress:
+        if records.names or records.steps.wait:
             self.counts["replayed"] += 1
             self.counts["incomplete"] += report.has_problem
         if not report.has_problem:
@@ -112,26 +117,26 @@ class DeploymentSurvey:
             if call is None or queue not in (None, stored.queue) or name not in (None, call.name):
                 continue
             self.counts["schedules"] += 1
-            report, is_served = ReplayReport(call.name), stored.queue in self._queues
-            if is_served and declared_name(entry.name, stored.payload) in self._app.schedules:
+            is_declared = declared_name(entry.name, stored.payload) in self._app.schedules
+            if is_declared and stored.queue in self._queues:
                 continue  # A new worker replaces it when it starts.
-            if not (is_served or self._is_own(call)):
-                self._add(_of_other_app(stored.queue), "schedule", entry.name)
-                continue
-            try:
-                call = await decoded(self._app._codecs, call)
-                if read_call(self._app, call, stored.queue, report):
-                    self._check_queue(stored.queue, report)
-            except CodecError as error:
-                report.add("unchecked", f"cannot be read: {error}")
+            if (report := self._of_other_app(stored.queue, call)) is None:
+                report = ReplayReport(call.name)
+                try:
+                    call = await decoded(self._app._codecs, call)
+                    if read_call(self._app, call, stored.queue, report):
+                        self._check_queue(stored.queue, report)
+                except CodecError as error:
+                    report.add("unchecked", f"cannot be read: {error}")
             self._add(report, "schedule", entry.name)
 
-    def _is_own(self, call: Envelope | None) -> bool:
-        """Return whether a call on a queue that this App does not declare was meant for it."""
-        if call is None:
-            return False
-        module = call.extras.module
-        return call.name in self._app.tasks if module is None else module in self._modules
+    def _of_other_app(self, queue: str, call: Envelope | None) -> ReplayReport | None:
+        """Return a note, unless the queue or the call's module or explicit name is this App's."""
+        if queue in self._queues or (call and (call.extras.module or call.name) in self._origins):
+            return None
+        report = ReplayReport("")
+        report.add("other_app", f"on the queue {queue!r} may belong to another App")
+        return report
 
     def _check_queue(self, queue: str, report: ReplayReport) -> None:
         if queue not in self._queues and not getattr(self._app, "uses_any_queue", False):
@@ -139,13 +144,15 @@ class DeploymentSurvey:
 
     def _add(self, report: ReplayReport, subject: str, example: str) -> None:
         is_dead = subject == "dead task"  # It is harmless until someone retries it.
-        keyed = {
-            (x.kind, x.task, subject, _IDENTIFIER.sub("#", x.text) if x.task else x.text): x
-            for x in report.findings
-        }
-        for key, finding in keyed.items():
+        keyed = {(x.kind, _without_ids(x.text) if x.task else x.text): x for x in report.findings}
+        for (kind, pattern), finding in keyed.items():
+            family, text = (kind, finding.task, subject), finding.text
+            if (key := (family, pattern)) not in self.groups:
+                self._variants[family] += 1
+                if finding.task and self._variants[family] > _GROUPS_MAX:
+                    key, text = (family, ""), f"had other findings; for example, one {text}"
             is_notice = finding.is_notice or is_dead
-            first = FindingGroup(*key[:3], finding.text, finding.advice, is_notice, example)
+            first = FindingGroup(*family, text, finding.advice, is_notice, example)
             self.groups.setdefault(key, first).count += 1
         for name, answer in report.patches.items():
             use = self.patches.setdefault(name, PatchUse(name))
@@ -156,13 +163,11 @@ class DeploymentSurvey:
 def shape_of(records: TaskRecords) -> tuple[str, ...]:
     """Return a key that is equal for the tasks which have taken the same path through the code."""
     names = records.names + [step.signal for step in records.steps.steps]
-    return records.call.name, *dict.fromkeys(_IDENTIFIER.sub("#", name) for name in names)
+    return records.call.name, *dict.fromkeys(map(_without_ids, names))
 
 
-def _of_other_app(queue: str) -> ReplayReport:
-    report = ReplayReport("")
-    report.add("other_app", f"on the queue {queue!r} may belong to another App")
-    return report
+def _without_ids(text: str) -> str:
+    return _NUMBER.sub("#", _RANDOM_ID.sub("0", text))
 
 
 def _patches_in_source(app: AppUnderTest) -> set[str]:
@@ -171,10 +176,6 @@ def _patches_in_source(app: AppUnderTest) -> set[str]:
     modules = {inspect.getmodule(task.function) for task in app.tasks.values() if task.version}
     for module in filter(None, modules):
         with suppress(OSError, TypeError):  # The module has no source.
-            for node in ast.walk(ast.parse(inspect.getsource(module))):
-                match node:
-                    case ast.Call(ast.Attribute(attr="patched"), [ast.Constant(str(name))]):
-                        names.add(name)
-                    case _:
-                        pass
+            without_comments = ast.unparse(ast.parse(inspect.getsource(module)))
+            names.update(re.findall(r"\.patched\('([^']+)'\)", without_comments))
     return names

@@ -422,6 +422,8 @@ class Task(Enqueueable[P, R]):
             check_not_method(function, arguments_of(function, self.name, self.serializer).signature)
         self._arguments: Final = self._make_arguments()
         self._positional_names: _PositionalNames = self._arguments.positional_names
+        self._check_call: Callable[..., object] = lambda *_args, **_kwargs: None
+        """For `raftq replay`, if the function passes its arguments on to another one."""
         """Names a call's arguments for searches. A bridge replaces it for a function of its own."""
         for rule in self._policy.rules:
             rule.check(self.name, self._arguments.names)

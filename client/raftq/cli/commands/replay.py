@@ -1,18 +1,18 @@
 """`raftq replay`: check the cluster's tasks against local code before it is deployed."""
 
 import logging
+import os
 import sys
-from contextlib import closing, redirect_stdout
+from contextlib import ExitStack, closing, redirect_stdout
 from pathlib import Path
 from typing import Annotated
 
 import msgspec
 import typer
 
-from raftq.app.application.loading import load_app
 from raftq.app.hooks.lifespan import open_in_worker
 from raftq.app.jobs.connections import Connections
-from raftq.app.replaying.files import write_file
+from raftq.app.replaying.files import RecordsWriter
 from raftq.app.replaying.findings import ReplayReport
 from raftq.app.replaying.records import TaskRecords
 from raftq.app.replaying.replayer import Replayer, diverted
@@ -21,6 +21,7 @@ from raftq.cli import output
 from raftq.cli.bulk_progress import progress
 from raftq.cli.commands.doctor import print_finding
 from raftq.cli.commands.task_list import read_tasks
+from raftq.cli.commands.worker import Includes, with_modules
 from raftq.cli.filters import with_filter_options
 from raftq.cli.options import Addresses, AsJson, Timeout, connected, option
 from raftq.cli.suggestions import require_queue
@@ -29,15 +30,16 @@ from raftq.client.arguments.times import seconds
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.fields import TERMINAL_STATES, TaskState
 from raftq.protocol.replies import Finding
+from raftq.worker.loop.settings import WorkerSettings
+from raftq.worker.supervision.process import load_and_validate
 
 
 @with_filter_options()
 def replay(
     target: Annotated[str, typer.Argument(metavar="APP", help="The new code, such as shop:app.")],
     where: FilterKeywords,
-    serves: Annotated[
-        list[str] | None, option("QUEUE", "A queue of this App that none of its tasks declares.")
-    ] = None,
+    include: Includes = None,
+    serves: Annotated[list[str] | None, option("QUEUE", "An undeclared queue of this App.")] = None,
     accept_late: Annotated[
         bool, typer.Option("--accept-late", help="Report steps that would run late only as notes.")
     ] = False,
@@ -45,10 +47,7 @@ def replay(
     working_hooks: Annotated[
         bool, typer.Option("--working-hooks", help="Enter the hooks' working contexts first.")
     ] = False,
-    save: Annotated[
-        Path | None,
-        option("DIRECTORY", "Save one task without problems for each sequence of steps."),
-    ] = None,
+    save: Annotated[Path | None, option("DIRECTORY", "Save one task per step sequence.")] = None,
     decrypt: Annotated[bool, typer.Option("--decrypt", help="Save without encryption.")] = False,
     reveal_secrets: Annotated[
         bool, typer.Option("--reveal-secrets", help="Save secrets and exception attributes too.")
@@ -73,19 +72,20 @@ def replay(
         if save is not None and (shape := shape_of(records)) not in saved:
             path = save / f"{records.status.uuid}.json"
             try:
-                write_file(
-                    app, records, report, path, decrypt=decrypt, reveal_secrets=reveal_secrets
-                )
+                RecordsWriter(app, decrypt, reveal_secrets).write(records, report, path)
                 saved.add(shape)
             except InvalidRequest as error:
                 output.notify(error.message)
+            except OSError as error:
+                raise InvalidRequest(f"cannot write {path}: {error.strerror}") from None
 
     async def body(client: AsyncClient) -> DeploymentSurvey:
         total = (await read_tasks(client, selected, 0, newest_first=False)).matched
-        with diverted(Connections), closing(Replayer(app, seconds(time_limit))) as replayer:
-            survey = DeploymentSurvey(app, client, replayer, serves or (), save_if_new)
+        with diverted(Connections):
+            queues = [*plan.queues, *(serves or ())]
+            survey = DeploymentSurvey(app, client, replayer, queues, save_if_new)
             async with open_in_worker(app.hooks if working_hooks else (), replayer.loop):
-                with progress(total, "checked") as update:
+                with progress(total, "checked", quiet_max=0) as update:
                     await survey.check_tasks(selected, update)
             if where.keys() <= {"queue", "name"}:
                 await survey.check_schedules(where.get("queue"), where.get("name"))
@@ -97,24 +97,26 @@ def replay(
         async with app.new_async_client("raftq-cli") as client:
             return await body(client)
 
-    with output.exit_on_error(), redirect_stdout(sys.stderr):
-        app = load_app(target)
+    with output.exit_on_error(), redirect_stdout(sys.stderr), ExitStack() as stack:
+        app, plan = load_and_validate(WorkerSettings(target=with_modules(target, include)))
+        replayer = stack.enter_context(closing(Replayer(app, seconds(time_limit))))
         logging.disable(logging.WARNING)  # Every replay would repeat the task's log lines.
-        try:
-            if app.addresses and not address:
-                survey = output.run(with_apps_client)
-            else:
-                survey = connected(address, timeout, body)
-        finally:
-            logging.disable(logging.NOTSET)
+        stack.callback(logging.disable, logging.NOTSET)
+        uses_app = (app.addresses or app.token or app.tls_ca) and not address
+        survey = output.run(with_apps_client) if uses_app else connected(address, timeout, body)
     if save is not None:
         output.notify(f"saved {output.counted(len(saved), 'task')} in {save}")
     for group in survey.groups.values():
-        group.is_notice |= accept_late and group.kind == "late"
-    _report(survey, is_filtered=bool(where), as_json=as_json)
+        if accept_late and group.kind == "late":
+            group.is_notice, group.advice = True, "no change after that step has been checked"
+    status = _report(survey, is_filtered=bool(where), as_json=as_json)
+    if replayer.timeouts:  # Python would wait for the threads in which those replays hang.
+        sys.stdout.flush()
+        os._exit(status)
+    raise typer.Exit(status)
 
 
-def _report(survey: DeploymentSurvey, *, is_filtered: bool, as_json: bool) -> None:
+def _report(survey: DeploymentSurvey, *, is_filtered: bool, as_json: bool) -> int:
     counts, counted = survey.counts, output.counted
     groups = sorted(survey.groups.values(), key=lambda x: (x.is_notice, -x.count, x.task))
     problems = sum(not group.is_notice for group in groups)
@@ -138,8 +140,7 @@ def _report(survey: DeploymentSurvey, *, is_filtered: bool, as_json: bool) -> No
             f"{counted(problems, 'problem')} in {counted(counts['tasks'], 'task')} "
             f"({counts['replayed']:,} with records) and {counted(counts['schedules'], 'schedule')}"
         )
-    if problems:
-        raise typer.Exit(output.EXIT_FAILED)
+    return output.EXIT_FAILED if problems else 0
 
 
 def _patch_text(patch: PatchUse, doubt: str) -> str:

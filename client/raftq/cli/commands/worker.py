@@ -24,6 +24,11 @@ from raftq.worker.loop.settings import (
 )
 from raftq.worker.supervision.supervisor import supervise
 
+Includes = Annotated[
+    list[str] | None,
+    option("MODULE", "Also import this module for its tasks. Repeatable.", "--include", "-I"),
+]
+
 
 # Older versions of Typer accept an enum as a choice, but not a `Literal`.
 class _LevelChoice(StrEnum):
@@ -58,10 +63,7 @@ def worker(
             "-Q",
         ),
     ] = None,
-    include: Annotated[
-        list[str] | None,
-        option("MODULE", "Also import this module for its tasks. Repeatable.", "--include", "-I"),
-    ] = None,
+    include: Includes = None,
     concurrency: Annotated[
         int, typer.Option("--concurrency", "-c", min=1, help="Concurrent tasks per process.")
     ] = 16,
@@ -160,7 +162,7 @@ def worker(
         output.abort(problem, "use `raftq worker mail:app` or `raftq worker -A mail:app`")
     with output.exit_on_error():
         settings = WorkerSettings(
-            target=",".join([target, *filter(None, _listed(include))]),
+            target=with_modules(target, include),
             queues=[parse_queue(text) for text in _listed(queue)],
             concurrency=concurrency,
             threads=threads,
@@ -178,6 +180,10 @@ def worker(
             log_runs=log_runs,
         )
         raise typer.Exit(_run(settings, processes, reload))
+
+
+def with_modules(target: str, include: list[str] | None) -> str:
+    return ",".join([target, *filter(None, _listed(include))])
 
 
 def _listed(given: list[str] | None) -> list[str]:

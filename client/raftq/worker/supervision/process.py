@@ -261,6 +261,15 @@ def _force_exit_after(seconds: float, code: int) -> None:
     threading.Thread(target=force_exit, name="raftq-exit", daemon=True).start()
 
 
+def load_and_validate(settings: WorkerSettings) -> tuple[App, QueuePlan]:
+    app = load_app(settings.target)
+    plan = plan_queues(app, settings)
+    for task in app.tasks.values():
+        task._validate()
+    declared_limits(app.tasks.values())
+    return app, plan
+
+
 def main() -> None:
     settings = msgspec.json.decode(sys.argv[1], type=WorkerSettings)
     parent = socket.socket(fileno=int(sys.argv[2]))
@@ -273,11 +282,7 @@ def main() -> None:
     LeaseKeeper.supervisor_pid = os.getppid()
     logs = LogRouting(settings.log_level, settings.log_style, sys.argv[3])
     try:
-        app = load_app(settings.target)
-        plan = plan_queues(app, settings)
-        for task in app.tasks.values():
-            task._validate()
-        declared_limits(app.tasks.values())
+        app, plan = load_and_validate(settings)
     except RequestError as error:
         _exit(_report_error(error))
     for warning in plan.warnings:

@@ -15,6 +15,7 @@ from raftq.cli.commands import run
 
 class Command(BaseCommand):
     help = "Run a worker. Also accepts the options of `raftq worker`, such as -q, -c and --reload."
+    _is_replay = False
     _passed_on: Sequence[str] = ()
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -33,12 +34,14 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         words, target = list(self._passed_on), options["app"]
-        if options["verbosity"] != 1:  # A later --log-level takes precedence.
+        if options["verbosity"] != 1 and not self._is_replay:  # A later --log-level wins.
             words.insert(0, f"--log-level={'debug' if options['verbosity'] else 'warning'}")
         if target is None:
             target = options["backend"]
             queues = _queues_of(target)
-            if not any(word.startswith(("-q", "-Q", "--queue")) for word in words):
+            if self._is_replay:
+                words += [f"--serves={queue}" for queue in queues]
+            elif not any(word.startswith(("-q", "-Q", "--queue")) for word in words):
                 words += [f"--queue={each}" for each in queues]
             # Tasks may be defined next to views.
             if urls := getattr(settings, "ROOT_URLCONF", None):
@@ -48,7 +51,7 @@ class Command(BaseCommand):
         os.environ["DJANGO_RAFTQ_WORKER"] = target
         os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
         connections.close_all()
-        run(["worker", "raftq.django.worker:app", *words])
+        run(["replay" if self._is_replay else "worker", "raftq.django.worker:app", *words])
 
 
 def _queues_of(alias: str) -> list[str]:
