@@ -1,11 +1,13 @@
 """`raftq replay` checks encrypted tasks in two groups with a token that may only view them."""
 
 import json
+import pty
 import sys
 
 import pytest
 from tests.peers.processes import process
-from tests.support.real_nodes.clusters import raftq, wait_until
+from tests.support.fork_server import Program
+from tests.support.real_nodes.clusters import ENVIRONMENT, raftq, wait_until
 from tests.support.real_nodes.group_reads import guarded
 from tests.support.real_nodes.installations import one_per_group
 
@@ -172,3 +174,19 @@ def test_a_thread_that_hangs_does_not_keep_the_command_alive(replay):
 
 def test_a_directory_that_cannot_be_written_is_an_error(replay):
     replay({}, "--save", __file__, code=2)
+
+
+def test_a_terminal_shows_the_progress_of_a_few_tasks(shop):
+    root, nodes, _ = shop
+    reader, writer = pty.openpty()
+    command = [sys.executable, "-m", "raftq", "replay", "replayed_shop:app"]
+    with open(reader, "rb", 0) as screen, open(writer, "wb", 0) as terminal:
+        variables = ENVIRONMENT | nodes.variables
+        Program.run(command, cwd=root / "old", env=variables, stderr=terminal, timeout=60)
+        terminal.write(b"end")
+        assert b"] 1 of " in screen.read(1_000)
+
+
+def test_there_is_no_verdict_while_a_group_is_down(shop, replay):
+    with shop[1].without(1):
+        assert replay({}, "--timeout", "500ms", code=4) == ""

@@ -186,6 +186,7 @@ METHODS = {
             "gather": task(lambda m, s: m([s.job], timeout=s.timeout), "done", waits=True),
             "as_completed": task(lambda m, s: m([s.job], timeout=s.timeout), "done", waits=True),
             "publish": work(lambda m, s: m("news", 1)),
+            "replay": task(lambda m, s: m(s.job), answer="payload"),
             **dict.fromkeys(["sync_schedules", "sync_bindings"], home(plain)),
         },
         """add_schedule autodiscover batch chain close declare decode durable group job meant named
@@ -213,6 +214,7 @@ METHODS = {
                 lambda m, s: m("x", timeout=s.timeout), "done", waits=True, answer="without"
             ),
             "erase": task(plain, "done"),
+            "save_records": task(lambda m, s: m(s.file), answer="payload"),
         },
         "end with_id",
     ),
@@ -281,6 +283,7 @@ COMMANDS = {
 OTHER_COMMANDS = {
     *("dev", "restore", "recover", "inspect", "bench", "sim", "chaos", "node ready"),
     *("config show", "certs new", "token new", "backup verify"),
+    "replay",  # It needs a process of its own; see test_replay_command.py.
     "worker",  # It outlasts every outage; see test_group_workers.py.
 }
 """The commands that do not connect to a running installation, or never end."""

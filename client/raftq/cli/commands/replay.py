@@ -23,7 +23,7 @@ from raftq.cli.commands.doctor import print_finding
 from raftq.cli.commands.task_list import read_tasks
 from raftq.cli.commands.worker import Includes, with_modules
 from raftq.cli.filters import with_filter_options
-from raftq.cli.options import Addresses, AsJson, Timeout, connected, option
+from raftq.cli.options import AsJson, Timeout, connected, option
 from raftq.cli.suggestions import require_queue
 from raftq.client import AsyncClient, FilterKeywords
 from raftq.client.arguments.times import seconds
@@ -52,7 +52,7 @@ def replay(
     reveal_secrets: Annotated[
         bool, typer.Option("--reveal-secrets", help="Save secrets and exception attributes too.")
     ] = False,
-    address: Addresses = "",
+    address: Annotated[str, option("HOST:PORT", "Overrides the App's.", "--address", "-a")] = "",
     timeout: Timeout = "10s",
     as_json: AsJson = False,
 ) -> None:
