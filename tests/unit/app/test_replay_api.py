@@ -140,6 +140,19 @@ def test_an_added_signal_is_a_notice(asleep):
     assert kinds(new, job) == []
 
 
+def test_an_unsent_item_of_the_feed_does_not_hide_the_verdict(asleep, monkeypatch):
+    job = asleep(lambda run: (run.step("charge", charge), run.step("check", check), wait(run)))
+    job.signal("yes")
+    monkeypatch.setattr("raftq.app.testing.control.InlineControl.send_feed", Mock())
+    new = release(lambda run: (original(run), run.emit("status", 1)))
+    assert kinds(new, job) == ["fails"]
+
+
+def test_a_record_that_may_follow_the_wait_is_no_certain_death(asleep):
+    (finding,) = release(wait).replay(asleep())
+    assert finding.text.startswith("may die")
+
+
 def test_each_open_wait_may_win(asleep):
     def racing(timer):
         async def async_race(run):

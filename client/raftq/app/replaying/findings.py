@@ -14,7 +14,7 @@ _PROBLEMS: Final = {
     "unknown_task": "keep a task with the old name, or cancel its tasks and delete its schedules",
     "unreadable_call": "accept the old arguments too, for example with a default value",
     "unserved_queue": "move the tasks, or pass --serves QUEUE if a worker still names that queue",
-    "unchecked": "nothing is known about these tasks; remove the cause, and replay again",
+    "unchecked": "nothing is known about these tasks; remove the cause, or raise the time limit",
 }
 _NOTICES: Final = {
     "skips": "a later step with its function and arguments would stop the task; see run.patched",

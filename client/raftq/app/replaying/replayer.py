@@ -176,6 +176,7 @@ class _DryRun:
         self._call, self._sandbox, self._wait, self._report = call, sandbox, wait, report
         self._journal: Final = call.context._journal
         self._journal.observer = self._observe
+        self._fate = "would die"
 
     def _observe(self, operation: DurableOperation) -> None:
         journal, record, wait = self._journal, operation.record, self._wait
@@ -190,6 +191,7 @@ class _DryRun:
             if record.stored.kind is StepKind.SIGNAL:
                 added_signals.check_is_known(journal, record.stored, item.signals)
             self._compare_waits(wait, item)
+            self._fate = "may die"  # The task may still call the skipped records after its wait.
             rules.check_skipped(journal, f"reached its wait {record.name!r}")
             journal.state.abandon("the replay has reached the task's wait")
         if not journal.attempt.is_strict and record.order >= journal.replay.records[-1].order:
@@ -230,7 +232,7 @@ class _DryRun:
         elif journal.state.divergence and not journal.attempt.is_strict:
             report.add("diverges", f"would diverge: {journal.state.divergence}")
         elif journal.state.divergence:
-            report.add("fails", f"would die: {journal.state.divergence}")
+            report.add("fails", f"{self._fate}: {journal.state.divergence}")
         elif error is not None:
             self._report_error(error)
         elif not report.has_problem:

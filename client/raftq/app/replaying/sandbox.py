@@ -14,9 +14,9 @@ from raftq.app.replaying.records import TaskRecords
 from raftq.client.async_client import AsyncClient, now_ms
 from raftq.client.direct_calls import Inline
 from raftq.protocol import calls, commands
-from raftq.protocol.feeds import FeedBatch
+from raftq.protocol.feeds import Emit, FeedBatch
 from raftq.protocol.fields import TaskState
-from raftq.protocol.replies import Done, Enqueued, EnqueuedTask, SettledTask
+from raftq.protocol.replies import Done, Enqueued, EnqueuedTask, Settled, SettledTask
 from raftq.protocol.steps import Recorded, RecordedStep, StepKind, StepList, StepsCall
 
 T = TypeVar("T")
@@ -54,6 +54,8 @@ class Sandbox:
             case commands.Enqueue() | commands.EnqueueParts():
                 tasks = commands.new_tasks(call)
                 return Enqueued([EnqueuedTask(task.id, TaskState.READY, True) for task in tasks])
+            case Emit(batches):
+                return Settled([*map(self.write_feed, batches)])
             case commands.Signal():
                 return Done(True)
             case commands.WidenWait():
