@@ -2,6 +2,7 @@
 
 import pytest
 from tests.support.deployment_oracle import generation, trial
+from tests.support.deployment_oracle.examples import EXAMPLES
 from tests.support.deployment_oracle.mutations import MUTATIONS
 from tests.support.oracle.interpreter import Violation
 from tests.support.state_machine.samples import seeds
@@ -11,6 +12,11 @@ from tests.support.state_machine.samples import seeds
 def test_generated_deployments_follow_the_rules(seed):
     for deployment in generation.sample(seed, 40):
         trial.run(deployment)
+
+
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_examples_follow_the_rules(name):
+    trial.run(EXAMPLES[name])
 
 
 @pytest.mark.extended

@@ -5,6 +5,7 @@ from typing import NamedTuple
 from unittest.mock import patch
 
 from msgspec.structs import replace
+from tests.support.deployment_oracle.examples import AT_ONCE, ROLLBACK, deploy, edit, replaced
 from tests.support.deployment_oracle.programs import (
     ADDED,
     CLEANED,
@@ -12,9 +13,7 @@ from tests.support.deployment_oracle.programs import (
     OLD,
     SHARED,
     Deployment,
-    Edit,
     Flag,
-    Program,
     Sleep,
     Spawn,
     Step,
@@ -43,107 +42,94 @@ def _returning(owner, name, value=None):
     return partial(patch.object, owner, name, return_value=value)
 
 
-def _deploy(releases, *body):
-    return Deployment(Program((*body, Sleep("last"))), releases)
-
-
-def _edit(kind, declaration, old, new):
-    return Edit("edit", kind, declaration, (old,), (new,))
-
-
-def _replaced(declaration, failure="none"):
-    return _edit("replace", declaration, Step("old", failure=failure), Step("new", failure=failure))
-
-
 def _renamed(declaration, failure="none"):
     step = Step("step", failure=failure)
-    return _edit("rename", declaration, step, replace(step, is_renamed=True))
+    return edit("rename", declaration, step, replace(step, is_renamed=True))
 
 
 def _without_delay(*args, original=newer_records._wait_for):
     return replace(original(*args), timeout_ms=1)
 
 
-_AT_ONCE, _ROLLBACK = (OLD, NEW), (NEW, OLD, NEW)
 _WAIT = Wait("wait", style="explicit")
-_WIDENED = _edit("add a signal", "compatible", _WAIT, replace(_WAIT, signals=(SHARED, ADDED)))
+_WIDENED = edit("add a signal", "compatible", _WAIT, replace(_WAIT, signals=(SHARED, ADDED)))
 
 MUTATIONS = {
     "a patch is always true": Mutation(
-        _returning(Patches, "answer", True), _deploy(_AT_ONCE, _replaced("patched"))
+        _returning(Patches, "answer", True), deploy(AT_ONCE, replaced("patched"))
     ),
     "a patch is always false": Mutation(
         _returning(Patches, "answer", False),
-        _deploy(_AT_ONCE, Sleep("first"), _replaced("patched")),
+        deploy(AT_ONCE, Sleep("first"), replaced("patched")),
     ),
     "a patch has no marker": Mutation(
-        _returning(Patches, "mark_before"), _deploy(_ROLLBACK, _replaced("patched"))
+        _returning(Patches, "mark_before"), deploy(ROLLBACK, replaced("patched"))
     ),
     "a failed try has not passed a patch": Mutation(
-        _returning(Replay, "tries_ahead", []), _deploy(_AT_ONCE, _replaced("patched", "escapes"))
+        _returning(Replay, "tries_ahead", []), deploy(AT_ONCE, replaced("patched", "escapes"))
     ),
     "a failed try does not bind older code": Mutation(
         _returning(newer_records, "check_tries"),
-        _deploy(_ROLLBACK, Flag("edit"), Step("first"), _replaced("patched flag", "escapes")),
+        deploy(ROLLBACK, Flag("edit"), Step("first"), replaced("patched flag", "escapes")),
     ),
     "a patch is never inverted": Mutation(
         _returning(Patches, "change_answers", False),
-        _deploy(_ROLLBACK, Flag("edit"), Sleep("first"), _replaced("patched flag")),
+        deploy(ROLLBACK, Flag("edit"), Sleep("first"), replaced("patched flag")),
     ),
     "only its if reaches a marker": Mutation(
-        _returning(Replay, "note_call"), _deploy((NEW, CLEANED), _replaced("patched"))
+        _returning(Replay, "note_call"), deploy((NEW, CLEANED), replaced("patched"))
     ),
     "a former name is ignored": Mutation(
         _replacing(Replay, "step_names", lambda _replay, name, former: (name, former)),
-        _deploy(_AT_ONCE, _renamed("formerly")),
+        deploy(AT_ONCE, _renamed("formerly")),
     ),
     "a renamed step has a new key": Mutation(
         _replacing(Replay, "step_names", lambda _replay, name, _former: (name, "")),
-        _deploy(_AT_ONCE, _renamed("formerly", "escapes")),
+        deploy(AT_ONCE, _renamed("formerly", "escapes")),
     ),
     "a higher version is not binding": Mutation(
         _replacing(Replay, "_binds", lambda replay, _at, note: note.version == replay.version),
-        _deploy(_ROLLBACK, _replaced("version")),
+        deploy(ROLLBACK, replaced("version")),
     ),
     "older code never leaves a task": Mutation(
-        _returning(newer_records, "stop_if_unreproduced"), _deploy(_ROLLBACK, _replaced("version"))
+        _returning(newer_records, "stop_if_unreproduced"), deploy(ROLLBACK, replaced("version"))
     ),
     "a task is left without a delay": Mutation(
         _replacing(newer_records, "_wait_for", _without_delay),
-        _deploy(_ROLLBACK, _replaced("version")),
+        deploy(ROLLBACK, replaced("version")),
     ),
     "a release is ignored": Mutation(
-        _returning(Signals, "arrivals", []), _deploy((NEW, OLD), _replaced("version"))
+        _returning(Signals, "arrivals", []), deploy((NEW, OLD), replaced("version"))
     ),
     "a version repeats a renamed step": Mutation(
-        _returning(older_records, "_is_same_work", False), _deploy(_AT_ONCE, _renamed("version"))
+        _returning(older_records, "_is_same_work", False), deploy(AT_ONCE, _renamed("version"))
     ),
     "a version stops at every new step": Mutation(
-        _returning(older_records, "_is_same_work", True), _deploy(_AT_ONCE, _replaced("version"))
+        _returning(older_records, "_is_same_work", True), deploy(AT_ONCE, replaced("version"))
     ),
     "a version accepts a changed group": Mutation(
         _returning(spawns, "_match_children", range(2)),
-        _deploy(_AT_ONCE, _edit("group", "version", Spawn("jobs"), Spawn("jobs", "cab"))),
+        deploy(AT_ONCE, edit("group", "version", Spawn("jobs"), Spawn("jobs", "cab"))),
     ),
     "replaced steps have no warning": Mutation(
         _returning(older_records, "warn_if_replaced"),
-        _deploy(_AT_ONCE, _replaced("version"), Step("later")),
+        deploy(AT_ONCE, replaced("version"), Step("later")),
     ),
     "a wait is not widened": Mutation(
-        _returning(added_signals, "with_oldest_signal"), _deploy(_AT_ONCE, _WIDENED)
+        _returning(added_signals, "with_oldest_signal"), deploy(AT_ONCE, _WIDENED)
     ),
     "older code takes an added signal": Mutation(
-        _returning(added_signals, "check_is_known"), _deploy((OLD, *_ROLLBACK), _WIDENED)
+        _returning(added_signals, "check_is_known"), deploy((OLD, *ROLLBACK), _WIDENED)
     ),
     "an optional field changes a child": Mutation(
         _replacing(task, "without_defaults", lambda value, encode: encode(value)),
-        _deploy(_AT_ONCE, _edit("child's field", "compatible", Spawn("jobs"), Spawn("jobs"))),
+        deploy(AT_ONCE, edit("child's field", "compatible", Spawn("jobs"), Spawn("jobs"))),
     ),
     "the check omits the open wait": Mutation(
         _returning(replayer, "possible_endings", []),
-        _deploy(_AT_ONCE, _edit("wait", "none", Sleep("old"), Sleep("new"))),
+        deploy(AT_ONCE, edit("wait", "none", Sleep("old"), Sleep("new"))),
     ),
     "the check reports nothing": Mutation(
-        _returning(replayer.ReplayReport, "add"), _deploy(_AT_ONCE, _replaced("version"))
+        _returning(replayer.ReplayReport, "add"), deploy(AT_ONCE, replaced("version"))
     ),
 }

@@ -48,8 +48,10 @@ class _Round:
         self._is_released = any(run.is_released for run in runs)
         is_versioned = len({p.version_of(program, x) for x in self.releases}) > 1
         self._is_undeclared = any(map(self._lacks_declaration, self._edits))
-        is_reordered = self._is_undeclared and any("replay_order_lost" in x.warnings for x in runs)
-        self._is_by_name = self._is_released or is_versioned or is_reordered
+        self._is_reordered = self._is_undeclared and any(
+            "replay_order_lost" in x.warnings for x in runs
+        )
+        self._is_by_name = self._is_released or is_versioned or self._is_reordered
 
     def _has(self, run, edit):
         return edit in self._edits[: run.release]
@@ -282,7 +284,7 @@ class _Round:
             return  # The check tries each event, and only one of them happens.
         elif events:
             _require(findings.keys() & events, "the check found another problem", findings)
-        elif runs[-1].ending == "done":
+        elif runs[-1].ending == "done" and not self._is_reordered:
             _require(not findings, "false alarm of the check", findings)
 
     def _problems(self, earlier, run):

@@ -1,0 +1,65 @@
+"""Deployments that have revealed bugs, and that a small sample rarely generates."""
+
+from tests.support.deployment_oracle.programs import (
+    ADDED,
+    CLEANED,
+    NEVER,
+    NEW,
+    OLD,
+    Deployment,
+    Edit,
+    Flag,
+    Gather,
+    Program,
+    Sleep,
+    Spawn,
+    Step,
+    Wait,
+)
+
+AT_ONCE, ROLLBACK = (OLD, NEW), (NEW, OLD, NEW)
+
+
+def deploy(releases, *body, **options):
+    is_async = any(isinstance(node, Gather) for node in body)
+    return Deployment(Program((*body, Sleep("last")), is_async, **options), releases)
+
+
+def edit(kind, declaration, old, new, name="edit"):
+    return Edit(name, kind, declaration, (old,), (new,))
+
+
+def replaced(declaration, failure="none"):
+    return edit("replace", declaration, Step("old", failure=failure), Step("new", failure=failure))
+
+
+def _in_handler(*block):
+    return Step("declined", failure="caught", handler=block)
+
+
+_A, _B, _SLEEP = Step("a", is_used=True), Step("b", is_used=True), Sleep("sleep")
+_INSERTED = Edit("edit", "insert", "version", new=(Step("new"),))
+_ANSWERED, _UNANSWERED = Wait("wait", ("yes",), "explicit"), Wait("wait", (NEVER,), "explicit")
+_WIDENED = edit("add a signal", "compatible", Wait("wait", (NEVER,)), Wait("wait", (NEVER, ADDED)))
+
+EXAMPLES = {
+    "old code tries the old branch": deploy(
+        ROLLBACK, Flag("edit"), _SLEEP, replaced("patched flag", "escapes")
+    ),
+    "late step in a branch": deploy(AT_ONCE, Gather((_INSERTED, _A), (_SLEEP,))),
+    "second call of a function in a handler": deploy(AT_ONCE, _in_handler(_INSERTED, _A)),
+    "two patches deleted gradually": deploy(
+        (NEW, CLEANED, *[NEW] * 6, CLEANED),
+        edit("replace", "patched", _A, _SLEEP),
+        edit("group", "patched", Spawn("jobs"), Spawn("jobs", "ac"), "other"),
+    ),
+    "timeout of the other branch's wait": deploy(
+        ROLLBACK, edit("wait", "patched", _ANSWERED, _UNANSWERED)
+    ),
+    "old code with another order": deploy(
+        ROLLBACK, _in_handler(Edit("edit", "reorder", "patched", (_A, _B), (_B, _A)))
+    ),
+    "name added after a timeout in a branch": deploy(
+        (OLD, *AT_ONCE), Gather((_WIDENED, _A), (_SLEEP, Sleep("second")))
+    ),
+}
