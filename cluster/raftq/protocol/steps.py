@@ -32,8 +32,7 @@ CANCEL_REQUEST: Final = "cancel"
 """The `signal` of a `TIMEOUT` step that a graceful cancellation ended. A new `StepKind` would make
 older clients unable to read the task's steps."""
 PATCH_PREFIX: Final = "raftq.patch:"
-"""Precedes a patch's name in the step which records that `run.patched` has returned True. A
-failure of that step can invert the answer, after other code has taken the other branch."""
+"""Precedes a patch's name in the step which records that `run.patched` has returned True."""
 NEEDS_PREFIX: Final = "raftq.needs:"
 """Precedes the name of a backoff with which a worker leaves a task to newer code."""
 RELEASE_SIGNAL: Final = "raftq.release"

@@ -204,7 +204,20 @@ def test_patch_follows_the_branch_that_code_without_it_has_taken(shop, between, 
     assert shop.finish(EARLY_FLAG) == ("done", effects)
 
 
-def test_inversion_by_an_older_worker_does_not_fail_a_newer_one(shop):
+def test_trials_find_the_branches_of_several_deleted_patches(shop):
+    patched = "p?a:b ~1 q?c:d r?e:f ~2 p?g:h"
+    shop.start(patched)
+    shop.wake("a ~1 c e ~2 g")
+    assert shop.finish(patched) == ("done", "a c e g")
+
+
+def test_older_code_leaves_a_task_whose_patch_has_only_reordered_steps(shop):
+    shop.start("p?: x p?b:a p?a:b ~1")
+    shop.wake("x a b ~1")
+    assert shop.needs == "patch 'p'"
+
+
+def test_trial_by_an_older_worker_does_not_fail_a_newer_one(shop):
     newer = "p?card:pay ~1 q?check: ~2"
     shop.start("pay ~1")
     shop.wake(newer)
@@ -221,7 +234,7 @@ def test_task_waits_for_an_old_branch_that_was_deleted_too_early(shop):
     assert shop.needs == "the old branch of patch 'p'"
 
 
-def test_patch_is_not_inverted_over_unchecked_records(shop):
+def test_other_branch_is_not_tried_over_unchecked_records(shop):
     def body(run):
         shop.follow("card", run) if run.patched("p") else run.step("pay", int)
 

@@ -62,5 +62,6 @@ def test_no_command_takes_a_secret_as_an_argument() -> None:
         pending += getattr(command, "commands", {}).values()
         options += [name for each in command.params for name in each.opts]
     assert len(options) > 30
+    options.remove("--reveal-secrets")  # This flag takes no value.
     suspicious = [name for name in options if re.search("token|secret|password|key", name)]
     assert [name for name in suspicious if name not in TASK_KEYS] == ["token"] * 4

@@ -6,7 +6,9 @@ from typing import Final
 
 from raftq.app.durable.drivers import StepDriver
 from raftq.app.durable.journal import StepJournal
+from raftq.app.durable.notes import Note
 from raftq.app.durable.replay import StepRecord
+from raftq.protocol.commands import WaitItem
 from raftq.protocol.steps import RecordedStep, StepKind
 
 _GENERATED: Final = re.compile(r"signal:(.*?)(?:#\d+)?")
@@ -38,8 +40,8 @@ def recorded_name(journal: StepJournal, name: str, signals: Sequence[str]) -> st
             break
         is_changed = listed and (listed < set(signals) or listed > set(signals))
         if is_changed and isinstance(step, RecordedStep) and _can_end(step, signals):
-            if is_branch and step.kind is StepKind.TIMEOUT:
-                continue  # It may belong to a sibling, whereas a signal goes to the first wait.
+            if record.note.has_rival and step.kind is StepKind.TIMEOUT:
+                continue  # This wait may be that rival. A signal would have gone to the first one.
             if not journal.replay.has_record(name):
                 journal.calls.claim(name)
             return record.name
@@ -62,6 +64,26 @@ def check_is_known(journal: StepJournal, step: RecordedStep, signals: Sequence[s
     if step.signal not in signals and journal.attempt.is_strict and journal.replay.is_checked(step):
         journal.signals.unknown = step.signal
         journal.state.diverge(f"step {step.name!r} has received the other signal {step.signal!r}")
+
+
+def note_wait(journal: StepJournal, note: Note, item: WaitItem) -> None:
+    """Add to the note of a new wait what other code needs to recognize it."""
+    signals = set(item.signals)
+    if item.is_first or signals != listed_in(item.name):
+        note.signals = item.signals
+    elif signals:
+        waits = [operation.wait for operation in list(journal.calls.open) if operation.wait]
+        note.has_rival = any(not signals.isdisjoint(wait.signals) for wait in waits)
+
+
+def check_timeout(journal: StepJournal, item: WaitItem, record: StepRecord) -> None:
+    """Keep a wait from taking the timeout that another branch has recorded under its name."""
+    step, awaited = record.stored, set(record.note.signals or ())
+    if isinstance(step, RecordedStep) and step.kind is StepKind.TIMEOUT:
+        is_endless = item.timeout_ms is None and not (item.until_ms or step.is_cancel_request)
+        is_other = is_endless or (bool(awaited) and awaited.isdisjoint(item.signals))
+        if is_other and journal.patches.is_from_other_code(record):
+            journal.state.diverge(f"step {step.name!r} has the timeout of another wait")
 
 
 async def with_oldest_signal(

@@ -34,6 +34,10 @@ def of_arguments(args: Sequence[object], kwargs: Mapping[str, object]) -> bytes 
     """
     if not (args or kwargs) or sys.exception() is not None:
         return None
+    return of_scalars(args, kwargs)
+
+
+def of_scalars(args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
     scalars = list(map(_scalar, args))
     if kwargs:
         scalars += [{key: _scalar(kwargs[key])} for key in sorted(kwargs)]

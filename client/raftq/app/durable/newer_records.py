@@ -27,13 +27,11 @@ _random: Final = random.SystemRandom()
 def check_tries(journal: StepJournal, operation: DurableOperation) -> None:
     """Diverge instead of replacing a step that a higher version or the other branch has tried."""
     for record in journal.replay.tries:
-        if record.note.version and journal.replay.is_binding(record) and not record.is_called:
-            is_newer = record.note.version > journal.attempt.version
-            if is_newer or journal.patches.differs_from(record):
-                journal.state.diverge(
-                    f"the task reached the new step {operation.name!r} without calling the failed "
-                    f"{record.name!r}"
-                )
+        if not record.is_called and journal.patches.is_from_other_code(record):
+            journal.state.diverge(
+                f"the task reached the new step {operation.name!r} without calling the failed "
+                f"{record.name!r}"
+            )
 
 
 def stop_if_unreproduced(journal: StepJournal, error: BaseException | None) -> None:
@@ -47,7 +45,7 @@ def stop_if_unreproduced(journal: StepJournal, error: BaseException | None) -> N
         how = state.divergence or f"the replay raised {type(cause).__qualname__}"
         state.divergence = shortened(LEFT_BECAUSE + how)
     is_reported = bool(code) and not journal.recorder.has_unsent
-    if not is_reported and journal.patches.change_answers(has_diverged=state.fatal is not None):
+    if not is_reported and journal.patches.start_next_trial(has_diverged=state.fatal is not None):
         state.divergence = None
         state.request_stop(OTHER_BRANCH)
     elif code:
@@ -74,14 +72,12 @@ def _needed_code(journal: StepJournal) -> str | None:
     replay = journal.replay
     if (version := replay.newest_version()) > journal.attempt.version:
         return f"version {version}"
-    for name in journal.patches.unknown():
-        marker = replay.markers[name]
-        # An exception before the marker does not show that this code lacks the patch.
-        if replay.is_checked(marker.stored) and (marker.is_called or journal.state.fatal):
-            return f"patch {name!r}"
-    for record in filter(replay.is_binding, replay.records if journal.state.fatal else ()):
-        if deleted := [x for x in record.note.declined if x not in journal.patches.answers]:
-            return f"the old branch of patch {deleted[0]!r}"
+    for record in reversed([*replay.records, *replay.tries]):
+        # An exception before a record does not show that this code lacks its patches.
+        if replay.is_checked(record.stored) and (record.is_called or journal.state.fatal):
+            for name, answer in reversed(record.patches.items()):
+                if name not in journal.patches.answers:
+                    return f"patch {name!r}" if answer else f"the old branch of patch {name!r}"
     return journal.signals.unknown and f"signal {journal.signals.unknown!r}"
 
 

@@ -14,13 +14,6 @@ class Malformed(Enum):
     SKIPPED = 2
 
 
-class Inversion(Enum):
-    """The state of a patch whose usual answer did not reproduce the records; see `patches.py`."""
-
-    ACTIVE = 1
-    FAILED = 2
-
-
 class LateCall(Struct, array_like=True, gc=False):
     """A call that followed a timer or I/O, with the fields of its note."""
 
@@ -65,13 +58,12 @@ class Note(Struct, omit_defaults=True, gc=False):
     """The signals of a wait that can have any, unless its name lists them."""
     is_late: bool = field(default=False, name="d")
     """Whether a lower version had already passed the point at which it began."""
-    ignored: tuple[str, ...] = field(default=(), name="i")
-    """The task's patches that the calling code lacked."""
-    declined: tuple[str, ...] = field(default=(), name="D")
-    """The patches that had returned False."""
+    patches: dict[str, bool] | None = field(default=None, name="i")
+    """The answers that `run.patched` had given when the operation was called."""
+    has_rival: bool = field(default=False, name="q")
+    """Whether an earlier wait for one of the same signals was open."""
     before: str = field(default="", name="w")
     """For the marker of a patch, the operation that was called next."""
-    inversion: Inversion | None = field(default=None, name="q")
     is_release: bool = field(default=False, name="z")
 
     exception: bytes = field(default=b"", name="e")

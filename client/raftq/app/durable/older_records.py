@@ -1,6 +1,7 @@
 """The checks that remain for the records of a lower version, which a replay may skip or reorder."""
 
 import inspect
+import sys
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -29,7 +30,9 @@ def function_digest(function: Any, args: Sequence[object], kwargs: Mapping[str, 
     """
     if hasattr(function, "__wrapped__"):
         function = inspect.unwrap(function)
-    values = [x for x in (*args, *map(kwargs.get, sorted(kwargs))) if type(x) in _COMPOUND]
+    values = [*args, *map(kwargs.get, sorted(kwargs))]
+    if sys.exception() is None:  # In a handler, `Note.arguments` omits the scalars too.
+        values = [value for value in values if type(value) in _COMPOUND]
     while isinstance(function, partial):
         bound = cast(Any, function)
         values += [*bound.args, bound.keywords]
@@ -40,16 +43,20 @@ def function_digest(function: Any, args: Sequence[object], kwargs: Mapping[str, 
             with suppress(ValueError):  # The variable has no value yet.
                 if type(cell.cell_contents) is not dict:  # Steps often share and change one.
                     values.append(cell.cell_contents)
-    details = digests.of_arguments([x for value in values for x in _parts(value)], {})
-    return crc32(_name_of(function).encode() + (details or b""))
+    details = (
+        digests.of_scalars([x for value in values for x in _parts(value)], {}) if values else b""
+    )
+    return crc32(_name_of(function).encode() + details)
 
 
 def _parts(value: Any) -> Iterable[object]:
-    """Lists are left out as well, because a step may have changed them."""
-    kind = value.__class__ if type(value) in _COMPOUND else None
+    """Omit lists, which a step may have changed, and strings that may be tracebacks."""
+    kind = cast(type, type(value))
     if kind is FunctionType:
         return [_name_of(value)]
-    return islice(value.values() if kind is dict else value, _PARTS_MAX) if kind else [value]
+    if kind in _COMPOUND:
+        return islice(value.values() if kind is dict else value, _PARTS_MAX)
+    return [] if kind is str and "\n" in value else [value]
 
 
 def _name_of(function: Any) -> str:
@@ -63,18 +70,19 @@ def _name_of(function: Any) -> str:
 def check_new(journal: StepJournal, operation: DurableOperation) -> None:
     """Stop a new operation that would repeat a record, and note whether it is late."""
     replay = journal.replay
+    ahead = [record for record in operation.older_ahead if not record.is_called]
     same = [record for record in replay.older if _is_same_work(operation.note, record.note)]
     # If the task has made this call under several names, a skipped one of them is no evidence.
     is_routine = any(record.is_called for record in same)
     for record in same:
-        if replay.is_ahead(record) or not is_routine:
+        if record in ahead or not is_routine:
             journal.state.diverge(
                 f"the new step {operation.name!r} would repeat the recorded {record.name!r}"
             )
     # The tries of version 1 have no note, and so have version 0.
     is_before_try = any(max(x.note.version, 1) < replay.version for x in replay.tries_ahead())
     is_before_try &= not any(record.is_called for record in replay.tries)
-    operation.note.is_late = is_before_try or any(map(replay.is_ahead, replay.older))
+    operation.note.is_late = is_before_try or bool(ahead)
     if operation.note.is_late:
         journal.replay.late_names.append(operation.name)
 

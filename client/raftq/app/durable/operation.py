@@ -1,7 +1,7 @@
 """One call of a step, a spawn or a wait, from the call until it returns or raises."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from typing import Any, Final
 
@@ -46,6 +46,8 @@ class DurableOperation(Struct, eq=False):
     """When a new operation ran, by `time.monotonic`. Each is 0 until it is known."""
     follow_ups: list[tuple[str, NewTask]] = []
     """The tasks to enqueue when it is recorded."""
+    older_ahead: Sequence[StepRecord] = ()
+    """For a new operation, the records of lower versions that lay ahead when it was called."""
     sent_signals: dict[object, int] = {}
     """Counts the signals that this call of its function has sent, for their idempotency keys."""
     settle: "Callable[[DurableOperation], Awaitable[None]] | None" = None

@@ -1,19 +1,19 @@
 """`run.patched`, which declares a change of a task's code. See docs/decisions/0071-code-changes.md.
 
-True is recorded as a step, the *marker*, before the next operation begins. False needs no marker,
-because the records that have caused it cause it again.
+Each record has the answers that preceded it. True is also recorded as a step, the *marker*, before
+the next operation begins, so that older code does not replace an operation that has no record yet.
 
 Code that lacks a patch is either older than it, or so new that the `if` has been deleted, and only
-a replay of its records shows which branch it has taken. So if a replay diverges, the next one
-*inverts* the answer. If that fails too, a third one decides with the usual answer, because each of
-them may run on another release.
+a replay of its records shows which branch it has taken. So if such a replay diverges, the task is
+requeued with a *trial* of other answers, until one combination reproduces the records. An empty
+trial means that none does. That last replay decides, because each may run on another release.
 """
 
 from typing import Final
 
 from raftq.app.durable import notes
 from raftq.app.durable.attempt import DurableAttempt
-from raftq.app.durable.notes import Inversion, Note
+from raftq.app.durable.notes import Note
 from raftq.app.durable.operation import DurableOperation
 from raftq.app.durable.recorder import StepRecorder
 from raftq.app.durable.replay import Replay, StepRecord
@@ -23,8 +23,9 @@ from raftq.protocol.steps import PATCH_PREFIX, FailedStep
 
 OTHER_BRANCH: Final = Stop("the task is replayed with the other branch of a patch")
 _NAME_CHARACTERS_MAX: Final = 100
-_INVERTED: Final = "code without this patch has taken its other branch, so the task follows that"
-_RESTORED: Final = "a replay failed with either branch, so the patch keeps its answer"
+_DOUBTFUL_MAX: Final = 6
+"""A trial changes one of this many latest patches, which bounds the number of replays."""
+_TRIAL_TEXT: Final = "the records did not match one branch of a patch, so the other was replayed"
 
 
 class Patches:
@@ -35,31 +36,43 @@ class Patches:
         self.answers: Final[dict[str, bool]] = {}
         self.unmarked: Final[list[str]] = []
         """The patches that became True after the latest call of a new operation."""
-        self._tried_after: Final[dict[str, list[StepRecord]]] = {}
-        """By patch, the failed tries that are the only sign that the task has passed it."""
-        self._checked: Final[list[str]] = []
-        """The patches after which a wrong answer diverges before it can run a step."""
+        self._doubtful: Final[list[str]] = []
+        """The patches whose branches code without them may have chosen."""
+        self._tries_after: Final[list[list[StepRecord]]] = []
+        """For those without any recorded answer, the failed tries that the right branch calls."""
+        self._last_position: Final = max([x.position for x in replay.records], default=0)
+        trial = replay.trial.note if replay.trial else Note()
+        self._trial: Final = trial.patches if trial.after == self._last_position else None
 
     def answer(self, name: str, *, has_open_operations: bool) -> bool:
         self._check(name)
-        name, replay = self._attempt.secrets.text(name), self._replay
-        if name in self.answers:
-            return self.answers[name]
-        is_inverted = name in self._inversions(Inversion.ACTIVE)
-        if name in replay.markers:
-            replay.reach(replay.markers[name])
-            self.answers[name] = not is_inverted
-        elif replay.has_records_ahead(has_open_operations=has_open_operations):
-            self.answers[name] = is_inverted
-        elif (tries := replay.tries_ahead()) or is_inverted:
-            self.answers[name], self._tried_after[name] = is_inverted, tries
-        else:
-            self.answers[name] = True
-            self.unmarked.append(name)
-        has_evidence = replay.unreached or any(name in x.note.ignored for x in replay.tries)
-        if has_evidence and not any(map(replay.is_ahead, replay.older)):
-            self._checked.append(name)
+        name = self._attempt.secrets.text(name)
+        if name not in self.answers:
+            usual = self._usual_answer(name, has_open_operations)
+            trial = self._trial if self._trial and name in self._doubtful else {}
+            self.answers[name] = trial.get(name, usual)
         return self.answers[name]
+
+    def _usual_answer(self, name: str, has_open_operations: bool) -> bool:
+        """Return the latest recorded answer, or else whether no earlier run has come this far."""
+        replay, marker = self._replay, self._replay.markers.get(name)
+        if marker is not None:
+            replay.reach(marker)
+        asked = [x for x in (*replay.records, *replay.tries) if name in x.patches or x is marker]
+        latest, tries = max(asked, key=lambda x: x.position, default=None), replay.tries_ahead()
+        since = latest.position if latest else 0
+        # A wrong trial must diverge before it runs a step, which unchecked records do not ensure.
+        is_checked = not any(map(replay.is_ahead, replay.older))
+        if is_checked and any(record.position > since for record in (*replay.unreached, *tries)):
+            self._doubtful.append(name)
+            if tries and latest is None:
+                self._tries_after.append(tries)
+        if latest is not None:
+            return latest.patches.get(name, True)
+        if tries or replay.has_records_ahead(has_open_operations=has_open_operations):
+            return False
+        self.unmarked.append(name)
+        return True
 
     def _check(self, name: str) -> None:
         if len(self._attempt.checked_name(name, "patch")) > _NAME_CHARACTERS_MAX:
@@ -75,66 +88,44 @@ class Patches:
                 "does not call; call it in the task itself"
             )
 
-    def mark_before(self, operation: DurableOperation) -> None:
+    def note_call(self, operation: DurableOperation) -> None:
+        operation.note.patches = dict(self.answers)
         while self.unmarked:
             self._recorder.add_marker(PATCH_PREFIX + self.unmarked.pop(0), operation)
 
-    def unknown(self) -> list[str]:
-        """Return the patches that have a marker, and that this run has not asked about."""
-        return [name for name in self._replay.markers if name not in self.answers]
+    def is_from_other_code(self, record: StepRecord) -> bool:
+        """Return whether a higher version or another branch of a patch has made a binding record."""
+        is_other = record.patches != self.answers or record.note.version > self._attempt.version
+        return is_other and self._attempt.is_strict and self._replay.is_binding(record)
 
-    def declined(self) -> list[str]:
-        return [name for name, answer in self.answers.items() if not answer]
+    @property
+    def has_missed_tries(self) -> bool:
+        """Whether a branch has not called the steps that failed, and another one still may."""
+        is_missed = any(not any(x.is_called for x in tries) for tries in self._tries_after)
+        return is_missed and self._trial != {}
 
-    def differs_from(self, record: StepRecord) -> bool:
-        """Return whether only one of this code and that of a record has an earlier patch."""
-        return any(
-            (name in self.answers) == (name in record.note.ignored)
-            for name, marker in self._replay.markers.items()
-            if marker.position < record.position
-        )
-
-    def invert_if_untried(self) -> bool:
-        """Before a new operation, return whether the other branch may have the failed steps."""
-        for name, tries in reversed(self._tried_after.items()):
-            is_missed = bool(tries) and not any(record.is_called for record in tries)
-            if is_missed and name not in self._inversions(Inversion.FAILED):
-                self._record([name], Inversion.FAILED if self.answers[name] else Inversion.ACTIVE)
-                return True
-        return False
-
-    def change_answers(self, *, has_diverged: bool) -> bool:
-        """After a failed replay, return whether the next one gets other answers."""
-        if failed := self._inversions(Inversion.FAILED):
-            self._record(failed, None)  # Another release may try again.
+    def start_next_trial(self, *, has_diverged: bool = True) -> bool:
+        """After a failed replay, return whether another one follows."""
+        if self._trial == {}:
+            self._record_trial(None)  # A later release starts again.
             return False
-        if has_diverged and (doubtful := self._doubtful()):
-            self._record(doubtful, Inversion.ACTIVE)
-            return True
-        replay = self._replay
-        last_position = max([record.position for record in replay.records], default=0)
-        unproven = [name for name, x in replay.inversions.items() if x.position > last_position]
-        if self.answers.keys().isdisjoint(unproven):
+        if not (self._doubtful and (has_diverged or self._trial)):
             return False
-        self._record(unproven, Inversion.FAILED)
+        # Count in binary, with the latest patch as the lowest digit.
+        names, tried = self._doubtful[-_DOUBTFUL_MAX:], self._trial or {}
+        while names and names[-1] in tried:
+            names.pop()
+        trial: dict[str, bool] = {}
+        if names:
+            earlier = self._doubtful[: self._doubtful.index(names[-1])]
+            trial = {name: tried[name] for name in earlier if name in tried}
+            trial[names[-1]] = not self.answers[names[-1]]
+        self._record_trial(trial)
         return True
 
-    def _doubtful(self) -> list[str]:
-        """Return the latest patches whose branches code without them may have chosen."""
-        usual = [name for name in self._checked if name not in self._replay.inversions]
-        for record in reversed([*self._replay.records, *self._replay.tries]):
-            if names := [name for name in record.note.ignored if name in usual]:
-                return names
-        return [name for name in usual if not self.answers[name]][-1:]
-
-    def _inversions(self, state: Inversion) -> list[str]:
-        return [name for name, x in self._replay.inversions.items() if x.note.inversion is state]
-
-    def _record(self, names: list[str], state: Inversion | None) -> None:
-        """Record the state of some patches as failures of their steps."""
-        text = _INVERTED if state is Inversion.ACTIVE else _RESTORED
-        note = notes.encode(Note(inversion=state)) if state else b""
-        for name in names:
-            earlier = self._replay.inversions.get(name)
-            position = earlier.position if earlier else self._recorder.next_position()
-            self._recorder.add_unsent(FailedStep(PATCH_PREFIX + name, position, text, False, note))
+    def _record_trial(self, answers: dict[str, bool] | None) -> None:
+        """Store it as a failure, the only kind of record that a worker can replace."""
+        earlier = self._replay.trial
+        position = earlier.position if earlier else self._recorder.next_position()
+        note = notes.encode(Note(after=self._last_position, patches=answers))
+        self._recorder.add_unsent(FailedStep(PATCH_PREFIX, position, _TRIAL_TEXT, False, note))

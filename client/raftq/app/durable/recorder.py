@@ -86,7 +86,7 @@ class StepRecorder:
 
     def continue_after(self, replay: Replay) -> None:
         self._positions, self._has_patches = count(replay.last_position + 1), bool(replay.markers)
-        self._origins = {(x.name, x.note.version, x.note.ignored) for x in replay.tries}
+        self._origins = {(x.name, x.note.version, tuple(x.patches)) for x in replay.tries}
 
     def next_position(self) -> int:
         return next(self._positions)
@@ -189,14 +189,14 @@ class StepRecorder:
     def add_marker(self, name: str, operation: DurableOperation) -> None:
         """Let the next `record_failures` send the marker of a patch that precedes an operation."""
         self._markers[name] = self.next_position(), operation
-        self.step_count, self._has_patches = self.step_count + 1, True
+        self.step_count += 1
 
     async def _record_marker(self, driver: StepDriver, name: str) -> None:
         """Record a marker atomically with the failures without which no replay may reach it."""
         position, operation = self._markers[name]
         call, held = operation.note, self._failures.held_before(operation)
         note = Note(call.version, is_branch=call.is_branch, after=call.after, before=operation.name)
-        note.late_ms, now = call.late_ms, time.monotonic()
+        note.late_ms, note.patches, now = call.late_ms, call.patches, time.monotonic()
         failures = [failure.stored for failure in held]
         await self._send(
             driver,
@@ -229,13 +229,13 @@ class StepRecorder:
         The cluster keeps every failure that has a note, so the same origin is recorded only once.
         """
         call = notes.decode(stored.note)
-        origin = stored.name, call.version, call.ignored
-        is_declared = call.version > 1 or self._has_patches or call.formerly
+        origin = stored.name, call.version, tuple(call.patches or ())
+        is_declared = call.version > 1 or self._has_patches or call.patches or call.formerly
         if origin in self._origins or not is_declared:
             return Note()
         self._origins.add(origin)
         return Note(
-            call.version, is_loose=call.is_loose, formerly=call.formerly, ignored=call.ignored
+            call.version, is_loose=call.is_loose, formerly=call.formerly, patches=call.patches
         )
 
     def add_unsent(self, stored: FailedStep) -> None:

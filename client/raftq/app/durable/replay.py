@@ -38,6 +38,10 @@ class StepRecord:
         return (self.position, 0) if after is None else (after[0], self.position)
 
     @property
+    def patches(self) -> dict[str, bool]:
+        return self.note.patches or {}
+
+    @property
     def is_cancellation(self) -> bool:
         return self.note.cancelled_ms is not None
 
@@ -74,13 +78,15 @@ class Replay:
         self.tries: Final = [
             record
             for record in failures
-            if record.name not in self._pending and not record.name.startswith(PATCH_PREFIX)
+            if record.name not in self._pending and record.name != PATCH_PREFIX
             if not any(start < record.position <= end for start, end in forgotten)
         ]
         """The failures of steps that run again. They may have had an effect."""
-        self.markers: Final = {_patch_of(x): x for x in values if x.note.before}
-        self.inversions: Final = {_patch_of(x): x for x in failures if x.note.inversion}
-        """Both are by the name of the patch; see `patches.py`."""
+        self.markers: Final = {
+            x.name.removeprefix(PATCH_PREFIX): x for x in values if x.note.before
+        }
+        self.trial: Final = next((x for x in failures if x.name == PATCH_PREFIX), None)
+        """`patches.py` explains both."""
         has_declared_change = bool(self.markers) or self.newest_version() > 1
         self.version: Final = max(version, 1) if has_declared_change else version
         """A lenient task is strict once newer code has declared a change."""
@@ -246,7 +252,3 @@ class Replay:
         for calls in list(self._pending.values()):
             if calls and not calls[0].is_optional and isinstance(calls[0].stored, RecordedStep):
                 yield calls[0].stored
-
-
-def _patch_of(record: StepRecord) -> str:
-    return record.name.removeprefix(PATCH_PREFIX)

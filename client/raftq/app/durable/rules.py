@@ -108,8 +108,11 @@ def _open(
     operation = DurableOperation(
         name, note, journal.attempt.token, outer, record, tries, seen_failures
     )
-    if journal.patches.unmarked and record is None and outer is None:
-        journal.patches.mark_before(operation)
+    if record is None and outer is None:
+        if journal.patches.answers:
+            journal.patches.note_call(operation)
+        if journal.replay.older:
+            operation.older_ahead = [*filter(journal.replay.is_ahead, journal.replay.older)]
     _check_may_call(journal, operation, kinds)
     journal.calls.claim(name, operation)
     if outer is None:
@@ -170,7 +173,11 @@ async def _replay(
     if revise is not None:
         await revise(record)
     if (later := journal.replay.note_return(record)) is not None:
-        journal.state.lose_order(f"{later.name!r} returned before {record.name!r}")
+        how = f"{later.name!r} returned before {record.name!r}"
+        is_sequential = not (record.note.is_branch or later.note.is_branch)
+        if is_sequential and journal.patches.is_from_other_code(record):
+            journal.state.diverge(how)
+        journal.state.lose_order(how)
     journal.replay.finish_call(record.name)
     if isinstance(record.stored, RecordedStep):
         return record.stored
@@ -269,11 +276,8 @@ def _check_other_code(journal: StepJournal, operation: DurableOperation) -> None
     if replay.older or replay.tries:
         newer_records.check_tries(journal, operation)
         older_records.check_new(journal, operation)
-    if replay.markers or patches.answers:
-        if patches.invert_if_untried():
-            journal.state.halt(OTHER_BRANCH)
-        operation.note.ignored = tuple(patches.unknown())
-        operation.note.declined = tuple(patches.declined())
+    if patches.answers and patches.has_missed_tries and patches.start_next_trial():
+        journal.state.halt(OTHER_BRANCH)
 
 
 def _invalid_step_in(outcome: Outcome) -> Exception | None:

@@ -19,6 +19,7 @@ from raftq.app.durable.drivers import StepDriver
 from raftq.app.durable.journal import StepJournal
 from raftq.app.durable.notes import Note
 from raftq.app.durable.operation import DurableOperation
+from raftq.app.durable.replay import StepRecord
 from raftq.app.durable.signals import SKIPPED
 from raftq.app.durable.state import Milestone
 from raftq.app.durable.suspension import suspend
@@ -174,13 +175,15 @@ async def _wait(
 
     async def perform(operation: DurableOperation) -> RecordedStep:
         operation.signal_type = described_type(annotation)
-        if item.is_first or set(item.signals) != added_signals.listed_in(item.name):
-            operation.note.signals = item.signals
+        added_signals.note_wait(journal, operation.note, item)
         return await suspend(journal, driver, operation, item)
+
+    async def revise(record: StepRecord) -> None:
+        added_signals.check_timeout(journal, item, record)
+        await added_signals.with_oldest_signal(journal, driver, item.signals, record)
 
     _check_may_wait(journal)
     journal.signals.expected[item.name] = item, annotation
-    revise = partial(added_signals.with_oldest_signal, journal, driver, item.signals)
     ended = rules.returned(
         await rules.operate(
             journal, driver, item.name, kinds, Note(), perform, adopt, revise=revise
