@@ -66,4 +66,5 @@ def test_public_classes_have_distinct_names() -> None:
                     files[node.name].append(str(path.relative_to(ROOT)))
     del files["Migration"]  # Django requires this name in every migration.
     assert len(files) > 100
+    del files["Command"]  # Django requires this name for every management command.
     assert {name: paths for name, paths in files.items() if len(paths) > 1} == {}
