@@ -22,7 +22,7 @@ from tests.support.real_nodes.durable_tasks import (
 from tests.support.real_nodes.nodes import call, new_queue
 from tests.support.real_nodes.secured import token_line
 
-from raftq.app.durable.notes import Inversion, Note, encode
+from raftq.app.durable.notes import Note, encode
 from raftq.cli import confirm_bulk
 from raftq.client import AsyncClient, Client, Conflict, UnknownTask
 from raftq.client.transport.retries import ClusterTransport
@@ -330,12 +330,9 @@ def test_versions_and_patches_are_shown_after_the_task_has_finished(client, raft
     id = left_to_newer_code(client, queue)
     client.signal(id, RELEASE_SIGNAL)
     (lease,) = client.lease(queue, worker="old", takes_failures=True)
-    states = {"undone": Inversion.ACTIVE, "unmarked": Inversion.ACTIVE, "old": Inversion.FAILED}
-    failures = [
-        FailedStep(f"raftq.patch:{name}", at, "", False, encode(Note(1, inversion=state)))
-        for at, (name, state) in enumerate(states.items(), 5)
-    ]
-    client.checkpoint(lease.token, failures[0].name, b"", position=4, failures=failures)
+    client.checkpoint(lease.token, "raftq.patch:undone", b"", position=4)
+    note = Note(1, patches={"undone": False, "unmarked": True, "old": False})
+    client.checkpoint(lease.token, "later", b"", position=5, note=encode(note))
     client.ack(lease.token)
     code = json.loads(raftq("task", "show", id, "--json").out)["code"]
     assert code == {

@@ -124,7 +124,7 @@ def test_a_rollback_needs_the_newer_code_until_the_task_is_released(asleep):
     assert kinds(release(original), job) == ["skips"]
 
 
-def test_a_patch_that_a_worker_would_invert_is_replayed_again(asleep):
+def test_a_patch_whose_other_branch_a_worker_would_try_is_replayed_again(asleep):
     job = asleep(inserted)
     assert kinds(release(patched), job) == []
     assert job.steps().failures == []
