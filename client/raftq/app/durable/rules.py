@@ -237,7 +237,7 @@ async def _perform(
     if journal.replay.unreached and not operation.note.is_loose:
         check_skipped(journal, f"reached the new step {operation.name!r}")
     if not operation.note.is_loose:
-        _check_other_code(journal, operation)
+        check_other_code(journal, operation)
     if journal.observer is not None:
         journal.observer(operation)
     if journal.feed.is_replaying and operation.outer is None:
@@ -270,7 +270,7 @@ async def _perform(
     return outcome
 
 
-def _check_other_code(journal: StepJournal, operation: DurableOperation) -> None:
+def check_other_code(journal: StepJournal, operation: DurableOperation) -> None:
     """Keep a new operation from repeating what another release has recorded or tried."""
     replay, patches = journal.replay, journal.patches
     if replay.older or replay.tries:

@@ -181,8 +181,7 @@ class _DryRun:
     def _observe(self, operation: DurableOperation) -> None:
         journal, record, wait = self._journal, operation.record, self._wait
         if record is None:
-            if operation.note.is_late:
-                self._report.add("late", f"would run {operation.name!r} late")
+            self._check_new_operations()
             journal.state.abandon("the replay has reached a new operation")
         item, annotation = journal.signals.expected.get(operation.name, (None, None))
         if item and not is_secret(annotation):
@@ -193,9 +192,18 @@ class _DryRun:
             self._compare_waits(wait, item)
             self._fate = "may die"  # The task may still call the skipped records after its wait.
             rules.check_skipped(journal, f"reached its wait {record.name!r}")
+            self._check_new_operations()
             journal.state.abandon("the replay has reached the task's wait")
         if not journal.attempt.is_strict and record.order >= journal.replay.records[-1].order:
             journal.state.abandon("the code after the last record may have effects")
+
+    def _check_new_operations(self) -> None:
+        """Check the calls of all branches, because the run ends before they get their turns."""
+        for operation in list(self._journal.calls.open):
+            if operation.record is None and not operation.note.is_loose:
+                rules.check_other_code(self._journal, operation)
+                if operation.note.is_late:
+                    self._report.add("late", f"would run {operation.name!r} late")
 
     def _compare_waits(self, pending: PendingWait, item: WaitItem) -> None:
         old, new = set(pending.tasks), set(item.tasks)
