@@ -22,6 +22,7 @@ from tests.support.deployment_oracle.programs import (
 
 from raftq.app.durable import added_signals, newer_records, older_records, spawns
 from raftq.app.durable.patches import Patches
+from raftq.app.durable.recorder import StepRecorder
 from raftq.app.durable.replay import Replay
 from raftq.app.durable.signals import Signals
 from raftq.app.replaying import replayer
@@ -63,7 +64,9 @@ MUTATIONS = {
         deploy(AT_ONCE, Sleep("first"), replaced("patched")),
     ),
     "a patch has no marker": Mutation(
-        _returning(Patches, "mark_before"), deploy(ROLLBACK, replaced("patched"))
+        _returning(StepRecorder, "add_marker"),
+        # With this seed, the new step is interrupted between its effect and its record.
+        replace(deploy(ROLLBACK, replaced("patched"), seed=1), fault_spacing=6),
     ),
     "a failed try has not passed a patch": Mutation(
         _returning(Replay, "tries_ahead", []), deploy(AT_ONCE, replaced("patched", "escapes"))
@@ -72,8 +75,8 @@ MUTATIONS = {
         _returning(newer_records, "check_tries"),
         deploy(ROLLBACK, Flag("edit"), Step("first"), replaced("patched flag", "escapes")),
     ),
-    "a patch is never inverted": Mutation(
-        _returning(Patches, "change_answers", False),
+    "the other branch is never tried": Mutation(
+        _returning(Patches, "start_next_trial", False),
         deploy(ROLLBACK, Flag("edit"), Sleep("first"), replaced("patched flag")),
     ),
     "only its if reaches a marker": Mutation(

@@ -165,8 +165,8 @@ class _Round:
         return bool(run.fault) and not effect.is_recorded and run.ending != "done"
 
     def _marks_its_first_step(self, run, edit):
-        """Return whether the run has recorded a patch just before a step that old code lacks."""
-        is_marked = edit.declaration == "patched" and f"raftq.patch:{edit.name}" in run.records
+        """Return whether the run records a patch just before a step that old code lacks."""
+        is_marked = edit.declaration == "patched" and run.release in (p.PARTIAL, p.NEW)
         is_new = edit.kind in ("insert", "replace") and isinstance(edit.new[0], p.Step)
         return is_marked and is_new and len(self._edits) == 1
 
