@@ -242,6 +242,7 @@ COMMANDS = {
     "task confirm": task("{id}", waits=True, answer="is ready"),
     "task signal": task("{id} go", waits=True),
     "task retry": task("{id}", "dead"),
+    "task release": task("{id}", answer="does not wait for newer code"),
     "task erase": task("{id}", "done"),
     "workflow show": task("{id}", one_node=True, answer="no known workflow"),
     "events tail": task("--task {id} --after {positions} --count 1", one_node=True),

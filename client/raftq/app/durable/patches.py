@@ -98,6 +98,12 @@ class Patches:
         is_other = record.patches != self.answers or record.note.version > self._attempt.version
         return is_other and self._attempt.is_strict and self._replay.is_binding(record)
 
+    def may_explain_order(self, record: StepRecord) -> bool:
+        """Return whether newer code or another trial may return a record in its original order."""
+        is_newer = record.note.version > self._attempt.version
+        has_other_answers = not record.patches.items() <= self.answers.items()
+        return is_newer or has_other_answers or (bool(self._doubtful) and self._trial != {})
+
     @property
     def has_missed_tries(self) -> bool:
         """Whether a branch has not called the steps that failed, and another one still may."""

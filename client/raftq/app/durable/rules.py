@@ -174,8 +174,7 @@ async def _replay(
         await revise(record)
     if (later := journal.replay.note_return(record)) is not None:
         how = f"{later.name!r} returned before {record.name!r}"
-        is_sequential = not (record.note.is_branch or later.note.is_branch)
-        if is_sequential and journal.patches.is_from_other_code(record):
+        if journal.patches.may_explain_order(record):
             journal.state.diverge(how)
         journal.state.lose_order(how)
     journal.replay.finish_call(record.name)
