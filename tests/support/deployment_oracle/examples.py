@@ -39,6 +39,7 @@ def _in_handler(*block):
 
 _A, _B, _SLEEP = Step("a", is_used=True), Step("b", is_used=True), Sleep("sleep")
 _INSERTED = Edit("edit", "insert", "version", new=(Step("new"),))
+_SWAPPED = Edit("edit", "reorder", "patched", (_A, _B), (_B, _A))
 _ANSWERED, _UNANSWERED = Wait("wait", ("yes",), "explicit"), Wait("wait", (NEVER,), "explicit")
 _WIDENED = edit("add a signal", "compatible", Wait("wait", (NEVER,)), Wait("wait", (NEVER, ADDED)))
 
@@ -56,8 +57,9 @@ EXAMPLES = {
     "timeout of the other branch's wait": deploy(
         ROLLBACK, edit("wait", "patched", _ANSWERED, _UNANSWERED)
     ),
-    "old code with another order": deploy(
-        ROLLBACK, _in_handler(Edit("edit", "reorder", "patched", (_A, _B), (_B, _A)))
+    "old code with another order": deploy(ROLLBACK, _in_handler(_SWAPPED)),
+    "old code with another order in a branch": deploy(
+        ROLLBACK, Gather((_in_handler(_SWAPPED),), ())
     ),
     "name added after a timeout in a branch": deploy(
         (OLD, *AT_ONCE), Gather((_WIDENED, _A), (_SLEEP, Sleep("second")))

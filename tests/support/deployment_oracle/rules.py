@@ -291,9 +291,11 @@ class _Round:
         if self._is_by_name and earlier and run.effects:
             steps_before = self._continued(run, {}).steps_before
             passed = [*earlier[-1].records, earlier[-1].detail]
-            labels = {effect.label for effect in run.effects}
-            if any(labels.intersection(steps_before.get(name, ())) for name in passed):
-                yield "late"
+            previous = self._continued(earlier[-1], {}).steps_before
+            for effect, name in itertools.product(run.effects, passed):
+                keeps_its_order = name in previous.get(effect.step, ())
+                if effect.label in steps_before.get(name, ()) and not keeps_its_order:
+                    yield "late"
         if self._has_stopped(run):
             yield "fails"
         if run.ending == "needs code":
