@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 from tests.support.replays import Calls, Down, retry, run_out
 
-from raftq import App, InvalidStep, RetryLater, WaitTimeout, current
+from raftq import App, CancelRequested, InvalidStep, RetryLater, WaitTimeout, current
 from raftq.protocol.steps import RELEASE_SIGNAL
 
 
@@ -215,6 +215,59 @@ def test_older_code_leaves_a_task_whose_patch_has_only_reordered_steps(shop):
     shop.start("p?: x p?b:a p?a:b ~1")
     shop.wake("x a b ~1")
     assert shop.needs == "patch 'p'"
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_older_code_leaves_a_task_whose_patch_handles_an_exception(shop, is_cancelled):
+    def body(handler, run):
+        try:
+            run.wait_signal("paid", timeout="1m")
+        except (WaitTimeout, CancelRequested):
+            shop.follow(handler, run)
+            raise
+
+    shop.start(partial(body, "p?refund: p?~1:"))
+    if is_cancelled:
+        shop.job.cancel(grace="1h")
+    shop.wake(shop.body)
+    shop.wake(partial(body, ""))
+    assert shop.needs == "patch 'p'"
+
+
+def test_task_does_not_return_past_the_failed_step_of_another_branch(shop):
+    shop.calls.failures.update(mail=1)
+    shop.start("a mail")
+    assert shop.finish("a p?mail:") == ("done", "a mail mail")
+
+
+def test_abandoned_try_is_reported_and_does_not_affect_a_later_patch(shop):
+    shop.calls.failures.update(x=1)
+    shop.start("p?a: x")
+    shop.deploy("p?a: y q?new:old")
+    assert [x.kind for x in shop.testing.app.replay(shop.job, notices=True)] == ["replaces_try"]
+    assert shop.finish(shop.body) == ("done", "a x y new")
+
+
+def test_late_step_that_fails_does_not_change_the_branch_of_an_older_try(shop):
+    shop.calls.failures.update(pay=1, log=1)
+    shop.start("pay")
+    shop.finish("log p?card:pay", 2)
+    assert shop.finish(shop.body, 2) == ("done", "pay log log pay")
+
+
+def test_higher_version_stops_if_older_code_may_have_taken_the_other_branch(shop):
+    shop.start(EARLY_FLAG)
+    shop.wake("~1 pay ~2")
+    assert shop.finish(EARLY_FLAG, 2) == ("dead", "pay")
+
+
+def test_released_task_stays_on_the_old_branch(shop):
+    newer = "p?check: ~1 p?fly:ship ~2"
+    shop.start(newer)
+    shop.wake("~1 ship ~2")
+    shop.job.signal(RELEASE_SIGNAL)
+    shop.wake(shop.body)
+    assert shop.finish(newer) == ("done", "check ship")
 
 
 def test_trial_by_an_older_worker_does_not_fail_a_newer_one(shop):

@@ -74,7 +74,14 @@ class Checkout:
 
 
 @pytest.mark.parametrize(
-    "releases", [(old, renamed), (renamed, old), (patched, old, patched), (patched, cleaned_up)]
+    "releases",
+    [
+        (old, renamed),
+        (renamed, old),
+        (old, patched),
+        (patched, old, patched),
+        (patched, cleaned_up),
+    ],
 )
 def test_unrecorded_sql_commit_is_not_repeated(testing, tmp_path, monkeypatch, releases):
     engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=sa.NullPool)

@@ -39,9 +39,14 @@ async def end_run(run: DurableRun, error: BaseException | None) -> bool:
     try:
         if error is None and not state.has_ended and journal.replay.unreached:
             await _check_nothing_is_skipped(journal, driver)
+        if error is None and not state.has_ended and journal.replay.tries:
+            with suppress(InvalidStep, Suspended):  # The state has both.
+                newer_records.check_tries(journal, "returned")
         if journal.feed.writer is not None and error is None and not state.has_ended:
             journal.feed.skip_records(journal.calls.open)
         await _close(journal, driver, error)
+        if journal.attempt.is_strict and state.stop is None and not _is_interrupt(error):
+            newer_records.stop_if_unreproduced(journal, error)
         if error is not None and state.fatal is None:
             if state.has_reached(Milestone.CANCEL_REQUESTED) and _is_cancel_request(error):
                 state.request_stop(Stop("the task is cancelled", CancelledItem(run.token)))
@@ -50,9 +55,8 @@ async def end_run(run: DurableRun, error: BaseException | None) -> bool:
         if journal.replay.late_names:
             has_returned = error is None and state.stop is None
             older_records.warn_if_replaced(journal, has_returned=has_returned)
-        if journal.attempt.is_strict and state.stop is None and not _is_interrupt(error):
-            newer_records.stop_if_unreproduced(journal, error)
-        if not (journal.attempt.is_unwanted or (state.stop and state.stop.is_abandoned)):
+        has_crashed = state.stop and state.stop.is_abandoned and state.stop.error is None
+        if not (journal.attempt.is_unwanted or has_crashed):
             await _record_escapes(run, journal, driver, error)
     except Suspended:
         pass  # The lease was lost meanwhile.

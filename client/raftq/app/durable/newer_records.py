@@ -8,7 +8,6 @@ from raftq.app.durable import notes
 from raftq.app.durable.failures import shortened
 from raftq.app.durable.journal import StepJournal
 from raftq.app.durable.notes import Note
-from raftq.app.durable.operation import DurableOperation
 from raftq.app.durable.patches import OTHER_BRANCH
 from raftq.app.durable.state import LEFT_BECAUSE, Milestone, Stop
 from raftq.app.errors import UnreadableResult
@@ -24,14 +23,13 @@ _random: Final = random.SystemRandom()
 """Tasks may seed the global generator."""
 
 
-def check_tries(journal: StepJournal, operation: DurableOperation) -> None:
+def check_tries(journal: StepJournal, event: str) -> None:
     """Diverge instead of replacing a step that a higher version or the other branch has tried."""
     for record in journal.replay.tries:
         if not record.is_called and journal.patches.is_from_other_code(record):
-            journal.state.diverge(
-                f"the task reached the new step {operation.name!r} without calling the failed "
-                f"{record.name!r}"
-            )
+            journal.state.diverge(f"the task {event} without calling the failed {record.name!r}")
+    if journal.patches.has_missed_tries and journal.patches.start_next_trial():
+        journal.state.halt(OTHER_BRANCH)
 
 
 def stop_if_unreproduced(journal: StepJournal, error: BaseException | None) -> None:
@@ -72,9 +70,11 @@ def _needed_code(journal: StepJournal) -> str | None:
     replay = journal.replay
     if (version := replay.newest_version()) > journal.attempt.version:
         return f"version {version}"
+    due = next(iter(replay.unreached), None)
     for record in reversed([*replay.records, *replay.tries]):
-        # An exception before a record does not show that this code lacks its patches.
-        if replay.is_checked(record.stored) and (record.is_called or journal.state.fatal):
+        # An exception does not show that this code lacks the patches of later records.
+        is_evidence = record.is_called or record is due or journal.state.fatal
+        if is_evidence and replay.is_checked(record.stored):
             for name, answer in reversed(record.patches.items()):
                 if name not in journal.patches.answers:
                     return f"patch {name!r}" if answer else f"the old branch of patch {name!r}"

@@ -14,6 +14,7 @@ from raftq.app.durable import digests
 from raftq.app.durable.journal import StepJournal
 from raftq.app.durable.notes import Note
 from raftq.app.durable.operation import DurableOperation
+from raftq.app.durable.replay import Replay
 
 _COMPOUND: Final = frozenset({dict, tuple, FunctionType})
 _PARTS_MAX: Final = 16
@@ -79,12 +80,18 @@ def check_new(journal: StepJournal, operation: DurableOperation) -> None:
             journal.state.diverge(
                 f"the new step {operation.name!r} would repeat the recorded {record.name!r}"
             )
-    # The tries of version 1 have no note, and so have version 0.
-    is_before_try = any(max(x.note.version, 1) < replay.version for x in replay.tries_ahead())
-    is_before_try &= not any(record.is_called for record in replay.tries)
-    operation.note.is_late = is_before_try or bool(ahead)
+    operation.note.is_late = bool(ahead) or _precedes_older_tries(replay)
     if operation.note.is_late:
-        journal.replay.late_names.append(operation.name)
+        if patch := journal.patches.undecidable:
+            journal.state.diverge(f"a lower version may have taken the other branch of {patch!r}")
+        replay.late_names.append(operation.name)
+
+
+def _precedes_older_tries(replay: Replay) -> bool:
+    """Only the first try of a version above 1 has a note, so the names decide."""
+    current = {x.name for x in replay.tries if max(x.note.version, 1) >= replay.version}
+    is_retried = any(x.is_called and x.name not in current for x in replay.tries)
+    return not is_retried and any(x.name not in current for x in replay.tries_ahead())
 
 
 def _is_same_work(new: Note, old: Note) -> bool:

@@ -36,6 +36,8 @@ class Patches:
         self.answers: Final[dict[str, bool]] = {}
         self.unmarked: Final[list[str]] = []
         """The patches that became True after the latest call of a new operation."""
+        self.undecidable = ""
+        """A patch that a lower version without it may have passed on either branch."""
         self._doubtful: Final[list[str]] = []
         """The patches whose branches code without them may have chosen."""
         self._tries_after: Final[list[list[StepRecord]]] = []
@@ -61,9 +63,13 @@ class Patches:
         asked = [x for x in (*replay.records, *replay.tries) if name in x.patches or x is marker]
         latest, tries = max(asked, key=lambda x: x.position, default=None), replay.tries_ahead()
         since = latest.position if latest else 0
+        if latest and since < replay.released_until < self._last_position:
+            return False  # An operator has let older code continue.
         # A wrong trial must diverge before it runs a step, which unchecked records do not ensure.
-        is_checked = not any(map(replay.is_ahead, replay.older))
-        if is_checked and any(record.position > since for record in (*replay.unreached, *tries)):
+        if unchecked := [record for record in replay.older if replay.is_ahead(record)]:
+            if latest and any(x.position > since and not x.note.is_branch for x in unchecked):
+                self.undecidable = name
+        elif any(record.position > since for record in (*replay.unreached, *tries)):
             self._doubtful.append(name)
             if tries and latest is None:
                 self._tries_after.append(tries)
@@ -94,15 +100,11 @@ class Patches:
             self._recorder.add_marker(PATCH_PREFIX + self.unmarked.pop(0), operation)
 
     def is_from_other_code(self, record: StepRecord) -> bool:
-        """Return whether a higher version or another branch of a patch has made a binding record."""
-        is_other = record.patches != self.answers or record.note.version > self._attempt.version
-        return is_other and self._attempt.is_strict and self._replay.is_binding(record)
-
-    def may_explain_order(self, record: StepRecord) -> bool:
-        """Return whether newer code or another trial may return a record in its original order."""
+        """Return whether newer code or another trial may reproduce a binding record better."""
         is_newer = record.note.version > self._attempt.version
         has_other_answers = not record.patches.items() <= self.answers.items()
-        return is_newer or has_other_answers or (bool(self._doubtful) and self._trial != {})
+        is_doubtful = bool(self._doubtful) and self._trial != {}
+        return (is_newer or has_other_answers or is_doubtful) and self._replay.is_binding(record)
 
     @property
     def has_missed_tries(self) -> bool:

@@ -223,6 +223,11 @@ class StepRecorder:
         encoded = b"" if note == Note() else notes.encode(note)
         self._unsent.append(FailedStep(stored.name, stored.position, stored.error, False, encoded))
 
+    def add_try(self, step: DurableOperation, text: str) -> None:
+        """Note a step without an outcome, so that no patch replaces it."""
+        stored = FailedStep(step.name, self.next_position(), text, False, notes.encode(step.note))
+        self.forget(stored, has_dependents=False)
+
     def _origin_of(self, stored: FailedStep) -> Note:
         """Return which code has tried a step, if the task has declared a change.
 

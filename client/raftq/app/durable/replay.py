@@ -72,7 +72,7 @@ class Replay:
             calls.append(record)
         ordered = sorted(replayed + values, key=lambda record: record.order)
         self.records: Final = [record for record in ordered if not record.note.is_release]
-        self._released_until: Final = max(
+        self.released_until: Final = max(
             [record.position for record in values if record.note.is_release], default=-1
         )
         self.tries: Final = [
@@ -135,10 +135,10 @@ class Replay:
 
     def _binds(self, position: int, note: Note) -> bool:
         is_current = note.version >= self.version if self.version else note.version == 0
-        return is_current and position > self._released_until
+        return is_current and position > self.released_until
 
     def newest_version(self) -> int:
-        records = [x for x in (*self.records, *self.tries) if x.position > self._released_until]
+        records = [x for x in (*self.records, *self.tries) if x.position > self.released_until]
         return max([record.note.version for record in records], default=0)
 
     def is_ahead(self, record: StepRecord) -> bool:

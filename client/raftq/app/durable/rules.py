@@ -18,7 +18,6 @@ from raftq.app.durable.drivers import StepDriver
 from raftq.app.durable.journal import StepJournal
 from raftq.app.durable.notes import Note
 from raftq.app.durable.operation import DurableOperation
-from raftq.app.durable.patches import OTHER_BRANCH
 from raftq.app.durable.replay import StepRecord
 from raftq.app.durable.state import Stop
 from raftq.app.durable.turns import POLL_SECONDS, Turn
@@ -174,7 +173,7 @@ async def _replay(
         await revise(record)
     if (later := journal.replay.note_return(record)) is not None:
         how = f"{later.name!r} returned before {record.name!r}"
-        if journal.patches.may_explain_order(record):
+        if journal.patches.is_from_other_code(record):
             journal.state.diverge(how)
         journal.state.lose_order(how)
     journal.replay.finish_call(record.name)
@@ -271,12 +270,9 @@ async def _perform(
 
 def check_other_code(journal: StepJournal, operation: DurableOperation) -> None:
     """Keep a new operation from repeating what another release has recorded or tried."""
-    replay, patches = journal.replay, journal.patches
-    if replay.older or replay.tries:
-        newer_records.check_tries(journal, operation)
+    if journal.replay.older or journal.replay.tries:
+        newer_records.check_tries(journal, f"reached the new step {operation.name!r}")
         older_records.check_new(journal, operation)
-    if patches.answers and patches.has_missed_tries and patches.start_next_trial():
-        journal.state.halt(OTHER_BRANCH)
 
 
 def _invalid_step_in(outcome: Outcome) -> Exception | None:
@@ -327,6 +323,9 @@ def _hold_interruption(
         journal.state.request_stop(Stop(reason, is_abandoned=True))
     if operation.wait is not None and operation.new_step is not None:
         journal.state.request_stop(Stop("a wait was interrupted after it had taken a signal"))
+    cause = journal.state.fatal or (journal.state.stop and journal.state.stop.error)
+    if cause and operation.began_at and operation.note.function and operation.new_step is None:
+        journal.recorder.add_try(operation, f"interrupted by {type(cause).__qualname__}")
     if journal.state.has_ended or any(isinstance(leaf, Suspended) for leaf in leaves(error)):
         return
     task, record, note = operation.task, operation.record, operation.note

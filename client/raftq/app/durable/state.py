@@ -46,7 +46,7 @@ class Stop:
     """How the lease ends: with a wait, a new round, or the task's cancellation."""
     delay_seconds: float = 0.0
     is_abandoned: bool = False
-    """Whether the run must record nothing more, for example because it has lost its lease."""
+    """Whether the run must record no more outcomes, for example because it has lost its lease."""
     error: Exception | None = None
     """The error with which the attempt fails instead. The task's handlers never receive it."""
 

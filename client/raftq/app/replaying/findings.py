@@ -18,6 +18,7 @@ _PROBLEMS: Final = {
 }
 _NOTICES: Final = {
     "skips": "a later step with its function and arguments would stop the task; see run.patched",
+    "replaces_try": "if the failed step may have had its effect, declare the change",
     "raises": "check that this is the intended outcome",
     "added_signal": "the new signal does not wake them; they receive it when their wait ends",
     "unread_signal": "after the rollout, end each one's wait with `raftq task edit ID --delay 0`",
@@ -33,7 +34,7 @@ class ReplayFinding:
     Attributes:
         kind: A problem is "fails", "diverges", "late", "needs_code", "unknown_task",
             "unreadable_call" or "unchecked". A notice is "skips", "raises", "added_signal",
-            "unread_signal" or "old_branch".
+            "unread_signal", "replaces_try" or "old_branch".
         task: The task's name.
         text: What would happen, such as "would run 'charge card' late".
         advice: The remedy.

@@ -182,6 +182,10 @@ class _DryRun:
         journal, record, wait = self._journal, operation.record, self._wait
         if record is None:
             self._check_new_operations()
+            if journal.attempt.is_strict and not any(x.is_called for x in journal.replay.tries):
+                for tried in journal.replay.tries_ahead()[:1]:
+                    text = f"would run {operation.name!r} in place of the failed {tried.name!r}"
+                    self._report.add("replaces_try", text)
             journal.state.abandon("the replay has reached a new operation")
         item, annotation = journal.signals.expected.get(operation.name, (None, None))
         if item and not is_secret(annotation):
