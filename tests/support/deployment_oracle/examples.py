@@ -6,6 +6,7 @@ from tests.support.deployment_oracle.programs import (
     NEVER,
     NEW,
     OLD,
+    SHARED,
     Deployment,
     Edit,
     Flag,
@@ -60,6 +61,19 @@ EXAMPLES = {
     "old code with another order": deploy(ROLLBACK, _in_handler(_SWAPPED)),
     "old code with another order in a branch": deploy(
         ROLLBACK, Gather((_in_handler(_SWAPPED),), ())
+    ),
+    "late step after a lower version continued the old branch": deploy(
+        (OLD, *ROLLBACK),
+        edit("replace", "patched", _SLEEP, _A, "patch"),
+        Sleep("second"),
+        _INSERTED,
+    ),
+    "added signal before a second wait for the usual one": deploy(
+        (OLD, NEW, *ROLLBACK),
+        _SLEEP,
+        edit("add a signal", "compatible", Wait("wait"), Wait("wait", (SHARED, ADDED))),
+        _A,
+        Wait("second"),
     ),
     "name added after a timeout in a branch": deploy(
         (OLD, *AT_ONCE), Gather((_WIDENED, _A), (_SLEEP, Sleep("second")))

@@ -17,6 +17,10 @@ ADDED = "withdrawn"
 PATCHES = ("patched", "patched flag", "patched prefix")
 
 
+def renamed(label):
+    return f"new {label}"
+
+
 class Node(Struct, frozen=True, repr_omit_defaults=True):
     blocks: ClassVar = ()
     """The names of the fields that are blocks."""
@@ -36,7 +40,7 @@ class Step(Node):
 
     @property
     def name(self):
-        return f"new {self.label}" if self.is_renamed else self.label
+        return renamed(self.label) if self.is_renamed else self.label
 
 
 class Sleep(Node):

@@ -183,7 +183,7 @@ class _Trial(FaultyWorker):
         failures = [x for x in steps.failures if x.is_replayed and "Declined" in x.error]
         names = {record.name for record in steps.steps + failures}
         for effect in run.effects:
-            has_record = effect.step in names or effect.label in names
+            has_record = not names.isdisjoint([effect.label, p.renamed(effect.label)])
             effect.is_recorded = has_record and not effect.is_transient_failure
 
     # ------------------------------------------------------------ what the task calls

@@ -45,6 +45,8 @@ def recorded_name(journal: StepJournal, name: str, signals: Sequence[str]) -> st
             if not journal.replay.has_record(name):
                 journal.calls.claim(name)
             return record.name
+        if listed > set(signals) and isinstance(step, RecordedStep) and not is_branch:
+            check_is_known(journal, step, signals)  # Its own name may belong to a later wait.
     return name
 
 

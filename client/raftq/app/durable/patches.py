@@ -67,7 +67,8 @@ class Patches:
             return False  # An operator has let older code continue.
         # A wrong trial must diverge before it runs a step, which unchecked records do not ensure.
         if unchecked := [record for record in replay.older if replay.is_ahead(record)]:
-            if latest and any(x.position > since and not x.note.is_branch for x in unchecked):
+            was_true = latest is not None and latest.patches.get(name, True)
+            if was_true and any(x.position > since and not x.note.is_branch for x in unchecked):
                 self.undecidable = name
         elif any(record.position > since for record in (*replay.unreached, *tries)):
             self._doubtful.append(name)
