@@ -75,6 +75,12 @@ EXAMPLES = {
         _A,
         Wait("second"),
     ),
+    "wait of a lower version before one with an added signal": deploy(
+        AT_ONCE,
+        Edit("version", "reorder", "version", (_A, _B), (_B, _A)),
+        Wait("first"),
+        edit("add a signal", "compatible", Wait("wait"), Wait("wait", (SHARED, ADDED))),
+    ),
     "name added after a timeout in a branch": deploy(
         (OLD, *AT_ONCE), Gather((_WIDENED, _A), (_SLEEP, Sleep("second")))
     ),

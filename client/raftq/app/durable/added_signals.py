@@ -36,7 +36,8 @@ def recorded_name(journal: StepJournal, name: str, signals: Sequence[str]) -> st
     is_branch = not journal.attempt.is_caller
     for record in journal.replay.due_calls(is_branch=is_branch):
         step, listed = record.stored, listed_in(record.name)
-        if record.name == name:
+        earlier = (x.name for x in journal.replay.older if x.position < record.position)
+        if record.name == name or (listed and journal.replay.has_record(name) and name in earlier):
             break
         is_changed = listed and (listed < set(signals) or listed > set(signals))
         if is_changed and isinstance(step, RecordedStep) and _can_end(step, signals):
