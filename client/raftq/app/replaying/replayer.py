@@ -37,7 +37,7 @@ from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL, PendingWait, Reco
 
 _diverting: Final = threading.RLock()
 _RUNS_MAX: Final = 100
-"""How often one task may be requeued. Each run revokes a patch or forgets a failure."""
+"""How often one task may be requeued. Each run tries other patches or forgets a failure."""
 _BUSY_MAX: Final = 16
 """How many replays compute at a time. More would use up each other's time limits."""
 _BUSY_ITERATIONS: Final = 100
