@@ -189,6 +189,10 @@ class Replay:
     def has_record(self, name: str) -> bool:
         return bool(self._pending.get(name))
 
+    def has_value(self, name: str) -> bool:
+        calls = self._pending.get(name)
+        return isinstance(calls[-1].stored, RecordedStep) if calls else False
+
     def ended_steps(self) -> set[str]:
         """Return the names whose records end a call. Use this before the replay begins."""
         records = [record for calls in self._pending.values() for record in calls]

@@ -75,10 +75,10 @@ class StepCall(Struct):
         note = Note(arguments=digests.of_arguments(self.call[1], self.call[2]))
         function: Any = self.call[0]
         journal, declared, formerly = self.journal, self.name, self.policy.formerly
-        if journal.attempt.is_strict:
-            note.function = older_records.function_digest(*self.call)
         self.name, note.formerly = journal.replay.step_names(declared, formerly)
         journal.calls.claim_key(declared, note.formerly or self.name)
+        if journal.attempt.is_strict and not journal.replay.has_value(self.name):
+            note.function = older_records.function_digest(*self.call)
         if formerly:
             journal.replay.note_call(formerly)
         if type(function) is StepRunner:
