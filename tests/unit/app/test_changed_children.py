@@ -70,7 +70,7 @@ def model_of(is_new):
 
 
 def attrs_of(is_new):
-    attrs = pytest.importorskip("attrs")
+    import attrs
 
     @attrs.define
     class Address:
@@ -87,7 +87,10 @@ def tuple_of(is_new):
 
 
 @pytest.mark.parametrize("is_rollback", [False, True])
-@pytest.mark.parametrize("class_of", [dataclass_of, struct_of, model_of, attrs_of, tuple_of])
+@pytest.mark.parametrize(
+    "class_of",
+    [dataclass_of, struct_of, model_of, tuple_of, pytest.param(attrs_of, marks=pytest.mark.slow)],
+)
 def test_a_nested_argument_may_gain_optional_fields(class_of, is_rollback):
     def members(is_new, *cities):
         address = class_of(is_new)

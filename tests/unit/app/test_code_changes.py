@@ -433,6 +433,7 @@ def test_higher_version_warns_of_a_late_step_with_a_skipped_one(shop, caplog, af
         (lambda run: run.step("a", run.patched, "p"), 1, "inside step"),
         (lambda run: run.patched(2), 1, "invalid patch name"),
         (lambda run: run.patched("p" * 101), 1, "100 characters"),
+        (lambda run: [run.patched(f"item {n}") for n in range(400)], 1, "delete old patches"),
         (lambda run: run.options(formerly=["a"]), 1, "invalid step name"),
     ],
 )

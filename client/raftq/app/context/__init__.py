@@ -406,7 +406,8 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             name: A name for the change, of up to 100 characters, that no earlier one has had.
 
         Raises:
-            InvalidStep: It is called inside a step, or the task is not an `@app.durable`.
+            InvalidStep: It is called inside a step, the task is not an `@app.durable`, or the
+                names of all its patches exceed 3,000 bytes.
         """
         with Boundary(journal := self._journal):
             journal.state.check_is_open()

@@ -23,6 +23,8 @@ from raftq.protocol.steps import PATCH_PREFIX, FailedStep
 
 OTHER_BRANCH: Final = Stop("the task is replayed with the other branch of a patch")
 _NAME_CHARACTERS_MAX: Final = 100
+_ANSWERS_BYTES_MAX: Final = 3_000
+"""The answers must fit into the note of the largest spawn."""
 _DOUBTFUL_MAX: Final = 6
 """A trial changes one of this many latest patches, which bounds the number of replays."""
 _TRIAL_TEXT: Final = "the records did not match one branch of a patch, so the other was replayed"
@@ -50,6 +52,11 @@ class Patches:
         self._check(name)
         name = self._attempt.secrets.text(name)
         if name not in self.answers:
+            if len(notes.encode({**self.answers, name: True})) > _ANSWERS_BYTES_MAX:
+                raise InvalidStep(
+                    f"the names of the task's patches exceed {_ANSWERS_BYTES_MAX} bytes; delete "
+                    "old patches, and use one name for all iterations of a loop"
+                )
             usual = self._usual_answer(name, has_open_operations)
             trial = self._trial if self._trial and name in self._doubtful else {}
             self.answers[name] = trial.get(name, usual)

@@ -21,7 +21,7 @@ _NOTICES: Final = {
     "replaces_try": "if the failed step may have had its effect, declare the change",
     "raises": "check that this is the intended outcome",
     "added_signal": "the new signal does not wake them; they receive it when their wait ends",
-    "unread_signal": "after the rollout, end each one's wait with `raftq task edit ID --delay 0`",
+    "unread_signal": 'they receive it when their wait ends; see Limits in "Deploying new code"',
     "old_branch": "keep the old branch",
     "other_app": "replay that App too, or pass --serves QUEUE if the queue is this App's",
 }
