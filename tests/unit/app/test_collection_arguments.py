@@ -233,6 +233,7 @@ CLIENT_CASES = [
     client_case("redrive(states)", ["dead"], queue="q"),
     client_case("report_attempts(reports)", [AttemptReport(IDS[0], 1, "q")]),
     client_case("requeue_many(items)", [commands.RequeueItem(1)]),
+    client_case("widen_wait(signals)", NAMES, 1, "s"),
     client_case("resumes(ids)", IDS),
     client_case("resumes(states)", STATES),
     client_case("search(states)", STATES),

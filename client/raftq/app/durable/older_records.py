@@ -52,7 +52,7 @@ def function_digest(function: Any, args: Sequence[object], kwargs: Mapping[str, 
 
 def _parts(value: Any) -> Iterable[object]:
     """Omit lists, which a step may have changed, and strings that may be tracebacks."""
-    kind = cast(type, type(value))
+    kind = type(cast(object, value))
     if kind is FunctionType:
         return [_name_of(value)]
     if kind in _COMPOUND:
