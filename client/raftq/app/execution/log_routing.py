@@ -10,8 +10,10 @@ and `Logger.callHandlers` before the App is imported.
 
 import copy
 import inspect
+import io
 import logging
 import logging.config
+import sys
 import threading
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import contextmanager
@@ -86,6 +88,8 @@ class LogRouting:
         self._wrap_call_handlers()
         mask_log_records()
         capture_attempt_logs()
+        if isinstance(sys.stdout, io.TextIOWrapper):  # On a pipe, Python would buffer 8 KiB.
+            sys.stdout.reconfigure(line_buffering=True)
 
     def finish_startup(self) -> None:
         """Take the current configuration as the application's. Call this before the first task."""

@@ -2,13 +2,16 @@
 
 import asyncio
 import json
+import logging
 import os
 import signal
 import socket
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from subprocess import Popen
 from typing import Final
 
 from raftq.app.errors import RunFailed, UnreadablePayload
@@ -20,13 +23,15 @@ from raftq.app.jobs.feed_buffer import FeedBuffer
 from raftq.app.tasks.task import Invocation
 from raftq.client.groups import shared_views
 from raftq.common import started_programs
-from raftq.common.interpreter import module_command
 from raftq.worker.executors import child_log, child_messages
+from raftq.worker.executors.launcher import ChildLauncher, reserve_standard_descriptors
 from raftq.worker.executors.thread_bridge import LoopBridge
 from raftq.worker.executors.timed_run import TimedRun
 
-_START_SECONDS: Final = 60.0
-"""How long a child may take to import the App."""
+_log = logging.getLogger(__name__)
+_SLOW_START_SECONDS: Final = 30.0
+"""The interval of the warnings about a child that is still starting."""
+_POLL_SECONDS: Final = 0.005
 _EXIT_SECONDS: Final = 2.0
 """How long an idle child may take to exit."""
 _FINAL_OUTPUT_SECONDS: Final = 0.2
@@ -48,7 +53,7 @@ class ChildOptions:
 
 class ChildProcess:
     def __init__(self) -> None:
-        self._process: asyncio.subprocess.Process | None = None
+        self._process: Popen[bytes] | None = None
         self._writer: asyncio.StreamWriter | None = None
         self._commands_fd: int | None = None
         self._log_fd: int | None = None
@@ -66,13 +71,14 @@ class ChildProcess:
         self.was_interrupted = False
         """Whether the process died or was stopped during an attempt."""
 
-    async def start(self, options: ChildOptions) -> None:
-        """Start the process and wait until it has imported the App.
+    async def start(self, options: ChildOptions, launcher: ChildLauncher) -> None:
+        """Start the process and wait, however long it takes, until it is ready for tasks.
 
         Raises:
             OSError: The system cannot start a process.
-            RunCrashed: The import failed or timed out.
+            RunCrashed: The import or a hook failed.
         """
+        reserve_standard_descriptors()
         ours, theirs = socket.socketpair()
         child_commands, self._commands_fd = os.pipe()
         self._log_fd = child_log.create()
@@ -89,25 +95,20 @@ class ChildProcess:
                 "process": "child",
             }
             reader, self._writer = await asyncio.open_connection(sock=ours)
-            self._process = await asyncio.create_subprocess_exec(
-                *module_command("raftq.worker.executors.child"),
-                json.dumps(settings),
-                stdin=asyncio.subprocess.DEVNULL,
-                pass_fds=(theirs.fileno(), child_commands, *filter(None, [self._log_fd, views_fd])),
-                process_group=0,  # Its own group lets the subprocesses of tasks be killed with it.
-            )
+            inherited = (theirs.fileno(), child_commands, *filter(None, [self._log_fd, views_fd]))
+            self._process = launcher.start(json.dumps(settings), inherited)
         finally:
             theirs.close()
             os.close(child_commands)
         self._exiting = asyncio.create_task(self._close_on_exit(self._process, reader))
         ready = asyncio.get_running_loop().create_future()
         self._reading = asyncio.create_task(self._read(reader, ready.set_result))
-        waited_for = [ready, self._reading]
-        await asyncio.wait(waited_for, timeout=_START_SECONDS, return_when=asyncio.FIRST_COMPLETED)
-        if not (ready.done() or self._reading.done()):
-            raise RunCrashed(
-                f"the child process did not import the App within {_START_SECONDS:g} s"
-            )
+        waited_for, started_at = [ready, self._reading], time.monotonic()
+        wait = partial(asyncio.wait, waited_for, return_when=asyncio.FIRST_COMPLETED)
+        while not (await wait(timeout=_SLOW_START_SECONDS))[0]:
+            advice = "a task waits until it has imported the App and entered the `working` hooks"
+            fields = {"pid": self._process.pid, "seconds": round(time.monotonic() - started_at)}
+            _log.warning("child_process_starts_slowly", extra={**fields, "advice": advice})
         if not ready.done():
             raise RunCrashed(self._startup_error or await self._describe_exit())
 
@@ -120,9 +121,7 @@ class ChildProcess:
         lend: Callable[[bool], None],
     ) -> bytes | None:
         limit = limit_seconds(invocation)
-        timed = TimedRun(
-            worker_loop, run, limit, grace_seconds, self._interrupt, self._force_stop, lend
-        )
+        timed = TimedRun(worker_loop, run, limit, grace_seconds, self._interrupt, self._kill, lend)
         self._run, self._timed = run, timed
         self._tasks += 1
         assert self._writer is not None
@@ -168,12 +167,7 @@ class ChildProcess:
         if self._writer is not None:
             self._writer.close()
         if self._process is not None:
-            try:
-                async with asyncio.timeout(_EXIT_SECONDS):
-                    await self._process.wait()
-            except TimeoutError:
-                self._kill()
-                await self._process.wait()
+            await self._wait_or_kill(self._process)
             if self.was_interrupted:
                 await self._stop_subprocesses(self._process.pid, grace_seconds)
         if self._commands_fd is not None:
@@ -224,11 +218,10 @@ class ChildProcess:
         how = await self._describe_exit()
         self._end_run(None, Interrupted() if self._was_signalled else RunCrashed(how))
 
-    async def _close_on_exit(
-        self, process: asyncio.subprocess.Process, reader: asyncio.StreamReader
-    ) -> None:
+    async def _close_on_exit(self, process: "Popen[bytes]", reader: asyncio.StreamReader) -> None:
         """Close the stream once the process has exited, because a task's fork may keep it open."""
-        await process.wait()
+        while process.poll() is None:
+            await asyncio.sleep(_FINAL_OUTPUT_SECONDS)
         await asyncio.sleep(_FINAL_OUTPUT_SECONDS)
         reader.feed_eof()
 
@@ -268,22 +261,22 @@ class ChildProcess:
                 )
         return True
 
-    def _force_stop(self) -> None:
-        self._kill()
-
     def _kill(self) -> None:
         if self._process is not None:
             started_programs.send_group(self._process.pid, signal.SIGKILL)
 
+    async def _wait_or_kill(self, process: "Popen[bytes]") -> int:
+        deadline = time.monotonic() + _EXIT_SECONDS
+        while (code := process.poll()) is None:
+            if time.monotonic() > deadline:
+                self._kill()
+            await asyncio.sleep(_POLL_SECONDS)
+        return code
+
     async def _describe_exit(self) -> str:
         """Wait for the process to exit, and describe how it did."""
         assert self._process is not None
-        try:
-            async with asyncio.timeout(_EXIT_SECONDS):
-                code = await self._process.wait()
-        except TimeoutError:
-            self._kill()
-            code = await self._process.wait()
+        code = await self._wait_or_kill(self._process)
         if code >= 0:
             return f"child process {self._process.pid} ended with code {code}"
         text = f"child process {self._process.pid} was ended by {signal.Signals(-code).name}"

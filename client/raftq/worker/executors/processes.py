@@ -14,6 +14,7 @@ from raftq.app.execution.outcomes import ChildStartupFailed, RequeueTask, RunCra
 from raftq.app.execution.run import Run
 from raftq.app.tasks.task import Invocation
 from raftq.worker.executors.child_process import ChildOptions, ChildProcess
+from raftq.worker.executors.launcher import ChildLauncher
 from raftq.worker.executors.thread_bridge import LoopBridge
 from raftq.worker.executors.timed_run import GRACE_SECONDS
 
@@ -60,12 +61,14 @@ class ProcessExecutor:
         """The startup error that was logged last."""
 
     async def __aenter__(self) -> "ProcessExecutor":
+        self._launcher = ChildLauncher()
         return self
 
     async def __aexit__(self, *_: object) -> None:
         for child in self._idle:
             self._retire(child)
         self._idle.clear()
+        self._launcher.close()
         if self._stopping:
             await asyncio.wait(self._stopping)
 
@@ -130,7 +133,7 @@ class ProcessExecutor:
         self.started_total += 1
         child = ChildProcess()
         try:
-            await child.start(self._options)
+            await child.start(self._options, self._launcher)
         except asyncio.CancelledError:
             self._retire(child)
             raise

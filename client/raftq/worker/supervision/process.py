@@ -28,6 +28,7 @@ from raftq.client.consuming.spread_queues import declare
 from raftq.client.groups import shared_views
 from raftq.protocol.errors import Forbidden, RaftqError, RequestError
 from raftq.worker.executors.fork_signals import reset_handlers_on_fork
+from raftq.worker.executors.launcher import ChildLauncher
 from raftq.worker.loop.app_worker import AppWorker
 from raftq.worker.loop.settings import QueuePlan, WorkerSettings, plan_queues
 from raftq.worker.loop.worker import Worker
@@ -280,6 +281,7 @@ def main() -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, _exit_while_loading)
     LeaseKeeper.supervisor_pid = os.getppid()
+    ChildLauncher.directory = os.getcwd()
     logs = LogRouting(settings.log_level, settings.log_style, sys.argv[3])
     try:
         app, plan = load_and_validate(settings)
