@@ -5,6 +5,7 @@ from raftq.cli.output import counted, safe
 from raftq.cli.terminal import Toned
 from raftq.protocol.error_texts import was_retried
 from raftq.protocol.fields import TERMINAL_STATES, TaskState
+from raftq.protocol.stacks import LiveStack
 from raftq.protocol.steps import SECRET_VALUE_PREFIX, FailedStep, StepList, TaskCode, Wait
 from raftq.protocol.waiting import code_advice
 from raftq.protocol.wire import encoded, envelope
@@ -25,6 +26,17 @@ def wait_fields(steps: StepList, wait: Wait) -> dict[str, object]:
         **({"expects": safe(types)} if types else {}),
         "until": "no timeout" if until_ms is None else times.timestamp(until_ms, times.now_ms()),
     }
+
+
+def stack_fields(stack: LiveStack | None) -> dict[str, object]:
+    if stack is None:
+        return {}
+    fields = {
+        "running step": ", ".join(stack.steps),
+        "running in": stack.place,
+        "unchanged for": times.span(stack.unchanged_ms) if stack.unchanged_ms else "",
+    }
+    return {name: output.safe(text) for name, text in fields.items() if text}
 
 
 def code_fields(code: TaskCode) -> dict[str, object]:

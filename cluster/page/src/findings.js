@@ -9,6 +9,7 @@ const RECENT_MS = 15 * 60e3;
 const SHOWN = 8;
 const to = (label, view, query) => html`<a href=${link(view, query)}>${label}</a>`;
 const LINKS = {
+  hanging_task: ({ task_id }) => to("View the stack", "task", { id: task_id }),
   failing_task: ({ subject, queue }) =>
     to("View errors", "errors", { name: subject, queue, span: "hour" }),
   slow_task: ({ subject, queue, group }) =>
@@ -78,6 +79,14 @@ function findingsOf(reports) {
   return addRows(lists, keyOf, (first) => ({ ...first, group: null }));
 }
 
+// A long task may be intended, so its note does not rule out "Healthy".
+const notesOf = ({ notes, group }) =>
+  (notes ?? []).slice(0, SHOWN).map(({ text, task_id }) => ({
+    text: named(group, text),
+    advice: to("View the task", "task", { id: task_id }),
+    isWarning: true,
+  }));
+
 const Finding = ({ text, advice, isWarning }) =>
   html`<p class="finding ${isWarning ? "warning" : ""}"><b>${text}</b><span>${advice}</span></p>`;
 
@@ -135,5 +144,6 @@ export function Findings({ live }) {
     ${render(last)}<${Notice} coverage=${coverage} />
     ${isQuiet && !isChecked && html`<p class="finding pending dim">Checking…</p>`}
     ${isQuiet && isChecked && isComplete && coverage.is_available && html`<p class="finding healthy"><b>Healthy</b>${summary}</p>`}
+    ${render((checks.value?.values ?? []).flatMap(notesOf))}
   </section>`;
 }

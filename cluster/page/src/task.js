@@ -16,11 +16,12 @@ import { groupName, hasGroups, readTask } from "./groups.js";
 import { Actions } from "./task-actions.js";
 import { Feed } from "./task-feed.js";
 import { Relatives } from "./task-relatives.js";
+import { Stack } from "./task-stack.js";
 import { lifecycleDetails, NIL_BASE64, UnreadSignals, waitDetails } from "./task-steps.js";
 import { Timeline } from "./task-timeline.js";
 import { shownState } from "./waiting.js";
 
-const SECTIONS = [Summary, Timeline, UnreadSignals, Feed, Relatives];
+const SECTIONS = [Summary, Stack, Timeline, UnreadSignals, Feed, Relatives];
 const ENCODED_CALL = /^[^(]*\(<((?:encrypted|offloaded|encoded)[a-z ]*)>\)$/;
 const FINISHED = ["done", "failed", "cancelled", "expired"];
 

@@ -457,6 +457,9 @@ class Machine:
     def names(self) -> list[NameStatus]:
         return self._table.tasks.names.statuses()
 
+    def leased_records(self) -> list[TaskRecord]:
+        return list(self._table.by_token.values())
+
     def held_tasks(self) -> dict[str, list[HeldTask]]:
         return held_tasks(self._table)
 

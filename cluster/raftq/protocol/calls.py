@@ -42,6 +42,7 @@ from raftq.protocol.fields import (
 from raftq.protocol.groups import GroupsCall
 from raftq.protocol.history import FindingsCall, HistoryCall, HistoryRead
 from raftq.protocol.options import TaskFilter, WorkerDescription
+from raftq.protocol.stacks import ReportStacks
 from raftq.protocol.steps import StepsCall
 from raftq.protocol.topics import BindingsCall
 from raftq.protocol.values import ValuesCall
@@ -337,6 +338,7 @@ Call: TypeAlias = (
     | MembersCall
     | ResolveDispute
     | AnnounceWorker
+    | ReportStacks
     | MemberCall
     | ChangesCall
     | HistoryRead

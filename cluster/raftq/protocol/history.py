@@ -563,14 +563,18 @@ class ScheduleRuns(Struct, array_like=True, frozen=True, tag=86):
 
 
 class TaskFinding(Struct, array_like=True, frozen=True):
-    """A problem: `failing_task`, `slow_task`, `failing_schedule`, `no_worker` or `needs_code`."""
+    """A problem with tasks, or a note about them."""
 
     code: str
+    """`hanging_task`, `failing_task`, `slow_task`, `failing_schedule`, `no_worker` or `needs_code`,
+    or `long_task` for a note."""
     subject: str
     """The name of the task, the schedule or the queue."""
     queue: QueueName
     text: str
     advice: str
+    task_id: TaskId | None = None
+    """For running tasks, the one that has taken the longest."""
 
 
 class TaskFindings(Struct, array_like=True, frozen=True, tag=87):
@@ -580,6 +584,8 @@ class TaskFindings(Struct, array_like=True, frozen=True, tag=87):
     coverage: Coverage
     checks_slowdowns: bool = False
     """False if the leader runs a version that does not look for slow tasks."""
+    notes: list[TaskFinding] = []
+    """The tasks that have run for long, which may be intended."""
 
 
 class HistoryContent(Struct, array_like=True, frozen=True, tag=88):

@@ -9,7 +9,18 @@ from typing import Final, get_args
 
 from msgspec import Struct
 
-from raftq.protocol import calls, commands, feeds, groups, history, replies, steps, topics, values
+from raftq.protocol import (
+    calls,
+    commands,
+    feeds,
+    groups,
+    history,
+    replies,
+    stacks,
+    steps,
+    topics,
+    values,
+)
 from raftq.protocol.calls import Call
 from raftq.protocol.errors import NotReady
 from raftq.protocol.replies import Reply
@@ -342,6 +353,10 @@ OPERATIONS: Final = (
         "Announce a running or stopping worker",
         Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.HOME, Work.WAITS,
         Execution.UNREPLICATED, [HttpRoute("POST /v1/workers")]),
+    Operation("report_stacks", stacks.ReportStacks, replies.Done,
+        "Report the stacks of a worker's long attempts",
+        Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.HOME, Work.WAITS,
+        Execution.UNREPLICATED),
 
     # Quotas, limits and schedules
     Operation("settings", calls.SettingsCall, replies.Settings, "Read the quota of the cluster",

@@ -18,6 +18,7 @@ from raftq.protocol.options import (
     WorkerDescription,
 )
 from raftq.protocol.readable import TimeOf, UuidOf
+from raftq.protocol.stacks import LiveStack
 from raftq.protocol.steps import FailedStep, Recorded, RecordedStep, StepList, TaskCode, WaitEnded
 from raftq.protocol.topics import BindingList, Published
 from raftq.protocol.values import Sum, ValueList
@@ -274,6 +275,8 @@ class Why(Struct, array_like=True, frozen=True, tag=112):
     id: TaskId
     state: TaskState
     reasons: list[Reason]
+    stack: LiveStack | None = None
+    """Where a task is that has been running for several seconds. Only the leader has it."""
 
     uuid = UuidOf("id")
 

@@ -40,7 +40,7 @@ class Frame(NamedTuple):
 def frames_of(text: str) -> list[Frame]:
     """Return the frames of all tracebacks in a text, in the order in which they are printed."""
     frames = [
-        Frame(match[2], match[3], match[4], _library(match[2]), match[1], *match.span())
+        Frame(match[2], match[3], match[4], library_of(match[2]), match[1], *match.span())
         for match in _FRAME.finditer(text)
     ]
     if any(frame.library is None for frame in frames):
@@ -62,7 +62,7 @@ def _with_slashes(path: str) -> str:
 
 
 @lru_cache(maxsize=1_024)
-def _library(path: str) -> str | None:
+def library_of(path: str) -> str | None:
     path = _with_slashes(path)
     if installed := _INSTALLED.match(path):
         return installed[1]

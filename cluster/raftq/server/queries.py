@@ -233,7 +233,8 @@ def read(machine: Machine, workers: Workers, call: ReadCall, index: int = 0) -> 
             why = machine.why(call.task_id)
             if why is None:
                 raise not_found(machine, call.task_id)
-            return why
+            stack = workers.stacks.live_stack(machine.record_of(call.task_id))
+            return structs.replace(why, stack=stack)
         case StepsCall():
             steps = machine.steps(call.task_id)
             if steps is None:

@@ -69,6 +69,7 @@ from raftq.protocol.history import (
 from raftq.protocol.idempotency import IdempotencyKey, IdempotencyKeySource, new_idempotency_key
 from raftq.protocol.operations import NEEDS_IDEMPOTENCY_KEY, calls_with
 from raftq.protocol.replies import ClusterStatus, Leased, Reply, TaskStatus
+from raftq.protocol.stacks import ReportStacks
 from raftq.protocol.treatment import Admission, Execution
 from raftq.protocol.upgrades import naming_nodes_behind
 from raftq.protocol.values import ValuesCall
@@ -174,7 +175,9 @@ class Service:
         self._payload_reads = asyncio.Semaphore(_PAYLOAD_READS_MAX)
         self.feeds = FeedReaders(replica, self.queries.lookups, self.catch_up, self.client_memory)
         self.erasing = Erasing(replica, self.queries.lookups, self.execute, self.catch_up)
-        self.problems = TaskProblems(replica, self.history, self._expiry.served)
+        self.problems = TaskProblems(
+            replica, self.history, self._expiry.served, self.queries.workers.stacks
+        )
         self.events = EventHub(replica, self.acknowledged_index)
         self._forwarded_polls: set[asyncio.Future[Reply]] = set()
         self.calls_running = 0
@@ -430,9 +433,11 @@ class Service:
             # Only `acknowledged_index` gets here; a client's ClusterCall is served locally.
             await self._replica.read_barrier(deadline)
             return self._cluster_status()
-        if isinstance(call, AnnounceWorker):
+        if isinstance(call, AnnounceWorker | ReportStacks):
             if not self._replica.is_leader:
                 raise NotLeader("this node is not the leader")
+            if isinstance(call, ReportStacks):
+                return self.queries.workers.stacks.replace(call)
             self._expiry.use(call.about.queues)
             return self.queries.workers.announce(call)
         if isinstance(call, _AboutMember):

@@ -30,6 +30,7 @@ from raftq.protocol.options import (
     TaskOptions,
     WorkerDescription,
 )
+from raftq.protocol.stacks import ReportStacks, SampledAttempt, SharedStack
 
 EARLY_EVICTION = """
 from raftq.protocol import limits
@@ -81,6 +82,7 @@ TABLE = [
     (feeds.FeedHeadCall(ID), "vpwoa"),
     (calls.ResumesCall(), "voa!"),
     (calls.AnnounceWorker("w", WorkerDescription(queues=["pay"])), "wa!"),
+    (ReportStacks("w", [SharedStack("", "", [SampledAttempt(1, "pay", [], 0, False)])]), "wa!"),
     *(
         (kind(ID), "vpwoa")
         for kind in (calls.TaskCall, calls.ResultCall, calls.WhyCall, calls.PayloadCall)

@@ -23,6 +23,7 @@ class WorkerCommand:
     def __init__(self, directory: Path, addresses: str) -> None:
         self.directory = directory
         self.addresses = addresses
+        self.environment: dict[str, str] = {}
         self.process: subprocess.Popen[bytes] | None = None
         shutil.copy(JOBS, directory / "jobs.py")
 
@@ -31,7 +32,7 @@ class WorkerCommand:
             self.process = Program(
                 [sys.executable, "-m", "raftq.cli.main", "worker", *(arguments or ("jobs:app",))],
                 cwd=self.directory,
-                env=ENVIRONMENT | {"RAFTQ_ADDRESSES": self.addresses},
+                env=ENVIRONMENT | {"RAFTQ_ADDRESSES": self.addresses} | self.environment,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

@@ -77,6 +77,7 @@ from raftq.protocol.replies import (
     TaskStatus,
     Why,
 )
+from raftq.protocol.stacks import ReportStacks
 from raftq.protocol.wire import codec
 from raftq.protocol.wire.requests import Request, RequestReader, call_of, read_request
 
@@ -131,7 +132,7 @@ def success(received: Received) -> Reply:
             return ClusterStatus("c", "n1", "n1", 1, 1, 1, "", [])
         case SetQueue() | SetLimit() | SetQuota() | SetSchedule() | DeleteSchedule():
             return Done(True)
-        case AnnounceWorker() | DeleteQueue():
+        case AnnounceWorker() | ReportStacks() | DeleteQueue():
             return Done(True)
         case Cancel(ids=ids):
             return Settled([SettledTask(TaskState.CANCELLED) for _ in ids])
@@ -287,7 +288,7 @@ class FakeNode:
         received = Received(name, timeout_ms, call, now, call_id)
         self.received.append(received)
         # A worker announces itself concurrently, at no fixed point in the script.
-        is_aside = isinstance(call, AnnounceWorker)
+        is_aside = isinstance(call, AnnounceWorker | ReportStacks)
         step = self.script.popleft() if self.script and not is_aside else self.fallback
         task = asyncio.create_task(_answer(step, received, writer))
         self._tasks.add(task)

@@ -43,7 +43,7 @@ from raftq.protocol.error_texts import conflicting_task
 from raftq.protocol.errors import Conflict, RequestError
 from raftq.protocol.history import Erase, ReportAttempts
 from raftq.protocol.options import NewTask
-from raftq.protocol.replies import Reply, Settled, SettledTask, TaskStatus
+from raftq.protocol.replies import Reply, Settled, SettledTask, TaskStatus, Why
 from raftq.protocol.steps import FailedStep, StepList
 from raftq.protocol.topics import Publish, family_of
 
@@ -259,6 +259,8 @@ def _with_decrypted_errors(codecs: Codecs, reply: object) -> object:
             history=[replace(attempt, error=decrypted(attempt.error)) for attempt in reply.history],
             cause=reply.cause and replace(reply.cause, error=decrypted(reply.cause.error)),
         )
+    if isinstance(reply, Why) and reply.stack is not None:
+        return replace(reply, stack=replace(reply.stack, text=decrypted(reply.stack.text)))
     if isinstance(reply, StepList):
         return replace(
             reply,

@@ -41,6 +41,7 @@ class DurableOperation(Struct, eq=False):
     """If it was cancelled, whether a timer or I/O did that, rather than another outcome."""
     is_running: bool = False
     """Whether it is a step or a spawn that has begun."""
+    has_timeout: bool = False
     began_at: float = 0.0
     ended_at: float = 0.0
     """When a new operation ran, by `time.monotonic`. Each is 0 until it is known."""

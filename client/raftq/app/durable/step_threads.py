@@ -15,6 +15,7 @@ from contextvars import ContextVar, copy_context
 from queue import Empty, SimpleQueue
 from typing import Final, TypeAlias
 
+from raftq.app.execution.context_variables import run_in_context
 from raftq.client.interrupts import clear_in_thread, interrupt_thread
 from raftq.common import started_programs
 
@@ -111,7 +112,7 @@ class ThreadedCall:
         """Start the call. Its thread calls `notify` when it has finished."""
 
         def work() -> Callable[[], None]:
-            self._context.run(self._run)
+            run_in_context(self._context, self._run)
             return notify
 
         _submit(work)

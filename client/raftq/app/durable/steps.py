@@ -102,7 +102,7 @@ class StepCall(Struct):
         if journal.feed.writer is not None:
             journal.feed.writer.discard_step(self.name)
         check = changed_arguments.watch(attempt, self.name, self.call) if is_test else None
-        step.is_running = True
+        step.is_running, step.has_timeout = True, self.policy.timeout_seconds is not None
         outer = running_step.set(step)
         try:
             value, error = await self.driver.call(self.name, self.call, self.policy.timeout_seconds)

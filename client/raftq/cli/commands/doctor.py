@@ -27,8 +27,8 @@ def doctor(address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = 
     """Check every node and queue, and report problems with advice on how to fix them.
 
     Changes nothing. Exits with status 0 if the cluster is healthy, 4 if no leader answers in one
-    of its Raft groups, and 1 for any other problem, which includes dead tasks and tasks that fail
-    often or have slowed down sharply.
+    of its Raft groups, and 1 for any other problem, which includes dead tasks and tasks that hang,
+    fail often or have slowed down sharply.
     """
 
     async def body(client: AsyncClient) -> tuple[Survey, int]:
@@ -107,6 +107,7 @@ async def _task_findings(client: AsyncClient) -> list[Finding]:
         text = f"failing tasks and schedules were not checked: {output.error_sentence(error)}"
         return [Finding("not_checked", text, "", is_note=is_note)]
     findings = [Finding(row.code, row.text, row.advice) for row in report.findings]
+    findings += [Finding(row.code, row.text, row.advice, is_note=True) for row in report.notes]
     if report.coverage.notice:
         findings.append(Finding("incomplete_history", report.coverage.notice, "", is_note=True))
     return findings

@@ -25,7 +25,7 @@ from raftq.cli.confirm_bulk import (
 from raftq.cli.descendants import Effect
 from raftq.cli.filters import with_filter_options
 from raftq.cli.options import Addresses, AsJson, Timeout, connected, given_bytes, option
-from raftq.cli.step_text import signal_names
+from raftq.cli.step_text import signal_names, stack_fields
 from raftq.cli.suggestions import explain_unknown, read_id
 from raftq.cli.task_by_task import Skipped, TaskByTask, Undecided, matching
 from raftq.cli.task_text import reason_text
@@ -101,7 +101,8 @@ def why(
         output.print_json(output.json_of(answer))
         return
     print(answer.state)
-    output.print_fields({reason.rule: reason_text(reason) for reason in answer.reasons})
+    reasons = {reason.rule: reason_text(reason) for reason in answer.reasons}
+    output.print_fields(reasons | stack_fields(answer.stack))
 
 
 @app.command()

@@ -18,6 +18,7 @@ from raftq.protocol import timeline_periods
 from raftq.protocol.errors import RequestError
 from raftq.protocol.fields import TaskState
 from raftq.protocol.history import AttemptRecord, ShownState, TaskReport
+from raftq.protocol.stacks import LiveStack
 from raftq.protocol.steps import StepList, TaskCode
 from raftq.protocol.tracebacks import fold_traceback
 from raftq.protocol.wire.task_code import code_of
@@ -33,6 +34,7 @@ class _Details(NamedTuple):
     payload: bytes | None
     report: TaskReport | None
     steps: StepList | None
+    stack: LiveStack | None = None
 
     @property
     def code(self) -> TaskCode | None:
@@ -64,6 +66,7 @@ def show(
 ) -> None:
     """Show a task's call, state, timeline, children, result, errors and logs.
 
+    A task that has run for ten seconds also has its running step and its live stack.
     A finished task is shown for as long as the history keeps it. With --wait, a debounced call
     that is replaced is followed to the call that runs in its place.
     """
@@ -95,7 +98,11 @@ def show(
         if report is None:
             with suppress(RequestError):  # Older nodes have no steps.
                 steps = await client.steps(id, consistency=consistency)
-        return _Details(status, payload, report, steps)
+        stack = None
+        if status.state is TaskState.LEASED:
+            with suppress(RaftqError):  # The task may have finished and left memory.
+                stack = (await client.why(id, consistency=consistency)).stack
+        return _Details(status, payload, report, steps, stack)
 
     details = connected(address, timeout, body)
     if no_arguments and details.report is not None:
@@ -123,13 +130,15 @@ def _json(details: _Details) -> dict[str, object]:
         fields = record["task"] | {x: record[x] for x in record if x.startswith("result")}
     if details.steps is not None and details.steps != StepList(details.steps.id):
         fields["steps"] = output.json_of(details.steps)
+    if details.stack is not None:
+        fields["stack"] = output.json_of(details.stack)
     if code := details.code:
         fields["code"] = output.json_of(code)
     return fields | call_json(details.payload) | {"record": record}
 
 
 def _print(details: _Details, *, all_logs: bool, all_steps: bool, full_traceback: bool) -> None:
-    status, payload, report, steps = details
+    status, payload, report, steps, stack = details
     called = call_fields(payload)
     if status is not None:
         fields = task_fields(status)
@@ -163,18 +172,28 @@ def _print(details: _Details, *, all_logs: bool, all_steps: bool, full_traceback
         if (total := len(report.attempts)) > report.task.attempts and "attempts" in fields:
             counted = f"; since the last step or manual retry: {fields['attempts']}"
             fields["attempts"] = f"{total} in all" + ("" if report.task.finished_at_ms else counted)
-    output.print_fields({"id": fields.pop("id"), **called, **fields})
+    output.print_fields(
+        {"id": fields.pop("id"), **called, **fields, **step_text.stack_fields(stack)}
+    )
+    if stack is not None:
+        _print_frames("the live stack (most recent call last)", stack.text, full_traceback)
+        if not stack.place:
+            print("`job.why().stack.text` decrypts it, and the worker logs it as run_hanging")
     _print_timeline(details, all_steps, newest)
     if steps is not None:
         step_text.print_advice_and_signals(steps, None if status is None else status.state)
     if newest:
-        error = newest if full_traceback else fold_traceback(newest)
-        print("\nthe last error", *error_lines(error), sep="\n")
-        if error != newest:
-            print("\n--full-traceback shows all frames")
+        _print_frames("the last error", newest, full_traceback)
     if report is not None:
         history_text.print_logs(report.attempts, all_logs=all_logs)
         history_text.report_coverage(report.coverage)
+
+
+def _print_frames(title: str, text: str, is_unfolded: bool) -> None:
+    shown = text if is_unfolded else fold_traceback(text)
+    print(f"\n{title}", *error_lines(shown), sep="\n")
+    if shown != text:
+        print("\n--full-traceback shows all frames")
 
 
 def _family_fields(report: TaskReport) -> dict[str, object]:
@@ -189,7 +208,7 @@ def _family_fields(report: TaskReport) -> dict[str, object]:
 
 
 def _print_timeline(details: _Details, all_steps: bool, omitted_error: str) -> None:
-    status, _, report, steps = details
+    status, _, report, steps, _ = details
     if report is not None:
         timeline, attempts = report.timeline, report.attempts
     else:

@@ -125,6 +125,7 @@ class HeldLease:
     held_until: float = math.inf
     progress: bytes | None = None
     """The latest progress, until the cluster has recorded it."""
+    progress_reports: int = 0
     progress_sent: asyncio.Event | None = None
     """Present while a request carries its progress, and set when that request ends."""
     is_settling: bool = False
@@ -195,6 +196,7 @@ class HeldLeases(Generic[Lease]):
     def report_progress(self, token: int, progress: bytes) -> None:
         if (held := self._held.get(token)) is not None:
             held.progress = progress
+            held.progress_reports += 1
             self._has_progress.set()
 
     def has_progress(self, token: int) -> bool:

@@ -200,19 +200,23 @@ async def _errors(directory: Directory, call: ErrorsCall, timeout: float) -> obj
 async def _findings(directory: Directory, call: FindingsCall, timeout: float) -> object:
     replies, coverage = await _ask_all(directory, call, timeout)
     findings: list[TaskFinding] = []
+    notes: list[TaskFinding] = []
     slow_tasks: set[tuple[str, str]] = set()
     for number, reply in sorted(replies.items()):
+        prefix = "" if number == HOME else f"group {number}: "
+        notes += [structs.replace(row, text=prefix + row.text) for row in reply.notes]
         for row in reply.findings:
             if row.code == "slow_task":  # Every group of a spread queue finds the same slowdown.
                 if (row.subject, row.queue) in slow_tasks:
                     continue
                 slow_tasks.add((row.subject, row.queue))
-            prefix = "" if number == HOME else f"group {number}: "
             findings.append(structs.replace(row, text=prefix + row.text))
     old = [number for number, reply in replies.items() if _skips_slowdowns(reply)]
     notices = [coverage.notice, *(f"group {number}: {_NO_SLOWDOWNS}" for number in old)]
     coverage = structs.replace(coverage, notice="; ".join(filter(None, notices)))
-    return TaskFindings(findings, coverage, all(x.checks_slowdowns for x in replies.values()))
+    return TaskFindings(
+        findings, coverage, all(x.checks_slowdowns for x in replies.values()), notes
+    )
 
 
 def _skips_slowdowns(reply: TaskFindings) -> bool:

@@ -26,12 +26,13 @@ from raftq.app.application.loading import AppNotFound, load_app
 from raftq.app.durable.step_threads import stop_timed_steps
 from raftq.app.errors import LimitReached
 from raftq.app.execution.app_attempts import limit_seconds, make_context
-from raftq.app.execution.context_variables import isolated_context
+from raftq.app.execution.context_variables import isolated_context, run_in_context
 from raftq.app.execution.failures import failed
 from raftq.app.execution.log_routing import LogRouting, restore_root_logger
 from raftq.app.execution.outcomes import Interrupted, RequeueTask, RunStopped
 from raftq.app.execution.perform import perform
 from raftq.app.execution.run import Run
+from raftq.app.execution.stacks import sample_attempts
 from raftq.app.hooks.lifespan import open_in_child
 from raftq.app.jobs.feed_buffer import FeedBuffer
 from raftq.app.serialization.secrets import SecretMask
@@ -78,11 +79,15 @@ class Child:
         threading.Thread(target=self._read_commands, name="raftq-commands", daemon=True).start()
 
     def serve(self, app: App) -> None:
-        self.send(child_messages.ChildReady())
+        self.send(child_messages.ChildReady(can_sample=True))
         while not self.is_stopping and (head := self._input.read(child_messages.LENGTH.size)):
             body = self._input.read(*child_messages.LENGTH.unpack(head))
             shared_views.load()
-            self.send(isolated_context().run(self._run, app, child_messages.decode_request(body)))
+            self.send(
+                run_in_context(
+                    isolated_context(), self._run, app, child_messages.decode_request(body)
+                )
+            )
 
     def send(self, message: child_messages.ChildMessage) -> None:
         """Send a message to the worker. This is thread-safe."""
@@ -165,6 +170,11 @@ class Child:
             if command == child_messages.CONFIRM_COMMAND:
                 self._confirm(os.read(self._commands_fd, child_messages.CONFIRMED.size))
                 continue
+            if command == child_messages.SAMPLE_COMMAND:
+                # Reading the source files must not delay a command to stop.
+                with suppress(RuntimeError):  # No thread can be started.
+                    threading.Thread(target=self._sample, name="raftq-sample", daemon=True).start()
+                continue
             if command == child_messages.TIME_LIMIT_COMMAND:
                 self._is_at_limit = True
             else:
@@ -180,6 +190,10 @@ class Child:
         if os.getpgrp() == os.getpid():
             os.killpg(os.getpid(), signal.SIGKILL)  # This includes the subprocesses of tasks.
         os._exit(_EXIT_ORPHANED)
+
+    def _sample(self) -> None:
+        run = self._current
+        self.send(child_messages.Sampled(sample_attempts([run.token] if run else [])))
 
     def _confirm(self, confirmed: bytes) -> None:
         token, position = child_messages.CONFIRMED.unpack(confirmed)

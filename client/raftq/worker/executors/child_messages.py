@@ -13,6 +13,7 @@ from uuid import UUID
 import msgspec
 from msgspec import Struct
 
+from raftq.app.execution.stacks import StackSample
 from raftq.app.jobs.feed_buffer import BufferedEntry
 from raftq.protocol.commands import RunEnd, SuspendItem, WaitItem
 from raftq.protocol.options import NewTask
@@ -22,6 +23,8 @@ STOP_COMMAND: Final = b"e"
 """The attempt's result is no longer wanted."""
 TIME_LIMIT_COMMAND: Final = b"l"
 """The attempt has reached its time limit."""
+SAMPLE_COMMAND: Final = b"s"
+"""Asks for `Sampled`. An older child would take it for `STOP_COMMAND`; see `ChildReady`."""
 CONFIRM_COMMAND: Final = b"f"
 """The cluster has the feed entries up to a position. Only a child that has emitted receives it."""
 CONFIRMED: Final = struct.Struct(">QQ")
@@ -46,6 +49,8 @@ class RunRequest(Struct, array_like=True, frozen=True):
 
 class ChildReady(Struct, array_like=True, frozen=True, tag=1):
     """The child has imported the App."""
+
+    can_sample: bool = False
 
 
 class DeadlineExtended(Struct, array_like=True, frozen=True, tag=2):
@@ -108,8 +113,15 @@ class NewFeedEntries(Struct, array_like=True, frozen=True, tag=7):
     entries: list[BufferedEntry]
 
 
+class Sampled(Struct, array_like=True, frozen=True, tag=8):
+    """Where the attempt is, by its fencing token. A batch has several."""
+
+    samples: dict[int, StackSample]
+
+
 ChildMessage: TypeAlias = (
     ChildReady
+    | Sampled
     | NewFeedEntries
     | DeadlineExtended
     | RunFinished

@@ -7,7 +7,7 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -19,6 +19,7 @@ from raftq.app.execution.app_attempts import limit_seconds
 from raftq.app.execution.logs import Level, Style
 from raftq.app.execution.outcomes import Interrupted, RequeueTask, RunCrashed, RunStopped
 from raftq.app.execution.run import Run
+from raftq.app.execution.stacks import StackSample
 from raftq.app.jobs.feed_buffer import FeedBuffer
 from raftq.app.tasks.task import Invocation
 from raftq.client.groups import shared_views
@@ -31,6 +32,7 @@ from raftq.worker.executors.timed_run import TimedRun
 _log = logging.getLogger(__name__)
 _SLOW_START_SECONDS: Final = 30.0
 """The interval of the warnings about a child that is still starting."""
+_SAMPLE_SECONDS: Final = 2.0
 _POLL_SECONDS: Final = 0.005
 _EXIT_SECONDS: Final = 2.0
 """How long an idle child may take to exit."""
@@ -61,6 +63,8 @@ class ChildProcess:
         self._exiting: asyncio.Task[None] | None = None
         self._run: Run | None = None
         self._timed: TimedRun | None = None
+        self._can_sample = False
+        self._sampling: asyncio.Future[dict[int, StackSample]] | None = None
         self._tasks = 0
         self._memory_bytes = 0
         self._was_signalled = False
@@ -150,6 +154,21 @@ class ChildProcess:
                 run.log += child_log.read(self._log_fd, run.token)
             self.was_interrupted = self.has_exited or self._was_signalled
 
+    async def sample(self, tokens: Collection[int]) -> dict[int, StackSample]:
+        """Return where the attempt is, if it is one of these."""
+        run, timed, process = self._run, self._timed, self._process
+        if not (self._can_sample and run and timed and process and run.token in tokens):
+            return {}
+        if self._sampling is None or self._sampling.done():
+            self._sampling = asyncio.get_running_loop().create_future()
+            self._command(child_messages.SAMPLE_COMMAND)
+        await asyncio.wait([self._sampling], timeout=_SAMPLE_SECONDS)
+        if self._sampling.done():
+            return self._sampling.result()
+        place = "a child process that does not respond"
+        text = f"A C call may hold the GIL. Run `py-spy dump --pid {process.pid}` on the worker.\n"
+        return {run.token: StackSample(place, text, has_time_limit=timed.deadline is not None)}
+
     def needs_replacement(self, options: ChildOptions) -> bool:
         """Return whether the process must be replaced."""
         tasks, memory = options.tasks_max, options.memory_max_bytes
@@ -195,8 +214,12 @@ class ChildProcess:
                     await reader.readexactly(child_messages.LENGTH.size)
                 )
                 match child_messages.decode_message(await reader.readexactly(size)):
-                    case child_messages.ChildReady():
+                    case child_messages.ChildReady(can_sample=can_sample):
+                        self._can_sample = can_sample
                         on_ready(None)
+                    case child_messages.Sampled(samples=samples):
+                        assert self._sampling is not None
+                        self._sampling.set_result(samples)
                     case child_messages.StartupFailed(reason=reason):
                         self._startup_error = reason
                     case child_messages.DeadlineExtended(seconds=seconds):
@@ -234,10 +257,13 @@ class ChildProcess:
             run._feed.merge(emitted.after, emitted.entries)
 
     def _confirm(self, token: int, position: int) -> None:
+        confirmed = child_messages.CONFIRMED.pack(token, position)
+        self._command(child_messages.CONFIRM_COMMAND + confirmed)
+
+    def _command(self, command: bytes) -> None:
         if self._commands_fd is not None:
             with suppress(OSError):
-                confirmed = child_messages.CONFIRMED.pack(token, position)
-                os.write(self._commands_fd, child_messages.CONFIRM_COMMAND + confirmed)
+                os.write(self._commands_fd, command)
 
     def _update_run(self, finished: child_messages.RunFinished) -> None:
         if (run := self._run) is not None:
@@ -250,15 +276,10 @@ class ChildProcess:
 
     def _interrupt(self) -> bool:
         self._was_signalled = True
-        is_unwanted = self._timed is None or self._timed.is_unwanted
-        if self._commands_fd is not None:
-            with suppress(OSError):
-                os.write(
-                    self._commands_fd,
-                    child_messages.STOP_COMMAND
-                    if is_unwanted
-                    else child_messages.TIME_LIMIT_COMMAND,
-                )
+        if self._timed is None or self._timed.is_unwanted:
+            self._command(child_messages.STOP_COMMAND)
+        else:
+            self._command(child_messages.TIME_LIMIT_COMMAND)
         return True
 
     def _kill(self) -> None:

@@ -10,19 +10,20 @@ import logging
 import signal
 import threading
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from functools import partial
 from typing import Any, Final
 
 from raftq.app.context import current
 from raftq.app.errors import NotRunning
 from raftq.app.execution.app_attempts import limit_seconds, make_context
-from raftq.app.execution.context_variables import isolated_context
+from raftq.app.execution.context_variables import AttributedThreads, isolated_context
 from raftq.app.execution.failures import failed
 from raftq.app.execution.log_routing import restore_root_logger
 from raftq.app.execution.outcomes import Interrupted, RequeueTask, RunStopped
 from raftq.app.execution.perform import aperform, register_task_loop, unregister_task_loop
 from raftq.app.execution.run import Run
+from raftq.app.execution.stacks import StackSample, TaskLoop, coroutine_traceback, sample_attempts
 from raftq.app.execution.thread_interrupts import Limited, interrupt_run
 from raftq.app.tasks.task import Invocation
 from raftq.client.interrupts import thread_traceback
@@ -58,11 +59,13 @@ class LoopExecutor:
         self._close = close
         self.loop: Final = asyncio.new_event_loop()
         self._transports = started_programs.track_subprocesses(self.loop, _record_subprocess)
+        self.loop.set_default_executor(AttributedThreads(thread_name_prefix="asyncio"))
         to_tasks = LoopBridge(self.loop)
         self.to_tasks: Final = BatchedBridge(asyncio.get_running_loop(), to_tasks)
         self.to_worker: Final = BatchedBridge(self.loop, worker_loop)
         self._thread = threading.Thread(target=self._work, name="raftq-loop", daemon=True)
         self._is_closing = False
+        self._is_blocked = False
         self._monitor: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> "LoopExecutor":
@@ -94,6 +97,11 @@ class LoopExecutor:
         started = _LoopRun(self, self._worker_loop, run, invocation, self._grace_seconds, on_ended)
         self.to_tasks.call(started.start)
         return started.wait
+
+    async def sample(self, tokens: Collection[int]) -> dict[int, StackSample]:
+        """Sample the attempts in this process. Thread tasks may also use the loop."""
+        loop = TaskLoop(self.loop, self.thread_id, self._is_blocked)
+        return await asyncio.to_thread(sample_attempts, tokens, loop)
 
     def _work(self) -> None:
         asyncio.set_event_loop(self.loop)
@@ -131,7 +139,9 @@ class LoopExecutor:
                     "exception": thread_traceback(self.thread_id),
                 }
                 _log.warning("loop_blocked", extra=fields)
+                self._is_blocked = True
                 await alive.wait()
+                self._is_blocked = False
 
 
 class _LoopRun:
@@ -263,7 +273,7 @@ class _LoopRun:
                 self._can_escalate = False
                 executor.to_tasks.call(self._cancel_again)
                 return None
-            return _where_waiting(limited.work) if self._was_cancelled else None
+            return coroutine_traceback(limited.work) if self._was_cancelled else None
         if not self._was_forced:
             self._was_forced = True
             if interrupt_run(executor.thread_id, Interrupted):
@@ -277,17 +287,6 @@ def _record_subprocess(pid: int) -> None:
         control = current()._control
         if isinstance(control, TimedRun):
             control.started.append(pid)
-
-
-def _where_waiting(work: Coroutine[Any, Any, object]) -> str:
-    """Return a traceback of where a coroutine is suspended, down to the innermost one."""
-    text = "Traceback (most recent call last):\n"
-    waiting: object = work
-    while (frame := getattr(waiting, "cr_frame", None)) is not None:
-        code = frame.f_code
-        text += f'  File "{code.co_filename}", line {frame.f_lineno}, in {code.co_name}\n'
-        waiting = getattr(waiting, "cr_await", None)
-    return text
 
 
 def _cancel_all(loop: asyncio.AbstractEventLoop) -> None:

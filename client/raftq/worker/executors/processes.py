@@ -8,10 +8,12 @@ by itself, the attempt counts as a crash rather than a failure.
 import asyncio
 import logging
 import time
+from collections.abc import Collection
 from typing import Final
 
 from raftq.app.execution.outcomes import ChildStartupFailed, RequeueTask, RunCrashed
 from raftq.app.execution.run import Run
+from raftq.app.execution.stacks import StackSample
 from raftq.app.tasks.task import Invocation
 from raftq.worker.executors.child_process import ChildOptions, ChildProcess
 from raftq.worker.executors.launcher import ChildLauncher
@@ -53,6 +55,7 @@ class ProcessExecutor:
         self._owed = 0
         """The number of lent slots to reclaim. That many releases are skipped."""
         self._idle: list[ChildProcess] = []
+        self._busy: set[ChildProcess] = set()
         self._stopping: set[asyncio.Task[None]] = set()
         self.started_total = 0
         self._backoff_seconds = 0.0
@@ -88,17 +91,23 @@ class ProcessExecutor:
 
     async def _run(self, run: Run, invocation: Invocation) -> bytes | None:
         child = await self._take()
+        self._busy.add(child)
         try:
             return await child.run(
                 run, invocation, self._worker_loop, self._grace_seconds, self._lend
             )
         finally:
+            self._busy.remove(child)
             if not child.needs_replacement(self._options) and len(self._idle) < self._size:
                 self._idle.append(child)
             else:
                 stopping = self._retire(child)
                 if child.was_interrupted:  # No other attempt may start while its subprocesses run.
                     await asyncio.shield(stopping)
+
+    async def sample(self, tokens: Collection[int]) -> dict[int, StackSample]:
+        by_child = await asyncio.gather(*[child.sample(tokens) for child in self._busy])
+        return {token: sample for samples in by_child for token, sample in samples.items()}
 
     def _lend(self, is_waiting: bool) -> None:
         """Allow one extra child for as long as another one is waiting."""

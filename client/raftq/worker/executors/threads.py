@@ -15,7 +15,7 @@ from typing import Final
 
 from raftq.app.errors import LimitReached
 from raftq.app.execution.app_attempts import limit_seconds, make_context
-from raftq.app.execution.context_variables import isolated_context
+from raftq.app.execution.context_variables import isolated_context, run_in_context
 from raftq.app.execution.failures import failed
 from raftq.app.execution.log_routing import restore_root_logger
 from raftq.app.execution.outcomes import Interrupted, RequeueTask, StillRunning
@@ -104,7 +104,7 @@ class ThreadExecutor:
     def _work(self) -> None:
         native_id = threading.get_native_id()
         while (run := self._runs.get()) is not None:
-            isolated_context().run(run.execute, native_id)
+            run_in_context(isolated_context(), run.execute, native_id)
             del run  # Its arguments may be large, and the thread may be idle for long.
 
 

@@ -56,6 +56,7 @@ from raftq.worker.executors.threads import ThreadExecutor
 from raftq.worker.loop.batch_runner import run_item
 from raftq.worker.loop.queue_discovery import OpenQueueApp, QueueDiscovery
 from raftq.worker.loop.settings import QueuePlan, WorkerSettings
+from raftq.worker.loop.stack_reports import StackReports
 from raftq.worker.loop.worker import Worker
 
 _log = logging.getLogger(__name__)
@@ -131,19 +132,23 @@ class AppWorker:
         `on_started` is awaited after the App's lifespan hooks have started, before the first lease.
         """
         lifespan = open_in_worker(self._app.hooks, self._loops.loop)
-        async with self._loops, self._processes, lifespan:
+        async with self._loops, lifespan, self._processes:
             is_required = any(task.is_async and task.version for task in self._app.tasks.values())
             check = check_asyncio(is_required=is_required)
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(check, self._loops.loop))
             if on_started is not None:
                 await on_started()
-            discovering = asyncio.create_task(self._discovery.run()) if self._discovery else None
+            samplers = self._loops.sample, self._processes.sample
+            reports = StackReports(self._client, self.worker, self._app._codecs, samplers)
+            helpers = [asyncio.create_task(reports.run())]
+            if self._discovery is not None:
+                helpers.append(asyncio.create_task(self._discovery.run()))
             try:
                 await self.worker.run()
             finally:
-                if discovering is not None:
-                    discovering.cancel()
-                    await asyncio.wait([discovering])
+                for helper in helpers:
+                    helper.cancel()
+                await asyncio.wait(helpers)
                 self._threads.close()
                 await self._failures.close()
                 await asyncio.to_thread(self._app.close)

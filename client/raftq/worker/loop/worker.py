@@ -259,6 +259,11 @@ class Worker:
         if self._spread is not None:
             self._spread.may_use_home = until.done
 
+    def _running_for(self, seconds: float) -> list[AttemptLease]:
+        """For `raftq worker`: return the attempts that have run for this long, oldest first."""
+        latest = asyncio.get_running_loop().time() - seconds
+        return [held for held in self._leases.all() if 0 < held.started_at <= latest]
+
     def stop(self) -> None:
         """Stop leasing and let running handlers finish. A second call acts like `abandon`."""
         if self.is_stopping:

@@ -23,6 +23,8 @@ from raftq.server.history.answers import live_run
 from raftq.server.history.in_memory import is_in_scope
 from raftq.server.history.link import HistoryUnavailable
 from raftq.server.history.local import History, describe_gap
+from raftq.server.history.long_attempts import long_attempts
+from raftq.server.presence.stacks import ReportedStacks
 
 _WINDOW_MS: Final = 15 * limits.MINUTE_MS
 _FAILURES_MIN: Final = 5
@@ -68,11 +70,16 @@ class TaskProblems:
     """Runs on the leader. `served` returns a test of whether a queue has a worker."""
 
     def __init__(
-        self, replica: Replica, history: History, served: Callable[[], Callable[[str], bool]]
+        self,
+        replica: Replica,
+        history: History,
+        served: Callable[[], Callable[[str], bool]],
+        stacks: ReportedStacks,
     ) -> None:
         self._replica = replica
         self._history = history
         self._served = served
+        self._stacks = stacks
         self._reads: LongReads[list[TaskFinding]] = LongReads(replica)
         self._slowdowns = _SlowdownSearch(replica, history)
 
@@ -90,6 +97,7 @@ class TaskProblems:
 
         def gather(machine: Machine) -> list[TaskFinding]:
             kinds = (
+                long_attempts(machine, self._stacks, now_ms),
                 _failing_tasks(stored[0]),
                 _slow_tasks(slowdowns, now_ms),
                 _failing_schedules(machine, dict(zip(names, stored[1], strict=False))),
@@ -106,7 +114,10 @@ class TaskProblems:
         if search_failure:
             notice = f"{coverage.notice} Slow tasks were not checked: {search_failure}.".strip()
             coverage = structs.replace(coverage, notice=notice, is_available=False)
-        return TaskFindings(await self._reads.run(gather), coverage, checks_slowdowns=True)
+        findings = await self._reads.run(gather)
+        problems = [finding for finding in findings if finding.code != "long_task"]
+        notes = [finding for finding in findings if finding.code == "long_task"]
+        return TaskFindings(problems, coverage, checks_slowdowns=True, notes=notes)
 
 
 def _failing_tasks(counts: list[tuple[str, str, int, int]]) -> Iterator[TaskFinding]:

@@ -12,6 +12,7 @@ from raftq.protocol import limits
 from raftq.protocol.calls import AnnounceWorker
 from raftq.protocol.options import WorkerDescription
 from raftq.protocol.replies import Done, HeldTask, WorkerStatus
+from raftq.server.presence.stacks import ReportedStacks
 
 
 class Workers:
@@ -21,6 +22,7 @@ class Workers:
         self._now_ms = now_ms
         self._announced: OrderedDict[str, tuple[int, WorkerDescription]] = OrderedDict()
         """The time and content of each worker's last announcement, oldest first."""
+        self.stacks = ReportedStacks(now_ms)
 
     def announce(self, call: AnnounceWorker) -> Done:
         """Record an announcement. The reply reports whether the worker joined or left."""

@@ -23,6 +23,7 @@ from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.operations import OPERATIONS, TASK_ID_FIELD
 from raftq.protocol.options import TaskOptions
 from raftq.protocol.replies import Reply
+from raftq.protocol.stacks import ReportStacks
 from raftq.protocol.treatment import Scoping
 from raftq.server.access.scopes.replies import visible_page, visible_reply
 from raftq.server.service import Service
@@ -237,6 +238,8 @@ def _queues_of(call: Call) -> Iterable[str | None]:
             return call.queues
         case calls.AnnounceWorker():
             return call.about.queues
+        case ReportStacks():
+            return {attempt.queue for stack in call.stacks for attempt in stack.attempts}
         case calls.QueueCall() | commands.SetQueue() | commands.DeleteQueue():
             return [call.queue]
         case calls.TasksCall() | calls.NewestTasksCall() | calls.ResumesCall():

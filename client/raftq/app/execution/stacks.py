@@ -1,0 +1,212 @@
+"""Samples where the attempts in this process are. It reads no local variables.
+
+An attempt may run in several threads and asyncio tasks, which are its *strands*. Their context
+variables identify the attempt.
+"""
+
+import asyncio
+import contextvars
+import gc
+import os
+import sys
+import traceback
+from collections.abc import Callable, Container, Iterator
+from functools import lru_cache, partial
+from itertools import dropwhile
+from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
+from typing import Any, Final, NamedTuple
+
+from msgspec import Struct, structs
+
+from raftq.app.context import Context
+from raftq.app.errors.own_packages import with_own_paths
+from raftq.app.execution.context_variables import thread_contexts
+from raftq.app.execution.thread_interrupts import Limited
+from raftq.app.jobs.run_control import current_run
+from raftq.client.gc_pause import garbage_collection_paused
+from raftq.protocol.stacks import STEPS_MAX
+from raftq.protocol.tracebacks import library_of
+
+_STRANDS_MAX: Final = 5
+"""How many different strands of one attempt are shown."""
+_RESUMABLE: Final = (CoroutineType, GeneratorType, AsyncGeneratorType)
+
+
+class StackSample(Struct, array_like=True, frozen=True):
+    """Where one attempt is. A child process sends this, so the order of fields must not change."""
+
+    place: str
+    text: str
+    steps: list[str] = []
+    has_time_limit: bool = False
+    position: int = 0
+    """A hash of the running steps, and of the application's frames in all strands."""
+
+
+class _Line(NamedTuple):
+    path: str
+    number: int
+    function: str
+
+    @property
+    def is_own(self) -> bool:
+        return _library(self.path) is None
+
+
+class _Strand(NamedTuple):
+    owner: object
+    """A thread's id or an asyncio task."""
+    lines: tuple[_Line, ...]
+    """Outermost first."""
+    is_running: bool
+    """False for a suspended asyncio task."""
+
+
+class TaskLoop(NamedTuple):
+    loop: asyncio.AbstractEventLoop
+    thread_id: int
+    is_blocked: bool
+
+
+def sample_attempts(tokens: Container[int], loop: TaskLoop | None = None) -> dict[int, StackSample]:
+    """Return a sample for each of these attempts that is running. This reads source files."""
+    attempts: dict[int, tuple[Context, list[_Strand]]] = {}
+    for variables, read in _strand_readers(loop):
+        context = variables.get(current_run)
+        if isinstance(context, Context) and any(token in tokens for token in _tokens(context)):
+            with garbage_collection_paused():
+                attempts.setdefault(context.token, (context, []))[1].append(read())
+    samples: dict[int, StackSample] = {}
+    for context, strands in attempts.values():
+        if sample := _sample(context, strands):
+            if loop and loop.is_blocked and not any(strand.is_running for strand in strands):
+                sample = structs.replace(sample, place="an event loop that another task blocks")
+            samples |= dict.fromkeys(_tokens(context), sample)
+    return samples
+
+
+def coroutine_traceback(coroutine: object) -> str:
+    """Return a traceback of where a coroutine is suspended, down to the innermost one."""
+    with garbage_collection_paused():
+        lines = tuple(_awaiting_lines(coroutine))
+    return "Traceback (most recent call last):\n" + _formatted(lines)
+
+
+def _tokens(context: Context) -> list[int]:
+    return [item.token for item in context.batch] or [context.token]
+
+
+def _strand_readers(
+    loop: TaskLoop | None,
+) -> Iterator[tuple[contextvars.Context, Callable[[], _Strand]]]:
+    for thread_id, variables in thread_contexts.copy().items():
+        yield variables, partial(_thread_strand, thread_id, variables)
+    if loop is not None:
+        for task in asyncio.all_tasks(loop.loop):
+            yield _variables_of(task), partial(_task_strand, task, loop)
+
+
+def _variables_of(task: "asyncio.Task[Any]") -> contextvars.Context:
+    if sys.version_info >= (3, 12):
+        return task.get_context()
+    referred = (x for x in gc.get_referents(task) if isinstance(x, contextvars.Context))
+    return next(referred, contextvars.Context())
+
+
+def _thread_strand(thread_id: int, variables: contextvars.Context) -> _Strand:
+    lines = _thread_lines(thread_id)
+    is_same_call = thread_contexts.get(thread_id) is variables
+    return _Strand(thread_id, _without_runners(lines) if is_same_call else (), is_running=True)
+
+
+def _task_strand(task: "asyncio.Task[Any]", loop: TaskLoop) -> _Strand:
+    if asyncio.current_task(loop.loop) is task:
+        lines = _thread_lines(loop.thread_id)
+        if asyncio.current_task(loop.loop) is task:
+            return _Strand(task, _without_runners(lines), is_running=True)
+    return _Strand(task, _without_runners(_awaiting_lines(task.get_coro())), is_running=False)
+
+
+def _without_runners(lines: list[_Line]) -> tuple[_Line, ...]:
+    """Start at the application's first frame, if there is one."""
+    return tuple(dropwhile(lambda line: not line.is_own, lines)) or tuple(lines)
+
+
+def _thread_lines(thread_id: int) -> list[_Line]:
+    frame = sys._current_frames().get(thread_id)
+    return [_line(outer) for outer, _ in traceback.walk_stack(frame)][::-1] if frame else []
+
+
+def _awaiting_lines(awaited: Any) -> list[_Line]:
+    """Follow a chain of `await`s. A coroutine that has resumed meanwhile ends the chain."""
+    lines: list[_Line] = []
+    while awaited is not None and not asyncio.isfuture(awaited):
+        frame = None
+        if type(awaited) is CoroutineType:
+            frame, awaited = awaited.cr_frame, None if awaited.cr_running else awaited.cr_await
+        elif type(awaited) is GeneratorType:
+            frame, awaited = awaited.gi_frame, None if awaited.gi_running else awaited.gi_yieldfrom
+        elif type(awaited) is AsyncGeneratorType:
+            # `ag_running` is also true during an `await`, but only a running frame has a caller.
+            frame = awaited.ag_frame
+            awaited = awaited.ag_await if frame and frame.f_back is None else None
+        elif type(awaited) is Limited:
+            awaited = awaited.work
+        elif type(awaited).__module__ == "builtins":
+            # The wrappers of `async for` and `__await__` have no attribute for what they resume.
+            awaited = next((x for x in gc.get_referents(awaited) if type(x) in _RESUMABLE), None)
+        else:
+            break
+        if frame is not None:
+            lines.append(_line(frame))
+    return lines
+
+
+def _line(frame: FrameType) -> _Line:
+    return _Line(frame.f_code.co_filename, frame.f_lineno or 0, frame.f_code.co_name)
+
+
+def _sample(context: Context, strands: list[_Strand]) -> StackSample | None:
+    assert context._run is not None
+    caller, journal = context._run._caller, context._run._journal
+
+    def relevance(strand: _Strand) -> tuple[object, ...]:
+        """A strand that waits for the others, or only sleeps, has few frames in libraries."""
+        is_helper = strand.owner != caller
+        depth = sum(_library(line.path) not in (None, "raftq") for line in strand.lines)
+        return is_helper and strand.is_running, depth, is_helper, strand.lines
+
+    ordered = sorted(strands, key=relevance, reverse=True)
+    own = [lines for x in ordered if (lines := tuple(line for line in x.lines if line.is_own))]
+    # The background tasks of libraries inherit the variables of the attempt that started them.
+    shown = [
+        lines
+        for owner, lines, is_running in ordered
+        if lines and (lines[0].is_own or is_running or owner is caller)
+    ]
+    if not shown:
+        return None
+    shown.sort(key=lambda lines: not lines[0].is_own)
+    innermost = (own or shown)[0][-1]
+    text = "\nAt the same time:\n".join(map(_formatted, list(dict.fromkeys(shown))[:_STRANDS_MAX]))
+    steps = [step for step in list(journal.calls.open) if step.is_running] if journal else []
+    names = [step.name for step in steps]
+    are_steps_limited = bool(steps) and all(step.has_timeout for step in steps)
+    return StackSample(
+        f"{os.path.basename(innermost.path)}:{innermost.number}",
+        context._run.secrets.text(text).encode(errors="replace").decode(),
+        names[:STEPS_MAX],
+        context._control.deadline is not None or are_steps_limited,
+        hash((*names, *sorted(own))),
+    )
+
+
+@lru_cache(maxsize=1_024)
+def _library(path: str) -> str | None:
+    return library_of(with_own_paths(f'File "{path}').removeprefix('File "'))
+
+
+@lru_cache(maxsize=128)
+def _formatted(lines: tuple[_Line, ...]) -> str:
+    frames = [traceback.FrameSummary(*line) for line in lines]
+    return with_own_paths("".join(traceback.format_list(frames)))
