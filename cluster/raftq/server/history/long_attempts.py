@@ -1,13 +1,13 @@
 """Groups the attempts that have run for long by the place where they are."""
 
 import shlex
-from raftq.core.tasks.task import LEASED
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 from uuid import UUID
 
 from raftq.consensus.background.pausable import pause
 from raftq.core.machine import Machine
+from raftq.core.tasks.task import LEASED
 from raftq.protocol import limits
 from raftq.protocol.history import TaskFinding
 from raftq.protocol.stacks import HANGING_MS
