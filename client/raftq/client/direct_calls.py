@@ -10,11 +10,11 @@ import copy
 import select
 import socket
 import threading
-import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Generic, TypeVar, cast
 
 from raftq.client.async_client import AsyncClient, ClusterRoute
+from raftq.client.clock import monotonic
 from raftq.client.groups.directory import Directory
 from raftq.client.groups.routing import route as route_to_groups
 from raftq.client.thread_bridge import ThreadBridge
@@ -92,8 +92,8 @@ class DirectCalls:
         try:
             self._callers[caller] = None
             if len(self._callers) > 1:
-                self._shared_until = time.monotonic() + _SHARING_SECONDS
-            elif time.monotonic() >= self._shared_until and self._is_ready():
+                self._shared_until = monotonic() + _SHARING_SECONDS
+            elif monotonic() >= self._shared_until and self._is_ready():
                 try:
                     call(self._direct_client).send(None)
                 except StopIteration as finished:
@@ -118,7 +118,7 @@ class DirectCalls:
                 raise
             self._disconnect()
         self._calls += 1
-        is_due = self._calls >= _CALLS_BEFORE_CONNECTING and time.monotonic() >= self._connect_at
+        is_due = self._calls >= _CALLS_BEFORE_CONNECTING and monotonic() >= self._connect_at
         if is_due and (leader := self._route.endpoints.healthy_leader()) is not None:
             self._connect_at = float("inf")
             thread = threading.Thread(
@@ -127,7 +127,7 @@ class DirectCalls:
             try:
                 thread.start()
             except RuntimeError:  # The system has no more threads, or the interpreter is exiting.
-                self._connect_at = time.monotonic() + _RECONNECT_SECONDS
+                self._connect_at = monotonic() + _RECONNECT_SECONDS
         return False
 
     def _connect(self, leader: Address) -> None:
@@ -137,7 +137,7 @@ class DirectCalls:
                 leader, route.name, route.credentials, route.endpoints, lambda: self.is_closed
             )
         except (OSError, RaftqError):  # The shared connection reports what is wrong.
-            self._connect_at = time.monotonic() + _RECONNECT_SECONDS
+            self._connect_at = monotonic() + _RECONNECT_SECONDS
         if self.is_closed:
             self.end()
 
@@ -180,9 +180,9 @@ class DirectCalls:
             return self._bridge.run(lambda: route.transport.call(call, timeout))
         if len(raw := call_bytes(call)) > CALL_BYTES_MAX:
             return self._bridge.run(lambda: route.transport.call(call, timeout))
-        began_at = time.monotonic()
+        began_at = monotonic()
         due_at = began_at + (call.wait_ms / 1_000 if may_wait(call) else 0)
-        is_new, keys = identify(call, route.random, time.monotonic)
+        is_new, keys = identify(call, route.random, monotonic)
         key = keys.idempotency_key(False) if keys and connection.takes_idempotency_keys else None
         timeout_ms = min(max(int(timeout * 1_000), 1), limits.TIMEOUT_MS_MAX)
         frame = frame_of(connection.next_id, timeout_ms, call, raw, key)

@@ -19,6 +19,7 @@ from collections.abc import Container
 from types import CodeType, FrameType
 from typing import Any, Final
 
+from raftq.client.clock import monotonic
 from raftq.client.gc_pause import garbage_collection_paused
 from raftq.client.thread_bridge import wait_for_lock
 from raftq.client.transport.direct_connection import wait_until_readable
@@ -29,9 +30,9 @@ _POLL_SECONDS: Final = 0.05
 
 def acquire_within(lock: threading.Lock, seconds: float) -> bool:
     """The equivalent of `wait_for_lock` with a timeout. It can be interrupted in the same way."""
-    deadline = time.monotonic() + seconds
-    while not lock.acquire(True, max(0.0, min(_POLL_SECONDS, deadline - time.monotonic()))):
-        if time.monotonic() >= deadline:
+    deadline = monotonic() + seconds
+    while not lock.acquire(True, max(0.0, min(_POLL_SECONDS, deadline - monotonic()))):
+        if monotonic() >= deadline:
             return False
     return True
 

@@ -1,7 +1,6 @@
 """Reading the feed of a task: `job.feed` and `job.latest`."""
 
 import asyncio
-import time
 from collections.abc import (
     AsyncGenerator,
     Awaitable,
@@ -28,6 +27,7 @@ from raftq.app.serialization.feed_values import item_decoder
 from raftq.app.serialization.serializer import Serializer
 from raftq.client.arguments.times import Duration
 from raftq.client.async_client import AsyncClient
+from raftq.client.clock import monotonic
 from raftq.protocol.errors import Conflict, InvalidRequest, RaftqError, UnavailableError
 from raftq.protocol.feed_cursors import parse_cursor
 from raftq.protocol.feeds import FeedPage, FeedRecord
@@ -383,12 +383,12 @@ class _FeedReader:
 
     def _start_clock(self) -> None:
         if self._timeout_seconds is not None:
-            self._deadline = time.monotonic() + self._timeout_seconds
+            self._deadline = monotonic() + self._timeout_seconds
 
     def _remaining(self, at_most: float) -> float:
         if self._deadline is None:
             return at_most
-        return min(max(self._deadline - time.monotonic(), 0.0), at_most)
+        return min(max(self._deadline - monotonic(), 0.0), at_most)
 
     def _check_deadline(self, what: str, state: TaskState) -> None:
         if self._remaining(_WAIT_SECONDS):

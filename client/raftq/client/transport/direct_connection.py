@@ -8,12 +8,12 @@ import errno
 import select
 import socket
 import ssl
-import time
 from collections.abc import Callable
 from typing import Final, cast
 
 import msgpack
 
+from raftq.client.clock import monotonic
 from raftq.client.transport.attempt_timeout import ATTEMPT_SECONDS, LEADER_FACTOR
 from raftq.client.transport.credentials import ClientCredentials
 from raftq.client.transport.dialling import dial_blocking
@@ -69,7 +69,7 @@ class DirectConnection:
             self._socket.setblocking(False)
             self._poller = select.poll()
             self._poller.register(self._socket, select.POLLIN)
-            now = time.monotonic()
+            now = monotonic()
             error, result = self.exchange(self._hello_frame(), now, now + ATTEMPT_SECONDS)
             if error is not None:
                 raise codec.error_from_wire(error)
@@ -105,16 +105,16 @@ class DirectConnection:
             ConnectionLost, CommitTimeout: No response came, and the call may have been executed.
         """
         call_id = self._send(frame)
-        now = received_at = time.monotonic()
+        now = received_at = monotonic()
         pinged_at: float | None = None
         while True:
             if wait_until_readable(self._poller, min(deadline - now, _POLL_SECONDS)):
                 if (response := self._receive(call_id)) is not None:
                     return response
-                now = received_at = time.monotonic()
+                now = received_at = monotonic()
                 pinged_at = None
             else:
-                now = time.monotonic()
+                now = monotonic()
                 if pinged_at is not None and now >= pinged_at + _PING_SECONDS:
                     break
                 if pinged_at is None and now >= received_at + _PING_SECONDS:

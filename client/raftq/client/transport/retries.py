@@ -9,7 +9,6 @@ that end earlier in an installation with several groups.
 
 import asyncio
 import math
-import time
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from operator import attrgetter
@@ -18,6 +17,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast
 
 from msgspec import structs
 
+from raftq.client.clock import monotonic
 from raftq.client.transport import task_ids
 from raftq.client.transport.attempt_timeout import ATTEMPT_SECONDS, EARLY_SECONDS, AttemptTimeouts
 from raftq.client.transport.connection import Connection, open_connection
@@ -179,7 +179,7 @@ class ClusterTransport:
         loop = asyncio.get_running_loop()
         dialling_since = loop.time()
         # The loop's clock may have another origin than that of `first`.
-        began_at = dialling_since - (0 if first is None else time.monotonic() - first.began_at)
+        began_at = dialling_since - (0 if first is None else monotonic() - first.began_at)
         wait_ends_at = began_at + (call.wait_ms / 1_000 if may_wait(call) else 0)
         deadline = wait_ends_at + timeout
         may_have_happened = False
