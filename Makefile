@@ -71,6 +71,7 @@ PYTHON_INTERNALS := tests/unit/app/test_*replay*.py tests/unit/app/test_*step*.p
 	tests/unit/client/test_blocking.py tests/unit/client/test_thread_bridge.py \
 	tests/integration/parity/test_sagas.py tests/property/test_replays.py tests/property/test_released_entries.py \
 	tests/unit/protocol/test_omitted_defaults.py tests/unit/node/test_formats.py tests/unit/server/test_feed_stream.py \
+	tests/integration/worker/test_live_stacks.py::test_the_stack_starts_in_the_application_and_has_the_hanging_line \
 	tests/integration/transactions/test_sqlalchemy.py::test_sqlite_driver_is_atomic_or_rejected
 test-newest-python: newest-python ## Test replays, logging, interrupts and formats on the newest Python (needs micromamba).
 	.venv-newest/bin/pytest $(IN_PARALLEL) 2 --no-skips -m 'not extended' $(PYTHON_INTERNALS) $(ARGS)

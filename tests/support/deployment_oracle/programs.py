@@ -9,7 +9,7 @@ from typing import ClassVar, Literal
 from msgspec import Struct, structs
 
 NEVER = "never"
-"""Nobody sends a signal whose name starts with this, so its wait times out."""
+"""A signal whose name starts with this is never sent, so its wait times out."""
 SHARED = "go"
 """Several waits use this signal, so their generated names are numbered."""
 ADDED = "withdrawn"

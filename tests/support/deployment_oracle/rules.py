@@ -242,7 +242,7 @@ class _Round:
         return any(name.partition("/")[0] == edit.old[0].name for name in run.records)
 
     def _check_newer_records(self, earlier, run, reference):
-        """Older code goes on only if it would have made the records of the newer code too."""
+        """Older code continues only if it would have made the records of the newer code too."""
         version = p.version_of(self._program, run.release)
         newer = [x for x in earlier if p.version_of(self._program, x.release) > version]
         if not newer or any(x.is_released for x in earlier):

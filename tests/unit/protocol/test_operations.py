@@ -105,7 +105,7 @@ delete_values       pwoa  never  -         5:wait free      home      key waits
 add_to_value        pwoa  never  -         5:wait reserve   home      key waits
 workers             voa   open   -         -      -         all       read list safe resend
 announce_worker     wa    open   -         -      -         home      safe waits
-report_stacks       wa    open   -         -      -         home      safe waits
+report_stacks       wa    denied -         -      -         home      safe waits
 settings            vwoa  open   -         -      -         home      read list safe resend
 set_quota           oa    never  all       -      free      home      key
 set_limit           woa   denied all       -      free      home      key

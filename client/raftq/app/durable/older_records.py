@@ -73,7 +73,7 @@ def check_new(journal: StepJournal, operation: DurableOperation) -> None:
     replay = journal.replay
     ahead = [record for record in operation.older_ahead if not record.is_called]
     same = [record for record in replay.older if _is_same_work(operation.note, record.note)]
-    # If the task has made this call under several names, a skipped one of them is no evidence.
+    # If the task has made this call under several names, skipping one of them proves nothing.
     is_routine = any(record.is_called for record in same)
     for record in same:
         if record in ahead or not is_routine:

@@ -14,7 +14,7 @@ from raftq.cli.terminal import Toned
 from raftq.cli.waiting import final_status
 from raftq.client import AsyncClient, Consistency, RaftqError, TaskStatus, UnknownTask
 from raftq.client.arguments.times import seconds
-from raftq.protocol import timeline_periods
+from raftq.protocol import limits, timeline_periods
 from raftq.protocol.errors import RequestError
 from raftq.protocol.fields import TaskState
 from raftq.protocol.history import AttemptRecord, ShownState, TaskReport
@@ -175,10 +175,8 @@ def _print(details: _Details, *, all_logs: bool, all_steps: bool, full_traceback
     output.print_fields(
         {"id": fields.pop("id"), **called, **fields, **step_text.stack_fields(stack)}
     )
-    if stack is not None:
-        _print_frames("the live stack (most recent call last)", stack.text, full_traceback)
-        if not stack.place:
-            print("`job.why().stack.text` decrypts it, and the worker logs it as run_hanging")
+    if status is not None and status.state is TaskState.LEASED:
+        _print_stack(status, stack, full_traceback)
     _print_timeline(details, all_steps, newest)
     if steps is not None:
         step_text.print_advice_and_signals(steps, None if status is None else status.state)
@@ -187,6 +185,18 @@ def _print(details: _Details, *, all_logs: bool, all_steps: bool, full_traceback
     if report is not None:
         history_text.print_logs(report.attempts, all_logs=all_logs)
         history_text.report_coverage(report.coverage)
+
+
+def _print_stack(status: TaskStatus, stack: LiveStack | None, is_unfolded: bool) -> None:
+    if stack is not None:
+        _print_frames("the live stack (most recent call last)", stack.text, is_unfolded)
+        if not stack.place:
+            print("read it with `job.why().stack.text`")
+    elif status.leased_at_ms and times.now_ms() - status.leased_at_ms > limits.MINUTE_MS:
+        output.notify(
+            "the worker reports no stack: the task may be waiting for a thread or a child process; "
+            "otherwise, run `py-spy dump` on the worker"
+        )
 
 
 def _print_frames(title: str, text: str, is_unfolded: bool) -> None:

@@ -50,8 +50,8 @@ def _finding(group: _Group, durations: list[tuple[int, bytes]]) -> TaskFinding:
     span = " to ".join(dict.fromkeys(map(_span, (shortest_ms, longest_ms))))
     noun, verb = ("task", "has") if len(durations) == 1 else ("tasks", "have")
     tasks = f"{len(durations):,} {name or 'unnamed'} {noun} of the queue {queue}"
-    text = f"{tasks} {verb} been {f'in {place}' if place else 'running'} for {span}"
-    advice = f"see where with `raftq task show {UUID(bytes=task_id)}`"
+    text = f"{tasks} {verb} been {f'in {place}' if place else 'leased'} for {span}"
+    advice = f"inspect the longest with `raftq task show {UUID(bytes=task_id)}`"
     if is_hanging:
         minutes = shortest_ms // limits.MINUTE_MS
         options = f"--queue {queue} --name {shlex.quote(name)} --running-for {minutes}m"

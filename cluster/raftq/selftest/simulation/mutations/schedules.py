@@ -34,10 +34,10 @@ def _schedule_dump(self: Inside) -> list[ScheduleRow]:
 @around(firing_module, "decide_ticks")
 def _fresh_missed(decide_ticks: Inside, *given: Inside) -> list[TickDecision]:
     """Fire only the newest of several missed ticks."""
-    judged: list[TickDecision] = decide_ticks(*given)
-    last = judged[-1]
-    first = judged[0].tick_at_ms
-    return [TickDecision(first, last.next_at_ms, last.runs, len(judged) - 1)]
+    decisions: list[TickDecision] = decide_ticks(*given)
+    last = decisions[-1]
+    first = decisions[0].tick_at_ms
+    return [TickDecision(first, last.next_at_ms, last.runs, len(decisions) - 1)]
 
 
 def _replay_index() -> list[Patch]:
