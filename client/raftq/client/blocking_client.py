@@ -12,6 +12,7 @@ from raftq.client.arguments.times import Duration
 from raftq.client.async_client import AsyncClient
 from raftq.client.direct_calls import Inline, is_inline
 from raftq.client.events import BlockingEvents, Events
+from raftq.client.forks import after_fork, notice_fork
 from raftq.client.loop_thread import LoopThread, is_in_finalizer
 from raftq.protocol.errors import InvalidRequest, NoLeader
 from raftq.protocol.fields import Consistency
@@ -119,6 +120,7 @@ class Client:
         return blocking
 
     def _initialize(self, client: AsyncClient) -> None:
+        notice_fork()
         self._client = client
         self._unusable_reason: str | None = None
         self._thread = LoopThread(client)
@@ -150,6 +152,7 @@ class Client:
         return cast(R, None)
 
     def _run_and_wait(self, call: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
+        notice_fork()
         self._reject_own_thread()
         if self._unusable_reason is not None:
             raise InvalidRequest(self._unusable_reason)
@@ -163,6 +166,7 @@ class Client:
         Raises:
             InvalidRequest: The caller is on the client's own thread, which cannot wait for itself.
         """
+        notice_fork()
         waits = not is_in_finalizer()
         if waits:
             self._reject_own_thread()
@@ -333,4 +337,4 @@ def _after_fork() -> None:
         client._disable_after_fork()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+after_fork(_after_fork)

@@ -6,11 +6,12 @@ that is being read, and the process crashes. Later versions collect only between
 """
 
 import gc
-import os
 import sys
 import threading
 from collections.abc import Generator
 from contextlib import contextmanager
+
+from raftq.client.forks import after_fork
 
 _lock = threading.RLock()
 """Prevents one thread from ending the pause that another one relies on."""
@@ -41,4 +42,4 @@ def _after_fork() -> None:
     _lock, _is_paused = threading.RLock(), False
 
 
-os.register_at_fork(after_in_child=_after_fork)
+after_fork(_after_fork)

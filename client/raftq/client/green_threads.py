@@ -7,10 +7,11 @@ which one client's loop would otherwise close the connections of another.
 """
 
 import asyncio
-import os
 import sys
 import weakref
 from typing import Any
+
+from raftq.client.forks import after_fork
 
 
 def keep_loop_to_this_greenlet() -> None:
@@ -63,4 +64,4 @@ def _suspend_forever(_events: object) -> None:
 
 _inherited: list[Any] = []
 """Collecting one of these greenlets would run its cleanup on the parent's connections."""
-os.register_at_fork(after_in_child=_suspend_inherited_loops)
+after_fork(_suspend_inherited_loops)

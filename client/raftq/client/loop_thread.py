@@ -11,7 +11,6 @@ objects. A call from a `__del__` is detached: waiting for it would block all oth
 import asyncio
 import atexit
 import logging
-import os
 import sys
 import threading
 import weakref
@@ -23,6 +22,7 @@ from typing import Any, Final
 
 from raftq.client.async_client import AsyncClient
 from raftq.client.direct_calls import DirectCalls
+from raftq.client.forks import after_fork, notice_fork
 from raftq.client.green_threads import keep_loop_to_this_greenlet
 from raftq.client.thread_bridge import ThreadBridge, ThreadCall, wait_for_lock
 
@@ -142,7 +142,7 @@ def is_in_finalizer() -> bool:
 _FINALIZE: Final = weakref.finalize.__call__.__code__  # pyright: ignore[reportUnknownMemberType] - generic
 _running: Final[dict[int, LoopThread]] = {}
 """Keyed by thread id, which the system may reuse."""
-os.register_at_fork(after_in_child=_running.clear)  # Only the forking thread exists in the child.
+after_fork(_running.clear)  # Only the forking thread exists in the child.
 
 
 def is_loop_running() -> bool:
@@ -156,6 +156,7 @@ def is_loop_running() -> bool:
 @atexit.register
 def _end_all() -> None:
     """Stop all loops before the interpreter exits, to avoid warnings about running loops."""
+    notice_fork()
     threads = list(_running.values())
     for thread in threads:
         thread.request_stop()

@@ -121,7 +121,8 @@ def track_subprocesses(
             except asyncio.CancelledError:
                 await _kill_unclaimed(launch)
                 raise
-            transports.add(started[0])
+            if isinstance(loop, asyncio.BaseEventLoop):  # uvloop closes its own transports.
+                transports.add(started[0])
             note(started[0].get_pid())
             return started
 

@@ -1,7 +1,6 @@
 """One call of `emit` or `aemit`: validating the item, finding its step, and back-pressure."""
 
 import asyncio
-import os
 import re
 import threading
 import time
@@ -14,6 +13,7 @@ from raftq.app.durable.operation import DurableOperation, running_step
 from raftq.app.errors import InvalidStep, NotRunning
 from raftq.app.jobs.run_control import current_run
 from raftq.app.serialization.feed_values import encode_item
+from raftq.client.forks import after_fork
 from raftq.client.interrupts import acquire_within
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest, PayloadTooLarge, RateLimited
@@ -165,4 +165,4 @@ def _after_fork() -> None:
         _forked_tokens.add(run.token)
 
 
-os.register_at_fork(after_in_child=_after_fork)
+after_fork(_after_fork)

@@ -4,7 +4,6 @@ Each call gets a thread at once: an idle one, or else a new one. The threads are
 function that hangs does not keep the process from exiting.
 """
 
-import os
 import signal
 import threading
 import time
@@ -16,6 +15,7 @@ from queue import Empty, SimpleQueue
 from typing import Final, TypeAlias
 
 from raftq.app.execution.context_variables import run_in_context
+from raftq.client.forks import after_fork
 from raftq.client.interrupts import clear_in_thread, interrupt_thread
 from raftq.common import started_programs
 
@@ -38,10 +38,10 @@ _Work: TypeAlias = Callable[[], Callable[[], None] | None]
 """Runs in a thread, and may return a callback to call once that thread is available again."""
 _idle: Final[deque[SimpleQueue[_Work]]] = deque()
 """The inboxes of the idle threads. The newest is used first, so that surplus threads expire."""
-os.register_at_fork(after_in_child=_idle.clear)
+after_fork(_idle.clear)
 _stoppable: Final[set["ThreadedCall"]] = set()
 """The stoppable calls whose functions are running."""
-os.register_at_fork(after_in_child=_stoppable.clear)
+after_fork(_stoppable.clear)
 
 
 def stop_timed_steps() -> None:

@@ -24,6 +24,7 @@ from raftq.client.arguments.iterables import listed
 from raftq.client.arguments.times import Duration
 from raftq.client.async_client import AsyncClient, now_ms
 from raftq.client.blocking_client import Client
+from raftq.client.forks import after_fork, notice_fork
 from raftq.client.transport.credentials import default_addresses, url_credentials
 from raftq.client.transport.task_ids import TaskIds
 from raftq.client.transport.urls import parse_url
@@ -131,6 +132,7 @@ class Connections:
     def run(self, call: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
         if diversion := current_diversion.get() or self.diversion:
             return diversion.run(call)
+        notice_fork()
         while True:
             shared = self._shared.get(_ALL) or self._new_blocking()
             user = object()
@@ -155,6 +157,7 @@ class Connections:
     async def client(self) -> AsyncClient:
         if diversion := current_diversion.get() or self.diversion:
             return diversion.client
+        notice_fork()
         loop = asyncio.get_running_loop()
         entry = self._by_loop.get(loop)
         if entry is not None:
@@ -174,17 +177,20 @@ class Connections:
                 self._by_loop.pop(loop, None)  # Another thread may have removed it.
 
     def leave(self) -> None:
+        notice_fork()
         shared = self._shared.pop(_ALL, None)
         if shared is not None:
             shared.is_released = True
             shared.close_if_unused()
 
     def close(self) -> None:
+        notice_fork()
         shared = self._shared.pop(_ALL, None)
         if shared is not None:
             shared.client.close()
 
     async def aclose(self) -> None:
+        notice_fork()
         entry = self._by_loop.pop(asyncio.get_running_loop(), None)
         if entry is not None:
             await entry.closing.aclose()
@@ -236,7 +242,7 @@ def _after_fork() -> None:
         connections.reset_after_fork()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+after_fork(_after_fork)
 
 
 @cache

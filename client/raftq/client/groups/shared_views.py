@@ -18,6 +18,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from raftq.client.forks import after_fork
 from raftq.common.nameless_files import nameless_file
 from raftq.protocol.groups import GroupTable
 
@@ -126,4 +127,4 @@ def _detach() -> None:
     _descriptor = None
 
 
-os.register_at_fork(after_in_child=_detach)
+after_fork(_detach)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 from random import Random, SystemRandom
 from typing import ClassVar, Final
 
+from raftq.client.forks import after_fork, notice_fork
 from raftq.common.uuid7 import Uuid7
 from raftq.protocol.placement import in_group
 
@@ -26,11 +27,13 @@ class TaskIds:
             self._next = Uuid7(wall_ms, random.getrandbits)
 
     def new(self) -> bytes:
+        notice_fork()
         made = self._next()
         _record_unsent((made,))
         return made
 
     def many(self, count: int) -> list[bytes]:
+        notice_fork()
         made = self._next.many(count)
         _record_unsent(made)
         return made
@@ -44,9 +47,10 @@ class _Process:
 
 def _on_fork() -> None:
     _Process.forks += 1
+    clear_unsent()
 
 
-os.register_at_fork(after_in_child=_on_fork)
+after_fork(_on_fork)
 
 
 class RandomBits:
@@ -119,6 +123,7 @@ def take_unsent(ids: Sequence[bytes]) -> bool:
 
     This is thread-safe: each id is taken only once.
     """
+    notice_fork()
     return sum(map(_take, ids)) == len(ids)
 
 

@@ -5,8 +5,8 @@ A child would otherwise keep for life what some task had set at the moment when 
 """
 
 import os
+import subprocess
 from collections.abc import Sequence
-from subprocess import DEVNULL, Popen
 from typing import ClassVar, Final
 
 from raftq.common.interpreter import module_command
@@ -27,13 +27,13 @@ class ChildLauncher:
         reserve_standard_descriptors()
         self._stdout, self._stderr = os.dup(_STDOUT), os.dup(_STDERR)
 
-    def start(self, argument: str, descriptors: Sequence[int]) -> "Popen[bytes]":
+    def start(self, argument: str, descriptors: Sequence[int]) -> "subprocess.Popen[bytes]":
         """Start a child. asyncio's subprocesses would depend on the App's event-loop policy."""
-        return Popen(
+        return subprocess.Popen(
             [*self._command, argument],
             cwd=self._usable_directory(),
             env=self._environment,
-            stdin=DEVNULL,
+            stdin=subprocess.DEVNULL,
             stdout=self._stdout,
             stderr=self._stderr,
             pass_fds=descriptors,

@@ -33,7 +33,7 @@ from raftq.worker.loop.app_worker import AppWorker
 from raftq.worker.loop.settings import QueuePlan, WorkerSettings, plan_queues
 from raftq.worker.loop.worker import Worker
 from raftq.worker.supervision import link
-from raftq.worker.supervision.garbage_collection import release_memory, tune_garbage_collector
+from raftq.worker.supervision.garbage_collection import release_memory
 from raftq.worker.supervision.recycling import Recycling
 from raftq.worker.supervision.subscriptions import Subscriptions
 
@@ -289,7 +289,6 @@ def main() -> None:
         _exit(_report_error(error))
     for warning in plan.warnings:
         _log.warning("queue_without_tasks", extra={"advice": warning})
-    tune_garbage_collector()
     runtime = WorkerRuntime(app, settings, plan, parent, logs, link.IS_REGISTERED in sys.argv[4:])
     _exit(asyncio.run(runtime.run()))
 

@@ -1,0 +1,36 @@
+"""Runs raftq's fork handlers, also after a fork that Python did not notice.
+
+A server that forks in C, such as uWSGI, skips the handlers of `os.register_at_fork`. Code that is
+about to use a connection, a client's thread or buffered randomness therefore calls `notice_fork`.
+"""
+
+import threading
+from collections.abc import Callable
+from os import getpid, register_at_fork
+from typing import Final
+
+_handlers: Final[list[Callable[[], None]]] = []
+_locks: Final[dict[int, threading.RLock]] = {}
+"""By process id, because an inherited lock may be held by a thread that no longer exists."""
+_pid = getpid()
+
+after_fork: Final = _handlers.append
+"""Register a function that resets inherited state in a forked child."""
+
+
+def notice_fork() -> None:
+    """Run the handlers if this is a forked child in which they have not run yet."""
+    if _pid != getpid():
+        with _locks.setdefault(getpid(), threading.RLock()):
+            if _pid != getpid():
+                _run_handlers()
+
+
+def _run_handlers() -> None:
+    global _pid
+    for handler in _handlers:
+        handler()
+    _pid = getpid()
+
+
+register_at_fork(after_in_child=_run_handlers)
