@@ -229,6 +229,10 @@ named by `--config` or `RAFTQ_CONFIG`. A flag overrides the environment, which o
 If a setting is invalid, missing or unknown, the node exits with status 2. It also exits if a
 `RAFTQ_…` variable looks like a misspelled setting, and logs other unknown variables.
 
+In every path setting, a leading `~` is the home directory. If the path already exists below
+a directory named `~` in the working directory, raftq uses that one and logs a warning. If both have
+data, the setting is rejected until you write the absolute path.
+
 | key | flag | environment | default | meaning |
 |---|---|---|---|---|
 """

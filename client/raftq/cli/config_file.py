@@ -22,6 +22,7 @@ from raftq.client.transport.credentials import (
     ClientCredentials,
     client_credentials,
     credentials,
+    first_ca,
     read_token_file,
 )
 from raftq.client.transport.urls import SYSTEM_CA, UrlParts, is_url_file, parse_url
@@ -68,14 +69,15 @@ class ClientSettings:
 
     def credentials(self, environment: Mapping[str, str]) -> tuple[str | None, str | None]:
         """Return (token, tls_ca). Raises InvalidRequest if the token file cannot be read."""
+        tls_ca = self.tls_ca.value or first_ca(self.url.tls_ca, environment.get(TLS_CA_VARIABLE))
         if self.url_token:
-            return self.url_token, self.tls_ca.value
+            return self.url_token, tls_ca
         if self.token_file.origin in (TOKEN_VARIABLE, TOKEN_FILE_VARIABLE):
-            return client_credentials(environment)[0], self.tls_ca.value
+            return client_credentials(environment)[0], tls_ca
         if not self.token_file.value:
-            return None, self.tls_ca.value
+            return None, tls_ca
         setting = f"{self.token_file.origin}: token_file"
-        return read_token_file(Path(self.token_file.value), setting) or None, self.tls_ca.value
+        return read_token_file(self.token_file.value, setting) or None, tls_ca
 
 
 def client_settings(option: str, environment: Mapping[str, str]) -> ClientSettings:
@@ -186,7 +188,7 @@ def _checked(key: str, value: object, path: Path, text: str) -> str:
 
 def _resolve(path: Path, name: str) -> str:
     """Resolve a file name relative to the directory of the configuration file."""
-    return os.path.normpath(path.parent / Path(name).expanduser())
+    return os.path.normpath(path.parent / os.path.expanduser(name))
 
 
 def _unknown(key: str) -> str:

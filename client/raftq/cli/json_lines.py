@@ -2,13 +2,13 @@
 
 import codecs
 import json
-from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
 
 from raftq.cli import output
 from raftq.cli.options import given_bytes
+from raftq.common.paths import expand_home
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.wire.json_numbers import parse_exact
 
@@ -38,7 +38,7 @@ class Line(NamedTuple):
 def read_lines(source: str) -> list[Line]:
     """Return the lines of a file, or of stdin for `-`, as UTF-8 and without the blank ones."""
     try:
-        data = given_bytes(source) if source == "-" else Path(source).read_bytes()
+        data = given_bytes(source) if source == "-" else expand_home(source).read_bytes()
     except OSError as error:
         output.abort(f"cannot read {source}: {error.strerror}")
     # Concatenated files have a byte order mark at the start of each part.

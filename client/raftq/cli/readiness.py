@@ -65,5 +65,7 @@ def http_connection(address: str, timeout: float, tls_ca: str | None) -> HTTPCon
     import ssl
     from http.client import HTTPSConnection
 
-    context = ssl.create_default_context(cafile=None if tls_ca == "system" else tls_ca)
+    from raftq.common.paths import expand_home
+
+    context = ssl.create_default_context(cafile=None if tls_ca == "system" else expand_home(tls_ca))
     return HTTPSConnection(address, timeout=timeout, context=context)

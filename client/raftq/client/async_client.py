@@ -31,12 +31,14 @@ from raftq.client.transport.credentials import (
     ClientCredentials,
     credentials,
     default_addresses,
+    first_ca,
     url_credentials,
 )
 from raftq.client.transport.endpoints import Endpoints
 from raftq.client.transport.event_loops import PerLoopTransport
 from raftq.client.transport.retries import CallTransport, ClusterTransport
-from raftq.client.transport.urls import SYSTEM_CA, parse_url
+from raftq.client.transport.urls import SYSTEM_CA, FileToken, parse_url
+from raftq.common.paths import expand_home
 from raftq.protocol.calls import (
     AddMember,
     ChangesCall,
@@ -140,18 +142,21 @@ class AsyncClient(
         url = parse_url(default_addresses(os.environ) if addresses is None else addresses)
         if addresses is None:  # The environment's token is not sent to any other cluster.
             default_token, default_ca = url_credentials(url, os.environ)
-            token, tls_ca = token or default_token, tls_ca or default_ca
-        authority = tls_ca or url.tls_ca
+            token, tls_ca = token or default_token, first_ca(tls_ca, default_ca)
+        authority = first_ca(tls_ca, url.tls_ca)
         seeds = url.addresses()
         secrets = credentials(token or url.token, authority, url.address_map)
-        ca_file = authority if authority in (None, "", SYSTEM_CA) else os.path.abspath(authority)
+        ca_file = authority or None
+        if authority and authority != SYSTEM_CA:
+            ca_file = os.path.abspath(expand_home(authority))
         self._connection_arguments = {
             "addresses": url.locations,
             "token": secrets.token,
             "tls_ca": ca_file,
         }
+        identity = secrets.token.path if isinstance(secrets.token, FileToken) else secrets.token
         view_key = shared_views.key_of(
-            sorted(set(seeds)), sorted(url.address_map.items()), secrets.token, ca_file
+            sorted(set(seeds)), sorted(url.address_map.items()), identity, ca_file
         )
 
         def connect(nodes: Endpoints) -> PerLoopTransport:

@@ -18,6 +18,7 @@ from typing import Final, Self
 from raftq._aliases import released_names
 from raftq.client.arguments.iterables import in_order
 from raftq.common.interpreter import module_command
+from raftq.common.paths import expand_home
 
 NODE_PROGRAM: Final = ("-m", "raftq.node.main")
 _POLL_SECONDS: Final = 0.02
@@ -212,10 +213,10 @@ class LocalCluster:
         settings: dict[str, str] | None = None,
         program: Sequence[str] = NODE_PROGRAM,
     ) -> None:
-        self.directory = folder
+        self.directory = expand_home(folder)
         self.settings = settings or {}
         self.program: Sequence[str] = in_order("program", program)
-        folder.mkdir(parents=True, exist_ok=True)
+        self.directory.mkdir(parents=True, exist_ok=True)
         ids = [f"n{number}" for number in range(1, size + 1)]
         if base_port is None:
             free = free_ports(3 * size)

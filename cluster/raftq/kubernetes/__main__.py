@@ -6,6 +6,7 @@ import sys
 from datetime import UTC, datetime
 from pathlib import Path
 
+from raftq.common.paths import expand_home
 from raftq.kubernetes.api import KubernetesApi, KubernetesError
 from raftq.protocol.errors import RaftqError
 
@@ -14,7 +15,7 @@ def _claim_volume(options: argparse.Namespace) -> int:
     from raftq.kubernetes.volume import VolumeRejected, claim_volume
 
     members = dict(member.split("=") for member in os.environ["RAFTQ_CLUSTER"].split(","))
-    node, directory = os.environ["RAFTQ_NODE_ID"], Path(os.environ["RAFTQ_DATA_DIR"])
+    node, directory = os.environ["RAFTQ_NODE_ID"], expand_home(os.environ["RAFTQ_DATA_DIR"])
     try:
         claim_volume(KubernetesApi.in_pod(), options.config_map, node, members, directory)
     except VolumeRejected as error:

@@ -16,6 +16,7 @@ from typing import Any, Final, cast
 
 from raftq.common.addresses import Address, address_text
 from raftq.common.masking import mask_url_tokens
+from raftq.common.paths import expand_home
 from raftq.common.text_files import decode_text, read_settings
 from raftq.node.settings import SETTINGS, BadSetting, NodeConfig, Setting
 from raftq.server.access.cross_site import CrossSitePolicy
@@ -58,6 +59,8 @@ def read_config(arguments: Sequence[str], environment: Mapping[str, str]) -> Nod
         text, source = given
         try:
             values[setting.key] = setting.parse(text)
+        except OSError as error:
+            raise ConfigError(f"{setting.key} is {text!r} ({source}): {error.strerror}") from None
         except BadSetting as error:
             raise ConfigError(
                 f"{setting.key} is {mask_url_tokens(text)!r} ({source}); expected {error}"
@@ -102,7 +105,7 @@ def _find(
 
 def _read_file(path: Path) -> dict[str, str]:
     try:
-        content = read_settings(decode_text(path.read_bytes()))
+        content = read_settings(decode_text(expand_home(path).read_bytes()))
     except (OSError, ValueError) as error:
         raise ConfigError(f"config is {str(path)!r}, which cannot be read: {error}") from None
     values: dict[str, str] = {}

@@ -18,6 +18,7 @@ from typing import Final, cast
 import msgspec
 
 from raftq.common.addresses import Address, address_text
+from raftq.common.paths import expand_home
 from raftq.consensus.state_machine.offline import FIRST_TERM, first_snapshot
 from raftq.consensus.state_machine.payload_store import dump_chunks
 from raftq.core.machine import Machine
@@ -208,7 +209,7 @@ def _directories(options: argparse.Namespace, cluster: Mapping[str, Address]) ->
     for text in cast("list[str]", options.node or []):
         node, _, directory = text.partition("=")
         pairs.append((node, directory))
-    directories = {node: Path(directory) for node, directory in pairs if directory}
+    directories = {node: expand_home(directory) for node, directory in pairs if directory}
     if (
         not directories
         or len(directories) != len(pairs)

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from raftq.common.addresses import Address, address_text, parse_address
+from raftq.common.paths import expand_home
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.fields import NAME_PATTERN
@@ -29,7 +30,7 @@ def _name(text: str) -> str:
 def _path(text: str) -> Path:
     if not text:
         raise BadSetting("a path")
-    return Path(text)
+    return expand_home(text)
 
 
 def _address(text: str) -> Address:
@@ -49,13 +50,14 @@ def _optional_address(text: str) -> Address | None:
 
 
 def _optional_file(text: str) -> Path | None:
-    if text and not Path(text).is_file():
+    path = _optional_path(text)
+    if path and not path.is_file():
         raise BadSetting("a file that exists, or nothing")
-    return Path(text) if text else None
+    return path
 
 
 def _optional_path(text: str) -> Path | None:
-    return Path(text) if text else None
+    return expand_home(text) if text else None
 
 
 def _yes_or_no(text: str) -> bool:

@@ -86,7 +86,7 @@ def test_an_unusable_store_is_not_mistaken_for_a_missing_value(app, object_store
     else:
         options = options_for(object_store.port, secret_access_key="wrong")
     with app_for(app.addresses, **settings | {"options": options}) as broken:
-        with pytest.raises(StoreUnavailable, match="cannot read"):
+        with pytest.raises(StoreUnavailable, match=r"cannot read.*(refused|SignatureDoesNotMatch)"):
             broken.job(job.id).result(SECONDS)
         for _ in range(5):  # A client that has made some calls makes the next on its own thread.
             assert broken.tasks["shout"].enqueue("a").result(SECONDS) == "Aa"

@@ -6,6 +6,7 @@ process that has used it. Such a child sends its requests to helper processes in
 
 import os
 import pickle
+import re
 import subprocess
 import sys
 from importlib.util import find_spec
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from urllib.parse import urlsplit
 
 from raftq.app.codecs.stores import unavailable
+from raftq.client.forks import after_fork, notice_fork
 from raftq.common.interpreter import module_command
 from raftq.protocol.errors import InvalidRequest
 
@@ -33,7 +35,7 @@ def _after_fork() -> None:
     _Process.has_forked_obstore = "obstore" in sys.modules
 
 
-os.register_at_fork(after_in_child=_after_fork)
+after_fork(_after_fork)
 
 
 class BucketStore:
@@ -68,6 +70,7 @@ class BucketStore:
         self._request("delete", "delete", path)
 
     def _request(self, action: str, method: str, *arguments: object) -> object:
+        notice_fork()
         try:
             if _Process.has_forked_obstore:
                 return self._request_in_helper(method, arguments)
@@ -77,7 +80,7 @@ class BucketStore:
                 self._requests = Requests(*self._settings)
             return getattr(self._requests, method)(*arguments)
         except Exception as error:  # obstore has no common base class, and credentials run code.
-            reason = (str(error) or type(error).__name__).splitlines()[0]
+            reason = _reason(str(error) or type(error).__name__)
             raise unavailable(self, action, reason[:_REASON_CHARACTERS_MAX]) from None
 
     def _request_in_helper(self, method: str, arguments: tuple[object, ...]) -> object:
@@ -85,7 +88,7 @@ class BucketStore:
         try:
             helper = idle.pop()
         except IndexError:
-            helper = _Helper(pickle.dumps(self._settings))
+            helper = _Helper(*self._settings)
         try:
             result, error = helper.exchange(method, arguments)
         except BaseException:
@@ -100,13 +103,28 @@ class BucketStore:
         return result
 
 
+def _reason(error: str) -> str:
+    """Summarize an error of obstore. A URL's query and the rest of an XML body have credentials."""
+    message, _, details = error.partition("\n\nDebug source:")
+    request = re.sub(r"\?\S+", "", re.split(r"<\?xml|<Error", message)[0]).rstrip(": ")
+    from_store = re.findall("<(?:Code|Message)>([^<]*)", message)
+    from_network = re.findall(r'(?<=message: ")[^"]+|TimedOut|InvalidCertificate', details)
+    return " ".join(": ".join([request, *(from_store or from_network[-1:])]).split())
+
+
 class _Helper:
     """A new process that makes one request at a time. It exits when this process does."""
 
-    def __init__(self, settings: bytes) -> None:
+    def __init__(self, url: str, options: dict[str, Any]) -> None:
+        self._provider: Final[Any] = options.get("credential_provider")
+        if self._provider is not None:
+            # It may not be picklable, so it stays here. obstore also reads two of its attributes.
+            names = [name for name in ("config", "prefix") if hasattr(self._provider, name)]
+            attributes = {name: getattr(self._provider, name) for name in names}
+            options = options | {"credential_provider": attributes}
+        self._unsent = pickle.dumps((url, options))
         command = module_command(_REQUESTS_MODULE, safe_path=True)
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-        self._unsent = settings
 
     def exchange(self, method: str, arguments: tuple[object, ...]) -> tuple[object, str | None]:
         requests, replies = self._process.stdin, self._process.stdout
@@ -116,7 +134,10 @@ class _Helper:
         self._unsent = b""
         pickle.dump((method, arguments), requests)
         requests.flush()
-        return cast("tuple[object, str | None]", pickle.load(replies))
+        while (reply := pickle.load(replies)) is None:
+            pickle.dump(self._provider(), requests)
+            requests.flush()
+        return cast("tuple[object, str | None]", reply)
 
     def close(self) -> None:
         self._process.kill()

@@ -3,6 +3,7 @@
 import base64
 import hmac
 import os
+import re
 from collections.abc import Iterable
 from typing import Final
 
@@ -17,6 +18,25 @@ _NONCE_BYTES: Final = 16
 _TAG_BYTES: Final = 16
 _HEADER_BYTES: Final = len(_HEAD) + _KEY_ID_BYTES + _NONCE_BYTES
 OVERHEAD_BYTES: Final = _HEADER_BYTES + _TAG_BYTES
+_GENERATED: Final = r"[\w+/-]{32}"
+"""A part of a key in base64 or hex. Spaces and punctuation are valid in a passphrase."""
+_FILE_SYNTAX: Final = {
+    "a byte order mark": "\ufeff",
+    "a line break": r"[\r\n]",
+    "quotes": r"""^[\[(]?b?["'\u2018-\u201e]|["'\u2018-\u201e][\])]?$""",
+    "a comment": rf"^# |\s#|^#{_GENERATED}",
+    "a name or a separator": rf"[\s,;=\[]{_GENERATED}|{_GENERATED}=*[\s,;\]\\]",
+    "an invisible character": r"[\x00-\x1f\u200b-\u200f\u2060]",
+}
+
+
+class _Verbatim(bytes):
+    """A secret that is not checked for the syntax of a file."""
+
+    def __repr__(self) -> str:
+        return "<verbatim key>"
+
+    __str__ = __repr__
 
 
 class Key:
@@ -67,13 +87,17 @@ class Encrypt:
             the dashboard shows them. They often quote arguments. Defaults to False.
 
     Raises:
-        InvalidRequest: There is no key, or a key is too short.
+        InvalidRequest: There is no key, or a key is too short or includes the syntax of a file,
+            such as quotes, a comment or a line break.
     """
 
     def __init__(
         self, keys: str | bytes | Iterable[str | bytes], *, readable_errors: bool = False
     ) -> None:
-        self._keys: Final = [Key(secret) for secret in _secrets_of(keys)]
+        secrets = _secrets_of(keys)
+        for number, secret in enumerate(secrets, 1):
+            _reject_file_syntax(secret, number)
+        self._keys: Final = [Key(secret) for secret in secrets]
         self.readable_errors: Final = readable_errors
 
     def __repr__(self) -> str:
@@ -83,6 +107,23 @@ class Encrypt:
     def new_key() -> str:
         """Return a new random key. `openssl rand -base64 32` prints an equivalent one."""
         return base64.b64encode(os.urandom(_KEY_BYTES_MIN)).decode()
+
+    @staticmethod
+    def verbatim(keys: str | bytes | Iterable[str | bytes]) -> list[bytes]:
+        """Return keys that include any quotes, comments and line breaks, as in earlier releases.
+
+        Example:
+            >>> from raftq.codecs import Encrypt
+            >>> quoted, new = f'"{Encrypt.new_key()}"', Encrypt.new_key()
+            >>> codec = Encrypt([*Encrypt.verbatim(quoted), new])
+
+        Args:
+            keys: Exactly what `Encrypt` received when it encrypted the existing values.
+
+        Raises:
+            InvalidRequest: There is no key, or a key is too short.
+        """
+        return [_Verbatim(secret) for secret in _secrets_of(keys)]
 
     @property
     def key_ids(self) -> list[str]:
@@ -104,11 +145,31 @@ def key_id_of(stored: bytes) -> bytes:
     return stored[len(_HEAD) : len(_HEAD) + _KEY_ID_BYTES]
 
 
+def _reject_file_syntax(secret: bytes, number: int) -> None:
+    """Reject a key that has two readings, because neither is a safe default.
+
+    Earlier releases made the syntax part of the key, so their processes could not decrypt what the
+    bare key encrypts. But a key that includes the syntax is lost as soon as the file is edited.
+    """
+    is_binary = not re.search(rb"(?:[ -~]\0{0,3}){32}", secret)  # UTF-16 and UTF-32 are text too.
+    if is_binary or isinstance(secret, _Verbatim):
+        return
+    for syntax, pattern in _FILE_SYNTAX.items():
+        if re.search(pattern, secret.decode(errors="replace")):
+            raise InvalidRequest(
+                f"key {number} of Encrypt includes {syntax}. If values are already encrypted with "
+                "it, do not edit it: write Encrypt(Encrypt.verbatim(keys)). Otherwise pass only "
+                "the keys, as a list or as one string with commas"
+            )
+
+
 def _secrets_of(keys: str | bytes | Iterable[object]) -> list[bytes]:
-    listed = keys.split(",") if isinstance(keys, str) else [keys] if type(keys) is bytes else keys
+    listed = (
+        keys.split(",") if isinstance(keys, str) else [keys] if isinstance(keys, bytes) else keys
+    )
     secrets: list[bytes] = []
     for number, key in enumerate(listed, 1):
-        secret = key.strip().encode() if isinstance(key, str) else key
+        secret = key.strip().encode(errors="surrogateescape") if isinstance(key, str) else key
         if not isinstance(secret, bytes) or len(secret) < _KEY_BYTES_MIN:
             raise InvalidRequest(
                 f"key {number} of Encrypt is not a string of at least {_KEY_BYTES_MIN} characters; "

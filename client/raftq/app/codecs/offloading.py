@@ -10,6 +10,7 @@ from raftq.app.codecs.buckets import BucketStore
 from raftq.app.codecs.stores import DirectoryStore, OffloadStore
 from raftq.app.errors import UndecodableValue
 from raftq.client.arguments.sizes import Size, size_bytes
+from raftq.common.paths import expand_home
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.wire.encoded import PREFIX, EncodedForm
@@ -59,7 +60,10 @@ def _store_at(location: str, options: dict[str, Any]) -> OffloadStore:
         raise InvalidRequest("the location of Offload is empty; expected a directory or a URL")
     if options:
         raise InvalidRequest(f"Offload to a directory has no option {next(iter(options))!r}")
-    return DirectoryStore(location)
+    try:
+        return DirectoryStore(str(expand_home(location)))
+    except OSError as error:
+        raise InvalidRequest(f"the location of Offload is {location!r}: {error.strerror}") from None
 
 
 def directory_of(task_id: bytes) -> str:

@@ -25,7 +25,7 @@ from raftq.client.arguments.times import Duration
 from raftq.client.async_client import AsyncClient, now_ms
 from raftq.client.blocking_client import Client
 from raftq.client.forks import after_fork, notice_fork
-from raftq.client.transport.credentials import default_addresses, url_credentials
+from raftq.client.transport.credentials import default_addresses, first_ca, url_credentials
 from raftq.client.transport.task_ids import TaskIds
 from raftq.client.transport.urls import parse_url
 from raftq.protocol.errors import InvalidRequest, NoLeader
@@ -313,7 +313,7 @@ class ClusterConnection:
         if url.prefix:
             _warn_once_that_prefix_is_ignored()
         token, tls_ca = url_credentials(url, os.environ)
-        return self.token or token, self.tls_ca or tls_ca
+        return self.token or token, first_ca(self.tls_ca, tls_ca)
 
     def close(self) -> None:
         """Close the blocking client. This is idempotent, and not needed at exit."""

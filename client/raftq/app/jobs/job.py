@@ -25,6 +25,7 @@ from raftq.client.arguments.iterables import listed
 from raftq.client.arguments.times import Duration
 from raftq.client.async_client import AsyncClient
 from raftq.client.direct_calls import Inline
+from raftq.common.paths import expand_home
 from raftq.protocol.errors import ForgottenTask, UnknownTask
 from raftq.protocol.fields import FINISHED_STATES, TaskState
 from raftq.protocol.replies import TaskStatus, Why
@@ -203,7 +204,9 @@ class Job(JobFeed, Generic[R_co]):
         Raises:
             UnknownTask: The task has finished.
         """
-        self._app._save_records(self, Path(path), decrypt=decrypt, reveal_secrets=reveal_secrets)
+        self._app._save_records(
+            self, expand_home(path), decrypt=decrypt, reveal_secrets=reveal_secrets
+        )
 
     # ------------------------------------------------------------ control
 

@@ -21,6 +21,7 @@ from raftq.app.replaying.sandbox import run_on_new_loop
 from raftq.app.serialization.serializer import Serializer
 from raftq.app.testing.memory_access import AppUnderTest
 from raftq.client.async_client import AsyncClient
+from raftq.common.paths import expand_home
 from raftq.protocol.errors import InvalidRequest
 
 FORMAT: Final = 1
@@ -92,7 +93,9 @@ def replay(
     seconds: float,
 ) -> list[ReplayFinding]:
     file, records = (
-        (None, records_of(source)) if isinstance(source, Job) else _read_file(app, Path(source))
+        (None, records_of(source))
+        if isinstance(source, Job)
+        else _read_file(app, expand_home(source))
     )
     omitted = file.omitted if file else []
     if unknown := sorted(stand_ins.keys() - set(omitted)):

@@ -12,6 +12,7 @@ from raftq.cli.options import Addresses, AsJson, Group, connected
 from raftq.cli.programs import run_program
 from raftq.client import AsyncClient, Consistency
 from raftq.client.arguments.times import seconds
+from raftq.common.paths import expand_home
 from raftq.protocol.replies import ClusterStatus
 
 _WITHOUT_HISTORY: Final = (
@@ -76,6 +77,7 @@ def take(
             output.print_fields(summary if history else summary | {"history": _WITHOUT_HISTORY})
         return summary
 
+    file = expand_home(file)
     summary, status = save(file, group), 0
     extra = cast("list[int]", summary.get("extra_groups", [])) if group is None else []
     saved: list[dict[str, object]] = []

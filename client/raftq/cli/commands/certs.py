@@ -10,6 +10,7 @@ import typer
 from raftq.cli import output
 from raftq.cli.certificates import BadCertificate, CertifiedKey, new_ca, new_node
 from raftq.cli.options import AsJson, require_name
+from raftq.common.paths import expand_home
 
 app = typer.Typer(help="Create the TLS certificates of a cluster.", no_args_is_help=True)
 _CA: Final = "ca"
@@ -45,7 +46,7 @@ def new(
             )
         hosts[name] = [host for host in listed.split(",") if host]
     try:
-        written = _write_all(out, hosts, days)
+        written = _write_all(expand_home(out), hosts, days)
     except (BadCertificate, OSError) as error:
         output.abort(str(error))
     files = [str(path) for path in written]

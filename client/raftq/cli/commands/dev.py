@@ -10,6 +10,7 @@ import typer
 
 from raftq.cli import output
 from raftq.cli.dev_worker import DevWorker
+from raftq.common.paths import expand_home
 from raftq.local_cluster import (
     SIGNALS,
     LocalCluster,
@@ -59,7 +60,7 @@ def dev(
         output.abort(f"--nodes is {nodes}; expected 1, 3 or 5")
     raise_keyboard_interrupts()
     with tempfile.TemporaryDirectory(prefix="raftq-dev-") as temporary:
-        directory = data_dir or Path(temporary)
+        directory = expand_home(data_dir or temporary)
         while (directory / f"group{groups}").is_dir():  # An earlier run has added this group.
             groups += 1
         if base_port + _PORTS_PER_GROUP * (groups - 1) > _BASE_PORT_MAX:

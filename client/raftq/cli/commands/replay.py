@@ -27,6 +27,7 @@ from raftq.cli.options import AsJson, Timeout, connected, option
 from raftq.cli.suggestions import require_queue
 from raftq.client import AsyncClient, FilterKeywords
 from raftq.client.arguments.times import seconds
+from raftq.common.paths import expand_home
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.fields import TERMINAL_STATES, TaskState
 from raftq.protocol.replies import Finding
@@ -70,7 +71,7 @@ def replay(
 
     def save_if_new(records: TaskRecords, report: ReplayReport) -> None:
         if save is not None and (shape := shape_of(records)) not in saved:
-            path = save / f"{records.status.uuid}.json"
+            path = expand_home(save) / f"{records.status.uuid}.json"
             try:
                 RecordsWriter(app, decrypt, reveal_secrets).write(records, report, path)
                 saved.add(shape)

@@ -7,7 +7,7 @@ from typing import Final, Self
 
 from raftq.client.arguments.times import Duration
 from raftq.client.blocking_client import Client
-from raftq.client.transport.credentials import DEFAULT_ADDRESSES, url_credentials
+from raftq.client.transport.credentials import DEFAULT_ADDRESSES, first_ca, url_credentials
 from raftq.client.transport.urls import parse_url
 from raftq.protocol.result_keys import prefixed_name
 
@@ -28,7 +28,7 @@ class ClusterUrl:
     addresses: str
     token: str
     prefix: str
-    tls_ca: str = ""
+    tls_ca: str | None = None
     timeout: Duration = "30s"
     lease: Duration = "30s"
     address_map: str = ""
@@ -67,7 +67,7 @@ class ClusterUrl:
             made = Client(
                 url.locations,
                 token=token,
-                tls_ca=self.tls_ca or tls_ca,
+                tls_ca=first_ca(self.tls_ca, tls_ca),
                 timeout=self.timeout,
                 connect_timeout=_CONNECT_SECONDS,
             )

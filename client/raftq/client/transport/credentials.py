@@ -4,21 +4,27 @@ No command has a flag for the token, because arguments appear in shell histories
 every user of the host.
 """
 
+import logging
 import os
 import ssl
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
-from pathlib import Path
-from typing import Any, Final
+from functools import cache
+from typing import Any, Final, TypeVar
 
-from raftq.client.transport.urls import SYSTEM_CA, UrlParts
+from raftq.client.transport.urls import SYSTEM_CA, FileToken, UrlParts, parse_url
 from raftq.common.addresses import Address
+from raftq.common.paths import expand_home
 from raftq.common.text_files import BYTE_ORDER_MARK, NotUtf8, content_lines, decode_text
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.versions import NATIVE_PROTOCOL_VERSION
 
+_log = logging.getLogger(__name__)
+T = TypeVar("T")
 
-@dataclass(frozen=True, slots=True)
+
+@dataclass(slots=True)
 class ClientCredentials:
     token: str | None = field(default=None, repr=False)
     tls: ssl.SSLContext | None = None
@@ -30,11 +36,39 @@ class ClientCredentials:
 
     def hello_params(self, name: str) -> list[object]:
         """Return the parameters of the handshake of a client with this name."""
-        return [NATIVE_PROTOCOL_VERSION, name, *([] if self.token is None else [self.token])]
+        if isinstance(self.token, FileToken):
+            self.token = _reread(self.token)
+        return [NATIVE_PROTOCOL_VERSION, name, *([] if self.token is None else [str(self.token)])]
 
     def connection_arguments(self, host: str) -> dict[str, Any]:
         """Return the TLS arguments of asyncio's `create_connection` for a host."""
         return {} if self.tls is None else {"ssl": self.tls, "server_hostname": host}
+
+
+def _reread(token: FileToken) -> str:
+    """Return the file's current token, or the previous one while the file is being replaced."""
+    if not os.path.isfile(token.path):  # A pipe can be read only once.
+        return token
+    with suppress(InvalidRequest):
+        if not token.hosts:
+            return read_token_file(token.path, "the token file") or token
+        url = parse_url(token.path)
+        if url.token and set(url.hosts) & set(token.hosts):  # Otherwise it is another cluster's.
+            return url.token
+    return token
+
+
+def first_ca(*settings: T | None) -> T | str | None:
+    """Return the first CA that is set. Without one, an empty setting is kept for its warning."""
+    return next(filter(None, settings), "" if "" in settings else None)
+
+
+@cache
+def _warn_once_of_empty_ca() -> None:
+    _log.warning(
+        "TLS is off, because tls_ca or RAFTQ_TLS_CA is empty; set it to a CA file or 'system', or "
+        "remove it if the cluster has no TLS"
+    )
 
 
 def credentials(
@@ -44,11 +78,14 @@ def credentials(
 ) -> ClientCredentials:
     """Validate a token and load a CA file or "system"; raise InvalidRequest if either is
     invalid."""
-    token = token and token.removeprefix(BYTE_ORDER_MARK)
+    if token and token.startswith(BYTE_ORDER_MARK):
+        token = token[1:]
     if token is not None and not (token.isascii() and token.isprintable() and " " not in token):
         # Do not quote the token: even a malformed one is a secret.
         raise InvalidRequest("the token has invalid characters; check that it was copied exactly")
-    tls = None if tls_ca is None else _tls(tls_ca)
+    if tls_ca == "":
+        _warn_once_of_empty_ca()
+    tls = _tls(tls_ca) if tls_ca else None
     return ClientCredentials(token or None, tls, address_map or {})
 
 
@@ -56,7 +93,7 @@ def _tls(tls_ca: "str | os.PathLike[str]") -> ssl.SSLContext:
     try:
         if tls_ca == SYSTEM_CA:
             return ssl.create_default_context()
-        return ssl.create_default_context(cafile=Path(tls_ca))
+        return ssl.create_default_context(cafile=expand_home(tls_ca))
     except OSError as error:
         raise InvalidRequest(f"tls_ca is {str(tls_ca)!r}, which cannot be used: {error}") from None
 
@@ -83,21 +120,22 @@ def client_credentials(environment: Mapping[str, str]) -> tuple[str | None, str 
     token = environment.get(TOKEN_VARIABLE, "").removeprefix(BYTE_ORDER_MARK).strip()
     path = environment.get(TOKEN_FILE_VARIABLE, "")
     if not token and path:
-        token = read_token_file(Path(path), TOKEN_FILE_VARIABLE)
-    return token or None, environment.get(TLS_CA_VARIABLE) or None
+        token = read_token_file(path, TOKEN_FILE_VARIABLE)
+    return token or None, environment.get(TLS_CA_VARIABLE)
 
 
 def url_credentials(url: UrlParts, environment: Mapping[str, str]) -> tuple[str | None, str | None]:
     """Return (token, tls_ca) from a URL, with `client_credentials` as the fallback."""
     token = url.token or client_credentials(environment)[0]
-    return token, url.tls_ca or environment.get(TLS_CA_VARIABLE) or None
+    return token, first_ca(url.tls_ca, environment.get(TLS_CA_VARIABLE))
 
 
-def read_token_file(path: Path, setting: str) -> str:
+def read_token_file(name: str, setting: str) -> str:
     """Return the token in a file, or raise InvalidRequest that names `setting`."""
     try:
+        path = expand_home(name)
         with path.open("rb") as file:
             lines = content_lines(decode_text(file.read(_TOKEN_FILE_BYTES_MAX)))
-        return "\n".join(line for _, line in lines)
+        return FileToken.of("\n".join(line for _, line in lines), path)
     except (OSError, NotUtf8) as error:
-        raise InvalidRequest(f"{setting} is {str(path)!r}, which cannot be read: {error}") from None
+        raise InvalidRequest(f"{setting} is {name!r}, which cannot be read: {error}") from None

@@ -20,6 +20,7 @@ from urllib.parse import parse_qsl, unquote, urlencode
 from raftq.client.arguments.error_messages import did_you_mean
 from raftq.client.arguments.iterables import strings
 from raftq.common.addresses import Address, bare_address, is_safe_to_quote
+from raftq.common.paths import expand_home
 from raftq.common.text_files import NotUtf8, content_lines, decode_text
 from raftq.protocol.errors import InvalidRequest
 
@@ -40,6 +41,20 @@ _AFTER_SCHEME: Final = re.compile(
 _NAMED: Final = re.compile(r"(?P<host>[A-Za-z0-9._-]+)(:(?P<port>[0-9]{1,5}))?\Z")
 _BRACKETED: Final = re.compile(r"\[(?P<host>[0-9A-Fa-f:.]+(%\w+)?)\](:(?P<port>[0-9]{1,5}))?\Z")
 _BARE_IPV6: Final = re.compile(r"(?P<host>[0-9A-Fa-f.]*:[0-9A-Fa-f:.]*:[0-9A-Fa-f.]*)(?P<port>)\Z")
+
+
+class FileToken(str):
+    """A token that records its file, so that a client can read it again after a rotation."""
+
+    path: str
+    hosts: Sequence[str]
+    """The hosts of a URL file. A plain token file has none."""
+
+    @classmethod
+    def of(cls, token: str, path: str | Path, hosts: Sequence[str] = ()) -> "FileToken":
+        made = cls(token)
+        made.path, made.hosts = str(Path(path).absolute()), hosts
+        return made
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,8 +109,8 @@ def is_url_file(text: str) -> bool:
 
 def _read_url_file(name: str) -> UrlParts:
     """Parse the URL in a file. Its `tls_ca` is relative to the file's directory."""
-    path = Path(os.path.expanduser(name))
     try:
+        path = expand_home(name)
         with path.open("rb") as file:
             lines = content_lines(decode_text(file.read(_FILE_BYTES_MAX)))
         url = parse_url_text([line for _, line in lines])
@@ -105,9 +120,10 @@ def _read_url_file(name: str) -> UrlParts:
         raise InvalidRequest(f"the URL file {name!r} cannot be read: {reason}") from None
     except InvalidRequest as error:
         raise InvalidRequest(f"the URL file {name!r}: {error.message}") from None
-    if url.tls_ca is None or url.tls_ca == SYSTEM_CA:
+    url = replace(url, token=FileToken.of(url.token, path, url.hosts))
+    if not url.tls_ca or url.tls_ca == SYSTEM_CA:
         return url
-    tls_ca = path.resolve().parent / url.tls_ca
+    tls_ca = path.resolve().parent / os.path.expanduser(url.tls_ca)
     return replace(url, options={**url.options, "tls_ca": str(tls_ca)})
 
 
@@ -173,6 +189,8 @@ def _hosts(text: str, is_plain: bool) -> list[str]:
 
 def _options(query: str) -> dict[str, str]:
     options = dict(parse_qsl(query))
+    if "tls_ca=" in query.split("&"):
+        options.setdefault("tls_ca", "")
     for name in options:
         if name not in _OPTIONS:
             # Only a name that resembles an option is certain not to be a token.

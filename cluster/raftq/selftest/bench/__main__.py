@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from raftq.cli import output
+from raftq.common.paths import expand_home
 from raftq.common.system_errors import explained
 from raftq.local_cluster import raise_keyboard_interrupts
 from raftq.selftest.bench.bench_cluster import Scale
@@ -46,9 +47,9 @@ def _parser() -> argparse.ArgumentParser:
     for flag in ("--framework", "--list", "--json"):
         parser.add_argument(flag, action="store_true")
     for flag in ("--compare", "--plot", "--profile"):
-        parser.add_argument(flag, type=Path)
-    parser.add_argument("--directory", "--folder", type=Path)
-    parser.add_argument("--from", dest="source", type=Path)
+        parser.add_argument(flag, type=expand_home)
+    parser.add_argument("--directory", "--folder", type=expand_home)
+    parser.add_argument("--from", dest="source", type=expand_home)
     return parser
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from random import SystemRandom
 from typing import Final
 
+from raftq.common.paths import expand_home
 from raftq.selftest.chaos import report
 from raftq.selftest.chaos.faults import FAULTS, SHORT, Fault, Need
 from raftq.selftest.chaos.harness import isolation
@@ -81,7 +82,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--seed", help="random seed")
     parser.add_argument("--loopback", action="store_true", help="use no namespaces and disks")
     parser.add_argument(
-        "--keep", type=Path, help="where evidence is kept; default: a new directory"
+        "--keep", type=expand_home, help="where evidence is kept; default: a new directory"
     )
     parser.add_argument("--json", action="store_true", help="print JSON")
     parser.add_argument("--list", action="store_true", help="print the faults")

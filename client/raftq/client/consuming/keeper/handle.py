@@ -19,6 +19,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.keeper import process
 from raftq.client.consuming.keeper.process import END, FIRST_SLOT, HEARTBEAT, TABLE_BYTES
 from raftq.client.groups import shared_views
+from raftq.client.transport.urls import FileToken
 from raftq.common.interpreter import module_command
 
 _log = logging.getLogger(__name__)
@@ -98,6 +99,7 @@ class LeaseKeeper:
             self._free.append(slot)
 
     def _start(self) -> None:
+        token = self._connection and self._connection["token"]
         self._views_fd = shared_views.descriptor()
         settings = {
             "worker": os.getpid(),
@@ -106,6 +108,7 @@ class LeaseKeeper:
             "blocked_seconds": max(BLOCKED_SECONDS_MAX, 2 * self._lease_seconds),
             "lease_seconds": self._lease_seconds,
             "connection": self._connection,
+            "token_file": (token.path, token.hosts) if isinstance(token, FileToken) else None,
             "views": self._views_fd,
             "path": [str(each) for each in sys.path],
         }

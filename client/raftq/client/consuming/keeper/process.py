@@ -47,7 +47,8 @@ class _Keeper:
         self._worker: int = settings["worker"]
         self._lease_seconds: float = settings["lease_seconds"]
         self._connection: dict[str, Any] = settings["connection"]
-        # After an upgrade, an older worker starts this script without the next four settings.
+        # After an upgrade, an older worker starts this script without the next five settings.
+        self._token_file: tuple[str, list[str]] | None = settings.get("token_file")
         self._supervisor: int | None = settings.get("supervisor")
         self._orphan_seconds: float = settings.get("orphan_seconds", math.inf)
         self._blocked_seconds_max: float = settings.get("blocked_seconds", math.inf)
@@ -138,6 +139,7 @@ class _Keeper:
 
         from raftq.client import Client, RaftqError
         from raftq.client.groups import shared_views
+        from raftq.client.transport.urls import FileToken
         from raftq.protocol.limits import SETTLED_AT_ONCE
         from raftq.protocol.placement import token_group
 
@@ -154,6 +156,8 @@ class _Keeper:
             return all(await asyncio.gather(*[send_to_group(client, each) for each in groups]))
 
         shared_views.attach(self._views_fd)  # This also loads what has changed since.
+        if self._token_file:
+            self._connection["token"] = FileToken.of(self._connection["token"], *self._token_file)
         self._client = self._client or Client(name="lease-keeper", **self._connection)
         return bool(self._client.run(send))
 
