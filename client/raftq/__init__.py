@@ -31,8 +31,8 @@ __all__ = [
     "FeedItem", "Flow", "Forbidden", "ForgottenTask", "Group", "Hook", "InvalidArguments",
     "InvalidRequest", "InvalidStep", "InvalidTask", "Job", "Jobs", "KeyTaken", "NoLeader",
     "NotEmitted", "NotRunning", "OutcomeUnknown", "Outgoing", "PayloadTooLarge", "QueueFull",
-    "RaftqError", "RateLimited", "ReceivedSignal", "ResultTimeout", "RetryLater", "Secret",
-    "Signature", "Step", "StepTimeout", "Suspended", "Task", "TaskFailed", "TaskState",
+    "RaftqError", "RateLimited", "ReceivedSignal", "ResultTimeout", "RetryLater", "SavedSchedule",
+    "Secret", "Signature", "Step", "StepTimeout", "Suspended", "Task", "TaskFailed", "TaskState",
     "TimeLimitExceeded", "UnavailableError", "UnknownTask", "UnknownTaskName", "UnreadablePayload",
     "UnreadableResult", "UnstorableResult", "WaitTimeout", "backoff", "current", "shared_task",
 ]

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from raftq.app.application.app import App
     from raftq.app.application.declarations import shared_task
+    from raftq.app.application.saved_schedules import SavedSchedule
     from raftq.app.context import Context, current
     from raftq.app.durable.waits import ReceivedSignal
     from raftq.app.errors import (
@@ -75,8 +76,8 @@ __all__ = [
     "FeedItem", "Flow", "Forbidden", "ForgottenTask", "Group", "Hook", "InvalidArguments",
     "InvalidRequest", "InvalidStep", "InvalidTask", "Job", "Jobs", "KeyTaken", "NoLeader",
     "NotEmitted", "NotRunning", "OutcomeUnknown", "Outgoing", "PayloadTooLarge", "QueueFull",
-    "RaftqError", "RateLimited", "ReceivedSignal", "ResultTimeout", "RetryLater", "Secret",
-    "Signature", "Step", "StepTimeout", "Suspended", "Task", "TaskFailed", "TaskState",
+    "RaftqError", "RateLimited", "ReceivedSignal", "ResultTimeout", "RetryLater", "SavedSchedule",
+    "Secret", "Signature", "Step", "StepTimeout", "Suspended", "Task", "TaskFailed", "TaskState",
     "TimeLimitExceeded", "UnavailableError", "UnknownTask", "UnknownTaskName", "UnreadablePayload",
     "UnreadableResult", "UnstorableResult", "WaitTimeout", "backoff", "current", "shared_task",
 ]
@@ -85,6 +86,7 @@ __all__ = [
 _EXPORTS = {
     "raftq.app.application.app": "App",
     "raftq.app.application.declarations": "shared_task",
+    "raftq.app.application.saved_schedules": "SavedSchedule",
     "raftq.app.errors": (
         "ArgumentChangedWarning CancelRequested DoNotRetry InvalidArguments InvalidTask NotRunning "
         "ResultTimeout "

@@ -92,6 +92,7 @@ def receiver(kind, s):
         "Client": lambda: s.client,
         "AsyncClient": lambda: s.async_client,
         "App": lambda: s.app,
+        "ScheduleDecorator": lambda: s.app.schedule(every="1d", name="saved"),
         "Topic": lambda: s.app.topic("news"),
         "Task": lambda: double,
         "BatchTask": lambda: s.app.named("collect"),

@@ -15,6 +15,7 @@ from tests.tidy.public_api import PUBLIC_MODULES, ROOT, lookup
 
 from raftq import App, Context, Draft, Flow, Job, Jobs, Task, TaskState, UnknownTask, current
 from raftq import testing as helpers
+from raftq.app.application.declared_schedules import ScheduleDecorator
 from raftq.app.application.topics import Topic
 
 TIMEOUT = "60s"
@@ -129,6 +130,35 @@ async def _(call):
     other.schedule(every="1h", name=name, args=[1])(other.task(negate.function))
     assert [await call(other), await call(other)] == [[name], []]
     other.close()
+
+
+def saved_name():
+    name = uuid4().hex
+    app.schedule(every="1h", name=name).save(add, 1, 2)
+    return name
+
+
+@case(ScheduleDecorator.save)
+async def _(call):
+    schedule = app.schedule(every="1h", name=uuid4().hex)
+    assert [await call(schedule, add, 1, y=y) for y in (2, 2, 3)] == [True, False, True]
+
+
+@case(App.saved_schedule)
+async def _(call):
+    assert (await call(app, saved_name())).arguments() == {"x": 1, "y": 2}
+
+
+@case(App.saved_schedules)
+async def _(call):
+    name, _other = saved_name(), saved_name()
+    assert [saved.name for saved in await call(app, name[:-1])] == [name]
+
+
+@case(App.delete_schedule)
+async def _(call):
+    name = saved_name()
+    assert [await call(app, name), await call(app, name)] == [True, False]
 
 
 @case(App.close)
@@ -331,7 +361,7 @@ def pairs():
     exported = [getattr(module, name) for module in modules for name in module.__all__]
     return {
         name_of(getattr(cls, name))
-        for cls in [*filter(inspect.isclass, exported), Topic, StepOptions]
+        for cls in [*filter(inspect.isclass, exported), ScheduleDecorator, Topic, StepOptions]
         for name in dir(cls)
         if inspect.iscoroutinefunction(twin := async_version(cls, name))
         and twin.__module__.startswith("raftq")  # Django derives those of its backends.

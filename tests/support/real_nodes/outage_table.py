@@ -11,6 +11,7 @@ from enum import Enum, auto
 from tests.support.real_nodes.feeds import batch
 
 from raftq import App, AsyncClient, BatchTask, Chain, Client, Draft, Flow, Group, Job, Jobs, Task
+from raftq.app.application.declared_schedules import ScheduleDecorator
 from raftq.app.application.topics import Topic
 from raftq.protocol.commands import (
     AckItem,
@@ -187,12 +188,14 @@ METHODS = {
             "as_completed": task(lambda m, s: m([s.job], timeout=s.timeout), "done", waits=True),
             "publish": work(lambda m, s: m("news", 1)),
             "replay": task(lambda m, s: m(s.job), answer="payload"),
-            **dict.fromkeys(["sync_schedules", "sync_bindings"], home(plain)),
+            **dict.fromkeys(["sync_schedules", "sync_bindings", "saved_schedules"], home(plain)),
+            **dict.fromkeys(["saved_schedule", "delete_schedule"], home(lambda m, s: m("absent"))),
         },
         """add_schedule autodiscover batch chain close declare decode durable group job meant named
         new_async_client new_client pause_ms read read_packed resolve_task run_without_cluster
         schedule task testing topic""",
     ),
+    ScheduleDecorator: ({"save": home(lambda m, s: m(s.app.named("double"), 1))}, ""),
     Topic: ({"publish": work(lambda m, s: m(1))}, ""),
     Task: ({"enqueue": picked(lambda m, s: m(1))}, _TASK_LOCAL),
     BatchTask: ({"enqueue": work(lambda m, s: m(1))}, _TASK_LOCAL),

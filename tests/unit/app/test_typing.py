@@ -81,6 +81,12 @@ assert_type(current().follow_up(app.group([add.s(1, 2)])), list[Job[int]])
 
 add("1", 2)  # wrong
 send.enqueue(7)  # wrong
+daily = app.schedule("@daily", name="customer-17")
+assert_type(daily.save(send.options(priority=1), "a", copies=2), bool)
+assert_type(daily.save(embed, "one"), bool)
+daily.save(send, 7)  # wrong
+daily.save(add, 1)  # wrong
+asyncio.run(daily.asave(send.options(priority=1), "a", copies="2"))  # wrong
 embed.enqueue(["one"])  # wrong
 send.enqueue()  # wrong
 send.enqueue("a", 2)  # wrong

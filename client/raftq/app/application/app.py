@@ -3,22 +3,20 @@
 import builtins
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from datetime import datetime
+from datetime import datetime, tzinfo
 from functools import cached_property, partial
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final, ParamSpec, TypeVar, Unpack, cast, overload
 
 from raftq._aliases import released_names
+from raftq.app.application import saved_schedules
 from raftq.app.application.builtin_tasks import join, when_failed
 from raftq.app.application.declarations import Declarations, shared
-from raftq.app.application.declared_schedules import (
-    DeclaredSchedule,
-    ScheduleDecorator,
-    timing,
-)
+from raftq.app.application.declared_schedules import DeclaredSchedule, ScheduleDecorator, timing
 from raftq.app.application.discovery import TaskModules
 from raftq.app.application.registry import is_interactive_redefinition
+from raftq.app.application.saved_schedules import SavedSchedule
 from raftq.app.application.schedules import sync_schedules
 from raftq.app.application.topics import Topic, sync_bindings
 from raftq.app.codecs.encryption import Encrypt
@@ -192,13 +190,14 @@ class App(Declarations, ClusterConnection):
         cron: str | None = None,
         *,
         every: Duration | None = None,
-        timezone: str = "UTC",
+        timezone: str | tzinfo = "UTC",
         missed: MissedName = "one",
         overlap: OverlapName = "allow",
         jitter: Duration = 0,
         name: str | None = None,
         args: Sequence[object] = (),
         kwargs: Mapping[str, object] = MappingProxyType({}),
+        paused: bool | None = None,
         tz: str | None = None,
         catch_up: MissedName | None = None,
     ) -> ScheduleDecorator:
@@ -206,7 +205,8 @@ class App(Declarations, ClusterConnection):
 
         Workers register the schedules when they start. The cluster then enqueues one task per tick,
         however many workers there are. The task's own options apply, except `delay`, and
-        `current().scheduled_at` is the time of its tick.
+        `current().scheduled_at` is the time of its tick. To create a schedule at run time instead,
+        call `app.schedule(…, name=…).save(task, *args, **kwargs)`.
 
         Changing the task or its arguments keeps the pending tick; new timing starts with its first
         future tick. With `overlap="replace"`, the previous task continues if the new one is
@@ -226,7 +226,7 @@ class App(Declarations, ClusterConnection):
         Args:
             cron: A cron expression such as "0 9 * * 1-5". Pass either this or `every`.
             every: The interval between ticks.
-            timezone: The IANA time zone of `cron`. Defaults to "UTC".
+            timezone: The IANA time zone of `cron`, as a name or a `ZoneInfo`. Defaults to "UTC".
             missed: How many ticks to catch up after an outage: "skip", "one" (default) or "all".
             overlap: What to do if the previous tick's task has not finished: "allow" (default),
                 "skip" or "replace".
@@ -235,17 +235,18 @@ class App(Declarations, ClusterConnection):
                 `NAME.QUEUE` if a service with another queue already has a schedule of that name.
             args: The task's positional arguments on every tick.
             kwargs: The task's keyword arguments on every tick.
+            paused: Whether `save` pauses or resumes the schedule. By default it does neither.
             tz: An alias of `timezone`.
             catch_up: An alias of `missed`.
 
         Raises:
             InvalidTask: An argument is invalid, or another schedule has the same name.
         """
-        timezone = either("timezone", timezone, "tz", tz, "UTC")
+        timezone = either("timezone", str(timezone), "tz", tz, "UTC")
         missed = either("missed", missed, "catch_up", catch_up, "one")
         when = timing(cron, every, timezone, missed, overlap, jitter)
         args = tuple(in_order("args", args))
-        return ScheduleDecorator(self._add_schedule, name, when, args, kwargs)
+        return ScheduleDecorator(self, name, when, args, kwargs, paused)
 
     def _add_schedule(self, declared: DeclaredSchedule) -> None:
         """Register a schedule. `schedule` is the decorator form."""
@@ -262,6 +263,7 @@ class App(Declarations, ClusterConnection):
 
         Raises:
             InvalidRequest: The cluster rejected a schedule.
+            Conflict: A schedule that was saved at run time has one of the names.
         """
         declared = list(self.schedules.values())
         return self._access.run(lambda client: sync_schedules(client, declared))
@@ -269,6 +271,30 @@ class App(Declarations, ClusterConnection):
     async def async_schedules(self) -> list[str]:
         """Async version of `sync_schedules`."""
         return await sync_schedules(await self._access.client(), list(self.schedules.values()))
+
+    def saved_schedule(self, name: str) -> SavedSchedule | None:
+        """Return a saved schedule or None. Raise `Conflict` for one that this App did not save."""
+        return self._access.run(lambda client: saved_schedules.read(client, self, name))
+
+    async def asaved_schedule(self, name: str) -> SavedSchedule | None:
+        """Async version of `saved_schedule`."""
+        return await saved_schedules.read(await self._access.client(), self, name)
+
+    def saved_schedules(self, prefix: str = "") -> list[SavedSchedule]:
+        """Return this App's saved schedules whose names start with `prefix`, sorted by name."""
+        return self._access.run(lambda client: saved_schedules.read_all(client, self, prefix))
+
+    async def asaved_schedules(self, prefix: str = "") -> list[SavedSchedule]:
+        """Async version of `saved_schedules`."""
+        return await saved_schedules.read_all(await self._access.client(), self, prefix)
+
+    def delete_schedule(self, name: str) -> bool:
+        """Delete a `saved_schedule`, but not its tasks, and return whether it existed."""
+        return self._access.run(lambda client: saved_schedules.delete(client, self, name))
+
+    async def adelete_schedule(self, name: str) -> bool:
+        """Async version of `delete_schedule`."""
+        return await saved_schedules.delete(await self._access.client(), self, name)
 
     # ------------------------------------------------------------ topics
 

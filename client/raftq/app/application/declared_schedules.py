@@ -1,23 +1,29 @@
 """The schedules that an App declares. The module `schedules` registers them with the cluster."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from functools import partial
+from typing import Any, Final, ParamSpec, Protocol, TypeVar
 
+from raftq.app.application import saved_schedules
 from raftq.app.errors import InvalidTask
 from raftq.app.tasks.functions import without_staticmethod
-from raftq.app.tasks.task import Task
+from raftq.app.tasks.task import Enqueueable, Task, TaskOwner, check_headers
 from raftq.client.arguments.error_messages import checked_name
+from raftq.client.arguments.task_options import read_option
 from raftq.client.arguments.times import Duration, milliseconds
+from raftq.client.async_client import AsyncClient
 from raftq.client.methods.settings import MissedName, OverlapName
 from raftq.protocol.cron_syntax import portable_cron
-from raftq.protocol.errors import InvalidRequest
+from raftq.protocol.errors import Conflict, InvalidRequest
 from raftq.protocol.fields import MissedRuns, Overlap
 from raftq.protocol.options import Schedule
 from raftq.protocol.vocabulary import one_of
-from raftq.protocol.wire.scheduled_calls import schedule_headers
+from raftq.protocol.wire.scheduled_calls import UNDECLARED, schedule_headers
 
+P = ParamSpec("P")
 T = TypeVar("T", bound=Task[..., Any])
+_SINGLE_CALL_OPTIONS: Final = {"id", "delay", "not_before", "expires_at", "depends_on"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +61,7 @@ class DeclaredSchedule:
     def __init__(
         self,
         name: str,
-        task: Task[..., Any],
+        task: Enqueueable[..., Any],
         timing: Timing,
         args: Sequence[object],
         kwargs: Mapping[str, object],
@@ -66,10 +72,14 @@ class DeclaredSchedule:
             raise InvalidRequest(
                 "a debounced task cannot be scheduled; schedule another task that enqueues it"
             )
+        if options := sorted(_SINGLE_CALL_OPTIONS & task._overrides.keys()):
+            raise InvalidRequest(f"{options[0]} applies to one call, so a schedule cannot have it")
         self.name: Final = name
         self.is_named: Final = is_named
         """Whether the name is explicit, so that it identifies the schedule on any queue."""
-        self.task: Final = task
+        self.task: Final = task._task
+        self._policy: Final = task._policy
+        self._overrides: Final = task._overrides
         self._timing: Final = timing
         self._args: Final = tuple(args)
         self._kwargs: Final = dict(kwargs)
@@ -79,62 +89,102 @@ class DeclaredSchedule:
 
     def definition(self, stored_name: str | None = None) -> Schedule:
         """Return what the cluster stores under `stored_name`, by default the declared name."""
-        task, timing = self.task, self._timing
-        headers = schedule_headers(stored_name or self.name, self.name)
+        return self._definition(schedule_headers(stored_name or self.name, self.name))
+
+    def _definition(self, headers: Mapping[str, str]) -> Schedule:
+        policy, overrides, timing = self._policy, self._overrides, self._timing
+        headers = {**read_option("headers", overrides.get("headers", {}), dict), **headers}
+        check_headers(headers)
+        self.task._check_keys(policy)
+        timeout_ms = (policy.timeout_ms or 0) if "timeout" in overrides else None
+        payload = self.task._payload(
+            self._args, self._kwargs, headers, timeout_ms, has_backoff="backoff" in overrides
+        )
+        named = partial(self.task._arguments.named, self._args, self._kwargs)
         return Schedule(
-            queue=task.queue,
-            payload=task._payload(self._args, self._kwargs, headers),
+            queue=policy.queue,
+            payload=payload,
             cron=timing.cron,
             timezone=timing.timezone,
             every_ms=timing.every_ms,
             missed=timing.missed,
             overlap=timing.overlap,
             jitter_ms=timing.jitter_ms,
-            priority=task.priority,
-            attempts_max=task.max_attempts,
-            options=task._policy.wire_options(self._args, self._kwargs, self._named, None),
+            priority=policy.priority,
+            attempts_max=policy.attempts_max,
+            options=policy.wire_options(self._args, self._kwargs, named, None),
         )
 
-    def _named(self) -> dict[str, object]:
-        return self.task._arguments.named(self._args, self._kwargs)
+
+class _ScheduleOwner(TaskOwner, Protocol):
+    _schedules: dict[str, DeclaredSchedule]
+
+    def _add_schedule(self, declared: DeclaredSchedule) -> None: ...
 
 
+@dataclass(frozen=True, eq=False, repr=False)
 class ScheduleDecorator:
-    """The decorator that `App.schedule` returns."""
+    """What `App.schedule` returns. Decorate a task with it, or call `save` at run time."""
 
-    def __init__(
-        self,
-        register: Callable[[DeclaredSchedule], None],
-        name: str | None,
-        timing: Timing,
-        args: Sequence[object],
-        kwargs: Mapping[str, object],
-    ) -> None:
-        self._register: Final = register
-        self._name: Final = name
-        self._timing: Final = timing
-        self._args: Final = args
-        self._kwargs: Final = kwargs
+    _app: _ScheduleOwner
+    _name: str | None
+    _timing: Timing
+    _args: Sequence[object]
+    _kwargs: Mapping[str, object]
+    _paused: bool | None
 
     def __call__(self, task: T, /) -> T:
         task = without_staticmethod(task)
-        _check_task(task)
+        _check_task(task, Task, "write @app.schedule(…) above @app.task")
+        if self._paused is not None:
+            raise InvalidTask("only a saved schedule takes paused=; use `raftq schedule pause`")
+        name, args, kwargs = self._name or task.name, self._args, self._kwargs
         try:
-            task._arguments.named(self._args, self._kwargs)
-            declared = DeclaredSchedule(
-                self._name or task.name,
-                task,
-                self._timing,
-                self._args,
-                self._kwargs,
-                bool(self._name),
-            )
+            task._arguments.named(args, kwargs)
+            declared = DeclaredSchedule(name, task, self._timing, args, kwargs, bool(self._name))
         except InvalidRequest as error:
             raise InvalidTask(f"the schedule of task {task.name!r}: {error}") from None
-        self._register(declared)
+        self._app._add_schedule(declared)
         return task
 
+    def save(self, task: Enqueueable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> bool:
+        """Create or replace the schedule in the cluster now, and return whether it changed.
 
-def _check_task(given: object) -> None:
-    if not isinstance(given, Task):
-        raise InvalidTask("only a task can be scheduled: write @app.schedule(…) above @app.task")
+        A replaced schedule keeps its next tick unless its timing has changed.
+
+        Example:
+            >>> app.schedule("0 9 * * *", name="sum-17").save(add, 17, y=1)
+            True
+
+        Args:
+            task: A task, or `task.options(…)`. The other arguments are passed to it on every tick.
+
+        Raises:
+            InvalidArguments: The arguments do not match the function or cannot be encoded.
+            InvalidRequest: The schedule is invalid or has no `name`, or the cluster has too many.
+            Conflict: A declared schedule, or that of another program, has the name.
+        """
+        return self._app._access.run(self._saving(task, args, kwargs))
+
+    async def asave(self, task: Enqueueable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> bool:
+        """Async version of `save`."""
+        return await self._saving(task, args, kwargs)(await self._app._access.client())
+
+    def _saving(
+        self, task: Enqueueable[..., Any], args: Sequence[object], kwargs: Mapping[str, object]
+    ) -> Callable[[AsyncClient], Coroutine[Any, Any, bool]]:
+        """Encode the call on the caller's thread, and return the function that stores it."""
+        name, usage = self._name, "write app.schedule(…, name='…').save(task, *args, **kwargs)"
+        _check_task(task, Enqueueable, usage)
+        if name is None or self._args or self._kwargs:
+            raise InvalidRequest(f"a saved schedule needs name=, and no args= or kwargs=: {usage}")
+        if name in self._app._schedules:
+            raise Conflict(f"schedule {name!r} is declared with @app.schedule; use another name")
+        schedule = DeclaredSchedule(name, task, self._timing, args, kwargs)
+        wanted = schedule._definition(schedule_headers(name, UNDECLARED))
+        return lambda client: saved_schedules.save(client, self._app, name, wanted, self._paused)
+
+
+def _check_task(given: object, kind: type, usage: str) -> None:
+    if not isinstance(given, kind):
+        raise InvalidTask(f"only a task can be scheduled: {usage}")

@@ -16,12 +16,12 @@ from typing import Final
 from msgspec import structs
 
 from raftq.app.application.declared_schedules import DeclaredSchedule
-from raftq.app.codecs.payloads import is_stored_as
+from raftq.app.application.saved_schedules import store
 from raftq.client.async_client import AsyncClient
-from raftq.protocol.errors import Forbidden, InvalidRequest
+from raftq.protocol.errors import Conflict, Forbidden, InvalidRequest
 from raftq.protocol.options import Schedule
 from raftq.protocol.wire.envelope import call_of
-from raftq.protocol.wire.scheduled_calls import declared_name
+from raftq.protocol.wire.scheduled_calls import UNDECLARED, declared_name, is_saved
 
 _log = logging.getLogger(__name__)
 _NAME_CHARACTERS_MAX: Final = 128
@@ -75,6 +75,8 @@ class _Registration:
         """Store one schedule, and return the names that changed."""
         if declared.is_named:
             return await self._put(declared, declared.name)
+        if not self.is_displaced(declared):  # A stand-in on the same queue would never tick.
+            _check_not_saved(declared.name, self._stored.get(declared.name))
         namesakes = self._namesakes.get(declared.name, {})
         own = [name for name, kept in namesakes.items() if kept.queue == declared.task.queue]
         own = own or [name for name, kept in namesakes.items() if _has_moved(declared, kept)][:1]
@@ -124,22 +126,22 @@ class _Registration:
     ) -> list[str]:
         """Store a schedule under a name, and return that name if anything changed."""
         existing = self._stored.get(name)
+        _check_not_saved(name, existing)
         is_paused = is_paused if existing is None else existing.paused
         wanted = structs.replace(declared.definition(name), paused=is_paused)
-        is_stored = (
-            existing is not None
-            and structs.replace(existing, payload=wanted.payload) == wanted
-            and is_stored_as(declared.task.app._codecs, wanted.payload, existing.payload)
-        )
-        if is_stored:
+        if not await store(self._client, declared.task.app, name, wanted, existing):
             return []
-        try:
-            is_changed = await self._client.put_schedule(name, wanted)
-        except InvalidRequest as error:
-            raise InvalidRequest(f"schedule {name!r}: {error.message}") from None
         if existing is not None:
             _log_if_moved(declared, name, existing)
-        return [name] if is_changed else []
+        return [name]
+
+
+def _check_not_saved(name: str, stored: Schedule | None) -> None:
+    if stored is not None and is_saved(name, stored.payload):
+        raise Conflict(
+            f"a schedule named {name!r} was saved at run time; rename the declared one with "
+            f"@app.schedule(…, name='…'), or run `raftq schedule delete {name}`"
+        )
 
 
 def _stand_in_name(declared: DeclaredSchedule) -> str:
@@ -193,7 +195,7 @@ def _log_namesake(own: str, name: str, place: str) -> None:
 async def left_over(
     client: AsyncClient, declared: Iterable[str], queues: Container[str]
 ) -> list[str]:
-    """Return the schedules on the App's `queues` that an App wrote but that are not `declared`.
+    """Return the schedules on the App's `queues` that are no longer `declared`.
 
     A stand-in is left over too if its queue also has the schedule with the declared name.
     """
@@ -203,7 +205,7 @@ async def left_over(
     def is_needed(name: str, schedule: Schedule) -> bool:
         original = declared_name(name, schedule.payload)
         is_duplicate = original in stored and stored[original].queue == schedule.queue
-        return name in names or (original in names and not is_duplicate)
+        return name in names or original == UNDECLARED or (original in names and not is_duplicate)
 
     return [
         name

@@ -266,7 +266,7 @@ class Enqueueable(Generic[P, R]):
             for hook in app.hooks:
                 hook.enqueuing(outgoing)
             headers = outgoing.headers
-        _check_headers(headers)
+        check_headers(headers)
         if SCHEDULE_HEADER in headers:  # A task that forwards its headers does not enqueue a tick.
             headers = {name: value for name, value in headers.items() if name != SCHEDULE_HEADER}
         task._check_keys(policy)
@@ -632,7 +632,7 @@ def _values_at(
     return [value for place, value in (*enumerate(args), *kwargs.items()) if place in places]
 
 
-def _check_headers(headers: Mapping[Any, Any]) -> None:
+def check_headers(headers: Mapping[Any, Any]) -> None:
     for name, value in headers.items():
         if not (isinstance(name, str) and isinstance(value, str)):
             raise InvalidRequest(f"header {name!r} is {value!r}; names and values must be str")

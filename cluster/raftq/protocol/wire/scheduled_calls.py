@@ -19,6 +19,8 @@ SCHEDULE_HEADER: Final = "raftq-schedule"
 """The schedule's name in the cluster."""
 DECLARED_HEADER: Final = "raftq-schedule-declared-as"
 """The name under which an App declares a stand-in."""
+UNDECLARED: Final = ""
+"""The declared name of a schedule that an App has saved at run time."""
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _EXTRAS: Final = 4
 """The position of the metadata in an envelope."""
@@ -34,6 +36,10 @@ def declared_name(name: str, payload: bytes) -> str:
     if call is None or call.extras.headers.get(SCHEDULE_HEADER) != name:
         return name  # A copy of a stand-in under another name is a schedule of its own.
     return call.extras.headers.get(DECLARED_HEADER, name)
+
+
+def is_saved(name: str, payload: bytes) -> bool:
+    return declared_name(name, payload) == UNDECLARED
 
 
 def marked(name: str, payload: bytes) -> bytes:
