@@ -4,25 +4,19 @@
 Everything else goes through `raftq.cli.commands`.
 """
 
-import gc
 import os
 import sys
 from collections.abc import Sequence
 from typing import Final
 
 _EXIT_INTERRUPTED: Final = 130
-_ALLOCATIONS_PER_COLLECTION: Final = 100_000
-"""Imports create about this many objects and no garbage. Python's default would scan them often."""
 
 
 def main() -> None:
-    gc.set_threshold(_ALLOCATIONS_PER_COLLECTION)
     try:
         _start(sys.argv[1:])
     except KeyboardInterrupt:  # During imports. A running command handles Ctrl-C itself.
         sys.exit(_EXIT_INTERRUPTED)
-    finally:
-        gc.freeze()  # Otherwise the interpreter scans all objects several times as it exits.
 
 
 def _start(arguments: Sequence[str]) -> None:

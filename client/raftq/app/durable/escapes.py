@@ -198,7 +198,7 @@ def _frames_of(error: BaseException) -> list[FrameType]:
 
 
 def _has_ended_its_task(failure: StepFailure) -> bool:
-    task = failure.operation.task
+    task = failure.task
     return failure.is_cancellation and task is not None and task.cancelled()
 
 

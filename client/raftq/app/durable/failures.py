@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import threading
 import time
+from collections import deque
 from collections.abc import Sequence
 from contextvars import Context
 from dataclasses import dataclass
@@ -19,12 +20,14 @@ from raftq.app.durable import exception_records, notes
 from raftq.app.durable.notes import Note
 from raftq.app.durable.operation import DurableOperation
 from raftq.app.errors import InvalidStep
+from raftq.app.errors.groups import drop_tracebacks
 from raftq.app.errors.remote_error import headline, type_name
 from raftq.app.serialization.secrets import SecretMask
 from raftq.protocol import limits
 from raftq.protocol.steps import FailedStep
 
 _CANCELLED: Final = "cancelled by the task"
+_LATEST_MAX: Final = 16
 _DETAILED_BYTES_MAX: Final = 1 * limits.MIB
 """Once the failures of a task take this much, further ones keep only their classes."""
 
@@ -80,6 +83,7 @@ class StepFailure:
     """How many failures the task had received before this one."""
     thrown: Sequence[Thrown]
     """Those of the whole run, in order. A handler may have caught them instead of this failure."""
+    task: "asyncio.Task[Any] | None" = None
 
     @property
     def is_cancellation(self) -> bool:
@@ -97,6 +101,8 @@ class Failures:
         self.received: Final[list[StepFailure]] = []
         """The held and the recorded failures, in the order in which the task received them."""
         self.received_count = 0
+        self._latest: Final = deque[BaseException](maxlen=_LATEST_MAX)
+        """For `release`. They include retried and dropped failures, which `received` lacks."""
         self.periods: Final[dict[int, tuple[float, float]]] = {}
         """By position, when the new failures of this run began and ended."""
         self.contexts: Final = _ExceptionContexts()
@@ -129,6 +135,7 @@ class Failures:
     ) -> StepFailure:
         thrown = self.contexts.thrown
         failure = StepFailure(operation, error, stored, note, state, self.received_count, thrown)
+        failure.task = operation.task
         self.received.append(failure)
         self.received_count += 1
         if failure.is_cancellation:
@@ -165,6 +172,7 @@ class Failures:
             stored = FailedStep(operation.name, position, text, True, notes.encode(note))
             if operation.began_at:
                 self.periods[position] = operation.began_at, operation.ended_at or time.monotonic()
+            self._latest.append(error)
             self._count += 1
             self._bytes += _bytes_of(stored)
             return stored
@@ -193,6 +201,13 @@ class Failures:
             for failure in failures:
                 failure.state = FailureState.RECORDED
             self._held = [failure for failure in self._held if failure.state is FailureState.HELD]
+
+    def release(self) -> None:
+        """Drop the references to the frames and asyncio tasks of a run that has ended."""
+        drop_tracebacks([*self._latest, *(failure.error for failure in self.received)])
+        for failure in self.received:
+            failure.task = None
+        self.contexts.clear()
 
     def drop_inner(self, outer: DurableOperation) -> None:
         """Drop the held failures inside a step that has ended. Its own outcome replaces them."""
@@ -241,6 +256,10 @@ class _ExceptionContexts:
                 self.thrown[-1].waiting_frames.append(awaiting.cr_frame)
                 # `Limited`, which enforces the time limit, has the task's coroutine as its `work`.
                 awaiting = getattr(awaiting.cr_await, "work", awaiting.cr_await)
+
+    def clear(self) -> None:
+        self._watched.clear()
+        self.thrown.clear()
 
     def restore(self) -> None:
         """Give each exception the context that it had in the first task that it left."""

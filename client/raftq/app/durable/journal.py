@@ -19,6 +19,7 @@ from raftq.app.durable.replay import Replay
 from raftq.app.durable.signals import Signals
 from raftq.app.durable.state import RunState
 from raftq.app.durable.turns import Turns
+from raftq.app.errors.groups import drop_tracebacks
 from raftq.protocol.commands import RecordStep
 from raftq.protocol.options import NewTask
 from raftq.protocol.steps import StepList
@@ -75,6 +76,12 @@ class StepJournal:
             await self.feed.load(self.callers_driver(), self.replay, run._feed_position)
             self._async_drivers.clear()  # Their turns are for an empty journal.
             self.attempt.begin(version, run._caller)  # The time for reading does not count.
+
+    def release(self) -> None:
+        """Drop the references to the task's frames, once its outcome has been formatted."""
+        stop = self.state.stop
+        drop_tracebacks([self.state.fatal, stop and stop.error, *self.signals.raised.values()])
+        self.failures.release()
 
     def callers_driver(self) -> StepDriver:
         is_async = isinstance(self.attempt.caller, asyncio.Task)

@@ -87,6 +87,7 @@ async def operate(
         journal.calls.close(operation, outcome)
         if driver.turns is not None:
             driver.turns.leave(operation)
+            operation.task = None  # Its exception or its context would refer to the operation.
 
 
 def _open(

@@ -31,7 +31,7 @@ class Signals:
         self._unread: Sequence[UnreadSignal] = ()
         self._marks: dict[str, Malformed] = {}
         self._last_position = 0
-        self._raised: Final[dict[str, UnreadableResult]] = {}
+        self.raised: Final[dict[str, UnreadableResult]] = {}
         self.expected: Final[dict[str, tuple[WaitItem, Any]]] = {}
         """By name, this code's waits and their signals' types. `raftq replay` reads them."""
         self.unknown: str | None = None
@@ -46,7 +46,7 @@ class Signals:
         return [signal.at_ms for signal in self._unread if signal.name in names]
 
     def has_raised(self, error: BaseException) -> bool:
-        return error in self._raised.values()
+        return error in self.raised.values()
 
     async def value_of(
         self,
@@ -68,7 +68,7 @@ class Signals:
                 self._mark(step.name, Malformed.SKIPPED, error)
                 self._attempt.warn("malformed_signal_skipped", step=step.name)
                 return SKIPPED
-            self._raised[step.name] = error
+            self.raised[step.name] = error
             raise
 
     async def _has_readable(
@@ -85,7 +85,7 @@ class Signals:
 
     def note_failed_attempt(self, last_step: RecordedStep | None) -> None:
         """Mark a malformed signal, unless the task has gone on to another operation after it."""
-        for name, error in self._raised.items():
+        for name, error in self.raised.items():
             if last_step is not None and last_step.name == name:
                 self._mark(name, Malformed.ESCAPED, error)
                 error.add_note("Send a correct signal, and retry the task if it is dead.")

@@ -1,6 +1,7 @@
 """Looks inside exception groups, such as those that `asyncio.TaskGroup` raises."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Final, TypeVar, cast
 
 E = TypeVar("E", bound=type[Exception])
@@ -37,6 +38,20 @@ def paths(error: BaseException) -> Iterator[tuple[BaseException, ...]]:
 
 def leaves(error: BaseException) -> list[BaseException]:
     return [path[0] for path in paths(error)]
+
+
+def drop_tracebacks(errors: Iterable[BaseException | None]) -> None:
+    """Remove the tracebacks of reported exceptions, and of their causes and members.
+
+    An exception that is passed as a value forms a reference cycle with the frames that pass it.
+    That cycle keeps the local variables of all their callers until the garbage collector runs.
+    """
+    pending, seen = list(errors), set[int]()
+    while pending:
+        if (error := pending.pop()) is not None and id(error) not in seen:
+            seen.add(id(error))
+            BaseException.with_traceback(error, None)  # A frozen dataclass rejects an assignment.
+            pending += error.__cause__, error.__context__, *chain.from_iterable(paths(error))
 
 
 def representative(error: BaseException) -> BaseException:

@@ -1,10 +1,10 @@
 """Passes the results of a task's parents as its first argument."""
 
-import asyncio
 from collections.abc import Sequence
 from typing import Any
 
 from raftq.app.codecs.pipeline import NO_CODECS, Codecs
+from raftq.app.jobs.bulk import gather_in_batches
 from raftq.app.serialization import envelope
 from raftq.app.serialization.envelope import Envelope
 from raftq.app.serialization.serializer import Serializer
@@ -31,8 +31,8 @@ async def with_results(
     takes = packed.extras.takes or 0
     options = (await client.task(task_id)).options
     parents = [] if options is None else options.depends_on[: takes or 1]
-    results = await asyncio.gather(
-        *(_result(client, parent, serializer, codecs) for parent in parents)
+    results = await gather_in_batches(
+        _result(client, parent, serializer, codecs) for parent in parents
     )
     if takes:
         first = as_list(results, serializer)

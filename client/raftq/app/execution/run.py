@@ -5,6 +5,7 @@ import logging
 import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from copy import copy
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, TypeAlias
 from uuid import UUID
@@ -173,6 +174,19 @@ class Run:
                 "enqueue the others"
             )
         self.follow_ups += tasks
+
+    def _release(self) -> "Run":
+        """Break the reference cycles of an attempt whose function has ended.
+
+        The journal refers to the `RunControl`, which must keep only the returned run from now on.
+        Code that outlives the function still finds the closed journal in its context.
+        """
+        if self._journal is None:
+            return self
+        self._journal.release()
+        released = copy(self)
+        released._journal = None
+        return released
 
     @property
     def _log_fields(self) -> dict[str, object]:

@@ -53,4 +53,7 @@ class Limited(Generator[Any, None, R]):
             if task is not None:
                 task.uncancel()  # Later awaits must not see a pending cancellation.
             error = LimitReached()
-        return self.work.throw(error)
+        try:
+            return self.work.throw(error)
+        finally:
+            del error, kind, value  # The exception's traceback refers to this frame.

@@ -1,10 +1,13 @@
 """Find, read and cancel the tasks of a workflow by id."""
 
 import asyncio
+import os
 from collections.abc import Coroutine, Iterable, Sequence
 from contextlib import suppress
+from itertools import islice
 from typing import Any, Final, TypeVar
 from uuid import UUID
+from weakref import WeakSet
 
 from raftq.client.arguments.times import Duration
 from raftq.client.async_client import AsyncClient
@@ -14,6 +17,8 @@ from raftq.protocol.replies import TaskStatus
 
 T = TypeVar("T")
 _CONCURRENT_REQUESTS: Final = 100
+_in_flight: Final = WeakSet[object]()
+os.register_at_fork(after_in_child=_in_flight.clear)
 
 
 async def ids_of_flow(client: AsyncClient, end: UUID) -> list[UUID]:
@@ -21,7 +26,7 @@ async def ids_of_flow(client: AsyncClient, end: UUID) -> list[UUID]:
     known = {end: await client.task(end)}
     wanted = _parents(known[end])
     while wanted and len(known) < limits.TASKS_PER_ENQUEUE_MAX:
-        statuses = await _gather_in_batches(_status(client, task_id) for task_id in wanted)
+        statuses = await gather_in_batches(_status(client, task_id) for task_id in wanted)
         known |= {UUID(bytes=task.id): task for task in statuses if task is not None}
         parents = [parent for task in statuses if task is not None for parent in _parents(task)]
         wanted = [parent for parent in dict.fromkeys(parents) if parent not in known]
@@ -38,11 +43,11 @@ async def cancel_all(
         with suppress(Conflict, UnknownTask):
             await client.cancel(task_id, grace=grace)
 
-    await _gather_in_batches(cancel(task_id) for task_id in reversed(ids))
+    await gather_in_batches(cancel(task_id) for task_id in reversed(ids))
 
 
 async def statuses_of(client: AsyncClient, ids: Sequence[UUID]) -> list[TaskStatus]:
-    return await _gather_in_batches(client.task(task_id) for task_id in ids)
+    return await gather_in_batches(client.task(task_id) for task_id in ids)
 
 
 def _parents(status: TaskStatus) -> list[UUID]:
@@ -56,10 +61,18 @@ async def _status(client: AsyncClient, id: UUID) -> TaskStatus | None:
     return None
 
 
-async def _gather_in_batches(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
-    """Await calls in batches and return their results in order."""
-    waiting = list(calls)
+async def gather_in_batches(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    """Await the calls that a generator creates, and return their results in order.
+
+    A request's timeout includes its wait behind other requests, so the whole process shares one
+    limit. Every caller may exceed it by one request, so that a group that is down blocks no other.
+    """
+    waiting = iter(calls)
     results: list[T] = []
-    for at in range(0, len(waiting), _CONCURRENT_REQUESTS):
-        results += await asyncio.gather(*waiting[at : at + _CONCURRENT_REQUESTS])
+    while batch := list(islice(waiting, max(_CONCURRENT_REQUESTS - len(_in_flight), 1))):
+        tasks = [asyncio.create_task(call) for call in batch]
+        for task in tasks:
+            _in_flight.add(task)
+            task.add_done_callback(_in_flight.discard)
+        results += await asyncio.gather(*tasks)
     return results

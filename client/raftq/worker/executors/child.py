@@ -111,6 +111,7 @@ class Child:
     def _run(self, app: App, request: child_messages.RunRequest) -> child_messages.RunFinished:
         result: bytes | None = None
         failure: child_messages.RunFailure | None = None
+        control: _ChildControl | None = None
         retrying = ALWAYS
         run = self._current = Run(
             request.task_id,
@@ -152,6 +153,8 @@ class Child:
             failure = _failure(late, retrying, run.secrets)
         restore_root_logger(run.token)
         self._current = None
+        if control is not None:
+            control._run = run._release()
         if run._feed is not None:
             run._feed.is_closed = True
         follow_ups = run.follow_ups if failure is None else []

@@ -30,6 +30,8 @@ _RETRY_SECONDS: Final = 0.01
 """How soon to retry when code is at a place where it cannot be interrupted."""
 _UNWANTED_SECONDS: Final = 60.0
 """How long unstoppable code without a time limit may continue once its result is unwanted."""
+_LOST_SECONDS: Final = 10.0
+"""The limit for unstoppable code that has lost its lease. Its task may be waiting for this slot."""
 _LEND_SECONDS: Final = 0.1
 """How long an attempt waits before it lends its slot. Most waits for finished tasks are shorter."""
 
@@ -174,7 +176,14 @@ class TimedRun:
         if self._limit_seconds is not None:
             self._deadline = time.monotonic() + self._limit_seconds
 
+    def release(self, error: BaseException | None) -> None:
+        """Free the ended function's local variables in its own thread, as a plain call would."""
+        self._run = self._run._release()
+        if error is not None:
+            error.__traceback__ = error.__context__ = None
+
     def finish(self, result: bytes | None, error: BaseException | None) -> None:
+        self.release(error)
         self._worker_loop.call(partial(self.end, result, error))
 
     # ------------------------------------------------------------ on the worker's loop
@@ -208,7 +217,10 @@ class TimedRun:
             return self._result
         if was_cancelled and not isinstance(self._error, RunCrashed | StillRunning):
             raise asyncio.CancelledError
-        raise self._error
+        try:
+            raise self._error
+        finally:
+            self._error = None  # Its traceback refers to this object.
 
     def end(self, result: bytes | None, error: BaseException | None) -> None:
         """Record that the code has finished or was abandoned. Only the first call counts."""
@@ -288,6 +300,8 @@ class TimedRun:
             left = self._exceeded_seconds
             if self._deadline is not None:
                 left = self._deadline - time.monotonic()
+            if self.is_lost and not self.is_cancelled and left > _LOST_SECONDS:
+                left = self._exceeded_seconds = _LOST_SECONDS
             self._set_timer(left, self._on_grace_expired)
 
 

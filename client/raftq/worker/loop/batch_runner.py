@@ -96,9 +96,12 @@ async def run_item(run: Run, invocation: Invocation, execute: Execute) -> bytes 
             raise
         member.call.interrupt_if_unwanted()
         await member.done.wait()
-    if member.error is not None:
+    if member.error is None:
+        return member.result
+    try:
         raise member.error
-    return member.result
+    finally:
+        member.error = None  # Its traceback refers to the member.
 
 
 async def _run_group(group: LeaseGroup) -> None:
