@@ -83,9 +83,9 @@ def as_annotated(
                 f"both `raftq call` and the task have {option}; write the command's options "
                 "before a `--`, and the task's after it"
             )
-    arguments.named(args, kwargs)
+    offset, *_ = arguments.offsets(args, kwargs)
     return (
-        tuple(_value(arguments.parameter_at(at), word) for at, word in enumerate(args)),
+        tuple(_value(arguments.parameter_at(at), word) for at, word in enumerate(args, offset)),
         {name: _value(arguments.parameter_named(name), word) for name, word in kwargs.items()},
     )
 

@@ -4,18 +4,25 @@ The async ORM runs its queries through asgiref, by default on one thread for the
 Closing that thread's connection would interrupt the other attempts, for example in the middle of
 `aiterator`. So each attempt borrows a thread of its own, like a request under ASGI. The threads are
 reused, so that `CONN_MAX_AGE` applies to them as it does to the threads of `def` tasks.
+
+In testing mode these threads use the connections of a `TestCase`, whose rows are never committed.
 """
 
 import os
 import threading
 from collections import deque
-from collections.abc import Generator
-from contextlib import contextmanager
+from collections.abc import Generator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import partial
 from typing import Any, Final, cast
+from weakref import WeakValueDictionary
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
+from django.apps import apps
 from django.core.cache import caches
-from django.db import close_old_connections
+from django.db import close_old_connections, connections
+from django.db.backends.signals import connection_created
 
 from raftq.app.durable.step_threads import step_thread_scope
 from raftq.client.loop_thread import is_loop_running
@@ -26,30 +33,64 @@ as there were concurrent attempts."""
 os.register_at_fork(after_in_child=_idle.clear)
 _thread_caches: Final = threading.local()
 """The cache `clients` that earlier attempts have created in this thread, and their `owner`."""
+_opened: Final = WeakValueDictionary[int, Any](
+    {id(each): each for each in connections.all(initialized_only=True)} if apps.ready else {}
+)
+"""The connections of all threads. Django shows a thread or a coroutine only its own."""
+
+
+def _remember(connection: Any, **_: object) -> None:
+    _opened[id(connection)] = connection
+
+
+connection_created.connect(_remember)
+
+
+def connections_of_test_case() -> list[Any]:
+    """Return the connections that a `TestCase` has in a transaction, in whichever thread."""
+    return [
+        connection
+        for reference in _opened.valuerefs()
+        if (connection := reference()) is not None
+        and any(block._from_testcase for block in connection.atomic_blocks)
+    ]
 
 
 @contextmanager
-def fresh_connections() -> Generator[None]:
+def fresh_connections(is_testing: bool) -> Generator[None]:
     """Close stale connections before and after the block, without blocking an event loop."""
-    token = step_thread_scope.set(_fresh_in_this_thread)
+    scope = partial(_borrowed, connections_of_test_case()) if is_testing else _fresh_in_this_thread
+    token = step_thread_scope.set(scope)
     try:
-        with _fresh_in_this_thread(), _own_orm_thread(), _reused_caches():
+        # Django opens no connections on an event loop.
+        own_scope = nullcontext() if is_loop_running() else scope()
+        with own_scope, _own_orm_thread(scope(), is_testing), _reused_caches():
             yield
     finally:
         step_thread_scope.reset(token)
 
 
 @contextmanager
+def _borrowed(shared: Sequence[Any]) -> Generator[None]:
+    """Use a test's connections in this thread, and close only those that the block opens."""
+    with ExitStack() as stack:
+        for connection in shared:
+            stack.callback(connections.__setitem__, connection.alias, connections[connection.alias])
+            connections[connection.alias] = connection
+            connection.inc_thread_sharing()
+            stack.callback(connection.dec_thread_sharing)
+        for connection in connections.all():
+            if connection.connection is None:  # Django could not drop a database that is in use.
+                stack.callback(connection.close)
+        yield
+
+
+@contextmanager
 def _fresh_in_this_thread() -> Generator[None]:
-    _close_in_this_thread()
+    close_old_connections()
     try:
         yield
     finally:
-        _close_in_this_thread()
-
-
-def _close_in_this_thread() -> None:
-    if not is_loop_running():  # Django opens no connections on an event loop.
         close_old_connections()
 
 
@@ -76,21 +117,26 @@ def _reused_caches() -> Generator[None]:
 
 
 @contextmanager
-def _own_orm_thread() -> Generator[None]:
+def _own_orm_thread(scope: AbstractContextManager[None], is_testing: bool) -> Generator[None]:
     # `async with ThreadSensitiveContext()` does the same, but a hook cannot await.
     try:
         context = _idle.pop()
     except IndexError:
         context = ThreadSensitiveContext()
-    if thread := SyncToAsync.context_to_thread_executor.get(context):
-        thread.submit(close_old_connections)
+    threads, stack = SyncToAsync.context_to_thread_executor, ExitStack()
+    if is_testing and context not in threads:
+        threads[context] = ThreadPoolExecutor(max_workers=1)
+    if thread := threads.get(context):
+        thread.submit(stack.enter_context, scope)
+    else:
+        stack.callback(close_old_connections)
     token = SyncToAsync.thread_sensitive_context.set(context)
     try:
         yield
     finally:
         SyncToAsync.thread_sensitive_context.reset(token)
-        if thread := SyncToAsync.context_to_thread_executor.get(context):
+        if thread := threads.get(context):
             # The query of an interrupted attempt may still be running, and must not delay another.
-            thread.submit(close_old_connections).add_done_callback(lambda _: _idle.append(context))
+            thread.submit(stack.close).add_done_callback(lambda _: _idle.append(context))
         else:
             _idle.append(context)

@@ -5,7 +5,6 @@ Django passes arguments as JSON values and ignores annotations, so only `Secret`
 
 import inspect
 from collections.abc import Callable
-from functools import partial
 from types import SimpleNamespace
 from typing import Any, TypeAlias, get_type_hints
 
@@ -31,10 +30,9 @@ def with_secret_parameters(run: Callable[..., Any], task: Any) -> Callable[..., 
     def declared(*args: Any, **kwargs: Any) -> Any:
         return run(*args, **kwargs)
 
-    # As a wrapper, it tolerates a decorator that supplies the first arguments of the task.
-    signature_holder = partial(run)
-    vars(signature_holder)["__signature__"] = inspect.Signature(parameters)
-    vars(declared)["__wrapped__"] = signature_holder
+    vars(declared)["__signature__"] = inspect.Signature(parameters)
+    if function is not task.func:  # Only a wrapper can have injected arguments.
+        vars(declared)["__wrapped__"] = SimpleNamespace(**vars(declared), __wrapped__=task.func)
     declared.__annotations__ = dict.fromkeys(secret, _AnySecret)
     declared.__annotations__["return"] = run.__annotations__["return"]
     return declared

@@ -1,7 +1,8 @@
 """Durable steps that run in a transaction of Django's ORM."""
 
+import threading
 from collections.abc import Callable, Generator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any, Final, ParamSpec, TypeVar
 from uuid import UUID
 
@@ -26,6 +27,8 @@ from raftq.client.arguments.times import Duration
 
 P = ParamSpec("P")
 R = TypeVar("R")
+_shared_connection: Final = threading.RLock()
+"""Keeps concurrent steps from interleaving their savepoints on the connection of a test."""
 
 
 def transactional(function: Callable[P, R], /, using: str = DEFAULT_DB_ALIAS) -> Callable[P, R]:
@@ -143,6 +146,12 @@ class _Database:
 
     @contextmanager
     def _transaction(self) -> Generator[None]:
+        is_shared = connections[self._using].allow_thread_sharing
+        with _shared_connection if is_shared else nullcontext(), self._atomic():
+            yield
+
+    @contextmanager
+    def _atomic(self) -> Generator[None]:
         """Run a block in a transaction of its own. Only a `TestCase` may have one around it."""
         connection: Any = connections[self._using]
         blocks = connection.atomic_blocks

@@ -34,7 +34,7 @@ from raftq.client import (
 )
 from raftq.client.arguments.iterables import strings
 from raftq.client.consuming.consumer import Consumer
-from raftq.django.connections import fresh_connections
+from raftq.django.connections import connections_of_test_case, fresh_connections
 from raftq.protocol.placement import spread_group
 from raftq.worker import App, Context, Hook, Job
 
@@ -103,7 +103,8 @@ class DjangoHook(Hook):
     """Closes stale database connections around each attempt, as Django does around a request.
 
     A worker has no requests, so without this hook `CONN_MAX_AGE` has no effect, and a task can get
-    a connection that the database closed long ago.
+    a connection that the database closed long ago. In testing mode, tasks and steps share the
+    transaction of a `TestCase` instead.
 
     Example:
         app = App(hooks=[DjangoHook()])
@@ -121,13 +122,15 @@ class DjangoHook(Hook):
 
     def running(self, context: Context) -> AbstractContextManager[None]:
         """Close stale connections before and after an attempt, including the async ORM's."""
-        return fresh_connections()
+        return fresh_connections(is_testing=not self._app._access.is_live)
 
     @contextmanager
     def working(self, place: Place) -> Generator[None]:
         """Resolve unconfirmed tasks in the background while a worker runs."""
         stopped = threading.Event()
-        for using in self._databases if place == "worker" else ():
+        # A `TestCase` never commits, and would not roll back what another connection writes.
+        is_needed = place == "worker" and not connections_of_test_case()
+        for using in self._databases if is_needed else ():
             threading.Thread(target=self._check, args=(using, stopped), daemon=True).start()
         try:
             yield

@@ -7,16 +7,18 @@ then run arbitrary code in the workers.
 import os
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any, Final, Protocol
 
 import msgspec
+from msgspec.inspect import CustomType, type_info
 
 from raftq.app.serialization.annotations import is_pydantic_model
 from raftq.app.serialization.arrays import dump_numeric, is_scalar_type, load_scalar
 from raftq.app.serialization.exact_numbers import fit_numbers
 from raftq.app.serialization.pydantic_models import ModelForm, dump_pydantic, load_pydantic
 from raftq.app.serialization.record_reader import Format, RecordReader, has_pydantic_dataclasses
+from raftq.app.serialization.records import CLASSES_CACHED_MAX, is_record
 from raftq.app.serialization.slots import Slot, class_of
 from raftq.app.serialization.standard_types import (
     dump_standard,
@@ -68,7 +70,8 @@ class MsgpackSerializer:
     timedelta, UUID, Decimal, enums, dataclasses, TypedDicts, NamedTuples, msgspec structs and
     pydantic models. With an annotation it also supports unions of these classes, `pathlib` paths,
     `ipaddress` types, Fraction, complex, ZoneInfo, deque, Counter, OrderedDict, defaultdict and
-    ChainMap. A numpy scalar is stored as the equal built-in value, and an array as a list.
+    ChainMap. A numpy scalar is stored as the equal built-in value, and an array as a list. A
+    subclass of date or datetime is stored as the equal date or datetime.
 
     `enqueue` rejects an argument that would lose data: a pydantic `SecretStr`, an excluded field
     that is not at its default, a field that only a subclass has, or a value that a validator would
@@ -224,6 +227,19 @@ def is_native(annotation: Any) -> bool:
     except TypeError:
         return False
     return True
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def _needs_decode_hook(kind: type[Any]) -> bool:
+    if kind is object or is_standard(kind) or is_record(kind) or is_scalar_type(kind):
+        return False
+    return is_native(kind) and isinstance(type_info(kind), CustomType)
+
+
+def is_unreadable(serializer: Serializer, annotation: Any) -> bool:
+    """Return whether an annotation is known to accept no value, such as a database session."""
+    is_default = type(serializer) is MsgpackSerializer and serializer._decode_hook is None
+    return is_default and isinstance(annotation, type) and _needs_decode_hook(annotation)
 
 
 def _needs_record_reader(slot: Slot, annotation: Any) -> bool:

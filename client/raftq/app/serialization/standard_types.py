@@ -8,6 +8,7 @@ import ipaddress
 import os
 from collections import ChainMap, Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
+from datetime import date, datetime
 from fractions import Fraction
 from pathlib import Path, PurePath
 from types import MappingProxyType, UnionType
@@ -54,8 +55,29 @@ _LIST: Final[Any] = list
 _UNION: Final[Any] = Union
 
 
+def stored_class(kind: type[Any]) -> type[Any]:
+    """Return the built-in base of a subclass of date or datetime, and any other class as it is.
+
+    freezegun replaces those two classes in every module, so only the bases lead to the real ones.
+    """
+    if not issubclass(kind, date):
+        return kind
+    return next(base for base in kind.__mro__ if base.__module__ == "datetime")
+
+
+def _plain_date(value: date) -> object:
+    kind, day = stored_class(type(value)), (value.year, value.month, value.day)
+    if not isinstance(value, datetime):
+        return kind(*day)
+    clock = value.hour, value.minute, value.second, value.microsecond
+    return kind(*day, *clock, value.tzinfo, fold=value.fold)
+
+
 def dump_standard(value: object) -> object:
     """Return the plain form of a value, or None if its type is not supported here."""
+    if isinstance(value, date):
+        plain = _plain_date(value)
+        return plain if value == plain else None  # A timestamp of pandas can have nanoseconds.
     if isinstance(value, ZoneInfo):
         return value.key
     if isinstance(value, _STORED_AS_STRING):
@@ -70,6 +92,8 @@ def is_standard(annotation: Any) -> bool:
     kind = get_origin(annotation) or annotation
     if not isinstance(kind, type):
         return False
+    if (base := stored_class(kind)) is not kind:
+        return issubclass(base, kind)  # The classes of freezegun stand for the built-in ones.
     return kind in _SUPPORTED or issubclass(kind, (PurePath, _OneOf))
 
 
@@ -82,6 +106,8 @@ def load_standard(annotation: Any, stored: object, convert: Convert) -> object:
     kind: Any = get_origin(annotation) or annotation
     create: Callable[..., object] = kind
     parameters = get_args(annotation)
+    if (base := stored_class(kind)) is not kind:
+        return convert(base, stored)
     if kind is deque:
         return deque[object](convert(_LIST[parameters or Any], stored))
     if kind in MAPPINGS:

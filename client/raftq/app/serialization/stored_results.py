@@ -93,9 +93,13 @@ def decode_tagged(
 
 def log_change(event: str, task: str, change: ValueChange) -> None:
     """Log once per task that a stored value differs from the original; the value is not logged."""
+    log_once(event, task, f"it {change.without_keys()}")
+
+
+def log_once(event: str, task: str, reason: str) -> None:
     if (event, task) not in _logged_changes:
         _logged_changes.add((event, task))
-        _log.warning(event, extra={"task_name": task, "reason": f"it {change.without_keys()}"})
+        _log.warning(event, extra={"task_name": task, "reason": reason})
 
 
 def pack_progress(

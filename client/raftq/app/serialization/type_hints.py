@@ -22,6 +22,7 @@ import msgspec
 from msgspec import Raw
 
 from raftq.app.serialization.round_trip import is_kept
+from raftq.app.serialization.standard_types import dump_standard, stored_class
 from raftq.protocol.wire.marks import (
     ARRAY_32,
     ARRAY_HEADERS,
@@ -39,14 +40,14 @@ _PLAIN_HEADERS: Final = frozenset({b"\xc4", b"\xc5", b"\xc6", b"\xd9", b"\xda"})
 """Begin a value that is only bytes or an ordinary string, which need not be searched."""
 HINT: Final = re.compile(rb"[\xdb\xdd]\x00\x00")
 """The start of a 32-bit header whose length fits 16 bits."""
-_STRING_TYPES: Final = (Decimal, UUID, date, datetime, time, timedelta)
+_STRING_TYPES: Final = (Decimal, UUID, stored_class(date), stored_class(datetime), time, timedelta)
 
 
 def encode_with_hints(value: object, encode: Callable[[object], bytes]) -> bytes:
     """Encode a value as `encode` does, but with hints in the headers."""
-    kind = type(value)
+    kind = stored_class(type(value))
     if kind in _STRING_TYPES and not (isinstance(value, datetime) and value.tzinfo):
-        text: bytes = msgspec.to_builtins(value).encode()
+        text: bytes = msgspec.to_builtins(value, enc_hook=dump_standard).encode()
         return HEADER_32.pack(_STR_32, len(text)) + text
     if kind is dict and not is_kept(value):
         entries = cast("dict[object, object]", value)

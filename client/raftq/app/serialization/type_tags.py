@@ -22,6 +22,7 @@ from msgspec.msgpack import Ext
 
 from raftq.app.serialization.annotations import field_names, is_pydantic_model
 from raftq.app.serialization.pydantic_models import load_pydantic
+from raftq.app.serialization.standard_types import stored_class
 from raftq.protocol.wire.envelope import OBJECT_EXTENSION, PAIRS_EXTENSION
 from raftq.protocol.wire.marks import decode_marked
 
@@ -30,8 +31,8 @@ _CODES: Final[dict[type[Any], int]] = {
     set: 3,
     frozenset: 4,
     Decimal: 5,
-    datetime: 6,
-    date: 7,
+    stored_class(datetime): 6,
+    stored_class(date): 7,
     time: 8,
     timedelta: 9,
     UUID: 10,
@@ -54,7 +55,7 @@ def with_types(value: object, encode: Callable[[object], bytes]) -> object:
         value = [with_types(item, encode) for item in cast("Iterable[object]", value)]
     if _has_fields(kind):
         return Ext(OBJECT_EXTENSION, encode([kind.__module__, kind.__qualname__, value]))
-    code = _CODES.get(kind)
+    code = _CODES.get(stored_class(kind))
     return value if code is None else Ext(code, encode(value))
 
 

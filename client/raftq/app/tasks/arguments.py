@@ -27,7 +27,7 @@ from raftq.app.errors import (
 )
 from raftq.app.serialization.annotations import is_untyped, shown, signature_of
 from raftq.app.serialization.data_loss import lost_data
-from raftq.app.serialization.round_trip import EXACT, KEPT, MISSING, ValueChange, changed
+from raftq.app.serialization.round_trip import EXACT, KEPT, MISSING, changed
 from raftq.app.serialization.secrets import is_secret
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
 from raftq.app.serialization.stored_results import (
@@ -65,6 +65,8 @@ class Arguments:
     later. In all methods, `skipped` is the number of leading arguments that are not known yet (such
     as a parent's result), and arguments that do not match the function raise InvalidArguments.
     """
+
+    _bind_signature = staticmethod(inspect.Signature.bind)
 
     def __init__(
         self,
@@ -118,6 +120,13 @@ class Arguments:
         """Return the parameters of the skipped and the positional arguments, without `*args`."""
         return self._positional[: skipped + len(args)]
 
+    def offsets(
+        self, args: Sequence[object], kwargs: Mapping[str, object], skipped: int = 0
+    ) -> list[int]:
+        """Return the indexes of the parameters at which `args` may start, the best match first."""
+        self._check_signature(args, kwargs, skipped)
+        return [skipped]
+
     def with_classes(self, named: Mapping[str, object]) -> Mapping[str, object]:
         """Return named arguments in a form whose encoding distinguishes the members of a union."""
         tagged = dict(named)
@@ -158,9 +167,11 @@ class Arguments:
         skipped: int = 0,
         is_json: bool = False,
         edited: Collection[int | str] = (),
+        names: str = "",
     ) -> tuple[list[object], dict[str, object]]:
         """Decode arguments. With `is_json` they are JSON values in MessagePack, for any
-        serializer. So are those at the positions and keywords in `edited`."""
+        serializer. So are those at the positions and keywords in `edited`. `names` are the
+        `positional_names` of the producer."""
         positional: list[object] = []
         if not (kwargs or skipped or is_json or edited) and len(args) in self._builtin_counts:
             try:
@@ -191,10 +202,10 @@ class Arguments:
         self, args: Sequence[object], kwargs: Mapping[str, object], skipped: int = 0
     ) -> list[int | str]:
         """Return the positions and keywords of the secret arguments."""
-        if not self.secret_names:
+        if not (secret := self.secret_names):
             return []
         return [
-            *(index for index in range(len(args)) if self.parameter_at(index + skipped).is_secret),
+            *(at for at in range(len(args)) if self.parameter_at(at + skipped).name in secret),
             *(name for name in kwargs if self.parameter_named(name).is_secret),
         ]
 
@@ -263,7 +274,7 @@ class Arguments:
 
     def _bind(self, args: Sequence[object], kwargs: Mapping[str, object]) -> inspect.BoundArguments:
         try:
-            return self.signature.bind(*args, **kwargs)
+            return self._bind_signature(self.signature, *args, **kwargs)
         except TypeError as error:
             problem = f"{error}{self._advice(kwargs)}"
             raise InvalidArguments(
@@ -296,7 +307,9 @@ class Arguments:
             return ""
         return f"; {option!r} is an option: {self._task}.options({option}=…).enqueue(…)"
 
-    def _encode_one(self, parameter: Parameter, value: object, name: str = "") -> bytes:
+    def _encode_one(
+        self, parameter: Parameter, value: object, name: str = "", warns: bool = True
+    ) -> bytes:
         typed = parameter.typed
         try:
             stored = self._serializer.encode(value if typed.is_direct else typed.adjusted(value))
@@ -320,26 +333,22 @@ class Arguments:
             if type(value) in KEPT or (change := changed(value, read, typed.is_open)) is None:
                 return stored
             _, stored, change = typed.repaired(value, read) or (value, stored, change)
-        if change is not None:
-            read = typed.decode(stored)
-            self._check_change(parameter, name or parameter.name, value, read, change)
-        return stored
-
-    def _check_change(
-        self, parameter: Parameter, name: str, value: object, read: object, change: ValueChange
-    ) -> None:
-        """Reject an argument that loses data or needs an annotation, and warn once about others."""
-        loss = lost_data(value, read, self._serializer.encode)
+        if change is None:
+            return stored
+        # Reject an argument that loses data or needs an annotation, and warn once about others.
+        name = name or parameter.name
+        loss = lost_data(value, typed.decode(stored), self._serializer.encode)
         change = loss or change
         problem = (
             f"({_type_name(value)}) {change.without_keys() if parameter.is_secret else change}"
         )
         if loss is not None or is_untyped(parameter.annotation):
             raise self._invalid(name, problem)
-        if parameter.name not in self._warned:
+        if warns and parameter.name not in self._warned:
             message = f"argument {name!r} of task {self._task!r} {problem}"
             warnings.warn(message, ArgumentChangedWarning, stacklevel=_caller_stack_level())
             self._warned.add(parameter.name)
+        return stored
 
     def _decode_one(
         self, parameter: Parameter, stored: bytes, is_json: bool, name: str = ""

@@ -275,14 +275,9 @@ class _ItemArguments(Arguments):
     @cached_property
     def _annotations(self) -> dict[str, Any]:
         hints = self._type_hints()
-        parameters = inspect.signature(self._function).parameters.values()
-        required = [
-            param.name
-            for param in parameters
-            if param.default is param.empty and param.kind <= param.POSITIONAL_OR_KEYWORD
-        ]
-        # A decorator may supply earlier parameters.
-        items = hints.get(required[-1] if required else next(iter(parameters)).name, Any)
+        own = arguments_of(self._function, self._task, self._serializer)
+        name, *_ = own.positional_names([[]], {}) or own.names
+        items = hints.get(name, Any)
         item = self._element(items, "its parameter")
         returned = _without(hints.get("return", Any), type(None))
         result = None if returned is None else self._element(returned, _RESULT)

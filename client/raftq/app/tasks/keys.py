@@ -12,6 +12,19 @@ Named: TypeAlias = Callable[[], Mapping[str, object]]
 """Returns a call's arguments by name, including defaults."""
 
 
+class AmbiguousArguments(dict[str, object]):
+    """Arguments that may have other names, so that `format` must compute their keys."""
+
+    def __init__(self, named: Mapping[str, object], format: Callable[[str], str]) -> None:
+        super().__init__(named)
+        self.format: Final = format
+
+
+def parameters_in(template: str) -> list[str]:
+    fields = [field for _, field, _, _ in Formatter().parse(template) if field is not None]
+    return [field.replace("[", ".").partition(".")[0] for field in fields]
+
+
 class KeyRule:
     """Computes the value of one key option, such as `unique_key`, for each call."""
 
@@ -24,13 +37,10 @@ class KeyRule:
         if not isinstance(self._rule, str):
             return
         try:
-            fields = [
-                field for _, field, _, _ in Formatter().parse(self._rule) if field is not None
-            ]
+            names = parameters_in(self._rule)
         except ValueError as error:
             raise InvalidTask(f"task {task!r}: {self._option}: {error}") from None
-        for field in fields:
-            name = field.replace("[", ".").partition(".")[0]
+        for name in names:
             if name in secret:
                 raise InvalidTask(
                     f"task {task!r}: {self._option} names {name!r}, which is secret, and keys are "
@@ -46,7 +56,9 @@ class KeyRule:
         """Return the key of a call, or raise InvalidArguments."""
         try:
             if isinstance(self._rule, str):
-                return self._rule.format_map(named())
+                if isinstance(values := named(), AmbiguousArguments):
+                    return values.format(self._rule)
+                return self._rule.format_map(values)
             return _checked(self._rule(*args, **kwargs))
         except Exception as error:
             raise InvalidArguments(

@@ -562,7 +562,7 @@ class Task(Enqueueable[P, R]):
         positional = [*map(read, call.args)]
         try:
             args, kwargs = arguments.decode(
-                positional, named, skipped, extras.is_json, extras.edited
+                positional, named, skipped, extras.is_json, extras.edited, extras.names
             )
         except InvalidArguments as error:
             # The decoder may quote an argument that only the producer declared as secret.
