@@ -8,7 +8,6 @@ reused, so that `CONN_MAX_AGE` applies to them as it does to the threads of `def
 In testing mode these threads use the connections of a `TestCase`, whose rows are never committed.
 """
 
-import os
 import threading
 from collections import deque
 from collections.abc import Generator, Sequence
@@ -25,12 +24,13 @@ from django.db import close_old_connections, connections
 from django.db.backends.signals import connection_created
 
 from raftq.app.durable.step_threads import step_thread_scope
+from raftq.client.forks import after_fork
 from raftq.client.loop_thread import is_loop_running
 
 _idle: Final[deque[ThreadSensitiveContext]] = deque()
 """Each context stands for one thread, which asgiref starts on first use. There are at most as many
 as there were concurrent attempts."""
-os.register_at_fork(after_in_child=_idle.clear)
+after_fork(_idle.clear)
 _thread_caches: Final = threading.local()
 """The cache `clients` that earlier attempts have created in this thread, and their `owner`."""
 _opened: Final = WeakValueDictionary[int, Any](

@@ -122,7 +122,8 @@ class DjangoHook(Hook):
 
     def running(self, context: Context) -> AbstractContextManager[None]:
         """Close stale connections before and after an attempt, including the async ORM's."""
-        return fresh_connections(is_testing=not self._app._access.is_live)
+        is_attached = hasattr(self, "_app")  # Another hook may only delegate this method.
+        return fresh_connections(is_testing=is_attached and not self._app._access.is_live)
 
     @contextmanager
     def working(self, place: Place) -> Generator[None]:
