@@ -305,8 +305,6 @@ def _execute(request):
             sys.argv = ["-m", *arguments]
             if module in _PRELOADED:
                 sys.modules.pop(module, None)
-            if module.endswith("supervision.process"):
-                gc.unfreeze()  # A worker tunes the collector only if nobody else has.
             runpy.run_module(module, run_name="__main__", alter_sys=True)
         case ["-c", code, *arguments]:
             search("")

@@ -4,6 +4,7 @@ import asyncio
 from collections import deque
 from contextvars import Context
 from typing import Final, Protocol
+from weakref import ref
 
 from raftq.app.jobs.run_control import RunControl, current_run
 
@@ -30,12 +31,12 @@ class RestDetector:
         self._ready: Final[deque[_Callback] | None] = ready if isinstance(ready, deque) else None
         self._control: Final = control
         self._checks = 0
-        self._newest: _Callback | None = None
+        self._newest: ref[_Callback] | None = None
         """The newest callback when the run was last woken. The older ones are not its own."""
 
     def note_wake_up(self) -> None:
         """Call this before a coroutine of a run that is at rest continues."""
-        self._newest = self._ready[-1] if self._ready else None
+        self._newest = ref(self._ready[-1]) if self._ready else None
 
     def check(self) -> bool:
         """Return whether the run is at rest. If not, call this again in the next iteration."""
@@ -49,8 +50,9 @@ class RestDetector:
         return is_at_rest
 
     def _has_callback(self, ready: deque[_Callback]) -> bool:
+        newest = self._newest and self._newest()
         for callback in reversed(ready.copy()):  # Other threads may append to it.
-            if callback is self._newest:
+            if callback is newest:
                 break
             run = callback._context.get(current_run)
             if run is not None and run._control is self._control:

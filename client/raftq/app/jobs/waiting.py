@@ -6,7 +6,6 @@ have finished long ago. A debounced call that was replaced gets the outcome of i
 """
 
 import asyncio
-import time
 from collections import deque
 from collections.abc import Iterable
 from typing import Final, TypeAlias
@@ -17,6 +16,7 @@ from raftq.app.errors import ResultTimeout
 from raftq.app.jobs.connections import ClusterAccess
 from raftq.client.arguments.times import Duration, seconds
 from raftq.client.async_client import AsyncClient
+from raftq.client.clock import monotonic
 from raftq.protocol.errors import UnavailableError, UnknownTask
 from raftq.protocol.fields import FINISHED_STATES, TaskState
 from raftq.protocol.replies import TaskStatus
@@ -65,7 +65,7 @@ class OutcomeWaiter:
         """The last known state of each unfinished task."""
         self._replacements: dict[bytes, bytes] = {}
         """The newest known replacement of each replaced call."""
-        self._deadline = None if timeout is None else time.monotonic() + timeout
+        self._deadline = None if timeout is None else monotonic() + timeout
 
     @property
     def pending(self) -> list[bytes]:
@@ -145,11 +145,11 @@ class OutcomeWaiter:
     def _remaining(self, at_most: float) -> float:
         if self._deadline is None:
             return at_most
-        return min(max(self._deadline - time.monotonic(), 0.0), at_most)
+        return min(max(self._deadline - monotonic(), 0.0), at_most)
 
     @property
     def is_overdue(self) -> bool:
-        return self._deadline is not None and time.monotonic() >= self._deadline
+        return self._deadline is not None and monotonic() >= self._deadline
 
     async def poll_once(self, client: AsyncClient) -> TaskOutcome | None:
         """Poll the only task without needing an event loop, and return its outcome if it has one.
@@ -166,16 +166,16 @@ class OutcomeWaiter:
 
     async def _poll(self, client: AsyncClient, task_id: bytes, wait: float) -> "_Answer":
         """Call `_ask`, and pause if it failed or returned early without an outcome."""
-        sent_at = time.monotonic()
+        sent_at = monotonic()
         answer = await self._ask(client, task_id, wait)
-        is_early = answer is None and time.monotonic() < sent_at + wait
+        is_early = answer is None and monotonic() < sent_at + wait
         if is_early or isinstance(answer, UnavailableError):
             await asyncio.sleep(self._remaining(_PAUSE_SECONDS))
         return answer
 
     async def _ask(self, client: AsyncClient, task_id: bytes, wait: float) -> "_Answer":
         """Return the task's outcome, None if it is unfinished, or the error if the poll failed."""
-        wait_ends_at = time.monotonic() + wait
+        wait_ends_at = monotonic() + wait
         while True:
             timeout = max(self._remaining(_CALL_SECONDS_MAX), _CALL_SECONDS_MIN)
             newest = self._replacements.get(task_id, task_id)
@@ -188,10 +188,10 @@ class OutcomeWaiter:
             self._replacements[task_id] = status.replaced_by
             # Even a wait of zero seconds must reach a run that has finished, but calls that are
             # replaced faster than they can be followed must not prolong it for ever.
-            if time.monotonic() > wait_ends_at + _CALL_SECONDS_MIN:
+            if monotonic() > wait_ends_at + _CALL_SECONDS_MIN:
                 self._states[task_id] = TaskState.SCHEDULED
                 return None
-            wait = max(wait_ends_at - time.monotonic(), 0.0)
+            wait = max(wait_ends_at - monotonic(), 0.0)
         if status.state in FINISHED_STATES:
             return status
         self._states[task_id] = status.state

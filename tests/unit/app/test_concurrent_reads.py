@@ -1,0 +1,78 @@
+"""However many joins and waits a process runs at once, it has few requests in flight."""
+
+import asyncio
+
+import pytest
+from tests.support.asyncs import asynchronous, until
+from tests.support.fakes.fake_access import FakeAccess
+
+from raftq import App
+from raftq.app.execution.parent_results import with_results
+from raftq.app.jobs import waiting
+from raftq.app.jobs.bulk import statuses_of
+from raftq.app.serialization import envelope
+from raftq.protocol.fields import TaskState
+
+CALLERS, MEMBERS = 8, 150
+
+
+class CountingAccess(FakeAccess):
+    in_flight = peak = 0
+    is_down = False
+
+    async def execute(self, call):
+        self.in_flight += 1
+        self.peak = max(self.peak, self.in_flight)
+        try:
+            await asyncio.sleep(3_600 if self.is_down else 0)
+            return await super().execute(call)
+        finally:
+            self.in_flight -= 1
+
+
+def price(stock: int) -> int: ...
+def total(prices: list[int]) -> int: ...
+
+
+class Workflow:
+    """A join whose members have finished."""
+
+    async def prepare(self):
+        self.app = app = App()
+        app.access = self.access = CountingAccess()
+        member = app.task(price)
+        group = app.group(member.s(stock) for stock in range(MEMBERS))
+        self.job = await group.join(app.task(total).s()).aenqueue()
+        parents = self.access.tasks[self.job.id.bytes][1].options.depends_on
+        self.ids = [self.access.uuid(parent) for parent in parents]
+        for stock, task_id in enumerate(self.ids):
+            self.access.end(task_id, TaskState.DONE, member.encode_result(stock))
+        return self
+
+    async def join(self):
+        client, call = await self.access.client(), envelope.unpack(self.access.payload(self.job.id))
+        filled = await with_results(client, self.job.id.bytes, call, self.app.serializer)
+        return self.app.read(envelope.packed(filled)).args[0]
+
+    async def gather(self):
+        return await self.app.agather([self.app.job(task_id) for task_id in self.ids])
+
+
+@pytest.mark.parametrize(("read", "per_caller"), [(Workflow.join, 1), (Workflow.gather, 16)])
+@asynchronous
+async def test_concurrent_readers_share_one_limit(read, per_caller, monkeypatch):
+    monkeypatch.setattr(waiting, "_PROCESS_POLLS_MAX", 100, raising=False)
+    workflow = await Workflow().prepare()
+    results = await asyncio.gather(*(read(workflow) for _ in range(CALLERS)))
+    assert results == [list(range(MEMBERS))] * CALLERS
+    assert 100 <= workflow.access.peak <= 100 + CALLERS * per_caller
+
+
+@asynchronous
+async def test_reads_that_get_no_replies_do_not_block_a_join():
+    stalled, healthy = await Workflow().prepare(), await Workflow().prepare()
+    stalled.access.is_down = True
+    reading = asyncio.create_task(statuses_of(await stalled.access.client(), stalled.ids))
+    await until(lambda: stalled.access.in_flight == 100)
+    assert await healthy.join() == list(range(MEMBERS))
+    reading.cancel()
