@@ -14,7 +14,7 @@ from contextvars import ContextVar, copy_context
 from queue import Empty, SimpleQueue
 from typing import Final, TypeAlias
 
-from raftq.app.execution.context_variables import run_in_context
+from raftq.app.jobs.thread_contexts import run_in_context
 from raftq.client.forks import after_fork
 from raftq.client.interrupts import clear_in_thread, interrupt_thread
 from raftq.common import started_programs

@@ -20,9 +20,9 @@ from msgspec import Struct, structs
 
 from raftq.app.context import Context
 from raftq.app.errors.own_packages import with_own_paths
-from raftq.app.execution.context_variables import thread_contexts
 from raftq.app.execution.thread_interrupts import Limited
 from raftq.app.jobs.run_control import current_run
+from raftq.app.jobs.thread_contexts import thread_contexts
 from raftq.client.gc_pause import garbage_collection_paused
 from raftq.protocol.stacks import STEPS_MAX
 from raftq.protocol.tracebacks import library_of

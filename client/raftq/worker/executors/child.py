@@ -26,7 +26,7 @@ from raftq.app.application.loading import AppNotFound, load_app
 from raftq.app.durable.step_threads import stop_timed_steps
 from raftq.app.errors import LimitReached
 from raftq.app.execution.app_attempts import limit_seconds, make_context
-from raftq.app.execution.context_variables import isolated_context, run_in_context
+from raftq.app.execution.context_variables import isolated_context
 from raftq.app.execution.failures import failed
 from raftq.app.execution.log_routing import LogRouting, restore_root_logger
 from raftq.app.execution.outcomes import Interrupted, RequeueTask, RunStopped
@@ -35,6 +35,7 @@ from raftq.app.execution.run import Run
 from raftq.app.execution.stacks import sample_attempts
 from raftq.app.hooks.lifespan import open_in_child
 from raftq.app.jobs.feed_buffer import FeedBuffer
+from raftq.app.jobs.thread_contexts import run_in_context
 from raftq.app.serialization.secrets import SecretMask
 from raftq.app.tasks.retry_rules import ALWAYS, RetryRules
 from raftq.client.groups import shared_views

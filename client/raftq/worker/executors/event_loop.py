@@ -17,7 +17,7 @@ from typing import Any, Final
 from raftq.app.context import current
 from raftq.app.errors import NotRunning
 from raftq.app.execution.app_attempts import limit_seconds, make_context
-from raftq.app.execution.context_variables import AttributedThreads, isolated_context
+from raftq.app.execution.context_variables import isolated_context
 from raftq.app.execution.failures import failed
 from raftq.app.execution.log_routing import restore_root_logger
 from raftq.app.execution.outcomes import Interrupted, RequeueTask, RunStopped
@@ -25,6 +25,7 @@ from raftq.app.execution.perform import aperform, register_task_loop, unregister
 from raftq.app.execution.run import Run
 from raftq.app.execution.stacks import StackSample, TaskLoop, coroutine_traceback, sample_attempts
 from raftq.app.execution.thread_interrupts import Limited, interrupt_run
+from raftq.app.jobs.thread_contexts import AttributedThreads
 from raftq.app.tasks.task import Invocation
 from raftq.client.interrupts import thread_traceback
 from raftq.common import started_programs

@@ -15,13 +15,14 @@ from typing import Final
 
 from raftq.app.errors import LimitReached
 from raftq.app.execution.app_attempts import limit_seconds, make_context
-from raftq.app.execution.context_variables import isolated_context, run_in_context
+from raftq.app.execution.context_variables import isolated_context
 from raftq.app.execution.failures import failed
 from raftq.app.execution.log_routing import restore_root_logger
 from raftq.app.execution.outcomes import Interrupted, RequeueTask, StillRunning
 from raftq.app.execution.perform import perform
 from raftq.app.execution.run import Run
 from raftq.app.execution.thread_interrupts import interrupt_run
+from raftq.app.jobs.thread_contexts import run_in_context
 from raftq.app.tasks.task import Invocation
 from raftq.client.interrupts import clear_in_thread, thread_traceback
 from raftq.common import started_programs

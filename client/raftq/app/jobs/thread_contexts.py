@@ -1,0 +1,33 @@
+"""Records for which attempt each thread works, so that its stack can be sampled."""
+
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import Context, copy_context
+from functools import partial
+from threading import get_ident
+from typing import Final, TypeVar
+
+R = TypeVar("R")
+thread_contexts: Final[dict[int, Context]] = {}
+"""By thread id, the variables of the threads that run the code of tasks."""
+
+
+def run_in_context(context: Context, function: Callable[..., R], *args: object) -> R:
+    """Like `Context.run`, but other threads can see for which attempt this one works."""
+    return context.run(_attributed, context, function, *args)
+
+
+def _attributed(context: Context, function: Callable[..., R], *args: object) -> R:
+    thread_id = get_ident()
+    thread_contexts[thread_id] = context
+    try:
+        return function(*args)
+    finally:
+        del thread_contexts[thread_id]
+
+
+class AttributedThreads(ThreadPoolExecutor):
+    """A default executor whose threads count as working for the attempt that submitted the call."""
+
+    def submit(self, fn: Callable[..., R], /, *args: object, **kwargs: object) -> Future[R]:
+        return super().submit(_attributed, copy_context(), partial(fn, *args, **kwargs))
