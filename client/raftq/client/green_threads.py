@@ -14,6 +14,22 @@ from typing import Any
 from raftq.client.forks import after_fork
 
 
+def green_threads_problem() -> str | None:
+    """Return why a worker cannot start threads for tasks, if a monkey patch prevents that."""
+    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    if gevent is not None and gevent.is_module_patched("threading"):
+        library = "gevent"
+    elif eventlet is not None and eventlet.is_monkey_patched("thread"):
+        library = "eventlet"
+    else:
+        return None
+    return (
+        f"{library}'s monkey patch has replaced threads with greenlets, but a worker needs real "
+        "threads: apply the patch in a module that the worker does not import, such as wsgi.py, "
+        "or inside a task with execution='process'"
+    )
+
+
 def keep_loop_to_this_greenlet() -> None:
     """Call this just before running a loop. It does nothing in an OS thread."""
     greenlet: Any = sys.modules.get("greenlet")

@@ -5,13 +5,14 @@ process group of a child process is known.
 """
 
 import asyncio
+import logging
 import os
 import re
 import signal
 import sys
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, wraps
 from multiprocessing.process import BaseProcess
@@ -19,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
+_log = logging.getLogger(__name__)
 _PROC: Final = Path("/proc")
 _KILLED_SECONDS: Final = 1.0
 """A killed process holds its files and ports until it is scheduled once more."""
@@ -94,6 +96,13 @@ def send(programs: Iterable[Program], number: int) -> None:
         if _inspect(each.pid) == each:
             with suppress(ProcessLookupError, PermissionError):
                 os.kill(each.pid, number)
+
+
+def log_stopped(programs: Iterable[Program], fields: Mapping[str, object]) -> None:
+    """Log that subprocesses end with the attempt or step that started them."""
+    advice = "if other tasks share one of them, such as a browser, start it in a `working` hook"
+    pids = sorted({program.pid for program in programs})
+    _log.warning("subprocesses_stopped", extra={**fields, "pids": pids, "advice": advice})
 
 
 def send_group(group: int, number: int) -> bool:

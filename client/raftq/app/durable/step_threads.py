@@ -195,6 +195,7 @@ class ThreadedCall:
             delay = min(delay * 1.1, _RETRY_SECONDS_MAX)
             programs = self._interrupt()
         if programs:
+            started_programs.log_stopped(programs, {})
             time.sleep(_KILL_SECONDS)
             started_programs.send(programs, signal.SIGKILL)
 

@@ -78,6 +78,7 @@ class Hook:
         `place` is "worker" in a worker process and "child" in its child processes. An async context
         manager is entered on the event loop of the `async def` tasks; child processes have no loop
         and skip it. If it raises, the process exits and is restarted with a growing delay.
+        Start shared subprocesses here, because those of a task end when it is interrupted.
         """
         del place
         return nullcontext()

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, Generator, Sequence
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -22,16 +22,20 @@ async def open_in_worker(
     hooks: Sequence[Hook], loop: asyncio.AbstractEventLoop
 ) -> AsyncGenerator[None]:
     """Enter the hooks' contexts in a worker. `loop` runs its async tasks on another thread."""
+    # A slow hook must not stall this loop's heartbeats. The hooks have a thread of their own,
+    # because resources such as an SQLite connection must be closed by the thread that opened them.
+    thread = ThreadPoolExecutor(1, "raftq-working")
+    in_thread = partial(asyncio.get_running_loop().run_in_executor, thread)
     async with AsyncExitStack() as stack:
+        stack.callback(thread.shutdown, wait=False)
         for hook in hooks:
             context = hook.working("worker")
             if isinstance(context, AbstractContextManager):
-                # Use a thread, so that a slow hook does not stall this loop's heartbeats.
                 # A context variable can only be reset in the context in which it was set.
                 run = copy_context().run
-                await asyncio.to_thread(run, context.__enter__)
+                await in_thread(partial(run, context.__enter__))
                 leave = partial(context.__exit__, None, None, None)
-                stack.push_async_callback(asyncio.to_thread, partial(run, leave))
+                stack.push_async_callback(in_thread, partial(run, leave))
             else:
                 await stack.enter_async_context(_held(context, loop))
         yield

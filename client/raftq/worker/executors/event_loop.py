@@ -11,6 +11,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Collection, Coroutine
+from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final
 
@@ -27,6 +28,7 @@ from raftq.app.execution.stacks import StackSample, TaskLoop, coroutine_tracebac
 from raftq.app.execution.thread_interrupts import Limited, interrupt_run
 from raftq.app.jobs.thread_contexts import AttributedThreads
 from raftq.app.tasks.task import Invocation
+from raftq.client.green_threads import keep_loop_to_this_greenlet
 from raftq.client.interrupts import thread_traceback
 from raftq.common import started_programs
 from raftq.worker.executors.direct_attempts import OnEnded, Resume
@@ -58,19 +60,20 @@ class LoopExecutor:
         self._worker_loop = worker_loop
         self._grace_seconds = grace_seconds
         self._close = close
-        self.loop: Final = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._work, name="raftq-loop", daemon=True)
+        self._is_closing = False
+        self._created: Final = Future[asyncio.AbstractEventLoop]()
+        self._thread.start()
+        self.loop: Final = self._created.result()
         self._transports = started_programs.track_subprocesses(self.loop, _record_subprocess)
         self.loop.set_default_executor(AttributedThreads(thread_name_prefix="asyncio"))
         to_tasks = LoopBridge(self.loop)
         self.to_tasks: Final = BatchedBridge(asyncio.get_running_loop(), to_tasks)
         self.to_worker: Final = BatchedBridge(self.loop, worker_loop)
-        self._thread = threading.Thread(target=self._work, name="raftq-loop", daemon=True)
-        self._is_closing = False
         self._is_blocked = False
         self._monitor: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> "LoopExecutor":
-        self._thread.start()
         self._monitor = asyncio.create_task(self._detect_blocking())
         return self
 
@@ -105,13 +108,20 @@ class LoopExecutor:
         return await asyncio.to_thread(sample_attempts, tokens, loop)
 
     def _work(self) -> None:
-        asyncio.set_event_loop(self.loop)
-        register_task_loop(self.loop)
+        keep_loop_to_this_greenlet()
+        try:
+            loop = asyncio.new_event_loop()  # gevent's selector works only in its creator's thread.
+        except Exception as error:
+            self._created.set_exception(error)
+            return
+        asyncio.set_event_loop(loop)
+        register_task_loop(loop)
+        self._created.set_result(loop)
         while not self._is_closing:
             # An exception such as SystemExit in a gathered coroutine fails its task, but it also
             # breaks out of the loop, which must continue.
             with contextlib.suppress(Interrupted, SystemExit, KeyboardInterrupt):
-                self.loop.run_forever()
+                loop.run_forever()
         unregister_task_loop(self.loop)
         with contextlib.suppress(Interrupted, SystemExit, RuntimeError, TimeoutError):
             _cancel_all(self.loop)
@@ -187,6 +197,7 @@ class _LoopRun:
             return await self.timed.wait()
         finally:
             if self.programs:
+                started_programs.log_stopped(self.programs, self._run._log_fields)
                 await started_programs.wait_or_kill(self.programs, self._grace_seconds)
 
     def start(self) -> None:

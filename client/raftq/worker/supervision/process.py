@@ -25,8 +25,9 @@ from raftq.app.tasks.limits import declared_limits, sync_limits
 from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.keeper.handle import LeaseKeeper
 from raftq.client.consuming.spread_queues import declare
+from raftq.client.green_threads import green_threads_problem
 from raftq.client.groups import shared_views
-from raftq.protocol.errors import Forbidden, RaftqError, RequestError
+from raftq.protocol.errors import Forbidden, InvalidRequest, RaftqError, RequestError
 from raftq.worker.executors.fork_signals import reset_handlers_on_fork
 from raftq.worker.executors.launcher import ChildLauncher
 from raftq.worker.loop.app_worker import AppWorker
@@ -87,6 +88,7 @@ class WorkerRuntime:
             ]
 
             async def on_started() -> None:
+                _check_threads(self._app, self._plan)  # A hook may have applied a patch.
                 if self._logs is not None:
                     self._logs.finish_startup()
                 recycling.start()
@@ -221,6 +223,13 @@ class WorkerRuntime:
         return limited, await sync_schedules(client, list(self._app.schedules.values()))
 
 
+def _check_threads(app: App, plan: QueuePlan) -> None:
+    """Reject patched threads, unless all of this worker's tasks run in child processes."""
+    kinds = {task.execution for task in app.tasks.values() if task.queue in plan.queues}
+    if kinds != {"process"} and (problem := green_threads_problem()):
+        raise InvalidRequest(problem)
+
+
 def _drain(worker: Worker) -> None:
     if not worker.is_stopping:
         _log.info("worker_process_drains")
@@ -285,6 +294,7 @@ def main() -> None:
     logs = LogRouting(settings.log_level, settings.log_style, sys.argv[3])
     try:
         app, plan = load_and_validate(settings)
+        _check_threads(app, plan)
     except RequestError as error:
         _exit(_report_error(error))
     for warning in plan.warnings:
