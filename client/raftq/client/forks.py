@@ -4,6 +4,7 @@ A server that forks in C, such as uWSGI, skips the handlers of `os.register_at_f
 about to use a connection, a client's thread or buffered randomness therefore calls `notice_fork`.
 """
 
+import sys
 import threading
 from collections.abc import Callable
 from os import getpid, register_at_fork
@@ -24,6 +25,17 @@ def notice_fork() -> None:
         with _locks.setdefault(getpid(), threading.RLock()):
             if _pid != getpid():
                 _run_handlers()
+
+
+def must_not_keep_threads() -> bool:
+    """Return whether this is the master of a uWSGI without `enable-threads`.
+
+    It never releases the GIL, and its later forks deadlock if a thread is waiting for it.
+    """
+    uwsgi = sys.modules.get("uwsgi")
+    if uwsgi is None or not hasattr(uwsgi, "worker_id"):
+        return False
+    return not getattr(uwsgi, "has_threads", False) and uwsgi.worker_id() == 0
 
 
 def _run_handlers() -> None:

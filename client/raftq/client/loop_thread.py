@@ -21,6 +21,7 @@ from types import FrameType
 from typing import Any, Final
 
 from raftq.client.async_client import AsyncClient
+from raftq.client.clock import new_client_loop
 from raftq.client.direct_calls import DirectCalls
 from raftq.client.forks import after_fork, notice_fork
 from raftq.client.green_threads import keep_loop_to_this_greenlet
@@ -37,7 +38,7 @@ class LoopThread:
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
-        self.loop: Final = asyncio.new_event_loop()
+        self.loop: Final = new_client_loop()
         self.bridge: Final = ThreadBridge(self.loop)
         route = client._cluster_route
         self.direct: Final = None if route is None else DirectCalls(client, route, self.bridge)

@@ -106,7 +106,8 @@ def test_child_starts_and_prints_whatever_a_task_has_changed(worker, tmp_path):
 os.mkdir("scratch"); os.chdir("scratch"); os.rmdir("../scratch")
 os.environ.clear(); os.environ["PYTHONHOME"] = sys.executable = "/missing"
 sys.path.clear(); sys.argv.clear()
-asyncio.set_event_loop_policy(asyncio.AbstractEventLoopPolicy()) if sys.version_info < (3, 14) else 0
+if sys.version_info < (3, 14):
+    asyncio.set_event_loop_policy(asyncio.AbstractEventLoopPolicy())
 sys.stdout.close(); sys.stderr.close(); os.close(0); os.close(1)
 1 / 0"""
     with pytest.raises(TaskFailed, match="ZeroDivisionError"):
@@ -121,7 +122,8 @@ sys.stdout.close(); sys.stderr.close(); os.close(0); os.close(1)
 def test_slow_child_is_logged_and_delays_neither_cancellation_nor_shutdown(worker):
     worker.serve(
         *("--drain", "100ms", "--lease", "3s", "--max-child-tasks", "1"),
-        prelude="from raftq.worker.executors import child_process as c; c._SLOW_START_SECONDS = 0.1",
+        prelude="from raftq.worker.executors import child_process\n"
+        "child_process._SLOW_START_SECONDS = 0.1",
         hook="while place == 'child' and not os.path.exists('gate'): time.sleep(0.02)",
     )
 
@@ -157,7 +159,9 @@ def test_subprocess_of_a_hook_outlives_interrupted_tasks(worker):
 
 @pytest.mark.slow
 def test_every_kind_of_task_runs_with_uvloop(worker):
-    worker.serve(prelude="import asyncio, uvloop; asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())")
+    worker.serve(
+        prelude="import asyncio, uvloop; asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())"
+    )
     assert worker.evaluate("async", "isinstance(asyncio.get_running_loop(), uvloop.Loop)")
     for kind in KINDS:
         worker.exceed_time_limit(kind)
@@ -185,16 +189,20 @@ def test_patched_threads_are_accepted_for_process_tasks(worker):
 
 @pytest.mark.slow
 def test_patch_that_spares_threads_is_accepted(worker):
-    worker.serve(prelude=GEVENT.replace("()", "(thread=False)"))
-    assert [worker.evaluate(kind, "1") for kind in KINDS] == [1, 1, 1]
+    worker.serve(
+        prelude=GEVENT.replace("()", "(thread=False, queue=False, subprocess=False, os=False)")
+    )
+    for kind in KINDS:
+        assert worker.evaluate(kind, "subprocess.call('true')") == 0
     assert worker.stop() == 0
 
 
 @pytest.mark.slow
-def test_tasks_continue_after_one_has_patched_threads(worker):
+def test_tasks_continue_after_one_has_patched_threads(worker, tmp_path):
+    (tmp_path / "patches.py").write_text(GEVENT)
     worker.serve()
-    for kind in ("process", "thread"):
-        worker.evaluate(kind, f"{GEVENT}\n1")
+    worker.evaluate("process", "import patches\n1")
+    worker.evaluate("thread", f"{GEVENT}\n1")
     worker.exceed_time_limit("process")
     waiting = worker.enqueue("thread", "while not os.path.exists('gate'): time.sleep(0.02)\n1")
     jobs = [waiting, *(worker.enqueue(kind, "1") for kind in KINDS)]

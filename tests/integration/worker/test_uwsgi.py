@@ -24,8 +24,6 @@ from raftq import App, InvalidRequest
 
 app = App()
 task = app.task(name="warm")(lambda: None)
-client = app.new_client()
-client.new_id()
 for _ in range(10):  # This also opens a direct connection.
     task.enqueue()
 
@@ -34,13 +32,16 @@ def application(environ, start_response):
     return [json.dumps([os.getpid(), str(task.enqueue().id)]).encode()]
 """
 FORKS = """
+client = app.new_client()
+client.new_id()
+
 def rejection():
     try:
         client.queues()
     except InvalidRequest as error:
         return error
 
-for first_use in [client.new_id] * 2 + [lambda: task.enqueue().id] * 2 + [rejection, app.close]:
+for first_use in [lambda: client.new_id().hex()] * 2 + [lambda: task.enqueue().id] * 2 + [rejection, app.close]:
     time.sleep(0.01)  # Within a millisecond, an id would count up from the previous one.
     if not ctypes.PyDLL(None).fork():
         print(first_use(), flush=True)
@@ -66,6 +67,12 @@ def test_forks_without_handlers_share_neither_randomness_nor_connections(environ
     *ids, rejection, _ = finished.stdout.splitlines()
     assert len({UUID(task_id).bytes[6:] for task_id in ids}) == 4
     assert "before a fork" in rejection
+
+
+def test_app_leaves_no_thread_in_a_master_without_thread_support(environment):
+    master = "import sys, types; sys.modules['uwsgi'] = types.SimpleNamespace(worker_id=lambda: 0)"
+    program = master + APP + "import threading; assert threading.active_count() == 1"
+    Program.run([sys.executable, "-c", program], env=environment, timeout=60, check=True)
 
 
 @pytest.mark.slow

@@ -14,6 +14,7 @@ from contextvars import ContextVar, copy_context
 from queue import Empty, SimpleQueue
 from typing import Final, TypeAlias
 
+from raftq.app.errors.groups import drop_tracebacks
 from raftq.app.jobs.thread_contexts import run_in_context
 from raftq.client.forks import after_fork
 from raftq.client.interrupts import clear_in_thread, interrupt_thread
@@ -151,6 +152,8 @@ class ThreadedCall:
                     raise
         except BaseException as error:
             self._error = error
+            if self._is_abandoned:  # Nothing may call `result`, which would break the cycle.
+                drop_tracebacks([error])
 
     def _enable_interrupts(self) -> None:
         if self._is_stoppable:

@@ -16,7 +16,7 @@ import logging.config
 import sys
 import threading
 from collections.abc import Generator, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import wraps
 from typing import Any, Final
@@ -126,7 +126,9 @@ class LogRouting:
             if is_worker or root_handlers is not _ROOT.handlers:
                 for ancestor in _ancestry(logger):
                     for handler in root_handlers if ancestor is _ROOT else ancestor.handlers:
-                        self._handle(handler, record, is_worker)
+                        # A task may have closed the handler's stream, and the worker must continue.
+                        with suppress(*[ValueError] if is_worker else []):
+                            self._handle(handler, record, is_worker)
                 # An earlier wrapper, such as that of Sentry's SDK, must still see the record.
                 logger = logging.Logger(logger.name)
                 logger.handlers = [_DISCARD]

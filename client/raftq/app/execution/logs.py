@@ -74,7 +74,10 @@ def default_handler(level: Level, style: Style, process: str) -> logging.Handler
         foreign_pre_chain=before,
         processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *last],
     )
-    handler = logging.StreamHandler(sys.stderr)
+    stream = sys.stderr
+    if stream is sys.__stderr__:  # A task may close this object, which leaves the descriptor open.
+        stream = os.fdopen(stream.fileno(), "w", 1, stream.encoding, stream.errors, closefd=False)
+    handler = logging.StreamHandler(stream)
     handler.set_name(_NAME)
     handler.setFormatter(formatter)
     handler.setLevel(level.upper())

@@ -24,7 +24,7 @@ from raftq.client.arguments.iterables import listed
 from raftq.client.arguments.times import Duration
 from raftq.client.async_client import AsyncClient, now_ms
 from raftq.client.blocking_client import Client
-from raftq.client.forks import after_fork, notice_fork
+from raftq.client.forks import after_fork, must_not_keep_threads, notice_fork
 from raftq.client.transport.credentials import default_addresses, first_ca, url_credentials
 from raftq.client.transport.task_ids import TaskIds
 from raftq.client.transport.urls import parse_url
@@ -145,6 +145,8 @@ class Connections:
                 raise
             finally:
                 del shared.users[user]
+                if shared.is_for_one_call:
+                    self.leave()
                 shared.close_if_unused()
 
     def _new_blocking(self) -> "_SharedClient":
@@ -209,6 +211,7 @@ class _SharedClient:
     def __init__(self, client: Client) -> None:
         self.client: Final = client
         self.users: dict[object, None] = {}
+        self.is_for_one_call: Final = must_not_keep_threads()
         self.is_released = False
         """Whether the client is closed when its last call finishes."""
 

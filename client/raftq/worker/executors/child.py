@@ -5,6 +5,7 @@ unless a command from the worker accompanies it, because a signal to a group of 
 for the worker, which decides when attempts are stopped.
 """
 
+import _thread
 import json
 import os
 import signal
@@ -77,7 +78,8 @@ class Child:
         signal.signal(signal.SIGTERM, self._on_signal)
         signal.signal(signal.SIGINT, _ignore)
         reset_handlers_on_fork((signal.SIGTERM, signal.SIGINT))
-        threading.Thread(target=self._read_commands, name="raftq-commands", daemon=True).start()
+        # gevent's patch fails during an import if `threading` knows of a second thread.
+        _thread.start_new_thread(self._read_commands, (threading.get_ident(),))
 
     def serve(self, app: App) -> None:
         self.send(child_messages.ChildReady(can_sample=True))
@@ -169,7 +171,7 @@ class Child:
             run.write_log(text)
             child_log.write(self._log_fd, run.token, bytes(run.log))
 
-    def _read_commands(self) -> None:
+    def _read_commands(self, main_thread_id: int) -> None:
         while command := os.read(self._commands_fd, 1):
             if command == child_messages.CONFIRM_COMMAND:
                 self._confirm(os.read(self._commands_fd, child_messages.CONFIRMED.size))
@@ -183,10 +185,8 @@ class Child:
                 self._is_at_limit = True
             else:
                 self.is_stopping = True
-            main = threading.main_thread().ident
-            assert main is not None
             # The signal must go to the main thread itself, which may be blocked in a system call.
-            signal.pthread_kill(main, signal.SIGTERM)
+            signal.pthread_kill(main_thread_id, signal.SIGTERM)
             stop_timed_steps()
             # Subprocesses are signalled second, or the task would treat their exit as a result.
             if os.getpgrp() == os.getpid():

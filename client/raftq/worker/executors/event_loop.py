@@ -218,16 +218,19 @@ class _LoopRun:
         self._task.add_done_callback(self._on_ended)
 
     async def _perform(self, limited: Limited[bytes | None]) -> bytes | None:
+        result: bytes | None = None
+        error: BaseException | None = None
         try:
             result = await limited
-        except RunStopped:
-            raise
-        except BaseException as error:
-            raise failed(error, self._invocation.task._retrying, self._invocation.secrets) from None
-        # This saves one event-loop iteration.
-        if self._task is not None and not self._task.cancelling():
+        except RunStopped as stop:
+            error = stop
+        except BaseException as problem:
+            error = failed(problem, self._invocation.task._retrying, self._invocation.secrets)
+        # This saves one event-loop iteration, and the asyncio task keeps no exception.
+        assert self._task is not None
+        if error is not None or not self._task.cancelling():
             self._task.remove_done_callback(self._on_ended)
-            self._finish(result, None)
+            self._finish(result, error)
         return result
 
     def _on_ended(self, task: "asyncio.Task[bytes | None]") -> None:
@@ -240,6 +243,7 @@ class _LoopRun:
 
     def _finish(self, result: bytes | None, error: BaseException | None) -> None:
         restore_root_logger(self._run.token)
+        self.timed.release(error)
         self._executor.to_worker.call(partial(self.timed.end, result, error))
 
     def _interrupt(self) -> bool:

@@ -24,6 +24,7 @@ from raftq.app.execution.run import Run
 from raftq.app.execution.thread_interrupts import interrupt_run
 from raftq.app.jobs.thread_contexts import run_in_context
 from raftq.app.tasks.task import Invocation
+from raftq.client.green_threads import green_threads_problem
 from raftq.client.interrupts import clear_in_thread, thread_traceback
 from raftq.common import started_programs
 from raftq.worker.executors.direct_attempts import OnEnded, Resume
@@ -87,6 +88,8 @@ class ThreadExecutor:
         # A thread that cannot be stopped must not keep the process alive, so it is a daemon.
         thread = threading.Thread(target=self._work, name=name, daemon=True)
         try:
+            if problem := green_threads_problem():  # A greenlet would block the worker's loop.
+                raise RuntimeError(problem)
             thread.start()
         except (RuntimeError, MemoryError) as error:
             _log.warning("thread_not_started", extra={"error": str(error)})
@@ -157,6 +160,7 @@ class _ThreadRun:
         finally:
             try:
                 if self.programs:
+                    started_programs.log_stopped(self.programs, self._run._log_fields)
                     grace_seconds = self._executor._grace_seconds
                     await started_programs.wait_or_kill(self.programs, grace_seconds)
             finally:

@@ -19,7 +19,7 @@ def children(monkeypatch):
         has_exited = was_interrupted = False
         startup_error = None
 
-        async def start(self, _options):
+        async def start(self, _options, _launcher):
             alive.add(self)
             if self.startup_error is not None:
                 raise self.startup_error
