@@ -194,7 +194,7 @@ def _sample(context: Context, strands: list[_Strand]) -> StackSample | None:
     are_steps_limited = bool(steps) and all(step.has_timeout for step in steps)
     return StackSample(
         f"{os.path.basename(innermost.path)}:{innermost.number}",
-        context._run.secrets.text(text).encode(errors="replace").decode(),
+        context.secrets.text(text).encode(errors="replace").decode(),
         names[:STEPS_MAX],
         context._control.deadline is not None or are_steps_limited,
         hash((*names, *sorted(own))),
