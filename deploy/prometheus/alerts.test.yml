@@ -285,6 +285,32 @@ tests:
           - exp_labels: {job: raftq, queue: pay, severity: page}
             exp_annotations: {summary: The queue pay has ready tasks and no worker.}
 
+  - name: stuck workers fire throughout a leader change, and workers that make progress do not
+    interval: 1m
+    input_series:
+      - series: 'raftq_queue_stalled_seconds{job="raftq", instance="n1", queue="orders"}'
+        values: 0+60x12 stale
+      - series: 'raftq_queue_stalled_seconds{job="raftq", instance="n2", queue="orders"}'
+        values: _x14 840+60x3 0x5
+      # A rate limit has just released a task, while one long task is running.
+      - series: 'raftq_queue_stalled_seconds{job="raftq", instance="n1", queue="limited"}'
+        values: 0x10 900 0 stale
+      - series: 'raftq_queue_stalled_seconds{job="raftq", instance="n2", queue="limited"}'
+        values: _x14 1080 0x8
+      - series: 'raftq_queue_stalled_seconds{job="raftq", instance="n1", queue="slow"}'
+        values: 0+60x8 0+60x3 stale
+    alert_rule_test:
+      - {alertname: RaftqWorkersStuck, eval_time: 8m, exp_alerts: []}
+      - alertname: RaftqWorkersStuck
+        eval_time: 11m
+        exp_alerts: &stuck
+          - exp_labels: {job: raftq, queue: orders, severity: ticket}
+            exp_annotations:
+              summary: The workers of orders are busy and finish nothing; run raftq doctor.
+      - {alertname: RaftqWorkersStuck, eval_time: 13m, exp_alerts: *stuck}
+      - {alertname: RaftqWorkersStuck, eval_time: 14m, exp_alerts: *stuck}
+      - {alertname: RaftqWorkersStuck, eval_time: 18m, exp_alerts: []}
+
   - name: problems of the history fire, except for a gap that a peer fills
     interval: 1m
     input_series:

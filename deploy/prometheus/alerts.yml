@@ -166,6 +166,13 @@ groups:
           severity: ticket
         annotations:
           summary: Tasks wait in {{ $labels.queue }} and no worker has one.
+      - alert: RaftqWorkersStuck
+        # The range bridges an election, and ignores a scrape that falls between two leases.
+        expr: min by (job, group, queue) (min_over_time(raftq_queue_stalled_seconds[3m])) > 420
+        labels:
+          severity: ticket
+        annotations:
+          summary: The workers of {{ $labels.queue }} are busy and finish nothing; run raftq doctor.
       - alert: RaftqBacklogNotInMetrics
         expr: max by (job, group) (raftq_omitted_ready_tasks + raftq_omitted_dead_tasks) > 0
         for: 15m

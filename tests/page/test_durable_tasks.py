@@ -11,6 +11,7 @@ from tests.page.actions import (
     press,
     row,
     signed_in,
+    wait_for_live_update,
 )
 from tests.page.browser import CHROMIUM
 from tests.support.real_nodes.durable_tasks import (
@@ -24,6 +25,7 @@ from tests.support.real_nodes.durable_tasks import (
     waiting_for_first,
     with_failed_steps,
     with_open_waits,
+    with_steps,
 )
 from tests.support.real_nodes.secured import SecuredCluster, token_line
 
@@ -60,6 +62,44 @@ def test_a_suspended_task_shows_its_steps_and_receives_a_signal(page, client):
     press(page, "Confirm")
     expect(row(page, "signal approved")).to_contain_text(str(2**62 + 1))
     assert msgpack.decode(client.steps(id).steps[-1].value) == {"by": 2**62 + 1}
+
+
+def test_restart_affects_only_the_attempt_that_was_shown(page, client):
+    first = with_steps(client, "shop.hanging")
+    open_view(page, f"task?id={first.uuid}")
+    press(page, "Restart")
+    expect_text(page, "may still run")
+    page.route("**/v1/tasks/**", lambda route: None)  # The page must not see the task in between.
+    client.requeue(first.token)
+    client.lease("shop.hanging", worker="second-worker", takes_steps=True)
+    page.unroute_all(behavior="ignoreErrors")
+    page.evaluate("dispatchEvent(new Event('changed'))")
+    expect_text(page, "second-worker")
+    press(page, "Confirm")
+    expect(page.get_by_text("already ended")).to_be_visible()
+    assert client.task(first.uuid).state == "leased"
+    press(page, "Restart", "Confirm")
+    expect(page.locator("h1")).to_contain_text("ready")
+    expect_text(page, "requeued")
+
+
+@pytest.mark.parametrize(
+    ("view", "button"),
+    [
+        ("task?id={id}", "Edit"),
+        ("task?id={id}", "Request cancellation"),
+        ("queue?queue=shop.same", "Set limits"),
+        ("queues", "Resume all"),
+    ],
+)
+def test_a_button_that_changed_nothing_says_so(page, client, view, button):
+    id = suspended(client, "shop.same", signals=["approved"])
+    client.cancel(id, grace="10m")
+    wait_for_live_update(page)
+    open_view(page, view.format(id=id))
+    press(page, button, "Confirm")
+    expect(page.get_by_text(f"{button}: nothing changed")).to_be_visible()
+    client.cancel(id)
 
 
 def test_a_wait_times_out_only_after_a_confirmation(page, client):

@@ -205,6 +205,7 @@ to_queue: The destination of `move`.
 ttl_ms: The time to live. 0 keeps the value until it is deleted.
 unique_key: At most one unfinished task has this key.
 unique_ms: How long the unique key is held. 0 holds it until the task has finished.
+token: The fencing token of the attempt, from the status of the task.
 until: The `until` of the previous page, which excludes tasks that were enqueued since the start.
 until_ms: The latest finish time, or enqueue time of an unfinished task.
 value: The value as text.

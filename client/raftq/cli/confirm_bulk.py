@@ -76,11 +76,13 @@ def change_many(
     options: BulkOptions,
     where: FilterKeywords,
     effect: Effect | None = None,
+    if_none: str = "",
 ) -> None:
     """Count the matching tasks, ask for confirmation and run the bulk action.
 
     `done` is the past participle to display, such as "cancelled". `where` is the action's filter,
     whose queue must exist. `effect` is what the action does to the descendants of dead tasks.
+    `if_none` is the advice if no task matches.
     """
 
     async def count(client: AsyncClient) -> tuple[int, int]:
@@ -102,6 +104,8 @@ def change_many(
 
     tasks = connected(options.address, options.timeout, change, advice=_ADVICE) if total else 0
     print_total(tasks, done, options, also)
+    if not total and if_none and not options.as_json:
+        output.notify_unchanged(if_none)
     if tasks != total:
         output.notify(
             f"note: the count was {total:,}; tasks have changed since then, or some could not be "

@@ -81,6 +81,11 @@ def notify(text: str) -> None:
     print("\n".join(lines), file=sys.stderr)
 
 
+def notify_unchanged(reason: str = "") -> None:
+    """Report that a command has succeeded without an effect."""
+    notify(f"nothing changed: {reason}" if reason else "nothing changed")
+
+
 def abort(sentence: str, advice: str = "", code: int = EXIT_USAGE) -> NoReturn:
     """Print an error with optional advice below it, and exit with `code`."""
     notify(f"raftq: {sentence}" + (f"\n  {advice}" if advice else ""))

@@ -23,7 +23,7 @@ from raftq.client import AsyncClient, FilterKeywords, RequestError, TaskStatus
 from raftq.client.arguments.filters import task_filter
 from raftq.client.arguments.times import seconds
 from raftq.protocol.commands import swept_states
-from raftq.protocol.fields import SweepAction
+from raftq.protocol.fields import SweepAction, TaskState
 
 Action: TypeAlias = Callable[[AsyncClient, TaskStatus, bool], Awaitable[None]]
 Selection: TypeAlias = Callable[[AsyncClient], Awaitable[list[TaskStatus]]]
@@ -42,11 +42,11 @@ class Undecided(Skipped):
     """The action may apply to a task in a moment."""
 
 
-def matching(where: FilterKeywords, like: SweepAction) -> Selection:
-    """Select the tasks that one of the cluster's own bulk actions would change."""
+def matching(where: FilterKeywords, like: SweepAction, only: TaskState | None = None) -> Selection:
+    """Select the tasks that one of the cluster's own bulk actions would change, or `only` some."""
 
     async def select(client: AsyncClient) -> list[TaskStatus]:
-        states = swept_states(like, task_filter(where))
+        states = [x for x in swept_states(like, task_filter(where)) if only in (None, x)]
         narrowed: FilterKeywords = {**where, "states": states}
         tasks = [task async for task in client.tasks(**narrowed)] if states else []
         if not tasks and "queue" in where:
@@ -63,7 +63,13 @@ class TaskByTask:
         self.done, self.act, self.options = done, act, options
         self._left: dict[UUID, Skipped | RequestError] = {}
 
-    def run(self, select: Selection, warning: str = "", effect: Effect | None = None) -> None:
+    def run(
+        self,
+        select: Selection,
+        warning: str = "",
+        effect: Effect | None = None,
+        advice: output.Advice = _ADVICE,
+    ) -> None:
         """Check the tasks, ask for confirmation, change them and print the totals."""
         options = self.options
 
@@ -78,7 +84,7 @@ class TaskByTask:
         if tasks and not options.dry_run:
             announce(len(tasks), self.done, options, also)
             change = partial(self._apply, tasks=tasks, dry_run=False)
-            tasks = connected(options.address, options.timeout, change, advice=_ADVICE)
+            tasks = connected(options.address, options.timeout, change, advice=advice)
         self._report(len(tasks), also)
 
     async def _apply(

@@ -230,6 +230,7 @@ class Client:
     edit = _blocking(AsyncClient.edit)
     arguments = _blocking(AsyncClient.arguments)
     retry = _blocking(AsyncClient.retry)
+    restart = _blocking(AsyncClient.restart)
     cancel_where = _blocking(AsyncClient.cancel_where)
     purge = _blocking(AsyncClient.purge)
     resumes = _blocking(AsyncClient.resumes)

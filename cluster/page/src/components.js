@@ -93,6 +93,7 @@ export const submitted = (act) => (event) => {
 
 // A button that is shown only if the token allows the operation `needs`. `ask` returns the content
 // of an optional confirmation dialog, and `act` receives the values of the dialog's fields.
+// It returns a message, or a response whose `is_changed` is false if it had no effect.
 export function Action({ needs, label, title = label, ask, act }) {
   const [question, setQuestion] = useState(null);
   const [error, setError] = useState(null);
@@ -107,9 +108,10 @@ export function Action({ needs, label, title = label, ask, act }) {
     setBusy(false);
   };
   const finish = async (fields) => {
-    const message = await act(fields);
+    const result = await act(fields);
     dialog.current?.close();
-    showToast(typeof message === "string" ? message : `${label}: done.`);
+    const outcome = result?.is_changed === false ? "nothing changed" : "done";
+    showToast(typeof result === "string" ? result : `${label}: ${outcome}.`);
     changed();
   };
   const begin = async () => (ask ? setQuestion(await ask()) : finish());

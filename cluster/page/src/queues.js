@@ -124,11 +124,14 @@ export function Queues({ live }) {
       act=${async () => {
         // An unreachable group must not keep the change from the other queues.
         let failure;
+        const results = [];
         for (const each of live.queues)
-          await set(each, { paused }).catch((error) =>
-            each.isSpread ? (failure = error) : Promise.reject(error),
+          await set(each, { paused }).then(
+            (result) => results.push(result),
+            (error) => (each.isSpread ? (failure = error) : Promise.reject(error)),
           );
         if (failure) throw failure;
+        return { is_changed: results.some((each) => each.is_changed !== false) };
       }}
     />`;
   return html`<div class="row head">

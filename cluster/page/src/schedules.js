@@ -25,11 +25,12 @@ async function runNow({ queue, payload, payload_base64, priority, attempts_max, 
   const tasks = [{ payload, payload_base64, priority, attempts_max, options }];
   const enqueued = await call("POST", `v1/queues/${queue}/tasks`, { tasks });
   location.hash = link("task", { id: enqueued.tasks[0].id });
+  return { is_changed: enqueued.tasks[0].created };
 }
 
 async function setPaused(name, paused) {
   const { schedule } = await get(pathOf(name)); // A deploy may have changed it.
-  await call("PUT", pathOf(name), { ...schedule, paused });
+  return call("PUT", pathOf(name), { ...schedule, paused });
 }
 
 function Next({ of, now }) {

@@ -1,6 +1,6 @@
 // The buttons of a task's view.
 import { useRef, useState } from "preact/hooks";
-import { call, get, may } from "./api.js";
+import { call, get, may, nodeNow } from "./api.js";
 import { BulkAction, Descendants } from "./bulk.js";
 import { Action, Field, html } from "./components.js";
 import { link, zone } from "./format.js";
@@ -127,6 +127,21 @@ function RunNow({ path, wait }) {
   />`;
 }
 
+// The page refreshes behind the dialog, so this keeps the attempt that was shown when it opened.
+function Restart({ path, status }) {
+  const token = useRef();
+  function ask() {
+    token.current = status.token;
+    return html`<p>The task runs again after its last recorded step, and uses up no attempt.</p>
+      <p class="finding warning">The old attempt may still run, so effects may be repeated.</p>`;
+  }
+  async function act() {
+    const { is_changed } = await call("POST", `${path}/restart`, { token: token.current });
+    return is_changed ? "1 task restarted." : "The attempt had already ended, so nothing changed.";
+  }
+  return html`<${Action} needs="restart" label="Restart" ask=${ask} act=${act} />`;
+}
+
 function CancelPermanently({ path }) {
   const ask = () =>
     html`<p>This task and its descendants will not resume. This cannot be undone.</p>`;
@@ -134,7 +149,7 @@ function CancelPermanently({ path }) {
   return html`<${Action} needs="cancel" label="Cancel permanently" ask=${ask} act=${act} />`;
 }
 
-function CancelGracefully({ path }) {
+function CancelGracefully({ path, cancelByMs }) {
   const ask = () =>
     html`<p class="dim">
         The task can clean up after its current or next wait. It is cancelled when it has done so,
@@ -150,6 +165,7 @@ function CancelGracefully({ path }) {
       />`;
   async function act({ minutes }) {
     const { state } = await call("POST", `${path}/cancel`, { grace_ms: minutes * 60e3 });
+    if (cancelByMs && cancelByMs <= nodeNow() + minutes * 60e3) return { is_changed: false };
     return state === "cancelled" ? "The task was cancelled." : "The cancellation was requested.";
   }
   return html`<${Action}
@@ -220,8 +236,12 @@ function Edit({ path, status }) {
         value=${status.priority}
       />
       <${Field} label="Not before (${zone()})" name="at" type="datetime-local" />`;
-  const edit = ({ priority, at }) =>
-    call("PATCH", path, { priority: +priority, not_before_at_ms: at ? Date.parse(at) : null });
+  async function edit({ priority, at }) {
+    const start = at ? Date.parse(at) : null;
+    await call("PATCH", path, { priority: +priority, not_before_at_ms: start });
+    const isMoved = start !== null && start !== status.not_before_at_ms;
+    return { is_changed: isMoved || +priority !== status.priority };
+  }
   return html`<${Action} needs="edit" label="Edit" ask=${fields} act=${edit} />`;
 }
 
@@ -256,9 +276,12 @@ export function Actions({ record }) {
       !steps.is_closed &&
       html`<${SendSignal} path=${path} wait=${steps.wait} />`,
     status?.state === "scheduled" && html`<${RunNow} path=${path} wait=${steps?.wait} />`,
+    status?.state === "leased" && html`<${Restart} path=${path} status=${status} />`,
     record.is_resumable && html`<${CancelPermanently} path=${path} />`,
     waits && html`<${Edit} path=${path} status=${status} />`,
-    !task.finished_at_ms && isDurable && html`<${CancelGracefully} path=${path} />`,
+    !task.finished_at_ms &&
+      isDurable &&
+      html`<${CancelGracefully} path=${path} cancelByMs=${steps.cancel_by_ms} />`,
     !task.finished_at_ms && bulkAction("cancel", "Cancel"),
     isFinished && html`<${Erase} path=${path} task=${task} />`,
   ];

@@ -36,6 +36,7 @@ from raftq.protocol.fields import (
     ScheduleName,
     TaskId,
     TimeoutMs,
+    Token,
     WaitMs,
     WorkerName,
 )
@@ -185,6 +186,13 @@ class AnnounceWorker(Struct, array_like=True, frozen=True, tag=121, forbid_unkno
     worker: WorkerName
     about: WorkerDescription = WorkerDescription()
     is_leaving: bool = False
+
+
+class Restart(Struct, array_like=True, frozen=True, tag=78, forbid_unknown_fields=True):
+    """Requeue a task if it is still leased with this fencing token. The log has a `Requeue`."""
+
+    id: TaskId
+    token: Token
 
 
 class WhyCall(Struct, array_like=True, frozen=True, tag=112, forbid_unknown_fields=True):
@@ -344,6 +352,7 @@ Call: TypeAlias = (
     | HistoryRead
     | FindingsCall
     | HistoryCall
+    | Restart
 )
 
 

@@ -218,6 +218,9 @@ OPERATIONS: Final = (
         Roles.OPERATE, Scoping.TASK, Auditing.ALWAYS, Routing.TASK, Work.WAKES,
         Logged(Admission.TASK_CHANGE, [VersionGate(6, "retrying a single task")]),
         [HttpRoute("POST /v1/tasks/{id}/retry")]),
+    Operation("restart", calls.Restart, replies.Done, "Restart a running attempt",
+        Roles.OPERATE, Scoping.TASK, Auditing.ALWAYS, Routing.TASK, Work.WAKES,
+        Execution.COMPOSED, [HttpRoute("POST /v1/tasks/{id}/restart")]),
 
     # Feeds
     Operation("emit", feeds.Emit, replies.Settled, "Append to the feeds of leased tasks",

@@ -97,6 +97,8 @@ class Execution(Enum):
     """A query about a node, which needs no leader."""
     UNREPLICATED = auto()
     """Any other call that changes no replicated state."""
+    COMPOSED = auto()
+    """A change that any node makes by sending other calls to the leader."""
     LEASE = auto()
     MEMBERSHIP = auto()
 

@@ -32,6 +32,7 @@ from raftq.protocol.calls import (
     RemoveMember,
     ResetTime,
     ResolveDispute,
+    Restart,
     ResultCall,
     TaskCall,
     TransferLeadership,
@@ -44,6 +45,8 @@ from raftq.protocol.commands import (
     EnqueueParts,
     GroupDeleteQueue,
     GroupSweep,
+    Requeue,
+    RequeueItem,
     Sweep,
 )
 from raftq.protocol.errors import (
@@ -56,7 +59,7 @@ from raftq.protocol.errors import (
     ShuttingDown,
 )
 from raftq.protocol.feeds import FeedRead
-from raftq.protocol.fields import Consistency
+from raftq.protocol.fields import Consistency, TaskState
 from raftq.protocol.groups import PutGroup, SpreadQueue
 from raftq.protocol.history import (
     Coverage,
@@ -68,7 +71,7 @@ from raftq.protocol.history import (
 )
 from raftq.protocol.idempotency import IdempotencyKey, IdempotencyKeySource, new_idempotency_key
 from raftq.protocol.operations import NEEDS_IDEMPOTENCY_KEY, calls_with
-from raftq.protocol.replies import ClusterStatus, Leased, Reply, TaskStatus
+from raftq.protocol.replies import ClusterStatus, Done, Leased, Reply, Settled, TaskStatus
 from raftq.protocol.stacks import ReportStacks
 from raftq.protocol.treatment import Admission, Execution
 from raftq.protocol.upgrades import naming_nodes_behind
@@ -281,6 +284,14 @@ class Service:
         finally:
             self.calls_running -= 1
 
+    async def _restart(self, call: Restart, deadline: float) -> Done:
+        """Requeue an attempt. The read proves that the token belongs to the authorized task."""
+        task = cast(TaskStatus, await self.execute(TaskCall(call.id), deadline))
+        if (task.state, task.token) != (TaskState.LEASED, call.token):
+            return Done(False, task.applied_index)
+        settled = cast(Settled, await self.execute(Requeue([RequeueItem(call.token)]), deadline))
+        return Done(not settled.items[0].error_code, settled.index)
+
     async def acknowledged_index(self, deadline: float) -> int:
         """Ask the leader for a log index that covers every write acknowledged so far.
 
@@ -365,6 +376,8 @@ class Service:
                 return await (self.queries.stale if is_stale else self._try_leader)(call, deadline)
         if is_read(call) and call.consistency is Consistency.STALE:
             return await self.queries.stale(call, deadline)
+        if isinstance(call, Restart):
+            return await self._restart(call, deadline)
         if isinstance(call, Erase):
             await self.erasing.delete_result(call, deadline)
         return await self._try_leader(call, deadline, idempotency_key)

@@ -27,7 +27,7 @@ from raftq.cli import confirm_bulk
 from raftq.client import AsyncClient, Client, Conflict, UnknownTask
 from raftq.client.transport.retries import ClusterTransport
 from raftq.local_cluster import LocalCluster
-from raftq.protocol.commands import RecordStep, WaitItem
+from raftq.protocol.commands import AckItem, RecordStep, WaitItem
 from raftq.protocol.history import RetryTask
 from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL, SECRET_VALUE_PREFIX, FailedStep
 from raftq.protocol.wire.encoded import PREFIX
@@ -475,3 +475,48 @@ def test_only_operators_signals_are_audited_and_they_displace_nothing(cluster, c
     changes = http("GET /v1/cluster/members/n1/changes", token="admin").json["changes"]
     assert (changes[-1]["who"], changes[-1]["what"]) == ("mail", f'id="{ids[0]}" name="approved"')
     assert [each["operation"] for each in changes[-201:]] == ["set_queue", *["signal"] * 200]
+
+
+def test_a_restart_keeps_steps_attempts_and_a_cancellation_request(client, raftq, queue):
+    lease = with_steps(client, queue)
+    client.cancel(lease.uuid, grace="1h")
+    client.enqueue(queue, b"not running")
+    records, id = client.steps(lease.uuid), str(lease.uuid)
+    command = "task", "restart", "--name", "fulfil", "-q", queue, "--json"
+    assert totals(raftq(*command, "--running-for", "1h", "--yes")) == (0, [id])
+    assert totals(raftq(*command, "--dry-run")) == (1, [])
+    assert "may still run" in raftq(*command, "--yes").err
+    (again,) = client.lease(queue, worker="w2", takes_steps=True, takes_failures=True)
+    assert (again.uuid, again.attempt) == (lease.uuid, 1)
+    after = client.steps(id)
+    assert (after.steps, after.cancel_by_ms) == (records.steps, records.cancel_by_ms)
+    assert "requeued" in raftq("task", "show", id).out
+    assert client.ack_many([AckItem(lease.token)])[0].error_code == "lease_lost"
+
+
+def test_a_restart_spares_an_attempt_that_began_during_the_question(
+    client, raftq, queue, monkeypatch
+):
+    lease = with_steps(client, queue)
+
+    def start_another_attempt(*_):
+        client.requeue(lease.token)
+        client.lease(queue, worker="w2", takes_steps=True)
+
+    monkeypatch.setattr(confirm_bulk, "_confirm", start_another_attempt)
+    assert totals(raftq("task", "restart", "-q", queue, "--json")) == (0, [str(lease.uuid)])
+    assert client.task(lease.uuid).state == "leased"
+
+
+def test_a_restart_is_authorized_and_audited(client, http, queue):
+    own, other = with_steps(client, queue), with_steps(client, new_queue())
+
+    def restart(task, lease, token="mail"):
+        return http(f"POST /v1/tasks/{task.uuid}/restart", {"token": lease.token}, token)
+
+    assert [restart(own, own, role).status for role in ("view", "produce")] == [403, 403]
+    assert restart(other, other).status == 404
+    changes = [restart(own, lease).json["is_changed"] for lease in (other, own, own)]
+    assert changes == [False, True, False] and client.task(other.uuid).state == "leased"
+    audit = http("GET /v1/cluster/members/n1/changes", token="admin").json["changes"]
+    assert [x["operation"] for x in audit if str(own.uuid) in x["what"]] == ["restart"]

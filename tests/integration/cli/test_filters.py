@@ -145,7 +145,7 @@ def tasks(cluster, client):
 
 
 def test_all_selecting_commands_declare_the_same_filters():
-    assert selecting_commands().keys() == {*APPLIES_TO, "replay", "task release"}
+    assert selecting_commands().keys() == {*APPLIES_TO, "replay", "task release", "task restart"}
     expected = filters_of(commands()["search"])
     for name, command in selecting_commands().items():
         implied = {("--queue", "-q")} if name.startswith("queue") else set()

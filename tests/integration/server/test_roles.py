@@ -132,6 +132,7 @@ TABLE = [
     (history.RecordCall(ID), "vpwoa"),
     (history.ReportAttempts([history.AttemptReport(ID, 1, "pay")]), "wa!"),
     (history.RetryTask(ID), "oa"),
+    (calls.Restart(ID, 1), "oa"),
     (history.Erase(ID), "oa!"),
     (history.HistoryCall(b""), "a!"),
     (groups.GroupsCall(), "vpwoa"),

@@ -76,6 +76,7 @@ cancel              pwoa  hidden all       -      free      by_ids    key evicte
 request_cancel      pwoa  hidden all       10:fail free      one_task  key evicted adds
 confirm             pwoa  hidden -         -      free      by_ids    key evicted waits
 sweep               oa    denied all       -      free      all       key adds
+restart             oa    hidden all       -      -         one_task  adds
 retry_task          oa    hidden all       6:fail free      one_task  key evicted adds
 search              voa   hidden -         -      -         all       safe no-leader
 record              vpwoa hidden -         -      -         one_task  safe no-leader

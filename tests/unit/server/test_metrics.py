@@ -6,8 +6,17 @@ import pytest
 from tests.support.asyncs import asynchronous
 from tests.support.fakes.fake_replica import FakeReplica
 
-from raftq.protocol.commands import Enqueue
-from raftq.protocol.options import NewTask
+from raftq.protocol.commands import (
+    Cancel,
+    Enqueue,
+    Fail,
+    FailItem,
+    Lease,
+    SetQueue,
+    Suspend,
+    SuspendItem,
+)
+from raftq.protocol.options import NewTask, QueueChanges, Rate
 from raftq.server.monitoring import metrics as metrics_module
 from raftq.server.monitoring.metrics import Metrics
 
@@ -87,3 +96,33 @@ async def test_a_further_gauge_is_read_at_each_scrape() -> None:
     assert samples(metrics)["raftq_extra"] == 1
     values.append(2.0)
     assert samples(metrics)["raftq_extra"] == 2
+
+
+def lease(request_id, count=1):
+    return Lease(["q"], count, 60_000, "w", request_id)
+
+
+@pytest.mark.parametrize(
+    ("settings", "afterwards", "minutes"),
+    [
+        pytest.param({}, [], 10, id="hanging"),
+        pytest.param({"concurrency": 3}, [], 10, id="below the limit"),
+        pytest.param({"concurrency": 2}, [], 0, id="at the limit"),
+        pytest.param({"rate": Rate(1, 3_600_000, 2)}, [], 0, id="rate"),
+        pytest.param({}, [SetQueue("q", QueueChanges(paused=True))], 0, id="paused"),
+        pytest.param({}, [Suspend([SuspendItem(1, "nap", 9_000)]), lease("b")], 0, id="suspending"),
+        pytest.param({}, [Fail([FailItem(1, "no")]), lease("b")], 0, id="failing"),
+        pytest.param({}, [Fail([FailItem(1, "no"), FailItem(2, "no")])], 0, id="no worker"),
+        pytest.param({}, [Cancel([task(2).id, task(3).id]), Enqueue("q", [task(4)])], 0, id="new"),
+    ],
+)
+@asynchronous
+async def test_a_queue_is_stalled_only_if_its_workers_hold_it_up(settings, afterwards, minutes):
+    replica = FakeReplica()
+    tasks = Enqueue("q", [task(number) for number in range(4)])
+    replica.apply([SetQueue("q", QueueChanges(**settings)), tasks, lease("a", 2)])
+    replica.wall_ms += 600_000
+    replica.apply(afterwards)
+    page = await Metrics(replica, "1").scrape()  # Like a new leader, it has observed nothing.
+    seconds = page.split(b'raftq_queue_stalled_seconds{queue="q"}')[1].split()[0]
+    assert round(float(seconds) / 60) == minutes

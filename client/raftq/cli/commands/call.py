@@ -120,6 +120,8 @@ def call(
         if not id:
             advice.update(retry_advice(UUID(bytes=task.id)))
         (made,) = await client.enqueue_many(queue, [task])
+        if not made.created and not as_json:
+            output.notify_unchanged(f"the task already exists and is {made.state}")
         if not wait:
             return made
         output.notify(f"waiting for {made.uuid}")
@@ -240,6 +242,8 @@ async def _set(
         output.print_json({"schedule": name, "is_changed": is_changed, "next_at_ms": at_ms})
     else:
         print(f"{name} set, next {times.timestamp(at_ms, times.now_ms()) if at_ms else 'never'}")
+        if not is_changed:
+            output.notify_unchanged()
 
 
 def _print_outcome(task: EnqueuedTask | TaskStatus, as_json: bool) -> None:

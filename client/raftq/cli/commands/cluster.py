@@ -1,7 +1,8 @@
 """`raftq cluster`: show the cluster and change its membership."""
 
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Annotated
+from typing import Annotated, Any, TypeAlias
 
 import typer
 from msgspec.structs import replace
@@ -44,6 +45,7 @@ app = typer.Typer(
     invoke_without_command=True,
 )
 _MEMBER_SECONDS = 2.0
+_Request: TypeAlias = Callable[[AsyncClient], Coroutine[Any, Any, ClusterStatus]]
 _COLUMNS = ("id", "role", "native", "http", "peer", "version")
 
 
@@ -118,10 +120,8 @@ def add(
 
     The node becomes a voter when it has caught up. The command is idempotent.
     """
-    cluster = connected(
-        address, timeout, lambda client: client.add_member(node, peer_address), group=group
-    )
-    _show(cluster, as_json=as_json)
+    body = _change(lambda client: client.add_member(node, peer_address), f"{node} is a member")
+    _show(connected(address, timeout, body, group=group), as_json=as_json)
 
 
 @app.command()
@@ -145,7 +145,9 @@ def remove(
         if node not in members and not if_member:
             text = f"{node} is not a member; the members are {', '.join(members)}"
             output.abort(text, code=output.EXIT_NOT_FOUND)
-        return await client.remove_member(node)
+        return await _change(lambda _: client.remove_member(node), f"{node} is not a member")(
+            client
+        )
 
     _show(connected(address, timeout, body, group=group), as_json=as_json)
 
@@ -161,10 +163,8 @@ def transfer_leader(
     group: Group = None,
 ) -> None:
     """Transfer leadership to another voter."""
-    cluster = connected(
-        address, timeout, lambda client: client.transfer_leadership(node), group=group
-    )
-    _show(cluster, as_json=as_json)
+    body = _change(lambda client: client.transfer_leadership(node), "the same node leads")
+    _show(connected(address, timeout, body, group=group), as_json=as_json)
 
 
 @app.command("reset-time")
@@ -172,10 +172,8 @@ def reset_time(
     address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False, group: Group = None
 ) -> None:
     """Reset the cluster's wall time after its nodes' clocks were ahead."""
-    _show(
-        connected(address, timeout, lambda client: client.reset_time(), group=group),
-        as_json=as_json,
-    )
+    body = _change(AsyncClient.reset_time, "the cluster's time is not ahead")
+    _show(connected(address, timeout, body, group=group), as_json=as_json)
 
 
 @app.command("resolve-dispute")
@@ -200,6 +198,22 @@ def resolve_dispute(
     for member in cluster.nodes:
         if not member.reachable:
             output.notify(f"{member.id} is unreachable; it rebuilds itself when it returns")
+
+
+def _change(act: _Request, reason: str) -> _Request:
+    """Wrap a request, so that it reports `reason` if the cluster is the same afterwards."""
+
+    def summary(cluster: ClusterStatus) -> object:
+        members = {node.id: (node.peer_address, node.is_voter) for node in cluster.nodes}
+        return members, cluster.leader, cluster.time_ahead_ms
+
+    async def body(client: AsyncClient) -> ClusterStatus:
+        before, after = await client.cluster(), await act(client)
+        if summary(before) == summary(after):
+            output.notify_unchanged(reason)
+        return after
+
+    return body
 
 
 def _show(cluster: ClusterStatus, *, as_json: bool) -> None:

@@ -1,6 +1,7 @@
 """`raftq group`: add, list, drain and retire the Raft groups of an installation."""
 
 import sys
+from collections.abc import Awaitable, Callable
 from typing import Annotated, Final
 
 import typer
@@ -46,7 +47,9 @@ def add(
     """
 
     async def body(client: AsyncClient) -> tuple[GroupEntry, dict[int, str]]:
-        entry = await client.add_group(addresses, force=force, number=number)
+        entry = await _change(
+            client, lambda: client.add_group(addresses, force=force, number=number)
+        )
         reports, chosen = await survey_groups(client, seconds(timeout)), dict[int, str]()
         involved = [report for report in reports if report.number in (HOME, entry.number)]
         for group in reversed(involved):
@@ -90,7 +93,12 @@ def drain(
     number: Number, address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False
 ) -> None:
     """Stop sending new tasks to a group. Workers still run the tasks that it has."""
-    entry = connected(address, timeout, lambda client: client.drain_group(number), advice=_ADVICE)
+    entry = connected(
+        address,
+        timeout,
+        lambda client: _change(client, lambda: client.drain_group(number)),
+        advice=_ADVICE,
+    )
     text = f"when `raftq group list` shows no unfinished task, run `raftq group retire {number}`"
     _show(entry, "it takes no tasks" if entry.state is GroupState.RETIRED else text, as_json)
 
@@ -114,7 +122,10 @@ def retire(
         typer.confirm(f"With --force, {warning}. Continue?", abort=True, err=True)
     advice = _ADVICE | {"no_leader": "start the group's nodes; if it is lost, pass --force"}
     entry = connected(
-        address, timeout, lambda client: client.retire_group(number, force=force), advice=advice
+        address,
+        timeout,
+        lambda client: _change(client, lambda: client.retire_group(number, force=force)),
+        advice=advice,
     )
     _show(entry, "stop its nodes once you no longer need its results and history", as_json)
 
@@ -146,6 +157,15 @@ def prefer(
         text = f"group {number} has no preferred leader"
     fields = {"group": number, "preferred_leader": node, "is_changed": is_changed}
     output.print_result(fields, text, as_json)
+    if not is_changed and not as_json:
+        output.notify_unchanged()
+
+
+async def _change(client: AsyncClient, act: Callable[[], Awaitable[GroupEntry]]) -> GroupEntry:
+    before = await client.groups()
+    if (entry := await act()) in before.groups:
+        output.notify(f"group {entry.number} was already {entry.state}")
+    return entry
 
 
 def _show(entry: GroupEntry, text: str, as_json: bool) -> None:

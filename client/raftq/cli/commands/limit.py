@@ -67,7 +67,7 @@ def set_limit(
         return
     output.print_table(("key", "concurrency", "rate"), [(key, *_bounds(wanted))])
     if not is_changed:
-        output.notify("nothing changed")
+        output.notify_unchanged()
 
 
 @app.command()

@@ -255,7 +255,7 @@ def set_queue(
         return
     output.print_fields(_settings(status))
     if not is_changed:
-        output.notify("nothing changed")
+        output.notify_unchanged()
 
 
 @app.command()

@@ -65,11 +65,13 @@ def set_quota(
 
     async def body(client: AsyncClient) -> Quota:
         wanted = structs.replace(await client.quota(), **changes)
-        await client.set_quota(
+        is_changed = await client.set_quota(
             tasks_max=wanted.tasks_max,
             payload_bytes_max=wanted.payload_bytes_max,
             enqueue_rate=wanted.enqueue_rate,
         )
+        if not is_changed:
+            output.notify_unchanged()
         return wanted
 
     _show(connected(address, timeout, body, group=group), as_json)

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Annotated, Any, TypeVar
 from uuid import UUID
@@ -35,6 +36,7 @@ from raftq.client import (
     Consistency,
     FilterKeywords,
     InvalidRequest,
+    RequestError,
     TaskState,
     TaskStatus,
     UnknownTask,
@@ -59,7 +61,7 @@ Ids = Annotated[
     typer.Argument(metavar="TASK_ID", help="Task ids, or - to read them from stdin."),
 ]
 
-app = typer.Typer(help="List, show, retry and cancel tasks.", no_args_is_help=True)
+app = typer.Typer(help="List, show, retry, restart and cancel tasks.", no_args_is_help=True)
 
 
 def _on_task(
@@ -80,6 +82,13 @@ def _on_task(
 async def _named(texts: Sequence[str], client: AsyncClient) -> list[TaskStatus]:
     tasks = [await _on_task(text, AsyncClient.task)(client) for text in texts]
     return list({task.id: task for task in tasks}.values())
+
+
+async def _before(read: Coroutine[Any, Any, T]) -> T | None:
+    """Read what a change will affect. If that is rejected, the change reports its own error."""
+    with suppress(RequestError):
+        return await read
+    return None
 
 
 app.command()(show)
@@ -129,7 +138,12 @@ def edit(
         moment = None if at is None else times.read_timestamp(at)
 
     async def change(client: AsyncClient, id: UUID) -> TaskState:
-        return await client.edit(id, delay=delay, not_before=moment, priority=priority)
+        old = await _before(client.task(id))
+        state = await client.edit(id, delay=delay, not_before=moment, priority=priority)
+        keeps_start = old and delay is None and moment in (None, old.not_before)
+        if old and keeps_start and priority in (None, old.priority):
+            output.notify_unchanged("the task already has these values")
+        return state
 
     advice = {"conflict": "only a queued task can be changed; `raftq task show` shows its state"}
     state = connected(address, timeout, _on_task(task_id, change), advice=advice)
@@ -144,7 +158,17 @@ def confirm(
     as_json: AsJson = False,
 ) -> None:
     """Unblock tasks that were enqueued with --confirm-within."""
-    change_each(task_ids, lambda client, id: client.confirm(id), address, timeout, as_json)
+
+    async def confirm_one(client: AsyncClient, id: UUID) -> TaskState:
+        old = await _before(client.result(id, wait=0))
+        why = await _before(client.why(id))
+        state = await client.confirm(id)
+        was_in_check = old and old.options and old.queue == old.options.check_queue
+        if why and not was_in_check and all(x.rule != "unconfirmed" for x in why.reasons):
+            output.notify_unchanged(f"{id} was already confirmed")
+        return state
+
+    change_each(task_ids, confirm_one, address, timeout, as_json)
 
 
 @app.command()
@@ -170,27 +194,27 @@ def signal(
     with output.exit_on_error():
         data = b"" if value is None else _signal_data(value)
 
-    async def send(client: AsyncClient, id: UUID) -> Wait | None:
+    async def send(client: AsyncClient, id: UUID) -> tuple[Wait | None, bool]:
         wait = None
         with suppress(UnknownTask):  # A duplicate succeeds even after the task has been evicted.
             wait = (await client.steps(id)).wait
-        await client.signal(id, name, data, idempotency_key=idempotency_key)
-        return wait
+        return wait, await client.signal(id, name, data, idempotency_key=idempotency_key)
 
     advice = {
         "unknown_method": "signals need newer nodes; upgrade them",
         "outcome_unknown": "it may have arrived; check `raftq task show` before you send it again",
     }
-    wait = connected(address, timeout, _on_task(task_id, send), advice=advice)
+    wait, is_new = connected(address, timeout, _on_task(task_id, send), advice=advice)
+    if not is_new:
+        output.notify_unchanged("the signal is a duplicate of an earlier one with this key")
     is_awaited = wait is not None and name in wait.signals
     if as_json:
         output.print_json({"signal": name, "was_awaited": is_awaited})
         return
     print(f"{name} sent")
-    if not is_awaited:
+    if is_new and not is_awaited:
         other = f"; it waits for {signal_names(wait)}" if wait and wait.signals else ""
-        kept = "kept unless it is a duplicate" if idempotency_key else "kept"
-        output.notify(f"the signal is {kept}, because the task was not waiting for it{other}")
+        output.notify(f"the signal is kept, because the task was not waiting for it{other}")
 
 
 def _signal_data(text: str) -> bytes:
@@ -236,8 +260,14 @@ def cancel(
         grace_ms = read_option("grace", grace or 0, milliseconds)
 
     async def cancel_one(client: AsyncClient, id: UUID) -> TaskState:
+        old = await _before(client.task(id))
+        records = await _before(client.steps(id)) if grace_ms else None
         state = await client.cancel(id, grace=grace)
-        if grace and state is not TaskState.CANCELLED and not options.as_json:
+        if old and old.state is TaskState.CANCELLED and not old.is_resumable:
+            output.notify_unchanged(f"{id} was already cancelled")
+        elif records and 0 < (records.cancel_by_ms or 0) <= times.now_ms() + grace_ms:
+            output.notify_unchanged(f"{id} already has a grace period that ends earlier")
+        elif grace and state is not TaskState.CANCELLED and not options.as_json:
             output.notify(f"{id} was asked to clean up, and is cancelled within {grace}")
         return state
 
@@ -304,7 +334,7 @@ def retry(
     A task continues after its last recorded step, and the descendants that its death cancelled
     resume. It stays dead if another task has since taken its unique key. A scheduled task that is
     selected by id becomes ready immediately, unless it sleeps in a step or waits for signals or
-    tasks.
+    tasks. For a running task, use `raftq task restart`.
     """
     values: dict[str, object] = {}
     for assignment in edits or ():
@@ -319,7 +349,7 @@ def retry(
             f"the step {from_step!r} and all later ones run again with new idempotency keys, so "
             "their effects, such as a charge, are repeated"
         )
-        action = TaskByTask("retried", partial(_restart, from_step), options)
+        action = TaskByTask("retried", partial(_retry_from, from_step), options)
         action.run(matching(where, SweepAction.REDRIVE), warning, Effect.RESUME)
     elif not task_ids:
         change_many(
@@ -328,6 +358,7 @@ def retry(
             options,
             where,
             Effect.RESUME,
+            if_none="no dead task matches; for running ones, use `raftq task restart`",
         )
     elif options.dry_run:
         _count_retries(given_ids(task_ids or []), options)
@@ -342,7 +373,7 @@ def retry(
         )
 
 
-async def _restart(step: str, client: AsyncClient, task: TaskStatus, dry_run: bool) -> None:
+async def _retry_from(step: str, client: AsyncClient, task: TaskStatus, dry_run: bool) -> None:
     if not dry_run:
         # `client.retry` reads the task afterwards, which can fail although it was restarted.
         await client._call(RetryTask(task.id, None, step), Done, None)
@@ -367,8 +398,13 @@ async def _retry(
     client: AsyncClient, id: UUID, values: dict[str, object], from_step: str | None
 ) -> TaskState:
     if not values:
+        old = await _before(client.task(id))
         state = await client.retry(id, from_step=from_step)
-        if state is TaskState.CANCELLED and (newer := (await client.task(id)).replaced_by):
+        if old and old.state is TaskState.LEASED:
+            output.notify_unchanged(f"the task is running; if it hangs, `raftq task restart {id}`")
+        elif old and old.state is state and state is not TaskState.DEAD:
+            output.notify_unchanged(f"the task is {old.shown_state}; see `raftq task why {id}`")
+        elif state is TaskState.CANCELLED and (newer := (await client.task(id)).replaced_by):
             output.notify(
                 f"{id} does not run again: the newer call {UUID(bytes=newer)} replaces it"
             )
@@ -385,6 +421,44 @@ async def _retry(
             count = output.counted(len(args), "positional argument")
             raise InvalidRequest(f"there is no argument {key}: the call has {count}, from 0")
     return await client.retry(id, args=args, kwargs=kwargs, from_step=from_step)
+
+
+@app.command()
+@with_bulk_options
+@with_filter_options()
+def restart(
+    task_ids: Ids = None,
+    running_for: Annotated[
+        str | None, option("DURATION", "Skip attempts that have run for less than this.")
+    ] = None,
+    *,
+    where: FilterKeywords,
+    options: BulkOptions,
+) -> None:
+    """Restart running tasks by id, or all running tasks that match the filter options.
+
+    A task returns to the front of its queue, keeps its recorded steps and uses up no attempt. The
+    old attempt runs until its worker has stopped it, but its outcome is rejected.
+    """
+    with output.exit_on_error():
+        run_ms_min = read_option("running_for", running_for or 0, milliseconds)
+    rejection = Conflict if task_ids else Skipped
+
+    async def restart_one(client: AsyncClient, task: TaskStatus, dry_run: bool) -> None:
+        if task.state is not TaskState.LEASED or task.token is None:
+            remedy = "retry" if task.state is TaskState.DEAD else "why"
+            raise rejection(f"the task is {task.shown_state}; use `raftq task {remedy}`")
+        if run_ms_min and times.now_ms() - (task.leased_at_ms or 0) < run_ms_min:
+            raise Skipped(f"the attempt has run for less than {running_for}")
+        if not dry_run and not await client.restart(task.id, task.token):
+            raise rejection("the attempt has already ended")
+
+    select = matching(where, SweepAction.CANCEL, only=TaskState.LEASED)
+    if _chosen_by_id(task_ids, where):
+        select, options = partial(_named, given_ids(task_ids or [])), replace(options, yes=True)
+    warning = "an old attempt may still run beside the new one, so their effects may be repeated"
+    advice = {"outcome_unknown": "repeat it with --running-for, which skips the restarted tasks"}
+    TaskByTask("restarted", restart_one, options).run(select, warning, advice=advice)
 
 
 @app.command()
@@ -440,7 +514,10 @@ def erase(
     """
 
     async def erase_one(client: AsyncClient, id: UUID) -> str:
+        record = await _before(client.record(id))
         await client.erase(id)
+        if record is None:
+            output.notify(f"no record of {id} was found, so probably nothing changed")
         return "erased"
 
     change_each(task_ids, erase_one, address, timeout, as_json)

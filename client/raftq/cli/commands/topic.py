@@ -110,5 +110,7 @@ def publish(
     elif copies:
         rows = [(str(copy.uuid), copy.queue, output.safe(copy.name or "")) for copy in copies]
         output.print_table(("task", "queue", "name"), rows)
+        if not any(copy.created for copy in copies):
+            output.notify_unchanged("these tasks already exist")
     else:
         output.notify(f"no binding matches {topic}; nothing was enqueued")

@@ -21,7 +21,7 @@ from raftq.client.arguments.ids import AnyId, task_id, task_ids
 from raftq.client.arguments.iterables import in_order
 from raftq.client.arguments.times import Duration, Moment, milliseconds, timestamp_ms
 from raftq.client.methods.base import ClientBase, needing_new_nodes, single
-from raftq.protocol.calls import PayloadCall, ResumesCall, TaskCall, TasksCall
+from raftq.protocol.calls import PayloadCall, Restart, ResumesCall, TaskCall, TasksCall
 from raftq.protocol.commands import WAITING, Cancel, Edit, RequestCancel, Sweep, swept_states
 from raftq.protocol.errors import Conflict, InvalidRequest, KeyTaken, UnknownMethod
 from raftq.protocol.fields import TERMINAL_STATES, ShownState, SweepAction, TaskState
@@ -188,6 +188,22 @@ class ControlMethods(ClientBase):
         if found.state in TERMINAL_STATES:
             raise Conflict(f"cannot retry a task that is {found.state}", state=str(found.state))
         return found.state
+
+    async def restart(self, id: AnyId, token: int, *, timeout: Duration | None = None) -> bool:
+        """Requeue a running task, which keeps its recorded steps and uses up no attempt.
+
+        The old attempt runs until its worker has stopped it, but its outcome is rejected. Returns
+        False if it has already ended, so a later attempt is never affected.
+
+        Args:
+            id: The task.
+            token: The fencing token of the attempt, which is `client.task(id).token`.
+
+        Raises:
+            UnknownTask: No task has this id.
+        """
+        with needing_new_nodes("restarting an attempt"):
+            return (await self._call(Restart(task_id(id), token), Done, timeout)).is_changed
 
     async def _is_suspended(self, task: TaskStatus, timeout: Duration | None) -> bool:
         """Return whether a task is in a wait that would time out if the task started now."""

@@ -214,8 +214,8 @@ class StepMethods(ClientBase):
         *,
         idempotency_key: str | None = None,
         timeout: Duration | None = None,
-    ) -> None:
-        """Send a signal to a task. It is kept until the task waits for it.
+    ) -> bool:
+        """Send a signal, which is kept until the task waits for it. Return False for a duplicate.
 
         Args:
             id: The task, which must be unfinished or dead.
@@ -232,7 +232,7 @@ class StepMethods(ClientBase):
         if idempotency_key is not None:
             call = KeyedSignal(call.id, name, value, idempotency_key)
         with needing_new_nodes(_KEYED if idempotency_key else "signals"):
-            await self._call(call, Done, timeout)
+            return (await self._call(call, Done, timeout)).is_changed
 
     async def steps(
         self,

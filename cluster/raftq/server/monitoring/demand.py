@@ -1,7 +1,13 @@
-"""The numbers for autoscalers, which HTTP and Prometheus report alike."""
+"""The numbers that show whether a queue has enough workers."""
 
+from collections.abc import Iterable
+from itertools import chain
+
+from raftq.consensus.background.pausable import pause
 from raftq.consensus.contract import Replica
+from raftq.core.machine import Machine
 from raftq.protocol.replies import QueueStatus
+from raftq.protocol.timeline_layout import paced
 
 
 def demand(status: QueueStatus) -> int:
@@ -17,3 +23,22 @@ def oldest_ready_age_ms(replica: Replica, queue: str) -> int:
     """Return how long the oldest ready task of any priority has been due, or 0 without one."""
     due_at_ms = replica.machine.oldest_due_at_ms(queue)
     return 0 if due_at_ms is None else max(replica.wall_ms - due_at_ms, 0)
+
+
+def stalled_since_ms(machine: Machine, queues: Iterable[str]) -> dict[str, int]:
+    """Return since when the busy workers of each queue have left a leasable task waiting.
+
+    A worker leases again whenever an attempt ends, even by a failure or a wait, so the newest lease
+    shows when that last happened. Queues without leased or leasable tasks are omitted.
+    """
+    since_ms = {
+        queue: machine.oldest_due_at_ms(queue) or machine.wall_now_ms
+        for queue in queues
+        if machine.ready_count(queue)
+    }
+    stalled: dict[str, int] = {}
+    for task in paced(chain(*machine.held_tasks().values()) if since_ms else (), pause):
+        if task.queue in since_ms:
+            latest_ms = stalled.get(task.queue, since_ms[task.queue])
+            stalled[task.queue] = max(latest_ms, task.leased_at_ms)
+    return stalled

@@ -13,10 +13,11 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, gene
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from raftq.consensus.background.long_reads import LongReads
 from raftq.consensus.contract import Replica
 from raftq.core.machine import Machine
 from raftq.protocol.replies import NameStatus
-from raftq.server.monitoring.demand import demand, oldest_ready_age_ms
+from raftq.server.monitoring.demand import demand, oldest_ready_age_ms, stalled_since_ms
 from raftq.server.monitoring.ranking import STATES, QueueCensus, interleave, largest
 from raftq.server.presence.workers import Workers
 
@@ -58,6 +59,7 @@ class Metrics:
         self._children: dict[tuple[str, str], Counter] = {}
         self._timers: dict[str, Histogram] = {}
         self._replica = replica
+        self._reads: LongReads[dict[str, int]] = LongReads(replica)
         self._refreshes: list[Callable[[], Awaitable[None]]] = []
         self._collector = _ReplicaCollector(replica, workers)
         self._registry.register(self._collector)
@@ -117,6 +119,8 @@ class Metrics:
         while census is not None and not census.step():
             await asyncio.sleep(0)
         if census is not None:
+            shown = [*census.selected, *queues]
+            self._collector.stalls = await self._reads.run(lambda x: stalled_since_ms(x, shown))
             await self._replica.between_entries()
         return self._render(census, queues)
 
@@ -147,6 +151,8 @@ class _ReplicaCollector(Collector):
         self.census: QueueCensus | None = None
         """The queues of the scrape that is being rendered."""
         self.requested_queues: Sequence[str] = ()
+        self.stalls: dict[str, int] = {}
+        """The result of `stalled_since_ms` at the latest scrape."""
         self._workers = workers
         self._replica = replica
 
@@ -186,7 +192,7 @@ class _ReplicaCollector(Collector):
         yield from _by_queue(self.census if view.is_leader else None)
         queues = [*(self.census.selected if self.census else ()), *self.requested_queues]
         yield _waiting(machine, queues if view.is_leader else [])
-        yield from _for_autoscalers(self._replica, queues if view.is_leader else [])
+        yield from _backlogs(self._replica, queues if view.is_leader else [], self.stalls)
         yield from _by_name(machine.names() if view.is_leader else [])
         if view.is_leader and self._workers is not None:
             live_workers = self._workers.descriptions()
@@ -222,7 +228,7 @@ def _waiting(machine: Machine, queues: list[str]) -> Metric:
     return gauge
 
 
-def _for_autoscalers(replica: Replica, queues: list[str]) -> Iterable[Metric]:
+def _backlogs(replica: Replica, queues: list[str], stalls: dict[str, int]) -> Iterable[Metric]:
     demands = GaugeMetricFamily(
         "raftq_queue_demand",
         "Ready and leased tasks; only the leased ones while the queue is paused.",
@@ -233,10 +239,14 @@ def _for_autoscalers(replica: Replica, queues: list[str]) -> Iterable[Metric]:
         "How long the oldest ready task has been due.",
         labels=["queue"],
     )
+    text = "How long busy workers have started no task although one could start."
+    stalled = GaugeMetricFamily("raftq_queue_stalled_seconds", text, labels=["queue"])
+    now_ms = replica.wall_ms
     for queue in dict.fromkeys(queues):
         demands.add_metric([queue], demand(replica.machine.queue(queue)))
         ages.add_metric([queue], oldest_ready_age_ms(replica, queue) / 1_000)
-    return demands, ages
+        stalled.add_metric([queue], max(now_ms - stalls.get(queue, now_ms), 0) / 1_000)
+    return demands, ages, stalled
 
 
 def _by_name(names: list[NameStatus]) -> Iterable[Metric]:

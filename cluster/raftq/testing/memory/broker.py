@@ -17,6 +17,7 @@ from raftq.protocol.calls import (
     ClusterCall,
     LeaseCall,
     ReadCall,
+    Restart,
     ResultCall,
     TaskCall,
     WaitingCall,
@@ -34,18 +35,21 @@ from raftq.protocol.commands import (
     EnqueueParts,
     FireSchedule,
     FoundCluster,
+    Requeue,
+    RequeueItem,
     Sweep,
     follow_ups_of,
 )
 from raftq.protocol.errors import InvalidRequest, NotReady, RaftqError
 from raftq.protocol.events import Position
 from raftq.protocol.feeds import FeedRead
-from raftq.protocol.fields import Consistency, QueueName, TaskId
+from raftq.protocol.fields import Consistency, QueueName, TaskId, TaskState
 from raftq.protocol.history import Coverage, FindingsCall, HistoryRead, TaskFindings
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import (
     ClusterStatus,
     CommandReply,
+    Done,
     Leased,
     NodeStatus,
     Rejected,
@@ -143,6 +147,12 @@ class MemoryBroker:
                 return self._read(call)
             if is_command(call):
                 return self._command(call)
+            if isinstance(call, Restart):
+                task = self._read(TaskCall(call.id))
+                assert isinstance(task, TaskStatus)
+                if is_running := (task.state, task.token) == (TaskState.LEASED, call.token):
+                    self._command(Requeue([RequeueItem(call.token)]))
+                return Done(is_running, self._entries)
             if isinstance(call, AnnounceWorker):
                 return self._workers.announce(call)
             if isinstance(call, ClusterCall):
