@@ -28,6 +28,7 @@ import tracemalloc
 import warnings
 import zlib
 from pathlib import Path
+from xml.dom import minidom
 
 MIB = 1 << 20
 
@@ -48,8 +49,13 @@ def http_client():
 
 
 def httpx_download():
-    """A response is part of a reference cycle, so only the garbage collector frees it."""
     return len(http_client().get("/").content)
+
+
+def xml_document():
+    """A document is a reference cycle, so only the garbage collector frees it."""
+    document = minidom.parseString("<orders>" + "<order/>" * 50 + "</orders>")
+    return document.documentElement.appendChild(document.createTextNode("x" * MIB)).length
 
 
 def numpy_failure():
@@ -181,7 +187,8 @@ def process_settings():
 
 CALLS = {
     process_settings: 1,
-    httpx_download: 100,
+    httpx_download: 10,
+    xml_document: 100,
     numpy_failure: 8,
     numpy_algebra: 4,
     pillow_thumbnail: 2,

@@ -50,7 +50,8 @@ def directory(tmp_path_factory):
     path = tmp_path_factory.mktemp("libraries")
     shutil.copy(library_functions.__file__, path)
     (path / "shop.py").write_text(APP)
-    with HTTPServer(("127.0.0.1", 0), Files) as server:
+    with HTTPServer(("127.0.0.1", 0), Files) as server, pytest.MonkeyPatch.context() as patch:
+        patch.setitem(ENVIRONMENT, "MPLCONFIGDIR", str(path))
         (path / "url").write_text(f"http://127.0.0.1:{server.server_port}")
         threading.Thread(target=server.serve_forever).start()
         yield path

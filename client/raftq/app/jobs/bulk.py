@@ -1,7 +1,6 @@
 """Find, read and cancel the tasks of a workflow by id."""
 
 import asyncio
-import os
 from collections.abc import Coroutine, Iterable, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -11,6 +10,7 @@ from weakref import WeakSet
 
 from raftq.client.arguments.times import Duration
 from raftq.client.async_client import AsyncClient
+from raftq.client.forks import after_fork
 from raftq.protocol import limits
 from raftq.protocol.errors import Conflict, UnknownTask
 from raftq.protocol.replies import TaskStatus
@@ -18,7 +18,7 @@ from raftq.protocol.replies import TaskStatus
 T = TypeVar("T")
 _CONCURRENT_REQUESTS: Final = 100
 _in_flight: Final = WeakSet[object]()
-os.register_at_fork(after_in_child=_in_flight.clear)
+after_fork(_in_flight.clear)
 
 
 async def ids_of_flow(client: AsyncClient, end: UUID) -> list[UUID]:

@@ -17,6 +17,7 @@ from raftq.app.jobs.connections import ClusterAccess
 from raftq.client.arguments.times import Duration, seconds
 from raftq.client.async_client import AsyncClient
 from raftq.client.clock import monotonic
+from raftq.client.forks import after_fork
 from raftq.protocol.errors import UnavailableError, UnknownTask
 from raftq.protocol.fields import FINISHED_STATES, TaskState
 from raftq.protocol.replies import TaskStatus
@@ -32,6 +33,7 @@ _PROCESS_POLLS_MAX: Final = 1_000
 _WINDOW_MIN: Final = 16
 """The window of a waiter while the others in this process have used up `_PROCESS_POLLS_MAX`."""
 _process_polls: Final = WeakSet[object]()
+after_fork(_process_polls.clear)
 _WAIT_SECONDS: Final = 20.0
 """How long a poll waits at the node if all tasks fit into the window."""
 _SHORT_WAIT_SECONDS: Final = 1.0

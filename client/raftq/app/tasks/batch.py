@@ -18,6 +18,7 @@ from msgspec import Raw, Struct
 
 from raftq._aliases import released_names
 from raftq.app.errors import InvalidTask, RunFailed, UnstorableResult
+from raftq.app.errors.groups import drop_tracebacks
 from raftq.app.errors.remote_error import RemoteError
 from raftq.app.serialization import envelope
 from raftq.app.serialization.annotations import shown
@@ -221,7 +222,10 @@ class BatchCall:
         if isinstance(returned, list | tuple):
             results = cast("Sequence[object]", returned)
             if len(results) == count:
-                return msgspec.msgpack.encode([self._outcome(*x) for x in enumerate(results)])
+                outcomes = [self._outcome(*x) for x in enumerate(results)]
+                if self.errors and self._task.app._access.is_live:  # Testing mode raises them.
+                    drop_tracebacks(self.errors.values())
+                return msgspec.msgpack.encode(outcomes)
             problem = f"has {len(results)} values"
         raise WrongBatchResult(
             self._task.name,
