@@ -105,7 +105,7 @@ def test_child_starts_and_prints_whatever_a_task_has_changed(worker, tmp_path):
     changes = """
 os.mkdir("scratch"); os.chdir("scratch"); os.rmdir("../scratch")
 os.environ.clear(); os.environ["PYTHONHOME"] = sys.executable = "/missing"
-sys.path.clear(); sys.argv.clear()
+sys.path.clear(); sys.argv.clear(); import socket; socket.setdefaulttimeout(60)
 if sys.version_info < (3, 14):
     asyncio.set_event_loop_policy(asyncio.AbstractEventLoopPolicy())
 sys.stdout.close(); sys.stderr.close(); os.close(0); os.close(1)
@@ -115,6 +115,7 @@ sys.stdout.close(); sys.stderr.close(); os.close(0); os.close(1)
     wait_until(lambda: worker.events("task_dead"))
     state = worker.evaluate("process", "[os.getcwd(), os.environ['FIRST_PLACE']]")
     assert state == [str(tmp_path), "worker"]
+    assert worker.evaluate("process", "os.getpid()") == worker.evaluate("process", "os.getpid()")
     worker.enqueue("process", "print('last', 'words')\nos.kill(os.getpid(), 9)")
     wait_until(lambda: "last words" in worker.log)
 
@@ -188,6 +189,7 @@ def test_patched_threads_are_accepted_for_process_tasks(worker):
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_patch_that_spares_threads_is_accepted(worker):
     worker.serve(
         prelude=GEVENT.replace("()", "(thread=False, queue=False, subprocess=False, os=False)")
@@ -198,6 +200,7 @@ def test_patch_that_spares_threads_is_accepted(worker):
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_tasks_continue_after_one_has_patched_threads(worker, tmp_path):
     (tmp_path / "patches.py").write_text(GEVENT)
     worker.serve()
@@ -205,7 +208,9 @@ def test_tasks_continue_after_one_has_patched_threads(worker, tmp_path):
     worker.evaluate("thread", f"{GEVENT}\n1")
     worker.exceed_time_limit("process")
     waiting = worker.enqueue("thread", "while not os.path.exists('gate'): time.sleep(0.02)\n1")
-    jobs = [waiting, *(worker.enqueue(kind, "1") for kind in KINDS)]
+    *jobs, needs_child = [waiting, *(worker.enqueue(kind, "1") for kind in KINDS)]
+    wait_until(lambda: "gevent" in str(worker.events("run_given_back")))
+    assert needs_child.status().failures == 0
     wait_until(lambda: worker.events("thread_not_started"))
     worker.open_gate()
-    assert worker.app.gather(jobs, "60s") == [1] * 4
+    assert worker.app.gather(jobs, "60s") == [1] * 3

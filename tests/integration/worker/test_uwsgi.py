@@ -41,7 +41,8 @@ def rejection():
     except InvalidRequest as error:
         return error
 
-for first_use in [lambda: client.new_id().hex()] * 2 + [lambda: task.enqueue().id] * 2 + [rejection, app.close]:
+new_ids = [lambda: client.new_id().hex(), lambda: task.enqueue().id]
+for first_use in [*new_ids, *new_ids, rejection, app.close]:
     time.sleep(0.01)  # Within a millisecond, an id would count up from the previous one.
     if not ctypes.PyDLL(None).fork():
         print(first_use(), flush=True)

@@ -58,6 +58,7 @@ class Child:
     def __init__(
         self, connection: socket.socket, commands_fd: int, log_fd: int | None = None
     ) -> None:
+        connection.setblocking(True)  # gevent or a default timeout in the worker changes the mode.
         self._connection = connection
         self._input = connection.makefile("rb")
         self._commands_fd = commands_fd

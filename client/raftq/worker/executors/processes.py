@@ -15,6 +15,7 @@ from raftq.app.execution.outcomes import ChildStartupFailed, RequeueTask, RunCra
 from raftq.app.execution.run import Run
 from raftq.app.execution.stacks import StackSample
 from raftq.app.tasks.task import Invocation
+from raftq.client.green_threads import green_threads_problem
 from raftq.worker.executors.child_process import ChildOptions, ChildProcess
 from raftq.worker.executors.launcher import ChildLauncher
 from raftq.worker.executors.thread_bridge import LoopBridge
@@ -146,10 +147,12 @@ class ProcessExecutor:
         except asyncio.CancelledError:
             self._retire(child)
             raise
-        except (OSError, RuntimeError, MemoryError) as error:  # The system is out of resources.
+        # The system is out of resources, or gevent raises TypeError after a task has patched.
+        except (OSError, RuntimeError, MemoryError, TypeError) as error:
             self._retire(child)
             raise RequeueTask(
-                f"no child process can be started: {error}", self._back_off()
+                f"no child process can be started: {green_threads_problem() or error}",
+                self._back_off(),
             ) from None
         except RunCrashed as error:
             self._retire(child)
