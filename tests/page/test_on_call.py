@@ -295,7 +295,7 @@ def test_a_chart_shows_the_values_under_the_pointer(page):
 
 def test_a_workflow_folds_large_groups_and_follows_their_states(page, client, incidents):
     open_view(page, "workflows")
-    click(page, "split")
+    click(page, "split('album')")
     graph = page.get_by_label("Graph")
     expect(graph.locator(".box")).to_have_count(5)
     expect(graph.locator("path")).to_have_count(5)
@@ -340,6 +340,7 @@ def test_a_run_time_does_not_grow_while_the_list_of_workers_is_old(page, client)
     page.route("**/v1/workers*", lambda route: unanswered.append(route))
     page.route("**/v1/workers*", lambda route: route.continue_(), times=1)
     open_view(page, "workers")
+    expect_text(page, "blink()")
     before = row(page, "blink").inner_text()
     client.ack(leased.token)
     wait_until(lambda: page.wait_for_timeout(50) or unanswered)

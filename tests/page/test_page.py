@@ -170,7 +170,7 @@ def test_queues_schedules_and_nodes_can_be_managed(page, cluster, client):
 def test_an_unusually_long_attempt_is_highlighted(page, client):
     announce(client)
     open_view(page, "workers")
-    expect_text(page, "shop:app 1.4", "1/16", re.compile("send .*average"))
+    expect_text(page, "shop:app 1.4", "1/16", re.compile(r"send\(.*average"))
 
 
 def test_markup_stays_text(page, client):

@@ -52,7 +52,7 @@ def test_a_worker_reports_how_long_its_steps_ran(client, order):
 
 def test_three_clicks_lead_to_the_timeline_and_on_to_a_child(page, order):
     click(page, "Workflows")
-    click(page, "fulfil")
+    click(page, "fulfil(4711)")
     page.locator("a.box", has_text="fulfil").click()
     timeline = page.get_by_role("region", name="Timeline")
     expect(timeline.get_by_label("Time by activity")).to_contain_text("backoff")
@@ -79,7 +79,7 @@ def test_one_command_shows_the_timeline_and_the_relatives(client, environment, o
     assert re.search(rf"^started by +fulfil {order} \(done\)$", shown, re.M)
     record = json.loads(raftq("task", "show", child, "--json", **environment).out)["record"]
     assert record["started_by"]["id"] == str(order) and record["timeline"]["rows"]
-    assert re.search(r"fulfil .* 5 done", raftq("workflow", "list", **environment).out)
+    assert re.search(r"fulfil\(4711\) .* 5 done", raftq("workflow", "list", **environment).out)
     assert raftq("workflow", "show", child, **environment).out.count("pack") == 3
 
 

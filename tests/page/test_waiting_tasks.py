@@ -96,3 +96,16 @@ def test_waiting_tasks_fit_a_phone(page, client):
     check_fit_and_accessibility(page, "tasks?queue=shop.phone&state=waiting&sort=state")
     expect(row(page, "waiting")).to_have_count(5)
     page.set_viewport_size({"width": 1_280, "height": 800})
+
+
+def test_workers_workflows_and_confirmations_name_the_orders(page, client):
+    first = client.enqueue("shop.calls", payload("fulfil", order=17))
+    client.enqueue("shop.calls", payload("bill", 17, "4242", secret=[1]), depends_on=[first.id])
+    client.lease("shop.calls", worker="w")
+    for view in ("workers", "workflows", f"workflow?id={first.uuid}"):
+        open_view(page, view)
+        expect_text(page, "fulfil(order=17)")
+    open_view(page, "tasks?queue=shop.calls")
+    press(page, "Cancel tasks")
+    expect(page.get_by_role("dialog")).to_contain_text("bill(17, ***)")
+    press(page, "Back")

@@ -16,6 +16,7 @@ import typer
 from raftq.cli import output
 from raftq.cli.bulk_progress import progress
 from raftq.cli.descendants import Effect
+from raftq.cli.listed_calls import print_examples
 from raftq.cli.options import (
     Addresses,
     AsJson,
@@ -52,6 +53,10 @@ class BulkOptions:
     yes: bool
     as_json: bool
 
+    @property
+    def shows_examples(self) -> bool:
+        return not self.as_json and (self.dry_run or not self.yes)
+
 
 _BULK_OPTIONS: Final[dict[str, tuple[Any, object]]] = {
     "dry_run": (Annotated[bool, typer.Option("--dry-run", help="Only count the tasks.")], False),
@@ -86,7 +91,9 @@ def change_many(
     """
 
     async def count(client: AsyncClient) -> tuple[int, int]:
+        client._previewed = [] if options.shows_examples else None
         matched = await act(client, True)
+        await print_examples(client, client._previewed or [], matched)
         if not matched and (queue := where.get("queue")) is not None:
             await require_queue(client, queue)
         return matched, await effect.affected(client, where) if effect and matched else 0

@@ -17,6 +17,7 @@ from raftq.cli import output
 from raftq.cli.bulk_progress import progress
 from raftq.cli.confirm_bulk import BulkOptions, announce, print_total
 from raftq.cli.descendants import Effect
+from raftq.cli.listed_calls import print_examples
 from raftq.cli.options import connected
 from raftq.cli.suggestions import require_queue
 from raftq.client import AsyncClient, FilterKeywords, RequestError, TaskStatus
@@ -75,6 +76,8 @@ class TaskByTask:
 
         async def check(client: AsyncClient) -> tuple[list[TaskStatus], int]:
             tasks = await self._apply(client, await select(client), dry_run=True)
+            if options.shows_examples:
+                await print_examples(client, tasks, len(tasks))
             return tasks, await effect.affected(client, [x.uuid for x in tasks]) if effect else 0
 
         tasks, affected = connected(options.address, options.timeout, check)

@@ -18,7 +18,7 @@ _NAME_WIDTH: Final = 14
 """Columns are dropped before names are truncated below this width."""
 _NAME_WIDTH_MIN: Final = 6
 _NOTE_WIDTH_MIN: Final = 40
-"""With less space than this, the last column moves to its own line."""
+"""With less space than this, a long column moves to its own line."""
 _ONE_CELL_EACH: Final = re.compile("[ -~·…→◆█░]*")
 """ASCII and the symbols that raftq prints itself, whose width is known without importing Rich."""
 
@@ -112,6 +112,7 @@ def print_table(
     *,
     drop: Sequence[str] = (),
     shorten: Sequence[str] = (),
+    movable: str = "",
     cut_last: bool = False,
 ) -> None:
     """Print a table that fits the terminal. Output to a pipe is never shortened.
@@ -121,26 +122,27 @@ def print_table(
         rows: One value per column. Wrap a value in `Toned` to colour it.
         drop: Columns to omit, in this order, on a narrow terminal, and whenever they are empty.
         shorten: Columns whose values may be truncated.
+        movable: A column that gets the space that the others leave, or else moves below its row.
         cut_last: Truncate the last column to fit, or move it below its row if little space is left.
     """
     columns = [_Column(name, [row[at] for row in rows]) for at, name in enumerate(names)]
     width = width_of(sys.stdout)
-    below = None
+    below: list[_Column] = []
     if width is not None:
-        note = columns.pop() if cut_last else None
-        columns = _fitted(columns, width, drop, shorten)
-        if note is not None and not note.is_empty:
+        notes = [x for x in columns if x.name == movable or (cut_last and x is columns[-1])]
+        columns = _fitted([x for x in columns if x not in notes], width, drop, shorten)
+        for note in [column for column in notes if not column.is_empty]:
             available = width - _total(columns) - len(GAP)
             if available >= min(note.width, _NOTE_WIDTH_MIN):
-                note.width = available
-                columns.append(note)
+                note.width = min(note.width, available)
+                columns.insert(names.index(note.name), note)
             else:
-                note.width, below = width - len(GAP), note
+                note.width = width - len(GAP)
+                below.append(note)
     lines: list[str] = []
     for row in range(len(rows) + 1):
         lines.append(GAP.join(column.cell(row) for column in columns).rstrip())
-        if row and below is not None and below.shown[row][0]:
-            lines.append(GAP + below.cell(row).rstrip())
+        lines += [GAP + note.cell(row).rstrip() for note in below if row and note.shown[row][0]]
     print("\n".join(lines))
 
 

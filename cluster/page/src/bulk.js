@@ -2,7 +2,7 @@
 import { useState } from "preact/hooks";
 import { call } from "./api.js";
 import { Action, Field, html } from "./components.js";
-import { pluralize, sum } from "./format.js";
+import { number, pluralize, sum } from "./format.js";
 import { askGroups, groupsWith } from "./groups.js";
 
 const DONE = { redrive: "retried", discard: "discarded", cancel: "cancelled" };
@@ -34,10 +34,15 @@ export function BulkAction({ action, label, title, wanted, about, groups }) {
     if (!tasks) throw new Error(`None of these tasks can be ${DONE[action]}, because ${reason}.`);
     setPlan({ wanted, parts: values.filter((each) => each.tasks), failures });
     const isFinal = action !== "redrive";
+    const examples = values.flatMap((each) => each.examples ?? []);
     return html`${about && html`<p class="dim">${about}</p>`}
       <p>
         ${pluralize(tasks, "task")} will be ${DONE[action]}.${isFinal && " This cannot be undone."}
       </p>
+      <div class="examples dim">
+        ${examples.map((each) => html`<div title=${each}>${each}</div>`)}
+        ${examples.length > 0 && tasks > examples.length && `and ${number(tasks - examples.length)} more`}
+      </div>
       ${skipped && html`<p class="finding warning">${skipped}</p>`}
       <${Descendants} count=${descendants} isRetry=${!isFinal} />
       ${isFinal && tasks > 1 && html`<${Field} label="Type ${tasks} to confirm" required pattern=${tasks} />`}`;

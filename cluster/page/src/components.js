@@ -1,6 +1,7 @@
 // Components that the views share. User-supplied text is only ever rendered as text nodes.
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import { changed, may } from "./api.js";
+import { useCall } from "./calls.js";
 import { ago, link, number, timestamp } from "./format.js";
 import { html } from "./html.js";
 
@@ -8,7 +9,7 @@ export { html };
 export const tone = (state) => (state === "lease ran out" ? "crashed" : (state ?? "unknown"));
 export const State = ({ of }) => html`<span class="state ${tone(of)}">${of ?? "unknown"}</span>`;
 export const TaskLink = ({ of }) =>
-  html`<a href=${link("task", { id: of.id })}>${of.call || of.name || of.id}</a>`;
+  html`<a href=${link("task", { id: of.id })}>${useCall(of) || of.name || of.id}</a>`;
 export const QueueLink = ({ queue }) => html`<a href=${link("queue", { queue })}>${queue}</a>`;
 export const Ago = ({ ms, now }) => html`<time title=${timestamp(ms)}>${ago(ms, now)}</time>`;
 export const Counts = ({ of }) =>

@@ -1,6 +1,7 @@
 // The list of workflows, and the graph of one.
 import { useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
 import { get, useRead } from "./api.js";
+import { useCall } from "./calls.js";
 import { Counts, html, renderResult, State, Table, TaskLink, tone } from "./components.js";
 import { link, nameOf, number, pluralize, sum, timestamp } from "./format.js";
 import { baseOf, GroupChoice, hasGroups, readTask } from "./groups.js";
@@ -38,16 +39,15 @@ function titleOf(tasks) {
   return tasks.length > 1 ? `${number(tasks.length)} × ${nameOf(name)}` : nameOf(name);
 }
 
+const WorkflowLink = ({ of }) =>
+  html`<a href=${link("workflow", { id: of.id })}>${useCall(of) || nameOf(of.name)}</a>`;
+
 export function Workflows({ query: { before, group } }) {
   const found = useRead(() => get(`${baseOf(group)}v1/workflows`, { before }), "", {
     isCostly: true,
   });
   const columns = [
-    [
-      "First task",
-      ({ id, name }) => html`<a href=${link("workflow", { id })}>${nameOf(name)}</a>`,
-      "text",
-    ],
+    ["First task", (each) => html`<${WorkflowLink} of=${each} />`, "text"],
     ["States", (each) => html`<${Counts} of=${inOrder(shownCounts(each.counts, each.waiting))} />`],
     ["Tasks", (each) => number(sum(Object.values(each.counts))), "number wide"],
     ["Started", (each) => timestamp(each.created_at_ms), "number nowrap dim"],
@@ -79,6 +79,7 @@ function Box({ at: { left, top }, tasks, isCurrent, onOpen }) {
     tasks.length > 1
       ? counts.map(([each, count]) => `${number(count)}\u00a0${each}`).join(", ")
       : state;
+  const title = useCall(tasks.length > 1 ? {} : tasks[0]) || titleOf(tasks);
   const shared = {
     style: {
       left: `${left}px`,
@@ -86,10 +87,10 @@ function Box({ at: { left, top }, tasks, isCurrent, onOpen }) {
       width: `${BOX.width}px`,
       height: `${BOX.height}px`,
     },
-    title: `${titleOf(tasks)}: ${states}`,
+    title: `${title}: ${states}`,
     "aria-current": isCurrent,
   };
-  const content = html`<b>${titleOf(tasks)}</b><small>${states}</small>`;
+  const content = html`<b>${title}</b><small>${states}</small>`;
   return tasks.length > 1
     ? html`<button class="box folded ${state}" ...${shared} onClick=${onOpen}>${content}</button>`
     : html`<a class="box ${state}" ...${shared} href=${link("task", { id: tasks[0].id })}

@@ -156,7 +156,7 @@ def search(db: sqlite3.Connection, call: SearchCall) -> SearchPage:
     before, query = call.before or NEWEST, TextQuery(call.text)
     if call.more is not None and (call.more.signal is not None or call.more.is_waiting):
         return SearchPage([], None, Coverage())
-    if by_id := _search_by_id(db, call, query, before):
+    if (by_id := _search_by_id(db, call, query, before)) or call.task_ids:
         return _page(by_id, call.count_max)
     selection = _selection(db, call)
     condition, parameters = _condition(call, selection)
@@ -291,23 +291,25 @@ def _page(matches: list[TaskSummary], count_max: int) -> SearchPage:
 def _search_by_id(
     db: sqlite3.Connection, call: SearchCall, query: TextQuery, before: int
 ) -> list[TaskSummary]:
-    """Return the tasks whose raftq id, or whose Celery or Dramatiq id, is the search's text."""
-    if not call.text:
+    """Return the tasks with a search's ids, or whose raftq, Celery or Dramatiq id is its text."""
+    if not call.text and not call.task_ids:
         return []
+    ids = {*call.task_ids} if query.task_id is None else {query.task_id}
     selection = _selection(db, call, may_use_index=False)
     condition, parameters = _condition(call, selection)
     rows = db.execute(
         f"SELECT {_SUMMARY}, details {_FROM} "
-        "WHERE sequence IN (SELECT sequence FROM tasks WHERE id = ? "
+        f"WHERE sequence IN (SELECT sequence FROM tasks WHERE id IN ({', '.join('?' * len(ids))}) "
         f"UNION SELECT sequence FROM tasks WHERE own_id = ?) AND sequence < ? AND {condition} "
         "ORDER BY sequence DESC LIMIT ?",
-        (query.task_id, query.own_id, before, *parameters, _CANDIDATES_MAX + 1),
+        (*ids, query.own_id or None, before, *parameters, _CANDIDATES_MAX + 1),
     )
     tasks = [(_summary(columns), details) for *columns, details in rows]
-    if query.task_id is not None and call.error_group is None:
+    if call.error_group is None:
         tasks += [
             (_summary(_shown_columns(row)), None)
-            for row in blocks.with_id(db, query.task_id, selection.condition, selection.parameters)
+            for task_id in ids
+            for row in blocks.with_id(db, task_id, selection.condition, selection.parameters)
             if row.sequence < before and selection.since_ms <= row.finished <= selection.until_ms
         ]
     matches = [task for task, details in tasks if _has_more(task, details, call.more)]

@@ -150,7 +150,7 @@ def _relatives(
     condition, queues = scope_condition(scope)
     rows: list[Any] = db.execute(
         "SELECT members.id, name, queue, state, members.enqueued, finished, "
-        f"ifnull(substr(call, 1, {limits.RELATIVE_CALL_CHARACTERS_MAX}), '') "
+        f"ifnull(substr(call, 1, {limits.LISTED_CALL_CHARACTERS_MAX}), '') "
         f"FROM members LEFT JOIN tasks USING (sequence) WHERE {condition} "
         f"AND {_among(sequences)} ORDER BY sequence",
         queues,

@@ -35,7 +35,7 @@ _REASONS: Final = {
         "unknown field `debounce_key`": ErrorReason.NO_DEBOUNCING,
         "unknown field `(signal|is_waiting|since_ms|until_ms|text|error_group)`"
         "|Invalid enum value '(waiting|retrying)'"
-        "|search: Expected `array` of at most length 11": ErrorReason.UNKNOWN_FILTER,
+        "|search: Expected `array` of at most length 1[12]": ErrorReason.UNKNOWN_FILTER,
     },
     "conflict": {
         "is spread over several groups": ErrorReason.NEEDS_ALL_GROUPS,

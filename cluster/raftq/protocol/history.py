@@ -130,8 +130,9 @@ class SearchCall(Struct, array_like=True, frozen=True, tag=80, forbid_unknown_fi
     count_max: PageSize = 50
     scope: Scope = []
     more: TaskFilter | None = None
-    """Further criteria, which cannot be those that a search has fields for. It is not sent unless
-    it is set, because released nodes reject it."""
+    """Further criteria, which cannot be those that a search has fields for."""
+    task_ids: Annotated[list[TaskId], Meta(max_length=limits.TASKS_PER_SWEEP_MAX)] = []
+    """If there are any, only the tasks with these ids match."""
 
     def __post_init__(self) -> None:
         if self.more is not None and any(getattr(self.more, name) for name in SEARCH_FIELDS):

@@ -243,7 +243,8 @@ TIMELINE_REQUEUE_MS_MIN: Final = 1 * SECOND_MS
 """A shorter lease that is requeued without a delay or steps counts as time in the queue."""
 TIMELINE_EVENTS_MAX: Final = 5_000
 """A timeline is built from the newest runs and step durations of a task, up to this many."""
-RELATIVE_CALL_CHARACTERS_MAX: Final = 100
+LISTED_CALL_CHARACTERS_MAX: Final = 100
+PREVIEWED_TASKS_MAX: Final = 5
 CHILDREN_COUNTED_MAX: Final = 20_000
 """The children of one task whose states its record counts."""
 CHILDREN_LISTED_MAX: Final = 1_000

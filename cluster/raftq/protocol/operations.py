@@ -242,7 +242,7 @@ OPERATIONS: Final = (
         "Search finished and unfinished tasks",
         Roles.VIEW, Scoping.QUEUES, Auditing.NEVER, Routing.ALL, Work.NONE,
         Execution.HISTORY,
-        [HttpRoute("GET /v1/search?filter&before&count_max&timeout_ms")]),
+        [HttpRoute("GET /v1/search?filter&task_ids&before&count_max&timeout_ms")]),
     Operation("record", history.RecordCall, history.TaskReport,
         "Read a task with its attempts and logs",
         Roles.ANY, Scoping.QUEUES, Auditing.NEVER, Routing.TASK, Work.NONE,

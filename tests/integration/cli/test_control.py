@@ -261,7 +261,7 @@ def test_tasks_are_listed_by_filter(shell: Shell) -> None:
     assert shell.words(*of_queue, "--count") == "2\n"
     assert shell.json(*of_queue, "--count") == {"matched": 2}
     header, *rows = shell.words(*of_queue).splitlines()
-    assert " ".join(header.split()) == "task name queue state attempts time worker newest error"
+    assert " ".join(header.split()) == "task call queue state attempts time worker newest error"
     assert [row.split()[0] for row in rows] == [second, first]
 
 

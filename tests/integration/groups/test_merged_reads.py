@@ -80,6 +80,10 @@ def test_a_worker_has_one_row(site, client):
     assert rows == [("a", 1, [site.mail[0]]), ("w", 2, [site.mail[1], site.mail[3]])]
 
 
+def test_a_search_by_ids_reaches_their_groups(site, client):
+    assert [task.id for task in client.search(ids=site.mail[:4]).tasks] == site.mail[3::-1]
+
+
 def test_resumes_are_counted_by_id_and_by_filter(site, client):
     assert client.resumes(site.dead[1:]) == Resumes(2, 2, 2)
     assert client.resumes(queue="jobs") == client.resumes() == Resumes(3, 3, 3)

@@ -123,7 +123,7 @@ def test_workflows_and_the_runs_of_a_schedule_are_listed(shell, client):
     child = client.enqueue(queue, payload("store"), depends_on=[parent.id])
     assert shell.json("workflow", "list", "-n", "1")["workflows"][0]["id"] == str(parent.uuid)
     last = shell.words("workflow", "show", str(child.uuid)).splitlines()[-1]
-    assert last.split() == ["2", str(child.uuid), "store", queue, "blocked", "1"]
+    assert last.split() == ["2", str(child.uuid), "store()", queue, "blocked", "1"]
 
 
 def test_a_queue_gets_its_own_retention_and_returns_to_the_default(shell, client):

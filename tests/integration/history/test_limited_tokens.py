@@ -4,7 +4,7 @@ import json
 
 import pytest
 from tests.support.real_nodes.clusters import raftq_inside
-from tests.support.real_nodes.history import payload
+from tests.support.real_nodes.history import finish, payload
 from tests.support.real_nodes.nodes import call
 from tests.support.real_nodes.secured import token_line
 
@@ -50,3 +50,13 @@ def test_a_token_reads_edits_and_exports_only_its_queues(cluster, dead):
 def test_doctor_reports_only_the_queues_of_its_token(cluster, dead):
     ended = raftq_inside("doctor", RAFTQ_ADDRESSES=cluster.addresses, RAFTQ_TOKEN="mail")
     assert ended.code == 1 and "queue mail" in ended.out and "pay" not in ended.out
+
+
+def test_a_search_by_ids_returns_only_the_calls_that_a_token_may_see(cluster, dead):
+    with Client(cluster.addresses, token="admin") as client:
+        finish(client, "pay", [payload("pay", number) for number in range(10)])
+        search = "GET /v1/search?task_ids=" + ",".join(str(x.uuid) for x in client.tasks())
+    assert len(http(cluster, "view", search).json["tasks"]) == 12
+    assert [task["call"] for task in http(cluster, "mail", search).json["tasks"]] == ["mail(1)"]
+    http(cluster, "produce", search).problem(403, "forbidden")
+    http(cluster, "view", f"{search}&text=pay").problem(400, "invalid_request")

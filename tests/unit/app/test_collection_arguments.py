@@ -236,6 +236,7 @@ CLIENT_CASES = [
     client_case("widen_wait(signals)", NAMES, 1, "s"),
     client_case("resumes(ids)", IDS),
     client_case("resumes(states)", STATES),
+    client_case("search(ids)", IDS),
     client_case("search(states)", STATES),
     client_case("set_schedule(depends_on)", IDS, "s", "q", b"", every=60),
     client_case("suspend_many(items)", [commands.SuspendItem(1, "s")]),

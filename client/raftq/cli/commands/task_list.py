@@ -7,6 +7,7 @@ import typer
 
 from raftq.cli import output, times
 from raftq.cli.filters import with_filter_options
+from raftq.cli.listed_calls import read_calls
 from raftq.cli.options import Addresses, AsJson, Group, Timeout, connected
 from raftq.cli.suggestions import require_queue
 from raftq.cli.task_text import error_line, toned, wait_text
@@ -19,7 +20,7 @@ from raftq.protocol.fields import ShownState
 from raftq.protocol.vocabulary import filter_states_of
 
 _LIMIT: Final = 50
-_COLUMNS: Final = ("task", "name", "queue", "state", "attempts", "time", "worker")
+_COLUMNS: Final = ("task", "call", "queue", "state", "attempts", "time", "worker")
 
 
 @with_filter_options()
@@ -36,14 +37,14 @@ def list_tasks(
     as_json: AsJson = False,
     group: Group = None,
 ) -> None:
-    """List unfinished, dead and recently finished tasks, newest first.
+    """List unfinished, dead and recently finished tasks with their calls, newest first.
 
     With --json or --ids, tasks are listed in the order in which they were enqueued. `raftq search`
     also finds the tasks that are only in the history.
     """
     most = 0 if count else None if everything else limit
 
-    async def body(client: AsyncClient) -> TaskPage:
+    async def body(client: AsyncClient) -> tuple[TaskPage, list[str]]:
         is_for_people = not (as_json or ids or count)
         try:
             page = await read_tasks(client, where, most, newest_first=is_for_people)
@@ -51,9 +52,9 @@ def list_tasks(
             page = await read_tasks(client, where, most, newest_first=False)
         if not page.matched and "queue" in where:
             await require_queue(client, where["queue"])
-        return page
+        return page, await read_calls(client, page.tasks) if is_for_people else []
 
-    page = connected(address, timeout, body, group=group)
+    page, calls = connected(address, timeout, body, group=group)
     if count:
         output.print_result({"matched": page.matched}, str(page.matched), as_json)
     elif as_json:
@@ -64,13 +65,14 @@ def list_tasks(
             print(UUID(bytes=task.id))
     elif page.tasks:
         now = times.now_ms()
-        rows = [_row(task, now) for task in page.tasks]
+        rows = [_row(task, call, now) for task, call in zip(page.tasks, calls, strict=True)]
         has_waits = any(task.wait for task in page.tasks)
         output.print_table(
             (*_COLUMNS, "wait or error" if has_waits else "newest error"),
             rows,
             drop=("worker", "queue", "time", "attempts"),
-            shorten=("name", "queue", "worker"),
+            shorten=("queue", "worker"),
+            movable="call",
             cut_last=True,
         )
     else:
@@ -129,12 +131,12 @@ async def _read_retrying(
     return TaskPage(tasks[:most], len(tasks), tasks[:most][-1].sequence if has_more else None)
 
 
-def _row(task: TaskStatus, now: int) -> tuple[object, ...]:
+def _row(task: TaskStatus, call: str, now: int) -> tuple[object, ...]:
     # The API omits the attempt that a waiting task has suspended.
     attempts = task.attempts + (task.wait is not None)
     return (
         task.uuid,
-        output.safe(task.name or ""),
+        call,
         task.queue,
         toned(task.shown_state),
         f"{attempts}/{task.attempts_max}",

@@ -2,11 +2,11 @@
 
 from collections.abc import Sequence
 from typing import Annotated, Final
-from uuid import UUID
 
 import typer
 
 from raftq.cli import output, times
+from raftq.cli.listed_calls import read_calls
 from raftq.cli.options import Addresses, AsJson, Group, Timeout, connected
 from raftq.cli.terminal import Toned
 from raftq.client import AsyncClient, UnavailableError, WorkerStatus
@@ -53,7 +53,7 @@ def worker_list(
         which = "" if queue is None else f" of queue {queue!r}"
         output.notify(f"there are no workers{which}; `raftq worker MODULE:APP` starts one")
     elif tasks:
-        _print_tasks(workers, times.now_ms())
+        connected(addresses, timeout, lambda client: _print_tasks(client, workers), group=group)
     else:
         output.print_table(
             ("host", "process", "app", "version", "queues", "busy", "up", "running"),
@@ -91,25 +91,21 @@ def _row(worker: WorkerStatus, now: int) -> list[object]:
     ]
 
 
-def _print_tasks(workers: Sequence[WorkerStatus], now: int) -> None:
+async def _print_tasks(client: AsyncClient, workers: Sequence[WorkerStatus]) -> None:
     held = [(task, status.worker) for status in workers for task in status.tasks]
     if not held:
         output.notify(f"no task is running; {output.counted(len(workers), 'idle worker')}")
         return
+    held.sort(key=lambda pair: pair[0].leased_at_ms)
+    now, calls = times.now_ms(), await read_calls(client, [task for task, _ in held])
     output.print_table(
-        ("id", "name", "queue", "for", "worker"),
+        ("id", "call", "queue", "for", "worker"),
         [
-            [
-                UUID(bytes=task.id),
-                output.safe(task.name or ""),
-                task.queue,
-                times.span(now - task.leased_at_ms),
-                worker,
-            ]
-            for task, worker in sorted(held, key=lambda pair: pair[0].leased_at_ms)
+            [task.uuid, call, task.queue, times.span(now - task.leased_at_ms), worker]
+            for (task, worker), call in zip(held, calls, strict=True)
         ],
         drop=("queue",),
-        shorten=("name",),
+        movable="call",
         cut_last=True,
     )
     if more := sum(status.leased for status in workers) - len(held):

@@ -6,6 +6,7 @@ import typer
 
 from raftq.cli import output, times
 from raftq.cli.history_text import ADVICE, report_coverage
+from raftq.cli.listed_calls import read_calls
 from raftq.cli.options import Addresses, AsJson, Timeout, connected, option
 from raftq.cli.suggestions import read_id
 from raftq.cli.task_text import toned
@@ -25,9 +26,9 @@ def list_all(
     timeout: Timeout = "10s",
     as_json: AsJson = False,
 ) -> None:
-    """List workflows, newest first. Each has the id and the name of its first task."""
+    """List workflows, newest first. Each has the id and the call of its first task."""
 
-    async def body(client: AsyncClient) -> WorkflowList:
+    async def body(client: AsyncClient) -> tuple[WorkflowList, list[str]]:
         size = limits.TASKS_PER_SWEEP_MAX
         page = await client.workflows(count=min(limit, size))
         listed = list(page.workflows)
@@ -35,9 +36,10 @@ def list_all(
             count = min(limit - len(listed), size)
             page = await client.workflows(before=page.next_before, count=count)
             listed += page.workflows
-        return WorkflowList(listed, page.next_before, page.coverage)
+        calls = [] if as_json else await read_calls(client, listed)
+        return WorkflowList(listed, page.next_before, page.coverage), calls
 
-    listing = connected(address, timeout, body, advice=ADVICE)
+    listing, calls = connected(address, timeout, body, advice=ADVICE)
     if as_json:
         output.print_json(output.json_of(listing))
     elif listing.workflows:
@@ -45,14 +47,14 @@ def list_all(
         rows = [
             (
                 workflow.uuid,
-                output.safe(workflow.name or ""),
+                call,
                 f"{times.span(now - workflow.created_at_ms)} ago",
                 ", ".join(f"{count:,} {state}" for state, count in workflow.shown_counts.items()),
             )
-            for workflow in listing.workflows
+            for workflow, call in zip(listing.workflows, calls, strict=True)
         ]
-        columns = ("workflow", "name", "created", "tasks")
-        output.print_table(columns, rows, drop=("created",), shorten=("name",), cut_last=True)
+        columns = ("workflow", "call", "created", "tasks")
+        output.print_table(columns, rows, drop=("created",), movable="call", cut_last=True)
         if listing.next_before is not None:
             output.notify(f"stopped after {limit:,}: --limit N lists more")
     else:
@@ -69,10 +71,11 @@ def show(
 ) -> None:
     """Show the tasks of a workflow with their states, parents before children."""
 
-    async def body(client: AsyncClient) -> Workflow:
-        return await client.workflow(await read_id(client, task_id))
+    async def body(client: AsyncClient) -> tuple[Workflow, list[str]]:
+        workflow = await client.workflow(await read_id(client, task_id))
+        return workflow, [] if as_json else await read_calls(client, workflow.tasks)
 
-    workflow = connected(address, timeout, body, advice=ADVICE)
+    workflow, calls = connected(address, timeout, body, advice=ADVICE)
     report_coverage(workflow.coverage)
     if not workflow.tasks:
         advice = "`raftq workflow list` shows all"
@@ -85,16 +88,23 @@ def show(
         (
             numbers[task.sequence],
             task.uuid,
-            output.safe(task.name or ""),
+            call,
             task.queue,
             toned(task.shown_state or "unknown"),
             numbers.get(task.started_by or 0),
             _parents([str(numbers.get(parent, "?")) for parent in task.parents]),
         )
-        for task in workflow.tasks
+        for task, call in zip(workflow.tasks, calls, strict=True)
     ]
-    columns = ("#", "task", "name", "queue", "state", "started by", "after")
-    output.print_table(columns, rows, drop=("queue",), shorten=("name", "queue"), cut_last=True)
+    columns = ("#", "task", "call", "queue", "state", "started by", "after")
+    output.print_table(
+        columns,
+        rows,
+        drop=("queue", "started by"),
+        shorten=("queue",),
+        movable="call",
+        cut_last=True,
+    )
     if workflow.has_more:
         output.notify(f"only the first {len(workflow.tasks):,} tasks are shown")
 

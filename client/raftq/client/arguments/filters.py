@@ -76,9 +76,9 @@ def reusable(keywords: FilterKeywords) -> FilterKeywords:
     return {**keywords, "states": task_filter(keywords).states}
 
 
-def search_call(keywords: dict[str, Any], before: int, count: int) -> SearchCall:
+def search_call(keywords: dict[str, Any], before: int, count: int, ids: list[bytes]) -> SearchCall:
     fields = search_fields(_criteria(keywords, is_search=True))
-    return SearchCall(**fields, before=before, count_max=count)
+    return SearchCall(**fields, before=before, count_max=count, task_ids=ids)
 
 
 def _criteria(keywords: dict[str, Any], *, is_search: bool) -> dict[str, Any]:

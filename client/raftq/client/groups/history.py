@@ -44,7 +44,7 @@ from raftq.protocol.history import (
     WorkflowList,
     WorkflowsCall,
 )
-from raftq.protocol.placement import HOME
+from raftq.protocol.placement import HOME, spread_group
 from raftq.protocol.statistics import NAMES_MAX, first_names
 
 CURSOR_BITS: Final = 64
@@ -64,6 +64,9 @@ async def _groups(directory: Directory, call: object, timeout: float) -> list[Ra
     except _SILENCE:
         if directory.home.view is None:
             await directory.refresh(timeout, Consistency.STALE)
+    if isinstance(call, SearchCall) and call.task_ids:
+        numbers = {HOME, *map(spread_group, call.task_ids)}
+        return [group for group in directory.live if group.number in numbers]
     queue = getattr(call, "queue", None)
     return directory.live if queue is None or queue in directory.home.queues else [directory.home]
 

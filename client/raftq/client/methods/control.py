@@ -21,6 +21,7 @@ from raftq.client.arguments.ids import AnyId, task_id, task_ids
 from raftq.client.arguments.iterables import in_order
 from raftq.client.arguments.times import Duration, Moment, milliseconds, timestamp_ms
 from raftq.client.methods.base import ClientBase, needing_new_nodes, single
+from raftq.protocol import limits
 from raftq.protocol.calls import PayloadCall, Restart, ResumesCall, TaskCall, TasksCall
 from raftq.protocol.commands import WAITING, Cancel, Edit, RequestCancel, Sweep, swept_states
 from raftq.protocol.errors import Conflict, InvalidRequest, KeyTaken, UnknownMethod
@@ -48,6 +49,8 @@ _PURGED_STATES: Final = (*WAITING, ShownState.WAITING, ShownState.RETRYING)
 class ControlMethods(ClientBase):
     _on_swept: Callable[[int], None] | None = None
     """If set, it is called after each batch of a bulk action with the count of tasks changed."""
+    _previewed: list[TaskStatus] | None = None
+    """If set, a dry run appends the first of the tasks that it counts."""
 
     async def cancel(
         self, id: AnyId, *, grace: Duration | None = None, timeout: Duration | None = None
@@ -381,7 +384,10 @@ class ControlMethods(ClientBase):
         counted = 0
         after: int | None = 0
         while after is not None:
-            page = await self._call(TasksCall(narrowed, after, 0), TaskPage, timeout)
+            size = 0 if self._previewed is None else max(limits.PREVIEWED_TASKS_MAX - counted, 0)
+            page = await self._call(TasksCall(narrowed, after, size), TaskPage, timeout)
+            if self._previewed is not None:
+                self._previewed += page.tasks
             counted += page.matched
             after = page.next_after
         return counted

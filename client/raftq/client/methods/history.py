@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import Unpack
 
 from raftq.client.arguments.filters import SearchKeywords, needing_new_filters, search_call
-from raftq.client.arguments.ids import AnyId, task_id
+from raftq.client.arguments.ids import AnyId, task_id, task_ids
 from raftq.client.arguments.times import Duration, Moment
 from raftq.client.groups.history import CURSOR_BITS, with_version_notice, without_histograms
 from raftq.client.methods.base import ClientBase
@@ -13,6 +13,7 @@ from raftq.protocol.errors import UnknownMethod
 from raftq.protocol.fields import Consistency
 from raftq.protocol.history import (
     AttemptReport,
+    Coverage,
     Erase,
     ErrorList,
     ErrorsCall,
@@ -50,6 +51,7 @@ class HistoryMethods(ClientBase):
         since: Moment | None = None,
         until: Moment | None = None,
         error_group: str | None = None,
+        ids: Sequence[AnyId] | None = None,
         before: int = 0,
         count: int = 50,
         timeout: Duration | None = None,
@@ -77,6 +79,7 @@ class HistoryMethods(ClientBase):
             since: The earliest finish time, or enqueue time of an unfinished task.
             until: The latest such time.
             error_group: The `group` of the latest error, as `errors` returns it.
+            ids: Instead of `text`, the ids of up to 1,000 tasks.
             before: The `next_before` of the previous page. Defaults to the first page.
             count: The maximum number of tasks, up to 1,000. Defaults to 50.
             where: The other criteria of `FilterKeywords`, such as `signal` or `unique_key`.
@@ -84,10 +87,12 @@ class HistoryMethods(ClientBase):
         named: dict[str, object] = {"name": name, "queue": queue, "states": states, "text": text}
         named |= {"since": since, "until": until, "error_group": error_group}
         given = {keyword: value for keyword, value in named.items() if value is not None}
-        call = search_call({**given, **where}, before, count)
+        call = search_call({**given, **where}, before, count, task_ids(ids or []))
+        if ids is not None and not call.task_ids:
+            return SearchPage([], None, Coverage())
         await self._find_groups_for(before, timeout)
         waiting = ["the state waiting"] if ShownState.WAITING in call.states else []
-        with needing_new_filters([*waiting, *where]):
+        with needing_new_filters([*waiting, *where, *(["ids"] if ids else [])]):
             return await self._call(call, SearchPage, timeout)
 
     async def _find_groups_for(self, cursor: int, timeout: Duration | None) -> None:

@@ -93,8 +93,9 @@ def checked_bytes(call: Call) -> bytes:
         TypeError, ValueError, OverflowError: A value cannot be encoded.
     """
     raw = encode(call)
-    if type(call) is SearchCall and call.more is None:  # Released nodes reject this last field.
-        raw = encode((call.__struct_config__.tag, *msgspec.structs.astuple(call)[:-1]))
+    if type(call) is SearchCall and not call.task_ids:
+        unset = 2 if call.more is None else 1  # Older nodes reject these last fields.
+        raw = encode((call.__struct_config__.tag, *msgspec.structs.astuple(call)[:-unset]))
     try:
         _decoders[type(call)].decode(raw)
     except MALFORMED as error:

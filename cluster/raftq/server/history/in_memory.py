@@ -1,7 +1,7 @@
 """Presents and searches the tasks of the state machine in the form of the history."""
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from fnmatch import fnmatchcase
 from typing import Final
 
@@ -89,6 +89,8 @@ def search(machine: Machine, call: SearchCall, lowest: int, recorded_until_ms: i
 
     Tasks that finished before `recorded_until_ms` are skipped, because the history has them.
     """
+    if call.task_ids and call.text:
+        raise InvalidRequest("search by ids or by a text, not both")
     before = call.before or machine.last_sequence + 1
     query = TextQuery(call.text)
     if (task := _task_with_id(machine, query, call)) is not None:
@@ -105,7 +107,7 @@ def search(machine: Machine, call: SearchCall, lowest: int, recorded_until_ms: i
     next_before: int | None = before
     while next_before is not None and next_before > lowest and time.monotonic() < ends_at:
         part = machine.newest(wanted, next_before)
-        for task in part:
+        for task in _with_ids(machine, call.task_ids, before) if call.task_ids else part:
             if task.sequence < lowest:
                 return SearchPage(matches, lowest, Coverage())
             if not _matches(machine, task, call, recorded_until_ms):
@@ -120,8 +122,17 @@ def search(machine: Machine, call: SearchCall, lowest: int, recorded_until_ms: i
                     return SearchPage(matches, task.sequence, Coverage())
                 work = 0
                 pause()
-        next_before = part.next_after
+        next_before = None if call.task_ids else part.next_after
     return SearchPage(matches, next_before, Coverage())
+
+
+def _with_ids(machine: Machine, ids: list[bytes], before: int) -> Iterator[TaskRecord]:
+    """Yield tasks newest first. Each is read again, because it can finish during a pause."""
+    known = {task.sequence: task.id for task in map(machine.record_of, ids) if task is not None}
+    for sequence in sorted(known, reverse=True):
+        task = machine.record_of(known[sequence])
+        if task is not None and 0 < task.sequence == sequence < before:
+            yield task
 
 
 def _task_with_id(machine: Machine, query: TextQuery, call: SearchCall) -> TaskRecord | None:

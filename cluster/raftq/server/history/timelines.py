@@ -19,7 +19,7 @@ from raftq.protocol.timeline import Relative
 from raftq.protocol.timeline_layout import listed_children
 from raftq.server.history import in_memory
 
-_PAYLOADS_READ_MAX: Final = 50
+_PAYLOAD_BYTES_READ_MAX: Final = 16 * limits.MIB
 _CHILDREN_MISSING: Final = (
     "Some children are neither listed nor counted, because the history no longer has them."
 )
@@ -66,13 +66,14 @@ def with_timeline(
 
 
 def _with_calls(machine: Machine, relatives: list[Relative]) -> list[Relative]:
-    """Add the calls of unfinished tasks, unless so many payloads would have to be read."""
-    missing = [at for at, relative in enumerate(relatives) if not relative.call]
-    for at in missing if len(missing) <= _PAYLOADS_READ_MAX else ():
-        task = machine.record_of(relatives[at].id)
-        if task is not None and _is_same_task(task, relatives[at]):
-            call = in_memory.summary(machine, task).call[: limits.RELATIVE_CALL_CHARACTERS_MAX]
-            relatives[at] = structs.replace(relatives[at], call=call)
+    """Add the calls of unfinished tasks, until too many bytes of payloads have been read."""
+    bytes_left = _PAYLOAD_BYTES_READ_MAX
+    for at, relative in enumerate(relatives):
+        task = None if relative.call or bytes_left <= 0 else machine.record_of(relative.id)
+        if task is not None and _is_same_task(task, relative):
+            bytes_left -= task.payload_bytes
+            call = in_memory.summary(machine, task).call[: limits.LISTED_CALL_CHARACTERS_MAX]
+            relatives[at] = structs.replace(relative, call=call)
             pause()
     return relatives
 

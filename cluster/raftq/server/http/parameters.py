@@ -154,6 +154,8 @@ def history_fields(
         values = values_of(name)
         if name == "state":
             fields["states"] = filter_states_of(values, is_search=True)
+        elif name == "task_ids":
+            fields[name] = [task_id(x) for text in values for x in text.split(",")]
         elif len(values) > 1:
             raise InvalidRequest(f"{name} is given {len(values)} times; give it once")
         elif values and name in ("span", "sort"):

@@ -7,9 +7,11 @@ from msgspec import Struct, structs
 
 from raftq.core.machine import Machine
 from raftq.core.tasks.task import DEAD, TaskRecord
+from raftq.protocol import limits
 from raftq.protocol.auth.grants import Grant
 from raftq.protocol.commands import SWEPT_STATES, GroupSweep, Sweep
 from raftq.protocol.fields import SweepAction
+from raftq.server.history.in_memory import summary
 from raftq.server.page.search import ShownFilter, TaskSearch, matching
 
 _TASKS_PER_BATCH: Final = 200
@@ -28,7 +30,8 @@ class BulkActionRequest(Struct, frozen=True, forbid_unknown_fields=True):
     tasks: int = 0
     """The count that the user confirmed. No more tasks than this are cancelled or discarded."""
     descendants: int = 0
-    """Ignored, so that the second request can repeat the whole first response."""
+    examples: list[str] = []
+    """These two are ignored, so that the second request can repeat the whole first response."""
 
 
 def _affected(
@@ -41,16 +44,18 @@ def _affected(
 
 def preview_bulk_action(
     machine: Machine, grant: Grant, request: BulkActionRequest, until: int
-) -> dict[str, int]:
+) -> dict[str, object]:
     """Count the tasks, and the descendants that would resume or could no longer resume."""
-    tasks, dead = 0, list[TaskRecord]()
+    tasks, dead, examples = 0, list[TaskRecord](), list[str]()
     for task in _affected(machine, grant, request, until):
         tasks += 1
+        if task.label.name and len(examples) < limits.PREVIEWED_TASKS_MAX:
+            examples.append(summary(machine, task).call)
         if task.state is DEAD and task.children:
             dead.append(task)
     is_retry = request.action == "redrive"
     descendants = len(machine.resumed_by(dead)) if is_retry else machine.count_resumable(dead)
-    return {"tasks": tasks, "until": until, "descendants": descendants}
+    return {"tasks": tasks, "until": until, "descendants": descendants, "examples": examples}
 
 
 def plan_bulk_action(

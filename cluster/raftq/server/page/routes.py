@@ -358,7 +358,7 @@ class _BulkActionHandler(_PageHandler):
         await service.catch_up(deadline_in(limits.TIMEOUT_MS_DEFAULT))
         until = service.machine.last_sequence if request.until is None else request.until
         if request.until is None:
-            counts: dict[str, int] = await self.page.searches.run(
+            counts: dict[str, object] = await self.page.searches.run(
                 lambda machine: preview_bulk_action(machine, self.grant, request, until)
             )
             self.reply(counts)

@@ -1,0 +1,44 @@
+"""Look up the calls, such as `fulfil(order=17)`, that lists show in place of task names."""
+
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+
+from raftq.cli import output, terminal
+from raftq.client import AsyncClient, RaftqError, TaskStatus
+from raftq.protocol import limits
+from raftq.protocol.history import WorkflowSummary, WorkflowTask
+from raftq.protocol.replies import HeldTask
+
+
+async def read_calls(
+    client: AsyncClient, tasks: Sequence[TaskStatus | HeldTask | WorkflowTask | WorkflowSummary]
+) -> list[str]:
+    """Return one printable line for each task: its call, or its name if the call is unknown."""
+    ids, size = [task.id for task in tasks if task.name], limits.TASKS_PER_SWEEP_MAX
+    by_id: dict[bytes, dict[int, str]] = {}
+    with suppress(RaftqError):  # A list is useful without calls, which older nodes do not return.
+        for start in range(0, len(ids), size):
+            before: int | None = 0
+            while before is not None:
+                page = await client.search(ids=ids[start : start + size], before=before, count=size)
+                for match in page.tasks:
+                    by_id.setdefault(match.id, {})[match.sequence] = match.call
+                before = page.next_before
+    lines: list[str] = []
+    for task in tasks:
+        # An id can be used again, so the member of a workflow may not be its newest task.
+        calls = by_id.get(task.id, {0: ""})
+        call = calls.get(getattr(task, "sequence", 0), calls[max(calls)])
+        shown = call if call.endswith(")") else task.name or ""  # Other payloads have only a size.
+        lines.append(terminal.cut(output.safe(shown), limits.LISTED_CALL_CHARACTERS_MAX))
+    return lines
+
+
+async def print_examples(client: AsyncClient, tasks: Sequence[TaskStatus], total: int) -> None:
+    """Print the first of the `total` tasks that a bulk action would change, to stderr."""
+    tasks, width = tasks[: limits.PREVIEWED_TASKS_MAX], terminal.width_of(sys.stderr)
+    for task, call in zip(tasks, await read_calls(client, tasks), strict=True):
+        output.notify(f"{task.uuid}  {terminal.cut(call, width and width - 2)}".rstrip())
+    if total > len(tasks) > 0:
+        output.notify(f"and {total - len(tasks):,} more")
