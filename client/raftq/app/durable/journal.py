@@ -79,8 +79,8 @@ class StepJournal:
 
     def release(self) -> None:
         """Drop the references to the task's frames, once its outcome has been formatted."""
-        stop = self.state.stop
-        drop_tracebacks([self.state.fatal, stop and stop.error, *self.signals.raised.values()])
+        stop_error = self.state.stop.error if self.state.stop else None
+        drop_tracebacks([self.state.fatal, stop_error, *self.signals.raised.values()])
         self.failures.release()
 
     def callers_driver(self) -> StepDriver:
