@@ -88,8 +88,8 @@ class LogRouting:
         self._wrap_call_handlers()
         mask_log_records()
         capture_attempt_logs()
-        if isinstance(sys.stdout, io.TextIOWrapper):  # On a pipe, Python would buffer 8 KiB.
-            sys.stdout.reconfigure(line_buffering=True)
+        if isinstance(stdout := sys.stdout, io.TextIOWrapper):  # A pipe is block-buffered.
+            stdout.reconfigure(line_buffering=True)
 
     def finish_startup(self) -> None:
         """Take the current configuration as the application's. Call this before the first task."""

@@ -75,7 +75,8 @@ def default_handler(level: Level, style: Style, process: str) -> logging.Handler
         processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *last],
     )
     stream = sys.stderr
-    if stream is sys.__stderr__:  # A task may close this object, which leaves the descriptor open.
+    # A task may close this object, which leaves the descriptor open.
+    if stream is sys.__stderr__ and stream is not None:
         stream = os.fdopen(stream.fileno(), "w", 1, stream.encoding, stream.errors, closefd=False)
     handler = logging.StreamHandler(stream)
     handler.set_name(_NAME)
