@@ -9,6 +9,7 @@ import logging
 import sys
 import traceback
 from collections.abc import Awaitable, Callable
+from functools import partial
 from random import Random
 from typing import Final, TypeAlias, cast
 
@@ -92,6 +93,7 @@ from raftq.server.history.findings import TaskProblems
 from raftq.server.history.link import HistoryConfig
 from raftq.server.history.local import History, peer_call_of
 from raftq.server.preferred_leader import PreferredLeader
+from raftq.server.presence.long_attempts import long_attempts
 from raftq.server.presence.queue_expiry import QueueExpiry
 from raftq.server.queries import Queries, is_read
 from raftq.server.retries import Retries
@@ -178,9 +180,8 @@ class Service:
         self._payload_reads = asyncio.Semaphore(_PAYLOAD_READS_MAX)
         self.feeds = FeedReaders(replica, self.queries.lookups, self.catch_up, self.client_memory)
         self.erasing = Erasing(replica, self.queries.lookups, self.execute, self.catch_up)
-        self.problems = TaskProblems(
-            replica, self.history, self._expiry.served, self.queries.workers.stacks
-        )
+        running = partial(long_attempts, self.queries.workers.stacks)
+        self.problems = TaskProblems(replica, self.history, self._expiry.served, running)
         self.events = EventHub(replica, self.acknowledged_index)
         self._forwarded_polls: set[asyncio.Future[Reply]] = set()
         self.calls_running = 0

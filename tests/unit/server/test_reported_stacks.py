@@ -4,8 +4,8 @@ import pytest
 from tests.support.state_machine.machines import Driver, task_id
 
 from raftq.protocol.stacks import HANGING_MS, ReportStacks, SampledAttempt, SharedStack
-from raftq.server.history.long_attempts import long_attempts
 from raftq.server.presence import stacks
+from raftq.server.presence.long_attempts import long_attempts
 
 
 class Leader:
@@ -26,7 +26,7 @@ class Leader:
 
     def codes(self, after_ms):
         machine = self.driver.machine
-        return [x.code for x in long_attempts(machine, self.stacks, machine.wall_now_ms + after_ms)]
+        return [x.code for x in long_attempts(self.stacks, machine, machine.wall_now_ms + after_ms)]
 
 
 @pytest.fixture

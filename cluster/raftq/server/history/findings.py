@@ -23,8 +23,6 @@ from raftq.server.history.answers import live_run
 from raftq.server.history.in_memory import is_in_scope
 from raftq.server.history.link import HistoryUnavailable
 from raftq.server.history.local import History, describe_gap
-from raftq.server.history.long_attempts import long_attempts
-from raftq.server.presence.stacks import ReportedStacks
 
 _WINDOW_MS: Final = 15 * limits.MINUTE_MS
 _FAILURES_MIN: Final = 5
@@ -74,12 +72,12 @@ class TaskProblems:
         replica: Replica,
         history: History,
         served: Callable[[], Callable[[str], bool]],
-        stacks: ReportedStacks,
+        long_attempts: Callable[[Machine, int], Iterator[TaskFinding]],
     ) -> None:
         self._replica = replica
         self._history = history
         self._served = served
-        self._stacks = stacks
+        self._long_attempts = long_attempts
         self._reads: LongReads[list[TaskFinding]] = LongReads(replica)
         self._slowdowns = _SlowdownSearch(replica, history)
 
@@ -97,7 +95,7 @@ class TaskProblems:
 
         def gather(machine: Machine) -> list[TaskFinding]:
             kinds = (
-                long_attempts(machine, self._stacks, now_ms),
+                self._long_attempts(machine, now_ms),
                 _failing_tasks(stored[0]),
                 _slow_tasks(slowdowns, now_ms),
                 _failing_schedules(machine, dict(zip(names, stored[1], strict=False))),

@@ -25,7 +25,7 @@ class _Group(NamedTuple):
     is_hanging: bool = False
 
 
-def long_attempts(machine: Machine, stacks: ReportedStacks, now_ms: int) -> Iterator[TaskFinding]:
+def long_attempts(stacks: ReportedStacks, machine: Machine, now_ms: int) -> Iterator[TaskFinding]:
     """Yield a `hanging_task` or a `long_task` for each group, the most urgent first."""
     groups: dict[_Group, list[tuple[int, bytes]]] = {}
     for task in paced(machine.leased_records(), pause):
