@@ -46,7 +46,7 @@ def test_a_group_is_added_drained_and_retired(tmp_path):
             client.spread_queue("q")
         added = shell.json("group", "add", extra.addresses)
         assert (added["group"], added["state"]) == (1, "open")
-        assert shell.json("group", "add", extra.addresses) == added
+        assert json.loads(shell.words("group", "add", extra.addresses, "--json")) == added
         counts, _ = fill(home)
         shell.refused("group", "prefer", "1", "n9", code=3)
         shell.refused("group", "prefer", "1", code=2)

@@ -21,8 +21,9 @@ RARE = [
 ]
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def cluster(tmp_path_factory):
+    """It is not shared, because the poll of a killed worker could lease the next test's tasks."""
     with LocalCluster(tmp_path_factory.mktemp("nodes"), size=1) as cluster:
         yield cluster
 
