@@ -19,8 +19,8 @@ _AGE = re.compile(r"(?:\d+m?[ms] ?)+ ago")
 def add_dead_tasks(cluster: LocalCluster) -> None:
     """Create the dead tasks that the page lists."""
     leader, queue = cluster.wait_leader(), "/v1/queues/billing"
-    for error in ("TimeoutError: no response", "KeyError: 'iban'"):
-        task = {"call": {"name": "charge"}, "attempts_max": 1}
+    for order, error in enumerate(("TimeoutError: no response", "KeyError: 'iban'"), 17):
+        task = {"call": {"name": "charge", "args": [order]}, "attempts_max": 1}
         assert call(leader, "POST", f"{queue}/tasks", {"tasks": [task]}).status == 201
         (lease,) = call(leader, "POST", f"{queue}/leases", {"worker": "w"}).json["leases"]
         failed = call(leader, "POST", f"/v1/leases/{lease['token']}/fail", {"error": error})
