@@ -14,10 +14,15 @@ from typing import Any
 from raftq.client.forks import after_fork
 
 
+def is_patched_by_gevent(module: str) -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched(module))
+
+
 def green_threads_problem() -> str | None:
     """Return why a worker cannot start threads for tasks, if a monkey patch prevents that."""
-    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
-    if gevent is not None and gevent.is_module_patched("threading"):
+    eventlet = sys.modules.get("eventlet.patcher")
+    if is_patched_by_gevent("threading"):
         library = "gevent"
     elif eventlet is not None and eventlet.is_monkey_patched("thread"):
         library = "eventlet"

@@ -10,6 +10,7 @@ import decimal
 import functools
 import gc
 import http.server
+import importlib
 import io
 import json
 import locale
@@ -42,14 +43,26 @@ class Files(http.server.BaseHTTPRequestHandler):
 
 
 @functools.cache
-def http_client():
-    import httpx2
-
-    return httpx2.Client(base_url=Path("url").read_text(), trust_env=False, timeout=60)
+def http_client(library):
+    module = importlib.import_module(library)
+    return module.Client(base_url=Path("url").read_text(), trust_env=False, timeout=60)
 
 
 def httpx_download():
-    return len(http_client().get("/").content)
+    """A response is a reference cycle, so only the garbage collector frees it."""
+    return len(http_client("httpx").get("/").content)
+
+
+def httpx2_download():
+    return len(http_client("httpx2").get("/").content)
+
+
+def requests_download():
+    import requests
+
+    with requests.Session() as session:
+        session.trust_env = False
+        return len(session.get(Path("url").read_text(), timeout=60).content)
 
 
 def xml_document():
@@ -187,7 +200,9 @@ def process_settings():
 
 CALLS = {
     process_settings: 1,
-    httpx_download: 10,
+    httpx_download: 50,
+    httpx2_download: 4,
+    requests_download: 4,
     xml_document: 100,
     numpy_failure: 8,
     numpy_algebra: 4,

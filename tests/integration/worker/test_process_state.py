@@ -1,5 +1,6 @@
 """A worker runs its tasks whatever an App or a task does to the process, or explains why not."""
 
+import shutil
 import signal
 from uuid import uuid4
 
@@ -120,6 +121,15 @@ sys.stdout.close(); sys.stderr.close(); os.close(0); os.close(1)
     wait_until(lambda: "last words" in worker.log)
 
 
+@pytest.mark.slow
+def test_child_follows_a_renamed_directory(worker, tmp_path):
+    worker.serve()
+    worker.evaluate("thread", "1")
+    renamed = tmp_path.rename(tmp_path.with_suffix(".old"))
+    shutil.copytree(renamed, tmp_path)
+    assert worker.evaluate("process", "os.getcwd()") == str(renamed)
+
+
 def test_slow_child_is_logged_and_delays_neither_cancellation_nor_shutdown(worker):
     worker.serve(
         *("--drain", "100ms", "--lease", "3s", "--max-child-tasks", "1"),
@@ -172,9 +182,10 @@ def test_every_kind_of_task_runs_with_uvloop(worker):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["prelude", "hook"])
-def test_patched_threads_are_rejected_before_the_first_lease(worker, place):
+@pytest.mark.parametrize("options", ["()", "(thread=False)"])
+def test_patched_threads_or_queues_are_rejected_before_the_first_lease(worker, place, options):
     job = worker.enqueue("thread", "1")
-    worker.serve(**{place: GEVENT})
+    worker.serve(**{place: GEVENT.replace("()", options)})
     assert worker.wait() == 2
     assert "raftq: gevent" in worker.log
     assert job.status().attempts == 0
@@ -190,12 +201,21 @@ def test_patched_threads_are_accepted_for_process_tasks(worker):
 
 @pytest.mark.slow
 @pytest.mark.extended
+def test_patch_of_grequests_is_accepted_with_a_warning(worker):
+    worker.serve(prelude=GEVENT.replace("()", "(thread=False, select=False)"))
+    assert worker.evaluate("thread", "1") == 1
+    assert worker.events("queue_module_patched")
+
+
+@pytest.mark.slow
+@pytest.mark.extended
 def test_patch_that_spares_threads_is_accepted(worker):
     worker.serve(
         prelude=GEVENT.replace("()", "(thread=False, queue=False, subprocess=False, os=False)")
     )
     for kind in KINDS:
         assert worker.evaluate(kind, "subprocess.call('true')") == 0
+        assert worker.evaluate("async", "asyncio.wait_for(asyncio.to_thread(int), 20)") == 0
     assert worker.stop() == 0
 
 

@@ -1,8 +1,7 @@
-"""However many joins and waits a process runs at once, it has few requests in flight."""
+"""The joins of a process share a limit on requests in flight, which does not delay its waits."""
 
 import asyncio
 
-import pytest
 from tests.support.asyncs import asynchronous, until
 from tests.support.fakes.fake_access import FakeAccess
 
@@ -58,14 +57,22 @@ class Workflow:
         return await self.app.agather([self.app.job(task_id) for task_id in self.ids])
 
 
-@pytest.mark.parametrize(("read", "per_caller"), [(Workflow.join, 1), (Workflow.gather, 16)])
 @asynchronous
-async def test_concurrent_readers_share_one_limit(read, per_caller, monkeypatch):
-    monkeypatch.setattr(waiting, "_PROCESS_POLLS_MAX", 100, raising=False)
+async def test_concurrent_joins_share_one_limit():
     workflow = await Workflow().prepare()
-    results = await asyncio.gather(*(read(workflow) for _ in range(CALLERS)))
+    results = await asyncio.gather(*(workflow.join() for _ in range(CALLERS)))
     assert results == [list(range(MEMBERS))] * CALLERS
-    assert 100 <= workflow.access.peak <= 100 + CALLERS * per_caller
+    assert 100 <= workflow.access.peak <= 100 + CALLERS
+
+
+@asynchronous
+async def test_every_waiter_has_a_full_window_of_polls():
+    workflow = await Workflow().prepare()
+    workflow.access.is_down = True
+    waiters = [asyncio.create_task(workflow.gather()) for _ in range(30)]
+    await until(lambda: workflow.access.in_flight == len(waiters) * waiting._WINDOW)
+    for waiter in waiters:
+        waiter.cancel()
 
 
 @asynchronous

@@ -10,14 +10,12 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Final, TypeAlias
 from uuid import UUID
-from weakref import WeakSet
 
 from raftq.app.errors import ResultTimeout
 from raftq.app.jobs.connections import ClusterAccess
 from raftq.client.arguments.times import Duration, seconds
 from raftq.client.async_client import AsyncClient
 from raftq.client.clock import monotonic
-from raftq.client.forks import after_fork
 from raftq.protocol.errors import UnavailableError, UnknownTask
 from raftq.protocol.fields import FINISHED_STATES, TaskState
 from raftq.protocol.replies import TaskStatus
@@ -29,11 +27,6 @@ _WINDOW: Final = 50
 finished, which is likely behind a small window when tasks finish in order."""
 _WINDOW_MAX: Final = 800
 """The limit to which the window grows while polls return unfinished tasks."""
-_PROCESS_POLLS_MAX: Final = 1_000
-_WINDOW_MIN: Final = 16
-"""The window of a waiter while the others in this process have used up `_PROCESS_POLLS_MAX`."""
-_process_polls: Final = WeakSet[object]()
-after_fork(_process_polls.clear)
 _WAIT_SECONDS: Final = 20.0
 """How long a poll waits at the node if all tasks fit into the window."""
 _SHORT_WAIT_SECONDS: Final = 1.0
@@ -126,19 +119,16 @@ class OutcomeWaiter:
             self._loop = loop
 
     def _start_polls(self, client: AsyncClient) -> None:
-        free = max(_PROCESS_POLLS_MAX - len(_process_polls), _WINDOW_MIN - len(self._polls))
-        count = min(self._window - len(self._polls), len(self._next), free)
+        count = min(self._window - len(self._polls), len(self._next))
         is_all = count == len(self._next)
         for _ in range(count):
             task_id = self._next.popleft()
             wait = self._remaining(_WAIT_SECONDS if is_all else _SHORT_WAIT_SECONDS)
             poll_task = asyncio.create_task(self._poll(client, task_id, wait))
             self._polls[poll_task] = task_id
-            _process_polls.add(poll_task)
             poll_task.add_done_callback(self._on_reply)
 
     def _on_reply(self, poll_task: "asyncio.Task[_Answer]") -> None:
-        _process_polls.discard(poll_task)
         # A callback is O(1), whereas `asyncio.wait` would scan the whole window for each reply.
         if poll_task in self._polls:
             self._answered.append(poll_task)

@@ -7,6 +7,7 @@ A child would otherwise keep for life what some task had set at the moment when 
 import os
 import subprocess
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import ClassVar, Final
 
 from raftq.common.interpreter import module_command
@@ -20,6 +21,7 @@ class ChildLauncher:
 
     directory: ClassVar[str] = os.curdir
     """The working directory before the App was imported, where a child finds the App too."""
+    directory_stat: ClassVar[os.stat_result | None] = None
 
     def __init__(self) -> None:
         self._command = module_command("raftq.worker.executors.child")
@@ -41,6 +43,10 @@ class ChildLauncher:
         )
 
     def _usable_directory(self) -> str | None:
+        with suppress(OSError):  # A deployment may have renamed it, and put new code in its place.
+            current = os.getcwd()
+            if self.directory_stat and os.path.samestat(self.directory_stat, os.stat(current)):
+                return current
         try:
             os.stat(os.path.join(self.directory, os.curdir))
         except PermissionError:  # After `sudo -u`, the directory can be inherited but not entered.

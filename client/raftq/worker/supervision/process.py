@@ -25,7 +25,7 @@ from raftq.app.tasks.limits import declared_limits, sync_limits
 from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.keeper.handle import LeaseKeeper
 from raftq.client.consuming.spread_queues import declare
-from raftq.client.green_threads import green_threads_problem
+from raftq.client.green_threads import green_threads_problem, is_patched_by_gevent
 from raftq.client.groups import shared_views
 from raftq.protocol.errors import Forbidden, InvalidRequest, RaftqError, RequestError
 from raftq.worker.executors.fork_signals import reset_handlers_on_fork
@@ -34,7 +34,7 @@ from raftq.worker.loop.app_worker import AppWorker
 from raftq.worker.loop.settings import QueuePlan, WorkerSettings, plan_queues
 from raftq.worker.loop.worker import Worker
 from raftq.worker.supervision import link
-from raftq.worker.supervision.garbage_collection import release_memory
+from raftq.worker.supervision.freed_memory import release_memory
 from raftq.worker.supervision.recycling import Recycling
 from raftq.worker.supervision.subscriptions import Subscriptions
 
@@ -228,6 +228,11 @@ def _check_threads(app: App, plan: QueuePlan) -> None:
     kinds = {task.execution for task in app.tasks.values() if task.queue in plan.queues}
     if kinds != {"process"} and (problem := green_threads_problem()):
         raise InvalidRequest(problem)
+    if is_patched_by_gevent("queue") and not is_patched_by_gevent("threading"):
+        advice = "gevent's queues make thread pools hang: pass queue=False to patch_all"
+        if is_patched_by_gevent("select"):  # grequests spares it, and offers no such option.
+            raise InvalidRequest(advice)
+        _log.warning("queue_module_patched", extra={"advice": advice})
 
 
 def _drain(worker: Worker) -> None:
@@ -291,6 +296,8 @@ def main() -> None:
         signal.signal(number, _exit_while_loading)
     LeaseKeeper.supervisor_pid = os.getppid()
     ChildLauncher.directory = os.getcwd()
+    with suppress(PermissionError):
+        ChildLauncher.directory_stat = os.stat(os.curdir)
     logs = LogRouting(settings.log_level, settings.log_style, sys.argv[3])
     try:
         app, plan = load_and_validate(settings)
