@@ -20,6 +20,7 @@ def read_everything(machine: Machine, sample_size: int) -> None:
     machine.settings()
     machine.group_table()
     machine.held_tasks()
+    machine.leased_records()
     machine.needing_code(sample_size)
     machine.queue_list()
     list(islice(machine.active_tasks(), sample_size))

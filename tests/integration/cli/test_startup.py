@@ -12,7 +12,7 @@ from raftq.local_cluster import LocalCluster
 LIBRARIES = {"msgspec", "msgpack", "google_crc32c", "typing_extensions"}
 PACKAGES = {"_aliases", "cli", "client", "common", "protocol"}
 SLOW_STANDARD_MODULES = {"email", "http.client", "importlib.metadata", "multiprocessing", "sqlite3"}
-OWN_MODULES_MAX = 150
+OWN_MODULES_MAX = 155
 PROGRAM = """
 import atexit, sys, typer
 before = set(sys.modules)

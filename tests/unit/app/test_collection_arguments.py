@@ -280,6 +280,7 @@ CASES = {
     "Context.options(retry_for)": (ERRORS, partial(step_options, "retry_for")),
     "DjangoHook(two_phase)": (NAMES, lambda w, x: DjangoHook(x)._databases),
     "Encrypt(keys)": (["a" * 32, "b" * 32], lambda w, x: len(Encrypt(x)._keys)),
+    "Encrypt.verbatim(keys)": (["a" * 32, "b" * 32], lambda w, x: len(Encrypt.verbatim(x))),
     "Group(members)": (signatures, lambda w, x: raftq.Group(x, w.app).enqueue()),
     "LocalCluster(program)": (NAMES, lambda w, x: LocalCluster(Path(), 1, 1, program=x).program),
     "RaftqBroker(middleware)": (

@@ -139,7 +139,6 @@ def test_an_interrupt_while_modules_are_loaded_ends_with_130_too(
         raise KeyboardInterrupt
 
     monkeypatch.setattr("raftq.cli.commands.run", interrupted)
-    monkeypatch.setattr("raftq.cli.main.gc", MagicMock())  # It would tune this process.
     monkeypatch.setattr("sys.argv", ["raftq", "queue", "q"])
     with pytest.raises(SystemExit) as ended:
         main()
