@@ -15,6 +15,7 @@ TEXTS = [
     *(f'"{A},{B}"', f"'{A}'", f"\u201c{A}\u201d", f"[{A}, {B}]", f"{A} # live", f"{A}\x1a"),
     *(json.dumps([A, B]), str(A.encode()), f"{A}\n".encode(), f"{A},{B}".encode()),
     *(A.encode("utf-16"), A.encode("utf-8-sig"), [f"{A},{B}"], [B, f'"{A}"']),
+    *(form.format("z%" * 20) for form in ("SECRET_KEY={}", "'{}'", "{} # live", '"{0},{0}"')),
 ]
 
 
@@ -35,4 +36,6 @@ def test_binary_keys_and_passphrases_are_accepted():
     random = Random(0)
     keys = [bytes(range(32)), *(random.randbytes(32) + b"\n" for _ in range(200))]
     keys += ["it's a long phrase; it has several words", "django-insecure-#x=(3)!k@" + "z%" * 20]
+    keys += ["django-insecure-k!2=" + "z7" * 23, "'" + "z%" * 20, "z%" * 20 + '"']
+    keys += ["our #1 queue keeps the secrets of the dogs'"]
     assert len(set(Encrypt(keys).key_ids)) == len(keys)

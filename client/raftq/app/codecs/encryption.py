@@ -19,13 +19,14 @@ _TAG_BYTES: Final = 16
 _HEADER_BYTES: Final = len(_HEAD) + _KEY_ID_BYTES + _NONCE_BYTES
 OVERHEAD_BYTES: Final = _HEADER_BYTES + _TAG_BYTES
 _GENERATED: Final = r"[\w+/-]{32}"
-"""A part of a key in base64 or hex. Spaces and punctuation are valid in a passphrase."""
+"""A part of a key in base64 or hex. Spaces and punctuation are valid in any other key."""
 _FILE_SYNTAX: Final = {
     "a byte order mark": "\ufeff",
     "a line break": r"[\r\n]",
-    "quotes": r"""^[\[(]?b?["'\u2018-\u201e]|["'\u2018-\u201e][\])]?$""",
-    "a comment": rf"^# |\s#|^#{_GENERATED}",
-    "a name or a separator": rf"[\s,;=\[]{_GENERATED}|{_GENERATED}=*[\s,;\]\\]",
+    "quotes": rf"""^[\[(]?b?(["']).*\1[\])]?$|^[\u2018-\u201e]|{_GENERATED}=*["']$""",
+    "a comment": rf"^# |^\S{{32,}}\s+#|^#{_GENERATED}[\w+/=-]*$",
+    "a name": r"(?i)^(export )?(\w+_)?(key|secret)s?(_\w+)?=|^\w+=([\w+/-]{43}=|[0-9a-f]{64})$",
+    "a separator": rf"[\s,]{_GENERATED}|{_GENERATED}=*(\s|,|\\n|[;\]]$|[;=]{_GENERATED})",
     "an invisible character": r"[\x00-\x1f\u200b-\u200f\u2060]",
 }
 
@@ -97,6 +98,8 @@ class Encrypt:
         secrets = _secrets_of(keys)
         for number, secret in enumerate(secrets, 1):
             _reject_file_syntax(secret, number)
+        if isinstance(keys, str) and secrets[0][0] == secrets[-1][-1]:  # Quotes around all keys?
+            _reject_file_syntax(secrets[0] + secrets[-1][-1:], 1)
         self._keys: Final = [Key(secret) for secret in secrets]
         self.readable_errors: Final = readable_errors
 
