@@ -128,13 +128,14 @@ def declare(decorator, parameters, **options):
         (KEYWORD, "user: int, amount: float, session", (17, 2.5), {}),
         (KEYWORD, "user: int, amount: float, session", (), {"user": 17, "amount": 2.5}),
         (KEYWORD, "user, amount: float, session", (17, 2.5), {}),
-        (KEYWORD, "user, session: float", (17,), {}),
+        (KEYWORD, "user: int, session: float", (17,), {}),
+        (KEYWORD, "user, session: Session", (17,), {}),
         (KEYWORD, "order: Order, session: Session", (Order(7),), {}),
         (KEYWORD, "order: Order, session: Session | None = None", (Order(7),), {}),
         (KEYWORD, "key: UUID, session, order: Order", (KEY,), {"order": Order(7)}),
         (KEYWORD, "key: UUID, session: str", (KEY,), {}),
-        (KEYWORD, "name: str, session: Path", ("a",), {}),
         (FIRST, "session: Path, name", ("a",), {}),
+        (FIRST, "session: str, file: Path, note", (Path("a"), "b"), {}),
         (FIRST, "session: str, key: UUID", (KEY,), {}),
         (FIRST, "session: UUID, name: str", (str(KEY),), {}),
         (FIRST, "session, amount: float, user: int = 0", (2.5, 17), {}),
@@ -148,10 +149,21 @@ def test_a_task_receives_what_a_direct_call_would(decorator, parameters, args, k
     assert called(task, *args, **kwargs) == task(*args, **kwargs)
 
 
-def test_an_ambiguous_conversion_is_kept_and_logged(caplog):
-    task = declare(FIRST, "session, key: UUID", name="converted")
-    assert called(task, str(KEY)) == task(KEY)
-    assert caplog.messages == ["arguments_ambiguous"]
+@pytest.mark.parametrize("session", ["session", "session: str"])
+def test_a_string_is_converted_after_a_leading_session(session):
+    task = declare(FIRST, f"{session}, note, key: UUID")
+    assert called(task, "a", str(KEY)) == task("a", KEY)
+
+
+def test_a_session_without_a_type_does_not_turn_validation_off():
+    with pytest.raises(InvalidArguments, match="'order'"):
+        called(declare(FIRST, "session, order: Order"), "7")
+
+
+def test_a_json_call_is_decoded_by_the_annotations_that_accept_it():
+    task = declare(KEYWORD, "note, order: Order, session")
+    stored = [*map(task.serializer.encode, ["a", {"number": 7}])]
+    assert task._arguments.decode(stored, {}, is_json=True) == (["a", Order(7)], {})
 
 
 def test_a_complete_call_is_validated_by_the_declared_signature():
@@ -177,6 +189,10 @@ def renaming(function):
     return functools.wraps(function)(lambda name, word: function(name, word))
 
 
+def with_option(function):
+    return functools.wraps(function)(lambda *args, retries=3: function(*args))
+
+
 def consuming(function):
     return functools.wraps(function)(lambda tenant, *args: function(*args))
 
@@ -189,6 +205,7 @@ def consuming(function):
         (FIRST, "session, user: str, password: Secret[str]", {1}),
         (FIRST, "session: str, user: str, password: Secret[str] = ''", {1}),
         (stacked, "tenant, user, password: Secret[str], session=None", {0, 1}),
+        (with_option, "user: str, password: Secret[str]", {1}),
         (renaming, "user: str, password: Secret[str]", {0, 1}),
         (consuming, "password: Secret[str], note=''", {0, 1}),
     ],
@@ -218,6 +235,7 @@ def key_of(task, *args, **kwargs):
         (KEYWORD, "user, note, session"),
         (KEYWORD, "user: str, note: Secret[str], session"),
         (FIRST, "session, user, note"),
+        (FIRST, "session, user, note: Secret[str]"),
         (FIRST, "session: str, user, note"),
         (FIRST, "session, user: str, note: Secret[str]"),
         (FIRST, "session: Session, user: str, note: Secret[str] = ''"),
@@ -231,6 +249,18 @@ def test_an_ambiguous_key_is_logged(caplog):
     task = declare(FIRST, "session, user, note", unique_key="{user}", name="keyed")
     assert key_of(task, user="ada", note="x") == "ada" and not caplog.messages
     assert key_of(task, "ada", "x") == "ada" and caplog.messages == ["key_ambiguous"]
+
+
+@pytest.mark.parametrize(
+    ("decorator", "parameters"),
+    [
+        (FIRST, "tenant: str, user: str, password: Secret[str] = ''"),
+        (consuming, "password: Secret[str], user=''"),
+    ],
+)
+def test_the_key_of_a_call_that_looks_complete_has_no_secret(decorator, parameters):
+    with pytest.raises(InvalidArguments, match="by keyword"):
+        key_of(declare(decorator, parameters, unique_key="{user}"), "ada", PASSWORD)
 
 
 @pytest.mark.parametrize("session", ["session", "session: str"])

@@ -3,12 +3,12 @@
 A wrapper that takes `*args, **kwargs` does not reveal what it injects. Keyword arguments reach the
 parameters that they name, but positional ones start at an unknown offset: 0 if the decorator passes
 `session=`, and 1 if it passes the session first. An argument is therefore masked if it is secret at
-any offset. The producer looks for annotations that restore the caller's values, and stores the
-names of those parameters in the payload, so that the worker decodes by the same ones.
+any offset. The producer takes the first of `offsets` that accepts the caller's values, and stores
+the names of those parameters in the payload, so that the worker decodes by the same ones.
 """
 
 import inspect
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
@@ -54,22 +54,25 @@ class _WrapperArguments(Arguments):
         self, args: Sequence[object], kwargs: Mapping[str, object], skipped: int = 0
     ) -> list[int | str]:
         places = super().secret_places(args, kwargs, skipped)
-        if not self._renamed:
-            return places
-        return list(dict.fromkeys([*range(len(args)), *places, *sorted(self._renamed & {*kwargs})]))
+        positions = range(len(args)) if any(self._renamed.values()) else ()
+        keywords = sorted(self._renamed.keys() & kwargs)
+        return list(dict.fromkeys([*positions, *places, *keywords]))
 
     @cached_property
-    def _renamed(self) -> set[str]:
-        """The parameters that only wrappers have, if they may be passed on as a secret one."""
-        names: set[str] = set()
+    def _renamed(self) -> dict[str, bool]:
+        """Maps a wrapper's own parameter, which may be secret, to whether it is positional."""
+        own: list[inspect.Parameter] = []
         layer: Any = self._function
         while hasattr(layer, "__wrapped__"):
             with suppress(TypeError, ValueError):  # Not every wrapper has a signature.
-                own = signature_of(layer, follow_wrapped=False).parameters.values()
-                names.update(param.name for param in own if param.kind not in _VARIADIC)
+                own += signature_of(layer, follow_wrapped=False).parameters.values()
             layer = layer.__wrapped__
         hints = [hint for name, hint in self._annotations.items() if name != "return"]
-        return names - {*signature_of(layer).parameters} if any(map(is_secret, hints)) else set()
+        return {
+            param.name: param.kind is not param.KEYWORD_ONLY
+            for param in (own if any(map(is_secret, hints)) else ())
+            if param.kind not in _VARIADIC and param.name not in signature_of(layer).parameters
+        }
 
 
 class _ShiftedArguments(_WrapperArguments):
@@ -80,15 +83,13 @@ class _ShiftedArguments(_WrapperArguments):
     def named(
         self, args: Sequence[object], kwargs: Mapping[str, object], skipped: int = 0
     ) -> dict[str, object]:
-        named = partial(super().named, args, kwargs)
-        readings = [*map(named, self._conversions(args, kwargs, skipped))]
-        return AmbiguousArguments(readings[0], partial(self._key, readings, args, kwargs, skipped))
+        named = super().named(args, kwargs, self._offset(args, kwargs, skipped))
+        return AmbiguousArguments(named, partial(self._key, named, args, kwargs, skipped))
 
     def positional_names(
         self, args: Sequence[object], kwargs: Mapping[str, object], skipped: int = 0
     ) -> list[str]:
-        offset, *_ = self._conversions(args, kwargs, skipped)
-        return self._names(offset, args, skipped)
+        return self._names(self._offset(args, kwargs, skipped), args, skipped)
 
     def _names(self, offset: int, args: Sequence[object], skipped: int) -> list[str]:
         if offset > skipped and offset - skipped == len(self._positional):
@@ -98,10 +99,7 @@ class _ShiftedArguments(_WrapperArguments):
     def encode(
         self, args: Sequence[object], kwargs: Mapping[str, object], skipped: int = 0
     ) -> tuple[list[bytes], dict[str, bytes]]:
-        conversions = self._conversions(args, kwargs, skipped)
-        offset, *_ = conversions
-        if conversions[offset] and len(conversions) > 1:
-            log_once("arguments_ambiguous", self._task, f"a value is converted; {_ADVICE}")
+        offset = self._offset(args, kwargs, skipped)
         try:
             return super().encode(args, kwargs, offset)
         except InvalidArguments as error:
@@ -126,10 +124,9 @@ class _ShiftedArguments(_WrapperArguments):
         chosen = [
             at for at in offsets if names and names == " ".join(self._names(at, args, skipped))
         ]
-        if (is_json or names) and offsets[0] in calls:
-            chosen.append(offsets[0])
         # Producers that store no names assumed that only leading arguments are injected.
-        chosen += [at for at in offsets if self._is_complete(at + len(args), kwargs)] or offsets
+        chosen += calls if is_json or names else ()
+        chosen.append(self._leading_offset(offsets, args, kwargs))
         # If the chosen offset has failed, this raises its error.
         best = calls.get(chosen[0]) or super().decode(args, kwargs, chosen[0], is_json, edited)
         readings = zip(best[0], *(positional for positional, _ in calls.values()), strict=True)
@@ -152,15 +149,19 @@ class _ShiftedArguments(_WrapperArguments):
     def offsets(
         self, args: Sequence[object], kwargs: Mapping[str, object], skipped: int = 0
     ) -> list[int]:
-        offsets = self._possible_offsets(args, kwargs, skipped)
-        if len(offsets) == 1:
-            return offsets
-        offsets.sort(key=partial(self._rank, len(args), kwargs, skipped))
-        is_as_declared = offsets[0] == skipped and self._is_complete(skipped + len(args), kwargs)
-        # Such a call is validated and converted as it is without a decorator.
-        return (
-            [skipped] if is_as_declared and self.parameter_at(0).annotation is not Any else offsets
-        )
+        """Return the offsets to try, in order.
+
+        A complete call is read as it is written. Otherwise the decorator is assumed to supply the
+        leading parameters, but an offset at which every argument has a type is tried first.
+        """
+        untyped = self._untyped_counts(args, kwargs, skipped)
+        leading = self._leading_offset(untyped, args, kwargs)
+        typed = [at for at in untyped if not untyped[at]]
+        if leading == skipped:
+            return [leading] if leading in typed else [leading, *typed]
+        # An offset with fewer types would accept the values that are invalid.
+        offsets = [at for at in untyped if untyped[at] <= untyped[leading]]
+        return sorted(offsets, key=lambda at: (at not in typed, at != leading))
 
     def _possible_offsets(
         self, args: Sequence[object], kwargs: Mapping[str, object], skipped: int
@@ -173,49 +174,59 @@ class _ShiftedArguments(_WrapperArguments):
                 offsets.append(injected + skipped)
         return offsets
 
-    def _is_complete(self, count: int, keywords: Collection[str]) -> bool:
-        rest = [self.signature.parameters[name] for name in self._positional[count:]]
-        return all(param.name in keywords or param.default is not param.empty for param in rest)
-
-    def _rank(
-        self, count: int, keywords: Collection[str], skipped: int, offset: int, excess: int = 0
-    ) -> tuple[int, ...]:
-        """Prefer types that can be sent, the call as declared, and parameters that all have types.
-
-        `excess` is how many more values the offset converts than another one does.
-        """
-        types = [self.parameter_at(at).annotation for at in range(offset - skipped, offset + count)]
-        is_incomplete = not self._is_complete(offset + count, keywords)
-        return (
-            any(is_unreadable(self._serializer, kind) for kind in types),
-            is_incomplete or offset > skipped,
-            is_incomplete and excess > 0,
-            any(kind is Any for kind in types),
-            excess,
-            is_incomplete,
-        )
-
-    def _conversions(
+    def _untyped_counts(
         self, args: Sequence[object], kwargs: Mapping[str, object], skipped: int
     ) -> dict[int, int]:
-        """Map the offsets that accept the values, best first, to how many of them they convert."""
-        try:
-            offsets = self.offsets(args, kwargs, skipped)
-        except InvalidTask:  # A declaration checks a call before all classes are defined.
-            return {skipped: 0}
+        """Count the untyped arguments at each offset whose types can be sent, unlike a session."""
         counts: dict[int, int] = {}
-        for offset in offsets if len(offsets) > 1 else ():
-            with suppress(InvalidArguments):
-                counts[offset] = sum(self._are_converted(args, offset))
-        rank = partial(self._rank, len(args), kwargs, skipped)
-        ranked = sorted(counts, key=lambda at: rank(at, counts[at] - min(counts.values())))
-        return {offset: counts[offset] for offset in ranked} or {offsets[0]: 0}
+        with suppress(InvalidTask):  # A declaration checks a call before all classes are defined.
+            for offset in self._possible_offsets(args, kwargs, skipped):
+                indexes = range(offset - skipped, offset + len(args))
+                types = [self.parameter_at(index).annotation for index in indexes]
+                if not any(is_unreadable(self._serializer, kind) for kind in types):
+                    counts[offset] = types.count(Any)
+        return counts or {skipped: 0}
 
-    def _are_converted(self, args: Sequence[object], offset: int) -> Iterator[bool]:
-        for index, value in enumerate(args, offset):
-            parameter = self.parameter_at(index)
-            read = parameter.typed.decode(self._encode_one(parameter, value, warns=False))
-            yield type(read) is not type(value) or not are_equal(read, value)
+    def _leading_offset(
+        self, offsets: Collection[int], args: Sequence[object], keywords: Collection[str]
+    ) -> int:
+        """Return the smallest offset that leaves no later parameter open, or else the largest."""
+        for offset in sorted(offsets):
+            rest = [
+                self.signature.parameters[name] for name in self._positional[offset + len(args) :]
+            ]
+            if all(param.name in keywords or param.default is not param.empty for param in rest):
+                return offset
+        return max(offsets)
+
+    def _offset(self, args: Sequence[object], kwargs: Mapping[str, object], skipped: int) -> int:
+        offsets = self.offsets(args, kwargs, skipped)
+        if len(offsets) == 1:
+            return offsets[0]
+        accepted = self._converted_values(offsets, args)
+        leading = self._leading_offset(offsets, args, kwargs)
+        for offset, converted in accepted.items():
+            # Only the assumed offset may convert plain data, for example a string to a UUID.
+            if not converted or (offset == leading and is_kept(converted)):
+                return offset
+        return next(iter(accepted or offsets))
+
+    def _converted_values(
+        self, offsets: Collection[int], args: Sequence[object]
+    ) -> dict[int, list[object]]:
+        """Map the offsets that accept all values to the values that they would change."""
+        converted: dict[int, list[object]] = {}
+        for offset in offsets:
+            with suppress(InvalidArguments):
+                converted[offset] = [
+                    value for at, value in enumerate(args, offset) if self._converts(at, value)
+                ]
+        return converted
+
+    def _converts(self, index: int, value: object) -> bool:
+        parameter = self.parameter_at(index)
+        read = parameter.typed.decode(self._encode_one(parameter, value, warns=False))
+        return not are_equal(read, value)
 
     def _unconverted(self, stored: bytes, readings: Sequence[object]) -> object:
         """Return the first reading, or an equal one that the caller passed, such as 17 for 17.0."""
@@ -227,22 +238,24 @@ class _ShiftedArguments(_WrapperArguments):
 
     def _key(
         self,
-        readings: Sequence[Mapping[str, object]],
+        named: Mapping[str, object],
         args: Sequence[object],
         kwargs: Mapping[str, object],
         skipped: int,
         template: str,
     ) -> str:
         """Format a key. It cannot name an injected parameter, which rules out some readings."""
+        offsets = self._converted_values(self._untyped_counts(args, kwargs, skipped), args)
         keys: dict[str, Mapping[str, object]] = {}
-        for reading in readings:
+        for reading in (named, *map(partial(super().named, args, kwargs), offsets)):
             with suppress(LookupError, AttributeError, TypeError, ValueError):
                 keys.setdefault(template.format_map(reading), reading)
-        best = next(iter(keys.values()), readings[0])
-        if len(keys) > 1:
+        best = next(iter(keys.values()), named)
+        if len(keys) > 1 or any(self._renamed.values()):
             places = self.secret_places(args, kwargs, skipped)
             secrets = [id(args[place]) for place in places if isinstance(place, int)]
             if any(id(best[name]) in secrets for name in parameters_in(template)):
                 raise ValueError(f"it may contain a secret; {_ADVICE}")
+        if len(keys) > 1 and len(self.offsets(args, kwargs, skipped)) > 1:
             log_once("key_ambiguous", self._task, f"{template!r} has several values; {_ADVICE}")
         return template.format_map(best)
