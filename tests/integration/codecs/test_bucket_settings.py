@@ -47,6 +47,10 @@ def test_an_error_has_the_reason_but_no_credentials(server, status, code):
     assert "hidden" not in str(error.value)
 
 
+def test_an_error_omits_the_signature_in_a_url():
+    assert "hidden" not in buckets._reason("Error performing GET http://store/a?sig=hidden in 1s")
+
+
 def test_client_options_override_the_variables_of_their_store(server, monkeypatch):
     monkeypatch.setenv("AWS_USER_AGENT", "variable")
     monkeypatch.setenv("AZURE_USER_AGENT", "other store")

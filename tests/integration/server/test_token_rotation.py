@@ -1,5 +1,6 @@
 """Clients read a rotated token file again."""
 
+import asyncio
 import signal
 from contextlib import ExitStack
 
@@ -9,7 +10,8 @@ from tests.support.real_nodes.secured import SecuredCluster, replace, token_line
 
 from raftq import App, Client
 from raftq.client.consuming.cluster_url import ClusterUrl
-from raftq.client.transport.credentials import credentials
+from raftq.client.consuming.keeper.handle import LeaseKeeper
+from raftq.client.transport.credentials import credentials, read_token_file
 from raftq.client.transport.urls import parse_url
 
 
@@ -39,6 +41,24 @@ def test_running_clients_use_the_new_token_once_the_old_one_is_revoked(tmp_path,
         for client in clients:
             client.enqueue("mail", b"after")
         assert len(list(bridge.tasks(queue="mail"))) == 2 * len(clients)
+        asyncio.run(ack_while_blocked(clients[0]))
+
+
+async def ack_while_blocked(client):
+    (task,) = client.lease("mail", worker="blocked")
+    keeper = LeaseKeeper.of(client._client, 1)
+    with keeper.running():
+        keeper.hold(task.token)
+        keeper.record_ack(task.token)
+        wait_until(lambda: client.task(task.uuid).state.value == "done", 20)
+
+
+def test_the_last_token_is_kept_while_a_token_file_is_empty(tmp_path):
+    file = tmp_path / "token"
+    file.write_text("first")
+    secrets = credentials(read_token_file(str(file), "token_file"), None)
+    file.write_text("")
+    assert secrets.hello_params("app")[-1] == "first"
 
 
 @pytest.mark.parametrize("content", [None, "", "raftq://n1", "raftq://:foreign@elsewhere"])

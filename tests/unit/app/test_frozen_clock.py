@@ -66,6 +66,29 @@ def test_frozen_dates_are_arguments_step_values_and_results():
     assert round_trip(Stay, Stay(aware, today)) == Stay(aware, today)
 
 
+def test_frozen_dates_in_the_arguments_and_exceptions_of_steps_are_replayed():
+    app = App()
+
+    def fail(*dates):
+        raise ValueError(*dates)
+
+    @app.durable
+    def check() -> None:
+        dates = date(2024, 1, 1), datetime(2024, 1, 1, tzinfo=UTC)
+        with pytest.raises(ValueError, match="2024") as raised:
+            current().step("fail", fail, *dates)
+        current().sleep("pause", "1h")
+        assert raised.value.args == dates
+
+    with app.testing() as testing:
+        job = check.enqueue()
+        with freeze_time("2024-03-01"):
+            testing.run_pending()
+        testing.advance("2h")
+        testing.run_pending()
+        assert job.status().state == "done"
+
+
 def test_a_subclass_arrives_as_a_plain_datetime():
     moment = Moment(2024, 3, 1, 1, 2, 3, 4, UTC)
     assert type(round_trip(datetime, moment)) is datetime

@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Raw
 
 from raftq.app.durable.notes import Note
+from raftq.app.serialization.standard_types import real_class
 
 _DIGEST_BYTES: Final = 8
 _CALL_BYTES: Final = 5
@@ -22,7 +23,8 @@ _Jobs: TypeAlias = Sequence[Sequence[Raw]]
 _encode: Final = msgspec.msgpack.Encoder().encode
 _outline_decoder: Final = msgspec.msgpack.Decoder(tuple[str, str, Any, list[tuple[Any, Raw]]])
 _SCALARS: Final = frozenset(
-    {str, bytes, int, float, bool, type(None), UUID, Decimal, date, datetime, time, timedelta}
+    {str, bytes, int, float, bool, type(None), UUID, Decimal, time, timedelta}
+    | {real_class(date), real_class(datetime)}
 )
 
 
@@ -53,7 +55,7 @@ def _scalar(value: object) -> object:
         return [value]
     if kind is int:
         return hex(cast(int, value))  # MessagePack and `str` reject very large integers.
-    if kind in _SCALARS:
+    if real_class(kind) in _SCALARS:
         return str(value)
     return value.name if isinstance(value, Enum) else None
 

@@ -65,6 +65,12 @@ def stored_class(kind: type[Any]) -> type[Any]:
     return next(base for base in kind.__mro__ if base.__module__ == "datetime")
 
 
+def real_class(kind: type[Any]) -> type[Any]:
+    """Return the built-in class that a class of freezegun stands for, and any other as it is."""
+    base = stored_class(kind)
+    return base if base is not kind and issubclass(base, kind) else kind
+
+
 def _plain_date(value: date) -> object:
     kind, day = stored_class(type(value)), (value.year, value.month, value.day)
     if not isinstance(value, datetime):
@@ -92,9 +98,9 @@ def is_standard(annotation: Any) -> bool:
     kind = get_origin(annotation) or annotation
     if not isinstance(kind, type):
         return False
-    if (base := stored_class(kind)) is not kind:
-        return issubclass(base, kind)  # The classes of freezegun stand for the built-in ones.
-    return kind in _SUPPORTED or issubclass(kind, (PurePath, _OneOf))
+    return (
+        real_class(kind) is not kind or kind in _SUPPORTED or issubclass(kind, (PurePath, _OneOf))
+    )
 
 
 def load_standard(annotation: Any, stored: object, convert: Convert) -> object:

@@ -18,6 +18,7 @@ from zoneinfo import ZoneInfo
 from msgspec import Struct
 
 from raftq.app.durable.exceptions.loaded_classes import ClassName
+from raftq.app.serialization.standard_types import real_class
 
 
 class _Tagged(Struct, array_like=True):
@@ -142,9 +143,9 @@ BUILTINS: Final[dict[type, Conversion]] = {
     ),
     bytearray: Conversion(lambda value: [bytes(value)], lambda parts: bytearray(b"".join(parts))),
     complex: _as_fields(complex, "real imag"),
-    date: _as_fields(date, "year month day"),
+    real_class(date): _as_fields(real_class(date), "year month day"),
     time: _as_fields(time, _CLOCK),
-    datetime: _as_fields(datetime, f"year month day {_CLOCK}"),
+    real_class(datetime): _as_fields(real_class(datetime), f"year month day {_CLOCK}"),
     timedelta: _as_fields(timedelta, "days seconds microseconds"),
     timezone: Conversion(lambda zone: list(zone.__getinitargs__()), lambda parts: timezone(*parts)),
 }

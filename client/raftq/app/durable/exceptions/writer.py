@@ -18,6 +18,7 @@ from raftq.app.durable.exceptions.unstored import (
     Unstored,
     original_class,
 )
+from raftq.app.serialization.standard_types import real_class
 
 _VALUES_MAX: Final = 30_000
 """Bounds the work of one attempt at writing a record."""
@@ -151,7 +152,7 @@ class ErrorWriter:
             return stored.Builtin("dict", [self._value(part, depth) for part in fields])
         if (kind.__module__, kind.__name__) == ("psycopg2.extensions", "Diagnostics"):
             return Opaque({key: self._value(text, depth) for key, text in _state_of(value).items()})
-        if kind in stored.BUILTINS:
+        if (kind := real_class(kind)) in stored.BUILTINS:
             if kind in (list, tuple, set, frozenset, dict) and len(value) > self._detail.items:
                 return Opaque()
             parts = stored.BUILTINS[kind].split(_without_credentials(value) if depth else value)
