@@ -12,8 +12,8 @@ from raftq.client.arguments.times import Duration
 from raftq.client.async_client import AsyncClient
 from raftq.client.direct_calls import Inline, is_inline
 from raftq.client.events import BlockingEvents, Events
-from raftq.client.forks import after_fork, notice_fork
 from raftq.client.loop_thread import LoopThread, is_in_finalizer
+from raftq.client.transport.forks import after_fork, notice_fork
 from raftq.protocol.errors import InvalidRequest, NoLeader
 from raftq.protocol.fields import Consistency
 from raftq.protocol.replies import TaskStatus

@@ -14,10 +14,10 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, Generic, TypeVar, cast
 
 from raftq.client.async_client import AsyncClient, ClusterRoute
-from raftq.client.clock import monotonic
 from raftq.client.groups.directory import Directory
 from raftq.client.groups.routing import route as route_to_groups
 from raftq.client.thread_bridge import ThreadBridge
+from raftq.client.transport.clock import monotonic
 from raftq.client.transport.direct_connection import CALL_BYTES_MAX, DirectConnection
 from raftq.client.transport.endpoints import Address
 from raftq.client.transport.frames import call_bytes, frame_of

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Generator
 from contextlib import contextmanager
 
-from raftq.client.forks import after_fork
+from raftq.client.transport.forks import after_fork
 
 _lock = threading.RLock()
 """Prevents one thread from ending the pause that another one relies on."""

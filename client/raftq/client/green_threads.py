@@ -11,7 +11,7 @@ import sys
 import weakref
 from typing import Any
 
-from raftq.client.forks import after_fork
+from raftq.client.transport.forks import after_fork
 
 
 def is_patched_by_gevent(module: str) -> bool:

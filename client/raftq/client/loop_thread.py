@@ -21,11 +21,11 @@ from types import FrameType
 from typing import Any, Final
 
 from raftq.client.async_client import AsyncClient
-from raftq.client.clock import new_client_loop
 from raftq.client.direct_calls import DirectCalls
-from raftq.client.forks import after_fork, notice_fork
 from raftq.client.green_threads import keep_loop_to_this_greenlet
 from raftq.client.thread_bridge import ThreadBridge, ThreadCall, wait_for_lock
+from raftq.client.transport.clock import new_client_loop
+from raftq.client.transport.forks import after_fork, notice_fork
 
 _END_SECONDS: Final = 2.0
 _DETACHED_SECONDS: Final = 1.0

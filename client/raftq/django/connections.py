@@ -24,8 +24,8 @@ from django.db import close_old_connections, connections
 from django.db.backends.signals import connection_created
 
 from raftq.app.durable.step_threads import step_thread_scope
-from raftq.client.forks import after_fork
 from raftq.client.loop_thread import is_loop_running
+from raftq.client.transport.forks import after_fork
 
 _idle: Final[deque[ThreadSensitiveContext]] = deque()
 """Each context stands for one thread, which asgiref starts on first use. There are at most as many

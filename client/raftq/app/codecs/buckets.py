@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from urllib.parse import urlsplit
 
 from raftq.app.codecs.stores import unavailable
-from raftq.client.forks import after_fork, notice_fork
+from raftq.client.transport.forks import after_fork, notice_fork
 from raftq.common.interpreter import module_command
 from raftq.protocol.errors import InvalidRequest
 

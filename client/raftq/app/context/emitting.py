@@ -13,8 +13,8 @@ from raftq.app.durable.operation import DurableOperation, running_step
 from raftq.app.errors import InvalidStep, NotRunning
 from raftq.app.jobs.run_control import current_run
 from raftq.app.serialization.feed_values import encode_item
-from raftq.client.forks import after_fork
 from raftq.client.interrupts import acquire_within
+from raftq.client.transport.forks import after_fork
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest, PayloadTooLarge, RateLimited
 from raftq.protocol.fields import TASK_NAME_PATTERN

@@ -16,8 +16,8 @@ from typing import Final, TypeAlias
 
 from raftq.app.errors.groups import drop_tracebacks
 from raftq.app.jobs.thread_contexts import run_in_context
-from raftq.client.forks import after_fork
 from raftq.client.interrupts import clear_in_thread, interrupt_thread
+from raftq.client.transport.forks import after_fork
 from raftq.common import started_programs
 
 step_thread_scope: Final[ContextVar[Callable[[], AbstractContextManager[None]]]] = ContextVar(

@@ -10,7 +10,7 @@ from weakref import WeakSet
 
 from raftq.client.arguments.times import Duration
 from raftq.client.async_client import AsyncClient
-from raftq.client.forks import after_fork
+from raftq.client.transport.forks import after_fork
 from raftq.protocol import limits
 from raftq.protocol.errors import Conflict, UnknownTask
 from raftq.protocol.replies import TaskStatus

@@ -24,8 +24,8 @@ from raftq.client.arguments.iterables import listed
 from raftq.client.arguments.times import Duration
 from raftq.client.async_client import AsyncClient, now_ms
 from raftq.client.blocking_client import Client
-from raftq.client.forks import after_fork, must_not_keep_threads, notice_fork
 from raftq.client.transport.credentials import default_addresses, first_ca, url_credentials
+from raftq.client.transport.forks import after_fork, must_not_keep_threads, notice_fork
 from raftq.client.transport.task_ids import TaskIds
 from raftq.client.transport.urls import parse_url
 from raftq.protocol.errors import InvalidRequest, NoLeader

@@ -27,7 +27,7 @@ from raftq.app.serialization.feed_values import item_decoder
 from raftq.app.serialization.serializer import Serializer
 from raftq.client.arguments.times import Duration
 from raftq.client.async_client import AsyncClient
-from raftq.client.clock import monotonic
+from raftq.client.transport.clock import monotonic
 from raftq.protocol.errors import Conflict, InvalidRequest, RaftqError, UnavailableError
 from raftq.protocol.feed_cursors import parse_cursor
 from raftq.protocol.feeds import FeedPage, FeedRecord

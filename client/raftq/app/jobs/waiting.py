@@ -15,7 +15,7 @@ from raftq.app.errors import ResultTimeout
 from raftq.app.jobs.connections import ClusterAccess
 from raftq.client.arguments.times import Duration, seconds
 from raftq.client.async_client import AsyncClient
-from raftq.client.clock import monotonic
+from raftq.client.transport.clock import monotonic
 from raftq.protocol.errors import UnavailableError, UnknownTask
 from raftq.protocol.fields import FINISHED_STATES, TaskState
 from raftq.protocol.replies import TaskStatus

@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from raftq.client.forks import after_fork
+from raftq.client.transport.forks import after_fork
 from raftq.common.nameless_files import nameless_file
 from raftq.protocol.groups import GroupTable
 

@@ -17,9 +17,9 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast
 
 from msgspec import structs
 
-from raftq.client.clock import monotonic
 from raftq.client.transport import task_ids
 from raftq.client.transport.attempt_timeout import ATTEMPT_SECONDS, EARLY_SECONDS, AttemptTimeouts
+from raftq.client.transport.clock import monotonic
 from raftq.client.transport.connection import Connection, open_connection
 from raftq.client.transport.credentials import ClientCredentials
 from raftq.client.transport.dialling import cluster_unreachable, unreachable

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 from random import Random, SystemRandom
 from typing import ClassVar, Final
 
-from raftq.client.forks import after_fork, notice_fork
+from raftq.client.transport.forks import after_fork, notice_fork
 from raftq.common.uuid7 import Uuid7
 from raftq.protocol.placement import in_group
 
