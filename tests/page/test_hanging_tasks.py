@@ -21,6 +21,7 @@ def cluster(tmp_path_factory):
     with cluster.tokens.open("a") as tokens:
         tokens.write(token_line("mail", "rq_mail") + ":role=view:queue=mail\n")
         tokens.write(token_line("orders", "rq_orders") + ":role=work:queue=orders\n")
+        tokens.write(token_line("default", "rq_default") + ":role=work:queue=default\n")
     with cluster:
         yield cluster
 
@@ -46,6 +47,17 @@ def test_one_click_leads_from_the_overview_to_the_hanging_line(orders, page):
     expect(stack.locator("dt:text('Step') + dd")).to_have_text("book courier")
     page.set_viewport_size({"width": 390, "height": 800})
     check_fit_and_accessibility(page, f"task?id={orders[0]}")
+
+
+def test_the_hanging_line_is_marked_beside_a_heartbeat(cluster, client, page, tmp_path):
+    id = client.enqueue("default", call_payload(courier.in_task_group.name, [], {})).uuid
+    access = {"RAFTQ_TOKEN": "rq_default", "RAFTQ_TLS_CA": str(cluster.ca)}
+    with courier.worker(
+        tmp_path, "app", "-q", "default", RAFTQ_ADDRESSES=cluster.addresses, **access
+    ):
+        wait_until(lambda: "heartbeat" in str(client.why(id).stack))
+        open_view(page, f"task?id={id}")
+        expect(page.locator(".innermost").first).to_contain_text("# awaits")
 
 
 def test_a_token_for_another_queue_sees_no_stack(cluster, orders):

@@ -133,7 +133,10 @@ function Restart({ path, status }) {
   function ask() {
     token.current = status.token;
     return html`<p>The task runs again after its last recorded step, and uses up no attempt.</p>
-      <p class="finding warning">The old attempt may still run, so effects may be repeated.</p>`;
+      <p class="finding warning">
+        The old attempt may still run, so effects may be repeated. If it stays blocked for a minute,
+        its worker process restarts, with the other tasks in it.
+      </p>`;
   }
   async function act() {
     const { is_changed } = await call("POST", `${path}/restart`, { token: token.current });

@@ -13,6 +13,7 @@ export function Stack({ record }) {
   };
   return html`<section aria-label="Live stack">
     <h2>Live stack</h2>
-    <${Details} of=${details} /><${Traceback} text=${stack.text} />
+    <${Details} of=${details} />
+    ${stack.text.split(/\n(?=At the same time:)/).map((text) => html`<${Traceback} text=${text} />`)}
   </section>`;
 }

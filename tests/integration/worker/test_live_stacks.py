@@ -16,6 +16,7 @@ pytestmark = pytest.mark.slow
 STEP = ["book courier"]
 HANGS = {
     "in_thread": ("blocks", []),
+    "in_recursion": ("blocks", []),
     "in_hook": ("blocks", []),
     "in_child": ("blocks", STEP),
     "in_timed_step": ("blocks", STEP),
@@ -52,7 +53,7 @@ def client(cluster):
 def worker(cluster, tmp_path_factory):
     directory, options = (
         tmp_path_factory.mktemp("worker"),
-        ("--concurrency", "64", "--children", "2"),
+        ("--concurrency", "64", "--children", "4"),
     )
     with courier.worker(directory, "app", *options, RAFTQ_ADDRESSES=cluster.addresses) as worker:
         yield worker
@@ -88,7 +89,7 @@ def test_the_stack_starts_in_the_application_and_has_the_hanging_line(jobs, name
     marker, steps = HANGS[name]
     stack = hanging(jobs[name], courier.place(marker))
     assert stack.steps == steps
-    assert "courier.py" in stack.text.splitlines()[0] and f"# {marker}" in stack.text
+    assert "courier.py" in stack.text.split('"')[1] and f"# {marker}" in stack.text
     assert set(re.findall(r", in (in_\w+)", stack.text)) <= {name}
 
 
@@ -129,13 +130,21 @@ def test_a_task_with_a_time_limit_is_only_a_note(client, jobs):
     assert "in_hook" in {finding.subject for finding in report.findings}
 
 
-def test_progress_restarts_the_time_in_one_place(worker):
-    job = courier.with_progress.enqueue()
+@pytest.mark.parametrize("name", ["with_progress", "with_feed"])
+def test_progress_restarts_the_time_in_one_place(worker, name):
+    job = getattr(courier, name).enqueue()
     wait_until(lambda: job.why().stack)
     hanging(courier.in_coroutine.enqueue())  # Several samples have been taken since.
     wait_until(lambda: job.why().stack.unchanged_ms == 0)
     job.cancel()
     assert job.why().stack is None
+
+
+@pytest.mark.parametrize("target", ["traceback.walk_stack", "threading.Thread.start"])
+def test_a_child_is_sampled_again_after_a_failure(worker, target):
+    job = courier.after_failed_sample.enqueue(target)
+    hanging(job, courier.place("blocks"))
+    job.cancel()
 
 
 def test_a_child_that_holds_the_gil_is_reported(worker):

@@ -44,6 +44,7 @@ def test_hanging_attempts_end_and_their_tasks_run_again(cluster, tmp_path, kind,
             for _ in range(slots)
         ]
         stack.callback(worker.end)
+        worker.environment = {"UNWANTED_SECONDS": "3"}
         worker.start("hanging_tasks:app", "--concurrency", str(slots), "--lease", "6s")
         hanging = [stack.enter_context(server.accept()[0]) for _ in ids]
 
@@ -58,6 +59,8 @@ def test_hanging_attempts_end_and_their_tasks_run_again(cluster, tmp_path, kind,
         for connection in hanging:
             connection.settimeout(50)
             assert connection.recv(1) == b""
+        if kind == "thread":
+            assert worker.events("run_not_stopped") and "time limit" not in worker.log
 
 
 def test_the_memory_broker_restarts_only_the_given_attempt():

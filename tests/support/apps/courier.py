@@ -7,6 +7,7 @@ import socket
 import time
 from contextlib import contextmanager
 from pathlib import Path
+from unittest import mock
 
 from raftq import App, Hook, Secret, current
 from raftq.codecs import Encrypt
@@ -42,6 +43,12 @@ def book():
     ours.makefile().readline()  # blocks
 
 
+def descend(depth=200):
+    if depth % 2:  # A traceback abbreviates only the repetitions of a single line.
+        return descend(depth - 1)
+    return descend(depth - 1) if depth else book()
+
+
 async def abook():
     ours, _theirs = socket.socketpair()
     reader, _writer = await asyncio.open_connection(sock=ours)
@@ -56,7 +63,7 @@ def fulfil(order: int):
 
 @encrypted.durable(name="private", queue="private")
 def private():
-    current().step("book courier", book)
+    current().step("book courier", descend)
 
 
 @spread.task(queue="spread", timeout="1d")
@@ -67,6 +74,11 @@ async def in_any_group():
 @app.task
 def in_thread(card: Secret[str] = "", address: str = ""):
     book()
+
+
+@app.task
+async def in_recursion():
+    await asyncio.to_thread(descend)
 
 
 @app.task(name="in_hook")
@@ -143,6 +155,20 @@ def in_batch(orders: list[int]):
 def with_progress():
     for count in range(100_000):
         current().progress(count), time.sleep(0.02)
+
+
+@app.task
+def with_feed():
+    for count in range(100_000):
+        current().emit("count", count), time.sleep(0.02)
+
+
+@app.task(execution="process")
+def after_failed_sample(target: str):
+    with mock.patch(target, side_effect=RuntimeError) as broken:
+        while not broken.called:
+            time.sleep(0.02)
+    book()
 
 
 @app.task(execution="process")

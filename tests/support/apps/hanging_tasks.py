@@ -1,9 +1,14 @@
 """Tasks that read from a socket without a timeout."""
 
 import asyncio
+import os
 import socket
 
 from raftq import App, current
+from raftq.worker.executors import timed_run
+
+if "UNWANTED_SECONDS" in os.environ:
+    timed_run._UNWANTED_SECONDS = float(os.environ["UNWANTED_SECONDS"])
 
 app = App()
 

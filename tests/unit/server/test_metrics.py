@@ -107,9 +107,11 @@ def lease(request_id, count=1):
     [
         pytest.param({}, [], 10, id="hanging"),
         pytest.param({"concurrency": 3}, [], 10, id="below the limit"),
-        pytest.param({"concurrency": 2}, [], 0, id="at the limit"),
+        pytest.param({"concurrency": 2}, [], 10, id="at the limit"),
         pytest.param({"rate": Rate(1, 3_600_000, 2)}, [], 0, id="rate"),
-        pytest.param({}, [SetQueue("q", QueueChanges(paused=True))], 0, id="paused"),
+        pytest.param(
+            {"concurrency": 2}, [SetQueue("q", QueueChanges(paused=True))], 0, id="paused"
+        ),
         pytest.param({}, [Suspend([SuspendItem(1, "nap", 9_000)]), lease("b")], 0, id="suspending"),
         pytest.param({}, [Fail([FailItem(1, "no")]), lease("b")], 0, id="failing"),
         pytest.param({}, [Fail([FailItem(1, "no"), FailItem(2, "no")])], 0, id="no worker"),

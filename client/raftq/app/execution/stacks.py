@@ -27,6 +27,7 @@ from raftq.client.gc_pause import garbage_collection_paused
 from raftq.protocol.stacks import STEPS_MAX
 from raftq.protocol.tracebacks import library_of
 
+STRAND_SEPARATOR: Final = "\nAt the same time:\n"
 _STRANDS_MAX: Final = 5
 """How many different strands of one attempt are shown."""
 _RESUMABLE: Final = (CoroutineType, GeneratorType, AsyncGeneratorType)
@@ -188,7 +189,7 @@ def _sample(context: Context, strands: list[_Strand]) -> StackSample | None:
         return None
     shown.sort(key=lambda lines: not lines[0].is_own)
     innermost = (own or shown)[0][-1]
-    text = "\nAt the same time:\n".join(map(_formatted, list(dict.fromkeys(shown))[:_STRANDS_MAX]))
+    text = STRAND_SEPARATOR.join(map(_formatted, list(dict.fromkeys(shown))[:_STRANDS_MAX]))
     steps = [step for step in list(journal.calls.open) if step.is_running] if journal else []
     names = [step.name for step in steps]
     are_steps_limited = bool(steps) and all(step.has_timeout for step in steps)

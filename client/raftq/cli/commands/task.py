@@ -456,7 +456,10 @@ def restart(
     select = matching(where, SweepAction.CANCEL, only=TaskState.LEASED)
     if _chosen_by_id(task_ids, where):
         select, options = partial(_named, given_ids(task_ids or [])), replace(options, yes=True)
-    warning = "an old attempt may still run beside the new one, so their effects may be repeated"
+    warning = (
+        "an old attempt may still run beside the new one, so their effects may be repeated; if it "
+        "stays blocked for a minute, its worker process restarts, with the other tasks in it"
+    )
     advice = {"outcome_unknown": "repeat it with --running-for, which skips the restarted tasks"}
     TaskByTask("restarted", restart_one, options).run(select, warning, advice=advice)
 

@@ -178,9 +178,10 @@ class Child:
                 self._confirm(os.read(self._commands_fd, child_messages.CONFIRMED.size))
                 continue
             if command == child_messages.SAMPLE_COMMAND:
-                # Reading the source files must not delay a command to stop.
-                with suppress(RuntimeError):  # No thread can be started.
+                try:  # Reading the source files must not delay a command to stop.
                     threading.Thread(target=self._sample, name="raftq-sample", daemon=True).start()
+                except RuntimeError:
+                    self.send(child_messages.Sampled({}))
                 continue
             if command == child_messages.TIME_LIMIT_COMMAND:
                 self._is_at_limit = True
@@ -197,8 +198,11 @@ class Child:
         os._exit(_EXIT_ORPHANED)
 
     def _sample(self) -> None:
-        run = self._current
-        self.send(child_messages.Sampled(sample_attempts([run.token] if run else [])))
+        run, reply = self._current, child_messages.Sampled({})
+        try:
+            reply = child_messages.Sampled(sample_attempts([run.token] if run else []))
+        finally:  # The worker sends no further request until it has a reply.
+            self.send(reply)
 
     def _confirm(self, confirmed: bytes) -> None:
         token, position = child_messages.CONFIRMED.unpack(confirmed)

@@ -29,9 +29,7 @@ _CANCEL_GRACE_SECONDS: Final = 1.0
 _RETRY_SECONDS: Final = 0.01
 """How soon to retry when code is at a place where it cannot be interrupted."""
 _UNWANTED_SECONDS: Final = 60.0
-"""How long unstoppable code without a time limit may continue once its result is unwanted."""
-_LOST_SECONDS: Final = 10.0
-"""The limit for unstoppable code that has lost its lease. Its task may be waiting for this slot."""
+"""How long unstoppable code may continue once its result is unwanted."""
 _LEND_SECONDS: Final = 0.1
 """How long an attempt waits before it lends its slot. Most waits for finished tasks are shorter."""
 
@@ -300,8 +298,8 @@ class TimedRun:
             left = self._exceeded_seconds
             if self._deadline is not None:
                 left = self._deadline - time.monotonic()
-            if self.is_lost and not self.is_cancelled and left > _LOST_SECONDS:
-                left = self._exceeded_seconds = _LOST_SECONDS
+            if self.is_lost and not self.is_cancelled:  # Its task may be waiting for this slot.
+                left = min(left, _UNWANTED_SECONDS)
             self._set_timer(left, self._on_grace_expired)
 
 

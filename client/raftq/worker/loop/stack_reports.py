@@ -8,7 +8,7 @@ from typing import NamedTuple, TypeAlias
 
 from raftq.app.codecs.pipeline import Codecs
 from raftq.app.codecs.texts import encode_error
-from raftq.app.execution.stacks import StackSample
+from raftq.app.execution.stacks import STRAND_SEPARATOR, StackSample
 from raftq.client.async_client import AsyncClient
 from raftq.protocol import stacks
 from raftq.protocol.errors import RaftqError
@@ -68,7 +68,8 @@ class StackReports:
 
     def _track(self, held: AttemptLease, sample: StackSample) -> SampledAttempt:
         """Measure for how long an attempt has not moved, and log its stack once if it hangs."""
-        key, now = (sample.position, held.progress_reports), monotonic()
+        feed, now = held.run._feed, monotonic()
+        key = sample.position, held.progress_reports, feed and feed.confirmed
         position = self._positions.get(held.token)
         if position is None or position.key != key:
             position = _Position(key, now)
@@ -85,7 +86,7 @@ class StackReports:
     async def _send(self, group: int, by_stack: _ByStack) -> None:
         shared: list[SharedStack] = []
         for (place, text), attempts in list(by_stack.items())[: stacks.STACKS_MAX]:
-            plain = fold_to_fit(text, stacks.TEXT_CHARACTERS_MAX)[: stacks.TEXT_CHARACTERS_MAX]
+            plain = _shortened(text, stacks.TEXT_CHARACTERS_MAX * 2 // 3)  # Encryption expands it.
             sent = encode_error(self._codecs, plain, stacks.TEXT_CHARACTERS_MAX)
             readable_place = place[-stacks.LABEL_CHARACTERS_MAX :] if sent == plain else ""
             shared.append(SharedStack(readable_place, sent, attempts))
@@ -94,3 +95,13 @@ class StackReports:
             await self._client.group(group)._call(call, Done, self._interval_seconds)
         except RaftqError as error:  # Older nodes do not know it, and leases report any outage.
             _log.debug("stacks_not_reported", extra={"error": str(error)})
+
+
+def _shortened(text: str, characters_max: int) -> str:
+    """Fit a stack into a limit. The innermost frames of the first strand are dropped last."""
+    text = fold_to_fit(text, characters_max)
+    while len(text) > characters_max and STRAND_SEPARATOR in text:
+        text = text.rpartition(STRAND_SEPARATOR)[0]
+    if len(text) <= characters_max:
+        return text
+    return "  …\n  File " + text[-characters_max:].partition("  File ")[2]

@@ -18,6 +18,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from raftq._aliases import released_names
+from raftq.app.errors.remote_error import RemoteError
 from raftq.app.execution.context_variables import isolated_context
 from raftq.app.execution.lease_group import LeaseGroup
 from raftq.app.execution.outcomes import LeaseEnded, RequeueTask, RunCrashed, StillRunning
@@ -640,10 +641,15 @@ class Worker:
 
     def _give_up(self, run: Run, failed: FailItem) -> None:
         self.failures_total += 1
-        log_failure(run, failed)
+        if run.lost.is_set():
+            where = RemoteError.parse(failed.error).traceback
+            _log.warning("run_not_stopped", extra={**run._log_fields, "exception": where})
+            self.give_up("an attempt that was cancelled or lost its lease cannot be stopped")
+        else:
+            log_failure(run, failed)
+            self.give_up("an attempt ignores its time limit")
         self._report_log(run)
         self._deferred_failures.append(with_retry_delay(run, failed))
-        self.give_up("an attempt ignores its time limit")
 
     def _crashed(self, run: Run, error: RunCrashed) -> FailItem:
         self.crashes_total += 1

@@ -26,15 +26,15 @@ def oldest_ready_age_ms(replica: Replica, queue: str) -> int:
 
 
 def stalled_since_ms(machine: Machine, queues: Iterable[str]) -> dict[str, int]:
-    """Return since when the busy workers of each queue have left a leasable task waiting.
+    """Return since when the busy workers of each queue have left a ready task waiting.
 
     A worker leases again whenever an attempt ends, even by a failure or a wait, so the newest lease
-    shows when that last happened. Queues without leased or leasable tasks are omitted.
+    shows when that last happened. Waiting for a rate limit or in a paused queue does not count.
     """
     since_ms = {
         queue: machine.oldest_due_at_ms(queue) or machine.wall_now_ms
         for queue in queues
-        if machine.ready_count(queue)
+        if machine.ready_count(queue) or _is_at_limit(machine.queue(queue))
     }
     stalled: dict[str, int] = {}
     for task in paced(chain(*machine.held_tasks().values()) if since_ms else (), pause):
@@ -42,3 +42,8 @@ def stalled_since_ms(machine: Machine, queues: Iterable[str]) -> dict[str, int]:
             latest_ms = stalled.get(task.queue, since_ms[task.queue])
             stalled[task.queue] = max(latest_ms, task.leased_at_ms)
     return stalled
+
+
+def _is_at_limit(status: QueueStatus) -> bool:
+    limit = status.settings.concurrency
+    return limit is not None and limit <= status.counts["leased"] < demand(status)

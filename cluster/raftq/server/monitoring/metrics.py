@@ -239,7 +239,7 @@ def _backlogs(replica: Replica, queues: list[str], stalls: dict[str, int]) -> It
         "How long the oldest ready task has been due.",
         labels=["queue"],
     )
-    text = "How long busy workers have started no task although one could start."
+    text = "How long busy workers have started no task although one is ready."
     stalled = GaugeMetricFamily("raftq_queue_stalled_seconds", text, labels=["queue"])
     now_ms = replica.wall_ms
     for queue in dict.fromkeys(queues):
