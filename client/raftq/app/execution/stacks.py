@@ -14,7 +14,7 @@ from collections.abc import Callable, Container, Iterator
 from functools import lru_cache, partial
 from itertools import dropwhile
 from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from msgspec import Struct, structs
 
@@ -142,18 +142,18 @@ def _awaiting_lines(awaited: Any) -> list[_Line]:
     """Follow a chain of `await`s. A coroutine that has resumed meanwhile ends the chain."""
     lines: list[_Line] = []
     while awaited is not None and not asyncio.isfuture(awaited):
-        frame = None
-        if type(awaited) is CoroutineType:
+        frame, kind = None, type(cast(object, awaited))
+        if kind is CoroutineType:
             frame, awaited = awaited.cr_frame, None if awaited.cr_running else awaited.cr_await
-        elif type(awaited) is GeneratorType:
+        elif kind is GeneratorType:
             frame, awaited = awaited.gi_frame, None if awaited.gi_running else awaited.gi_yieldfrom
-        elif type(awaited) is AsyncGeneratorType:
+        elif kind is AsyncGeneratorType:
             # `ag_running` is also true during an `await`, but only a running frame has a caller.
             frame = awaited.ag_frame
             awaited = awaited.ag_await if frame and frame.f_back is None else None
-        elif type(awaited) is Limited:
+        elif kind is Limited:
             awaited = awaited.work
-        elif type(awaited).__module__ == "builtins":
+        elif kind.__module__ == "builtins":
             # The wrappers of `async for` and `__await__` have no attribute for what they resume.
             awaited = next((x for x in gc.get_referents(awaited) if type(x) in _RESUMABLE), None)
         else:
