@@ -135,8 +135,10 @@ def test_a_restored_home_group_does_not_choose_a_number_that_is_in_use(tmp_path,
         for number, error in ((taken, Conflict), (0, InvalidRequest), (64, InvalidRequest)):
             with pytest.raises(error):
                 running.add_group(new.addresses, number=number)
-        for _ in range(2):
-            assert Shell(home).json("group", "add", new.addresses, "--number", "9")["group"] == 9
+        add = ("group", "add", new.addresses, "--number", "9")
+        assert Shell(home).json(*add)["group"] == 9
+        repeated = Shell(home)(*add)
+        assert repeated.code == 0 and "group 9 was already" in repeated.err
         with pytest.raises(Conflict, match="already group 9"):
             running.add_group(new.addresses, number=10)
         assert spread_group(put(running, "q", 9)) == 9

@@ -36,6 +36,7 @@ from raftq.client import (
     Consistency,
     FilterKeywords,
     InvalidRequest,
+    RaftqError,
     RequestError,
     TaskState,
     TaskStatus,
@@ -198,7 +199,7 @@ def signal(
         wait = None
         with suppress(UnknownTask):  # A duplicate succeeds even after the task has been evicted.
             wait = (await client.steps(id)).wait
-        return wait, await client.signal(id, name, data, idempotency_key=idempotency_key)
+        return wait, await client._signal(id, name, data, idempotency_key)
 
     advice = {
         "unknown_method": "signals need newer nodes; upgrade them",
@@ -457,7 +458,7 @@ def restart(
     if _chosen_by_id(task_ids, where):
         select, options = partial(_named, given_ids(task_ids or [])), replace(options, yes=True)
     warning = (
-        "an old attempt may still run beside the new one, so their effects may be repeated; if it "
+        "an old attempt may still overlap the new one, so their effects may be repeated; if it "
         "stays blocked for a minute, its worker process restarts, with the other tasks in it"
     )
     advice = {"outcome_unknown": "repeat it with --running-for, which skips the restarted tasks"}
@@ -517,9 +518,13 @@ def erase(
     """
 
     async def erase_one(client: AsyncClient, id: UUID) -> str:
-        record = await _before(client.record(id))
+        is_unknown = False
+        try:
+            await client.record(id)
+        except RaftqError as error:  # An unavailable history must not prevent the erasure.
+            is_unknown = isinstance(error, UnknownTask)
         await client.erase(id)
-        if record is None:
+        if is_unknown:
             output.notify(f"no record of {id} was found, so probably nothing changed")
         return "erased"
 

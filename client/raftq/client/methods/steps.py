@@ -214,8 +214,8 @@ class StepMethods(ClientBase):
         *,
         idempotency_key: str | None = None,
         timeout: Duration | None = None,
-    ) -> bool:
-        """Send a signal, which is kept until the task waits for it. Return False for a duplicate.
+    ) -> None:
+        """Send a signal to a task. It is kept until the task waits for it.
 
         Args:
             id: The task, which must be unfinished or dead.
@@ -228,10 +228,16 @@ class StepMethods(ClientBase):
             Conflict: The task has finished, or has 100 signals that it has not waited for.
             UnknownTask: No task has this id.
         """
+        await self._signal(id, name, value, idempotency_key, timeout)
+
+    async def _signal(
+        self, id: AnyId, name: str, value: bytes, key: str | None, timeout: Duration | None = None
+    ) -> bool:
+        """Return False for a duplicate."""
         call = Signal(task_id(id), name, value)
-        if idempotency_key is not None:
-            call = KeyedSignal(call.id, name, value, idempotency_key)
-        with needing_new_nodes(_KEYED if idempotency_key else "signals"):
+        if key is not None:
+            call = KeyedSignal(call.id, name, value, key)
+        with needing_new_nodes(_KEYED if key else "signals"):
             return (await self._call(call, Done, timeout)).is_changed
 
     async def steps(
