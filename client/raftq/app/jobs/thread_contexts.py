@@ -5,8 +5,9 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context, copy_context
 from functools import partial
 from threading import get_ident
-from typing import Final, TypeVar
+from typing import Final, ParamSpec, TypeVar
 
+P = ParamSpec("P")
 R = TypeVar("R")
 thread_contexts: Final[dict[int, Context]] = {}
 """By thread id, the variables of the threads that run the code of tasks."""
@@ -29,5 +30,5 @@ def _attributed(context: Context, function: Callable[..., R], *args: object) -> 
 class AttributedThreads(ThreadPoolExecutor):
     """A default executor whose threads count as working for the attempt that submitted the call."""
 
-    def submit(self, fn: Callable[..., R], /, *args: object, **kwargs: object) -> Future[R]:
+    def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
         return super().submit(_attributed, copy_context(), partial(fn, *args, **kwargs))
