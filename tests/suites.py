@@ -26,7 +26,11 @@ QUICK = (
     "tests/unit/",
 )
 """These paths may import only the packages of the extra `test`."""
-NOT_QUICK = ("tests/unit/app/test_collection_arguments.py", "tests/unit/app/test_numbers.py")
+NOT_QUICK = (
+    "tests/unit/app/test_collection_arguments.py",
+    "tests/unit/app/test_frozen_clock.py",
+    "tests/unit/app/test_numbers.py",
+)
 """These import other packages."""
 
 LONG = ("tests/chaos/", "tests/simulation/")
