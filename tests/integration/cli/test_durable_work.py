@@ -485,7 +485,7 @@ def test_a_restart_keeps_steps_attempts_and_a_cancellation_request(client, raftq
     command = "task", "restart", "--name", "fulfil", "-q", queue, "--json"
     assert totals(raftq(*command, "--running-for", "1h", "--yes")) == (0, [id])
     assert totals(raftq(*command, "--dry-run")) == (1, [])
-    assert "may still run" in raftq(*command, "--yes").err
+    assert "overlap" in raftq(*command, "--yes").err
     (again,) = client.lease(queue, worker="w2", takes_steps=True, takes_failures=True)
     assert (again.uuid, again.attempt) == (lease.uuid, 1)
     after = client.steps(id)
