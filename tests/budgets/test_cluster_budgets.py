@@ -95,6 +95,7 @@ def test_the_work_for_each_task_is_within_its_budget(program, tmp_path):
 
 
 def test_every_kind_of_work_is_counted_and_the_counts_repeat(tmp_path):
+    CountedCluster(tmp_path / "warm-up").count(round_trip)  # This fills the caches of the process.
     first, second = (CountedCluster(tmp_path / run).count(round_trip) for run in "ab")
     assert first == second
     assert all(first[name] > 0 for name in COUNTS)
