@@ -49,7 +49,7 @@ def test_one_click_leads_from_the_overview_to_the_hanging_line(orders, page):
     check_fit_and_accessibility(page, f"task?id={orders[0]}")
 
 
-def test_the_hanging_line_is_marked_beside_a_heartbeat(cluster, client, page, tmp_path):
+def test_the_hanging_line_is_marked_despite_a_heartbeat(cluster, client, page, tmp_path):
     id = client.enqueue("default", call_payload(courier.in_task_group.name, [], {})).uuid
     access = {"RAFTQ_TOKEN": "rq_default", "RAFTQ_TLS_CA": str(cluster.ca)}
     with courier.worker(

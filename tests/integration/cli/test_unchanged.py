@@ -1,4 +1,4 @@
-"""A command that changed nothing says so, and one that changed something does not."""
+"""A command that changed nothing reports that, and one that changed something does not."""
 
 import re
 
@@ -76,7 +76,7 @@ def prepared_shell(cluster, setup):
     return run
 
 
-def check_repetition(run, command, status=0):
+def check_second_run(run, command, status=0):
     first, second = run(command), run(command)
     assert (first.code, second.code) == (0, status), (first, second)
     assert not NO_EFFECT.search(first.out + first.err)
@@ -85,7 +85,7 @@ def check_repetition(run, command, status=0):
 
 @pytest.mark.parametrize(("setup", "command", "status"), REPEATED)
 def test_only_the_repetition_of_a_command_reports_no_effect(cluster, setup, command, status):
-    check_repetition(prepared_shell(cluster, setup), command, status)
+    check_second_run(prepared_shell(cluster, setup), command, status)
 
 
 @pytest.mark.parametrize(
@@ -113,4 +113,4 @@ def test_repeated_changes_of_a_group_report_no_effect(tmp_path):
     ):
         run = prepared_shell(home, "ready")
         for command in (f"group add {extra.addresses}", "group drain 1", "group retire 1"):
-            check_repetition(run, command)
+            check_second_run(run, command)
