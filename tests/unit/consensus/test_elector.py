@@ -377,3 +377,36 @@ def test_a_leader_knows_that_a_peer_answers_even_if_its_answers_do_not_count(nod
     node.elector.on_message("learner", HeartbeatResponse(5, 1, WALL_MS))
     assert node.elector.is_responsive("learner") and not node.elector.is_responsive("n2")
     assert node.clocks.reported == {}
+
+
+def test_a_large_frame_from_the_leader_replaces_its_heartbeats(node):
+    node.raft.leader = "n2"
+    for _ in range(10):
+        node.now += TIMES.timeout / 2
+        node.elector.on_frame_progress("n2")
+        node.elector.on_frame_progress("n2")
+        node.elector.tick()
+    assert node.take() == [("n2", HeartbeatResponse(5, 0, WALL_MS))] * 10
+
+
+@pytest.mark.parametrize("sender", ["a follower", "a leader whose connection broke"])
+def test_a_large_frame_from_another_node_does_not_delay_an_election(node, sender):
+    node.raft.leader = "n2"
+    if sender != "a follower":
+        node.elector.on_leader_connection_lost()
+    node.now += 2 * TIMES.timeout
+    node.elector.on_frame_progress("n3" if sender == "a follower" else "n2")
+    node.elector.tick()
+    assert [type(message) for _, message in node.take()] == [PreVote, PreVote]
+
+
+def test_a_large_frame_counts_as_contact_with_a_voter_but_confirms_no_read(node):
+    node.become_leader()
+    reads = []
+    node.elector.confirm_read(reads.append)
+    node.elector.tick()
+    node.elector.on_frame_progress("learner")
+    node.elector.on_frame_progress("n2")
+    node.elector.on_message("n3", HeartbeatResponse(5, 0, WALL_MS))
+    node.elector.tick()
+    assert (node.raft.touched, reads) == (["n2", "n3"], [])

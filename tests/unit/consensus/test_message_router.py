@@ -111,7 +111,17 @@ def test_error_in_any_link_event_stops_the_node(node):
     node.receive(APPEND)
     node.router.on_link_up("n2", HELLO)
     node.router.on_congestion("n2", True)
-    assert node.errors == [error] * 3
+    node.elector.on_frame_progress = Mock(side_effect=error)
+    node.router.on_frame_progress("n2")
+    assert node.errors == [error] * 4
+
+
+@pytest.mark.parametrize("reason", ["is_silent", "is_installing", "ignores_raft"])
+def test_node_that_ignores_heartbeats_also_ignores_the_progress_of_a_frame(node, reason):
+    node.elector.on_frame_progress = Mock()
+    setattr(node.resolution if reason == "ignores_raft" else node.router, reason, True)
+    node.router.on_frame_progress("n2")
+    assert not node.elector.on_frame_progress.called
 
 
 def test_congestion_outlasts_a_pause(node):

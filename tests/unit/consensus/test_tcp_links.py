@@ -195,3 +195,13 @@ def test_rejections_are_logged_once_in_ten_minutes_and_up_to_a_bound(monkeypatch
         assert len(log_events(caplog)) == logged
     log.rejected("n1", StreamClosedError())
     assert not log.rejections
+
+
+@in_virtual_time
+async def test_progress_is_reported_for_each_64_kib_of_an_incomplete_frame(node):
+    stream = await node.connect()
+    stream.feed_data(FRAME * 20_000 + FRAME_HEADER.pack(limits.MIB))
+    for _ in range(200):
+        await turns()
+        stream.feed_data(bytes(limits.KIB))
+    assert node.receiver.on_frame_progress.call_args_list == [call("n1")] * 3

@@ -31,6 +31,10 @@ class LinkReceiver(Protocol):
         """Called after the last `on_message` of each read from a link."""
         ...
 
+    def on_frame_progress(self, peer: str) -> None:
+        """Called when a further part of a large, incomplete frame has arrived."""
+        ...
+
     def on_congestion(self, peer: str, is_congested: bool) -> None:
         """Called when a peer's send buffer becomes too full, and when it has drained."""
         ...

@@ -38,6 +38,8 @@ _DIAL_PAUSE_MAX_SECONDS = 1.0
 _FALLBACK_DIAL_SECONDS = 2.0
 """How long the node with the smaller id waits to be dialled."""
 _HELLO_BYTES_MAX = 4 * limits.KIB
+_PROGRESS_BYTES = 64 * limits.KIB
+"""A leader that cannot deliver this much of a frame per election timeout is replaced."""
 _DRAIN_SECONDS = 0.5
 _TLS_RECORD_START = b"\x16\x03"
 """The first bytes of a TLS handshake, where a hello would have its length."""
@@ -388,6 +390,10 @@ class _Link:
             if self._links.is_current(self):
                 self._receiver.on_message(self.peer, message)
         del buffer[:offset]
+        earlier_bytes = max(len(buffer) - len(data), 0)
+        has_progressed = len(buffer) // _PROGRESS_BYTES > earlier_bytes // _PROGRESS_BYTES
+        if has_progressed and self._links.is_current(self):
+            self._receiver.on_frame_progress(self.peer)
 
     def end(self) -> None:
         """Send as much of the queue as can be sent immediately, and close the connection."""

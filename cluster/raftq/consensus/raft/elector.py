@@ -46,6 +46,8 @@ from raftq.consensus.raft.quorum import Quorum, quorum_of_voters
 
 ROUNDS_TIMED_MAX: Final = 1_000
 """How many heartbeat rounds keep their send time. A reply to an older round counts as slow."""
+_NO_ROUND: Final = 0
+"""The round of an unsolicited heartbeat response. Real rounds start at 1."""
 _UNRESPONSIVE_TIMEOUTS: Final = 4.0
 """Election timeouts without a message after which a peer or a leader is unresponsive."""
 
@@ -100,6 +102,7 @@ class Elector:
         # does not know what its previous process promised.
         self._leader_contact_at = now
         self._deadline = now + self._timeout()
+        self._responded_at = now
         self._leader_is_gone = False
         self.leader_is_silent = False
         """Whether this follower's leader hangs or has stepped down, although its link may be up."""
@@ -303,12 +306,7 @@ class Elector:
                 if term < raft.term:
                     self._send(peer, StaleTermResponse(raft.term))
                 elif term == raft.term and raft.leader == peer:
-                    self._record_leader_contact()
-                    wall_at_ms, held_jump_ms = (
-                        self._clocks.own_wall_ms,
-                        self._clocks.own_held_jump_ms,
-                    )
-                    self._send(peer, HeartbeatResponse(term, round_, wall_at_ms, held_jump_ms))
+                    self._respond_to_leader(peer, round_)
             case HeartbeatResponse(term=term, round=round_, wall_at_ms=wall_at_ms):
                 is_current = raft.is_leader and term == raft.term == self._led_term
                 progress = self._progress[peer]
@@ -324,6 +322,27 @@ class Elector:
             case StaleTermResponse(term=term):
                 if term > raft.term:
                     self._adopt_term(term)
+
+    def on_frame_progress(self, peer: str) -> None:
+        """Count a large frame as contact, because heartbeats and responses are queued after it.
+
+        Otherwise an entry whose transfer outlasts the election timeout would depose every leader
+        that sends it. A follower also responds, so that the leader keeps its quorum. This affects
+        only timers: the response belongs to no round, and so confirms no read.
+        """
+        if self._raft.is_leader:
+            if peer in self.quorum.counted:
+                self._raft.record_contact(peer)
+            return
+        is_due = self._clock() - self._responded_at > self._times.heartbeat
+        if is_due and peer == self._raft.leader and not self._leader_is_gone:
+            self._respond_to_leader(peer, _NO_ROUND)
+
+    def _respond_to_leader(self, leader: str, round_: int) -> None:
+        self._record_leader_contact()
+        self._responded_at = self._leader_contact_at
+        wall_at_ms, held_jump_ms = self._clocks.own_wall_ms, self._clocks.own_held_jump_ms
+        self._send(leader, HeartbeatResponse(self._raft.term, round_, wall_at_ms, held_jump_ms))
 
     def _adopt_term(self, term: int) -> None:
         if self._health.can_persist:

@@ -164,6 +164,14 @@ class MessageRouter:
         except Exception as error:
             self._stop_with(error)
 
+    def on_frame_progress(self, peer: str) -> None:
+        if self.is_silent or self.is_installing or self._resolution.ignores_raft:
+            return
+        try:
+            self._elector.on_frame_progress(peer)
+        except Exception as error:
+            self._stop_with(error)
+
     def _route(self, peer: str, message: PeerMessage) -> bool:
         """Pass a message to its component, and return whether coordination must follow."""
         if peer in self._transfers and not self._passes_transfer(peer, message):
