@@ -39,7 +39,8 @@ class NativeClient:
         async with asyncio.timeout(ANSWER_SECONDS):
             while True:
                 for message in self._unpacker:
-                    return message
+                    if message != [2, "receiving", []]:  # It depends on the machine's load.
+                        return message
                 try:
                     data = await self.reader.read(65_536)
                 except ConnectionError:

@@ -16,6 +16,7 @@ from tests.unit.client.test_credentials import TOKEN, serving_tls
 
 from raftq.client import Client
 from raftq.client.thread_bridge import ThreadBridge
+from raftq.client.transport import direct_connection
 from raftq.protocol.errors import (
     Conflict,
     InvalidRequest,
@@ -122,6 +123,21 @@ def test_a_frozen_leader_is_abandoned_and_a_slow_one_is_not(monkeypatch):
         assert len(leader.received) == 1 and not handoffs
         leader.fallback = leader.hello = Silent()
         assert client.enqueue("q", b"x", timeout=5).created
+
+
+def test_a_reply_that_keeps_arriving_is_not_abandoned(monkeypatch):
+    with connected(monkeypatch) as (cluster, client, handoffs):
+        elapsed = []
+
+        def wait_a_second(poller, _seconds):
+            elapsed.append(1)
+            return bool(poller.poll(30_000))
+
+        monkeypatch.setattr(direct_connection, "_READ_BYTES", 1)
+        monkeypatch.setattr(direct_connection, "wait_until_readable", wait_a_second)
+        monkeypatch.setattr(direct_connection, "monotonic", lambda: time.monotonic() + sum(elapsed))
+        assert client.enqueue("q", b"x", timeout=120).created
+        assert sum(elapsed) > 20 and len(cluster["n1"].calls) == 1 and not handoffs
 
 
 def test_the_connection_follows_the_leader(monkeypatch):

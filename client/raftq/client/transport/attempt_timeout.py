@@ -5,6 +5,9 @@ overloaded or cut off from its peers. Resending then adds work while the late re
 a briefly slow cluster would never recover. A live leader therefore gets `LEADER_FACTOR` times as
 long, since another node could only forward the call to it, and each further attempt gets twice as
 long as the previous one.
+
+A large message would exceed these timeouts in every attempt. They therefore restart while a slow
+transfer makes progress in either direction, and a large request extends them by a grace period.
 """
 
 import asyncio
@@ -14,6 +17,7 @@ from typing import Final, Protocol
 from msgspec import Struct
 
 from raftq.client.transport.endpoints import Address
+from raftq.protocol import limits
 from raftq.protocol.errors import CommitTimeout
 
 ATTEMPT_SECONDS: Final = 0.75
@@ -24,11 +28,26 @@ LEADER_FACTOR: Final = 8
 _DOUBLED_MAX: Final = 8
 EARLY_SECONDS: Final = 0.001
 """How early a timer may fire."""
+LARGE_REQUEST_BYTES: Final = 256 * limits.KIB
+_GRACE_SECONDS_PER_MIB: Final = 0.2
+_GRACE_DOUBLED_MAX: Final = 2
+
+
+def grace_period_seconds(request_bytes: int, given_up: int) -> float:
+    """Return how long a large request may block a node, which then cannot answer a ping."""
+    factor = 1 << min(given_up, _GRACE_DOUBLED_MAX)
+    return factor * _GRACE_SECONDS_PER_MIB * request_bytes / limits.MIB
 
 
 class Pingable(Protocol):
     @property
     def last_received_at(self) -> float: ...
+
+    @property
+    def last_progress_at(self) -> float: ...
+
+    @property
+    def grace_seconds(self) -> float: ...
 
     def ping(self) -> None: ...
 
@@ -84,14 +103,16 @@ class AttemptTimeouts:
 
     def _check(self) -> None:
         self._timer = None
-        is_silent = self._is_silent()
+        grace_seconds = self._connection.grace_seconds
+        progress_at = self._connection.last_progress_at
+        is_silent = self._is_silent(grace_seconds)
         now = self._loop.time() + EARLY_SECONDS
         factor = LEADER_FACTOR if self._leads() else 1
         for answer, each in self._attempts.items():
             due_at, limit_seconds, deadline = each.due_at, each.limit_seconds, each.deadline
             first_check_at = due_at + _CHECK_SECONDS
             is_due = now >= first_check_at
-            is_overdue = now >= due_at + factor * limit_seconds
+            is_overdue = now >= max(due_at, progress_at) + factor * (limit_seconds + grace_seconds)
             if now >= deadline or is_overdue or (is_silent and is_due):
                 self._give_up(answer)
             else:
@@ -99,14 +120,14 @@ class AttemptTimeouts:
                     min(now + _CHECK_SECONDS if is_due else first_check_at, deadline)
                 )
 
-    def _is_silent(self) -> bool:
+    def _is_silent(self, grace_seconds: float) -> bool:
         """Return whether the node has ignored a ping. Ping it if it is quiet and a reply is due."""
         now, last_received_at = self._loop.time(), self._connection.last_received_at
         previous_check_at = now + EARLY_SECONDS - _CHECK_SECONDS
         if last_received_at > previous_check_at:
             return False
         if last_received_at <= self._pinged_at:
-            return self._pinged_at <= previous_check_at
+            return self._pinged_at + grace_seconds <= previous_check_at
         if any(each.due_at <= previous_check_at for each in self._attempts.values()):
             self._pinged_at = now
             self._connection.ping()

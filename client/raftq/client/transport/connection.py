@@ -6,13 +6,18 @@ connection is closed if it does not respond, so that a long poll does not wait f
 """
 
 import asyncio
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, TypeAlias, cast
 
 import msgpack
 
-from raftq.client.transport.attempt_timeout import ATTEMPT_SECONDS
+from raftq.client.transport.attempt_timeout import (
+    ATTEMPT_SECONDS,
+    LARGE_REQUEST_BYTES,
+    grace_period_seconds,
+)
 from raftq.client.transport.credentials import ClientCredentials
 from raftq.client.transport.dialling import dial, handshake_error
 from raftq.client.transport.frames import call_bytes, frame_of
@@ -37,6 +42,8 @@ from raftq.protocol.wire import codec
 
 _WITH_NEW_TASKS: Final = calls_with(Admission.NEW_TASKS)
 _WATCH_SECONDS: Final = 0.5
+_SLOW_REPLY_SECONDS: Final = 0.25
+"""Quicker replies are not progress, or a stream of them would keep a stuck call from its retry."""
 _OPEN_MAX_FOR_WAITS: Final = limits.NATIVE_CALLS_IN_FLIGHT_MAX * 9 // 10
 """Above this many pending calls, long polls are rejected. A node stops reading from a connection
 with too many calls in flight, and the other calls must still get through."""
@@ -80,6 +87,10 @@ class Connection(asyncio.Protocol):
         self.cluster_id = ""
         """The id in the latest handshake. A node has none until it has applied the first entry."""
         self.last_received_at = self._loop.time()
+        self.last_progress_at = -math.inf
+        """When the slow transfer of a request or a reply last made progress."""
+        self._arriving_since: float | None = None
+        self._grace_periods: dict[asyncio.Future[object], float] = {}
         self.first_bytes = b""
         """The first bytes received, which identify the peer if it is not a node."""
         self._watched_since = self.last_received_at
@@ -89,6 +100,11 @@ class Connection(asyncio.Protocol):
     @property
     def is_lost(self) -> bool:
         return self._is_lost
+
+    @property
+    def grace_seconds(self) -> float:
+        """The longest grace period of the pending requests, which applies to all of them."""
+        return max(self._grace_periods.values(), default=0.0)
 
     async def hello(self) -> HelloReply:
         """Perform the handshake. This must be the first call, and may be repeated."""
@@ -103,12 +119,16 @@ class Connection(asyncio.Protocol):
         return reply
 
     def call(
-        self, call: Call, timeout_ms: int, idempotency_key: IdempotencyKey | None = None
+        self,
+        call: Call,
+        timeout_ms: int,
+        idempotency_key: IdempotencyKey | None = None,
+        given_up: int = 0,
     ) -> "asyncio.Future[object]":
         """Send a call, and return a future of its reply or of `ConnectionLost`.
 
         A call with an idempotency key is never batched. The key is omitted for older nodes that do
-        not support it.
+        not support it. `given_up` is the number of abandoned attempts of this call.
 
         Raises:
             NoLeader: The connection has ended, and nothing was sent.
@@ -132,6 +152,9 @@ class Connection(asyncio.Protocol):
                 self._send_batches()  # Preserve the order in which tasks were enqueued.
             frame = frame_of(self._last_id + 1, timeout_ms, call, raw, idempotency_key)
             self._send(PendingCall(REPLY_OF[type(call)], future), frame)
+            if len(raw) > LARGE_REQUEST_BYTES:
+                self._grace_periods[future] = grace_period_seconds(len(raw), given_up)
+                future.add_done_callback(self._grace_periods.pop)
             if isinstance(call, _WaitingRead) and call.wait_ms:
                 future.add_done_callback(partial(self._on_long_poll_done, self._last_id))
         else:
@@ -211,7 +234,7 @@ class Connection(asyncio.Protocol):
             if now - max(self.last_received_at, self._watched_since) >= ATTEMPT_SECONDS:
                 self._pinged_at = now
                 self.ping()
-        elif now - self._pinged_at >= ATTEMPT_SECONDS:
+        elif now - self._pinged_at >= ATTEMPT_SECONDS + self.grace_seconds:
             self._end("the node stopped responding")
             self.close()
             return
@@ -243,9 +266,14 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self.last_received_at = self._loop.time()
         self.first_bytes = self.first_bytes or data
+        if self._arriving_since is None:
+            self._arriving_since = self.last_received_at
+        elif self.last_received_at >= self._arriving_since + _SLOW_REPLY_SECONDS:
+            self.last_progress_at = self.last_received_at
         try:
             self._unpacker.feed(data)
             for message in self._unpacker:
+                self._arriving_since = None
                 self._on_message(message)
         except (ValueError, TypeError, msgpack.UnpackException, msgpack.BufferFull) as error:
             self._end(f"the server does not speak the native protocol: {error}")
@@ -264,6 +292,8 @@ class Connection(asyncio.Protocol):
                 self.close()
             case [1, int(), _, _]:
                 pass  # The reply to an abandoned call.
+            case [2, "receiving", _]:
+                self.last_progress_at = self.last_received_at
             case [2, str(method), params] if isinstance(params, list):
                 self._on_notification(method, cast("list[object]", params))
             case _:

@@ -5,6 +5,7 @@ handler must reach the caller, even if it is a `TimeoutError`, so no wait relies
 """
 
 import errno
+import math
 import select
 import socket
 import ssl
@@ -63,6 +64,7 @@ class DirectConnection:
         self._hello = credentials.hello_params(name)
         self._cluster_id = ""
         self._unpacker = codec.new_reply_unpacker()
+        self._last_progress_at = -math.inf
         self._socket = dial_blocking(address, credentials, ATTEMPT_SECONDS)
         try:
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -121,7 +123,7 @@ class DirectConnection:
                     pinged_at = now
                     self._send(self._hello_frame())
             factor = LEADER_FACTOR if self._endpoints.leads(self.address) else 1
-            if now >= min(deadline, due_at + factor * ATTEMPT_SECONDS):
+            if now >= min(deadline, max(due_at, self._last_progress_at) + factor * ATTEMPT_SECONDS):
                 break
             if self._is_closing():
                 raise ConnectionLost("this client was closed before the reply arrived")
@@ -155,6 +157,8 @@ class DirectConnection:
             messages = cast("list[list[object]]", list(self._unpacker))
         except (ValueError, TypeError, msgpack.UnpackException):
             raise ConnectionLost("the server does not speak the native protocol") from None
+        if not messages:  # A large reply is still arriving.
+            self._last_progress_at = monotonic()
         response: tuple[object, object] | None = None
         for message in messages:
             match message:

@@ -376,7 +376,7 @@ class ClusterTransport:
         timeout_ms = int((deadline - now - wait_left) * 1_000)
         if not 1 <= timeout_ms <= limits.TIMEOUT_MS_MAX:
             timeout_ms = min(max(timeout_ms, 1), limits.TIMEOUT_MS_MAX)
-        future = connection.call(call, timeout_ms, idempotency_key)
+        future = connection.call(call, timeout_ms, idempotency_key, given_up)
         timeouts = self._attempt_timeouts[address]
         timeouts.track(future, now + wait_left, deadline, given_up)
         try:

@@ -56,6 +56,8 @@ _log = logging.getLogger(__name__)
 _REQUEST, _RESPONSE, _NOTIFICATION = 0, 1, 2
 _CLOSE_SECONDS: Final = 1.0
 """How long a closing connection waits for the client to read its last response."""
+_RECEIVING_SECONDS: Final = 0.25
+"""The interval of `receiving`, well below the silence after which a client abandons a node."""
 _ERROR_BYTES: Final = 512
 """A response of this size is always sent, because an error would not be much smaller."""
 _REQUESTS_PER_ITERATION: Final = 512
@@ -114,6 +116,7 @@ class NativeConnection:
         self._service = context.service
         self._loop = asyncio.get_running_loop()
         self._reader = RequestReader()
+        self._report_receiving_at: float | None = None
         self._backlog: deque[bytes] = deque()
         """The requests of the last read that did not fit into its event-loop iteration."""
         self._bytes_fed = 0
@@ -209,6 +212,7 @@ class NativeConnection:
             # An unauthenticated client must not make this node buffer 16 MiB.
             raise InvalidRequest(f"a hello must have at most {limits.HELLO_BYTES_MAX} bytes")
         for raw in self._reader.feed(data):
+            self._report_receiving_at = None
             if self._context.quota.take():
                 self._handle(read_request(raw))
             else:
@@ -217,7 +221,17 @@ class NativeConnection:
             self._count_input()
         if self._has_handshake:  # The time limit of the hello runs from the connection's start.
             self._active_at = self._loop.time()
+            if self._reader.incomplete:
+                self._report_receiving(self._active_at)
         return not self._backlog and self._has_capacity()
+
+    def _report_receiving(self, now: float) -> None:
+        """Notify the client while a request arrives slowly, because its ping is queued after it."""
+        if self._report_receiving_at is None:
+            self._report_receiving_at = now + _RECEIVING_SECONDS
+        elif now >= self._report_receiving_at:
+            self._report_receiving_at = now + _RECEIVING_SECONDS
+            self.notify("receiving", [])
 
     def _count_input(self) -> None:
         size_bytes = len(self._reader.incomplete) + sum(map(len, self._backlog))
