@@ -8,11 +8,12 @@ from tests.support.state_machine.machines import task_id
 
 from raftq.consensus.peers import tcp_links
 from raftq.protocol.commands import Enqueue
-from raftq.protocol.limits import KIB, MIB
+from raftq.protocol.limits import KIB, PEER_BUFFER_BYTES_MAX
 from raftq.protocol.options import NewTask
 
-PAYLOAD_BYTES = 4 * MIB
-BYTES_PER_SECOND = PAYLOAD_BYTES / (2.2 * TIMES.timeout)
+PAYLOAD_BYTES = PEER_BUFFER_BYTES_MAX // 2
+"""The link must not become congested, because the end of a congestion also counts as contact."""
+BYTES_PER_SECOND = PAYLOAD_BYTES / (2.5 * TIMES.timeout)
 
 
 async def read_slowly(stream, take):
