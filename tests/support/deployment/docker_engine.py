@@ -27,7 +27,7 @@ shift
 unset DOCKER_CLI_PLUGIN_ORIGINAL_CLI_COMMAND
 exec docker-compose "$@"
 """
-"""Makes `docker compose` run the `docker-compose` on PATH, so that any version can be tested."""
+"""Wraps Compose 1, which is not a plugin of `docker`."""
 
 
 class CannotRun(Exception):
@@ -67,10 +67,7 @@ class DockerEngine:
         if os.geteuid() != 0:
             raise CannotRun("a Docker engine and a network namespace need root")
         self._directory.mkdir(parents=True)
-        plugin = Path(self.environment["HOME"], ".docker", "cli-plugins", "docker-compose")
-        plugin.parent.mkdir(parents=True)
-        plugin.write_text(_COMPOSE_PLUGIN)
-        plugin.chmod(0o755)
+        self._install_compose()
         give_to_user(Path(self.environment["HOME"]))
         try:
             self._start()
@@ -102,6 +99,16 @@ class DockerEngine:
         )
         assert done.returncode == 0, f"{command}: {done.stdout[-3_000:]}{done.stderr[-3_000:]}"
         return done.stdout.strip()
+
+    def _install_compose(self) -> None:
+        """Make `docker compose` run the `docker-compose` on PATH, whatever its version."""
+        plugin = Path(self.environment["HOME"], ".docker", "cli-plugins", "docker-compose")
+        plugin.parent.mkdir(parents=True)
+        if self.run(["docker-compose", "version", "--short"]).startswith("1."):
+            plugin.write_text(_COMPOSE_PLUGIN)
+        else:
+            shutil.copyfile(str(shutil.which("docker-compose")), plugin)
+        plugin.chmod(0o755)
 
     def _start(self) -> None:
         for command in (
