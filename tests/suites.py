@@ -21,7 +21,6 @@ QUICK = (
     "tests/integration/worker/test_durable_steps.py",
     "tests/integration/worker/test_task_side_effects.py",
     "tests/integration/worker/test_workers.py",
-    "tests/deploy/test_chart_backups.py",
     "tests/property/",
     "tests/unit/",
 )

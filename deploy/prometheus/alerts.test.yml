@@ -369,3 +369,22 @@ tests:
         exp_alerts:
           - exp_labels: {job: raftq, instance: g2-n1, group: "2", severity: ticket}
             exp_annotations: {summary: The target g2-n1 needs the label group="2".}
+
+  - name: a backup is overdue once all nodes of the home group agree
+    interval: 1m
+    input_series:
+      - {series: 'raftq_backup_overdue_seconds{job="raftq", instance="n1"}', values: 0x9 60+60x9 0x5}
+      - {series: 'raftq_backup_overdue_seconds{job="raftq", instance="n2"}', values: 60+60x25}
+      - {series: 'raftq_backup_overdue_seconds{job="raftq", instance="g1-n1", group="1"}', values: 0x25}
+    alert_rule_test:
+      - alertname: RaftqBackupOverdue
+        eval_time: 9m
+        exp_alerts: []
+      - alertname: RaftqBackupOverdue
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {job: raftq, severity: ticket}
+            exp_annotations: {summary: No scheduled backup has been saved in time.}
+      - alertname: RaftqBackupOverdue
+        eval_time: 21m
+        exp_alerts: []

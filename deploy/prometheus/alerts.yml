@@ -231,6 +231,17 @@ groups:
         annotations:
           summary: The queue {{ $labels.queue }} has ready tasks and no worker.
 
+  - name: raftq-backups
+    rules:
+      - alert: RaftqBackupOverdue
+        # A node that lags has not seen the latest backup, so all nodes must agree.
+        expr: min by (job, group) (raftq_backup_overdue_seconds) > 0
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: No scheduled backup has been saved in time.
+
   - name: raftq-history
     rules:
       - alert: RaftqResultsCut

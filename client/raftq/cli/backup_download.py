@@ -89,7 +89,8 @@ def download(
         sync_directory(file.parent)
         return metadata
     except OSError as error:
-        output.abort(f"{file} cannot be written: {error}", code=output.EXIT_FAILED)
+        output.notify(f"raftq: {file} cannot be written: {error}")
+        raise typer.Exit(output.EXIT_FAILED) from error
     except KeyboardInterrupt:
         output.notify("interrupted; nothing was kept")
         raise typer.Exit(output.EXIT_INTERRUPTED) from None
@@ -189,6 +190,13 @@ class _DiskError(OSError):
     """The file could not be written, so trying another node will not help."""
 
 
+class OutOfSpace(_DiskError):
+    def __init__(self, missing_bytes: int) -> None:
+        left = limits.JOURNAL_RESERVE_BYTES // limits.MIB
+        super().__init__(errno.ENOSPC, f"the last {left} MiB of a disk are reserved for nodes")
+        self.missing_bytes = missing_bytes
+
+
 def _request(
     connection: HTTPConnection, consistency: str, timeout: float, token: str | None
 ) -> HTTPResponse:
@@ -227,6 +235,11 @@ def _receive(response: HTTPResponse, target: int, deadline: float) -> int:
             rest = memoryview(piece)
             while rest:
                 rest = rest[os.write(target, rest) :]
+        except OutOfSpace as error:
+            # Measure the rest, so that no backup is deleted for one that would still not fit.
+            while time.monotonic() < deadline and (piece := response.read(_PIECE_BYTES)):
+                error.missing_bytes += len(piece)
+            raise
         except OSError as error:
             raise _DiskError(error.errno, error.strerror) from error
         received += len(piece)
@@ -236,11 +249,10 @@ def _receive(response: HTTPResponse, target: int, deadline: float) -> int:
 
 
 def check_reserve(target: int, size: int) -> None:
-    """Raise OSError if the write would use the journal reserve of a node on the same disk."""
+    """Raise OutOfSpace if the write would use the journal reserve of a node on the same disk."""
     disk = os.fstatvfs(target)
-    if disk.f_bavail * disk.f_frsize - size < limits.JOURNAL_RESERVE_BYTES:
-        left = limits.JOURNAL_RESERVE_BYTES // limits.MIB
-        raise OSError(errno.ENOSPC, f"the last {left} MiB of a disk are reserved for nodes")
+    if (missing := size + limits.JOURNAL_RESERVE_BYTES - disk.f_bavail * disk.f_frsize) > 0:
+        raise OutOfSpace(missing)
 
 
 def _verified(path: Path) -> dict[str, object]:

@@ -6,6 +6,7 @@ import sys
 from datetime import UTC, datetime
 from pathlib import Path
 
+from raftq.common.interpreter import module_command
 from raftq.common.paths import expand_home
 from raftq.kubernetes.api import KubernetesApi, KubernetesError
 from raftq.protocol.errors import RaftqError
@@ -45,10 +46,10 @@ def _add_group(options: argparse.Namespace) -> int:
 
 
 def _backup(options: argparse.Namespace) -> int:
-    from raftq.kubernetes.backups import take_backup
-
-    flags = ["--timeout", options.timeout, *(["--history"] if options.history else [])]
-    return take_backup(options.directory, options.keep, flags)
+    flags = [f"--keep={options.keep}", f"--timeout={options.timeout}"]
+    flags += ["--history"] if options.history else []
+    command = [*module_command("raftq"), "backup", "take", *flags, "--", options.directory]
+    os.execv(command[0], command)
 
 
 def _parser() -> argparse.ArgumentParser:

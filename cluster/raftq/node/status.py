@@ -9,6 +9,7 @@ from raftq.consensus.replica.raft_replica import RaftReplica
 from raftq.protocol.replies import ClusterStatus, Finding, NodeStatus
 from raftq.protocol.upgrades import NODE_BEHIND
 from raftq.protocol.versions import ENTRY_VERSION
+from raftq.server.monitoring.backup_deadline import backup_overdue_ms
 
 _DAY_SECONDS: Final = 86_400
 _RENEW_DAYS: Final = 14
@@ -88,6 +89,12 @@ def _cluster_findings(replica: RaftReplica, nodes: list[NodeStatus]) -> Iterator
             "time_ahead",
             f"the cluster's time is {replica.time.ahead_ms / 60_000:,.0f} min ahead of its clocks",
             "if the clocks are right: `raftq cluster reset-time`",
+        )
+    if replica.is_leader and (overdue_ms := backup_overdue_ms(replica)):
+        yield Finding(
+            "backup_overdue",
+            f"the scheduled backup is {overdue_ms / 60_000:,.0f} min overdue",
+            "read the log of the backup job; if you stopped it on purpose: `raftq backup silence`",
         )
     if replica.leadership.has_founded_lately:
         yield Finding(

@@ -7,6 +7,8 @@ from msgspec import Meta, Struct
 from raftq.protocol import limits
 from raftq.protocol.fields import Consistency, DelayMs, Index, Key, WaitMs
 
+BACKUP_DEADLINE_KEY: Final = "raftq:backup-deadline"
+"""Holds the milliseconds from its write until the next scheduled backup is overdue."""
 NUMBER_MAX: Final = 2**53
 Number: TypeAlias = Annotated[int, Meta(ge=-NUMBER_MAX, le=NUMBER_MAX)]
 Keys: TypeAlias = Annotated[list[Key], Meta(min_length=1, max_length=limits.VALUES_PER_CALL_MAX)]

@@ -46,7 +46,7 @@ _GROUPS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "config": ("commands.config:app", "Show the connection settings."),
         "certs": ("commands.certs:app", "Create TLS certificates for nodes."),
         "token": ("commands.token:app", "Create API tokens for clients."),
-        "backup": ("commands.backup:app", "Take and verify backups."),
+        "backup": ("commands.backup:app", "Take, list and verify backups."),
         "restore": ("commands.restore:restore", "Restore a backup into a new cluster."),
         "recover": ("commands.restore:recover", "Create a backup from a surviving node."),
         "inspect": ("commands.inspect:inspect", "Inspect a data directory or a backup."),

@@ -1,5 +1,6 @@
-"""`raftq backup`: take and verify backups."""
+"""`raftq backup`: take, list and verify backups."""
 
+import os
 import time
 from pathlib import Path
 from typing import Annotated, Final, cast
@@ -7,13 +8,14 @@ from typing import Annotated, Final, cast
 import typer
 from typer.core import TyperGroup
 
-from raftq.cli import output
-from raftq.cli.options import Addresses, AsJson, Group, connected
+from raftq.cli import output, times
+from raftq.cli.options import Addresses, AsJson, Group, Timeout, connected
 from raftq.cli.programs import run_program
 from raftq.client import AsyncClient, Consistency
 from raftq.client.arguments.times import seconds
 from raftq.common.paths import expand_home
 from raftq.protocol.replies import ClusterStatus
+from raftq.protocol.values import BACKUP_DEADLINE_KEY
 
 _WITHOUT_HISTORY: Final = (
     "not included: without --history, a restore loses the records of finished tasks, evicted "
@@ -31,13 +33,15 @@ class _TakeByDefault(TyperGroup):
 
 
 app = typer.Typer(
-    help="Take and verify backups of a running cluster.", no_args_is_help=True, cls=_TakeByDefault
+    help="Take, list and verify backups of a running cluster.",
+    no_args_is_help=True,
+    cls=_TakeByDefault,
 )
 
 
 @app.command()
 def take(
-    file: Annotated[Path, typer.Argument(help="The file to write.")],
+    file: Annotated[Path, typer.Argument(help="The file to write, or a directory with --keep.")],
     http: Annotated[
         str,
         typer.Option(
@@ -53,6 +57,22 @@ def take(
     history: Annotated[
         bool, typer.Option("--history", help="Also save the history of tasks, as FILE.history.")
     ] = False,
+    keep: Annotated[
+        int | None,
+        typer.Option(
+            min=1, help="Add the backup to a directory, and keep this many of the cluster."
+        ),
+    ] = None,
+    every: Annotated[
+        str | None, typer.Option(help="With --keep, repeat at this interval until stopped.")
+    ] = None,
+    alert_after: Annotated[
+        str | None,
+        typer.Option(
+            help="With --keep, alert if no further backup is saved for this long. With --every, it "
+            "defaults to two intervals plus --timeout, and 0 leaves the alert to another schedule."
+        ),
+    ] = None,
     address: Addresses = "",
     timeout: Annotated[
         str, typer.Option(help="The time limit for the backup of a group, including retries.")
@@ -69,36 +89,71 @@ def take(
     outcomes that were evicted from memory, and results of Celery and Dramatiq that moved to disk.
 
     Each extra Raft group N is saved as FILE.groupN. If one fails, the others are still saved.
+
+    With --keep, the oldest backups are deleted, and sooner if the disk is full. The last intact
+    backup and those of other clusters are never deleted.
     """
+    is_printed = not as_json and not keep
 
     def save(file: Path, number: int | None) -> dict[str, object]:
         summary = _save(file, number, http, consistency, overwrite, history, address, timeout)
-        if not as_json:
+        if is_printed:
             output.print_fields(summary if history else summary | {"history": _WITHOUT_HISTORY})
         return summary
 
+    def save_groups(file: Path) -> int:
+        summary, status = save(file, group), 0
+        extra = cast("list[int]", summary.get("extra_groups", [])) if group is None else []
+        saved: list[dict[str, object]] = []
+        for number in extra:
+            target = file.with_name(f"{file.name}.group{number}")
+            try:
+                if http:
+                    text = "--http names one node, which holds only its own group"
+                    output.abort(text, "omit it, or pass --group 0", output.EXIT_FAILED)
+                if is_printed:
+                    print()
+                saved.append({"group": number, **save(target, number)})
+            except typer.Exit as error:
+                is_disk_error = isinstance(error.__cause__, OSError)
+                if error.exit_code == output.EXIT_INTERRUPTED or (keep and is_disk_error):
+                    raise
+                status = error.exit_code
+                again = f"; `raftq backup take {target} --group {number}` saves it alone"
+                output.notify(f"raftq: group {number} was NOT saved{'' if keep else again}")
+        if as_json and not keep:
+            output.print_json(summary | {"groups": saved} if extra else summary)
+        return status
+
     file = expand_home(file)
-    summary, status = save(file, group), 0
-    extra = cast("list[int]", summary.get("extra_groups", [])) if group is None else []
-    saved: list[dict[str, object]] = []
-    for number in extra:
-        target = file.with_name(f"{file.name}.group{number}")
-        try:
-            if http:
-                text = "--http names one node, which holds only its own group"
-                output.abort(text, "omit it, or pass --group 0", output.EXIT_FAILED)
-            if not as_json:
-                print()
-            saved.append({"group": number, **save(target, number)})
-        except typer.Exit as error:
-            if error.exit_code == output.EXIT_INTERRUPTED:
-                raise
-            status = error.exit_code
-            again = f"`raftq backup take {target} --group {number}` saves it alone"
-            output.notify(f"raftq: group {number} was NOT saved; {again}")
-    if as_json:
-        output.print_json(summary | {"groups": saved} if extra else summary)
-    raise typer.Exit(status)
+    if keep is None:
+        if every is not None or alert_after is not None:
+            output.abort("--every and --alert-after need --keep, the number of backups to keep")
+        raise typer.Exit(save_groups(file))
+    if http or overwrite or group is not None or consistency is not Consistency.LINEARIZABLE:
+        text = "--keep adds a current backup of all groups"
+        output.abort(text, "omit --http, --group, --consistency and --overwrite")
+    from raftq.cli.backup_schedule import BackupSchedule
+
+    interval, alert_seconds = _schedule_seconds(every, alert_after, timeout)
+    schedule = BackupSchedule(file, save_groups, keep, alert_seconds, address, timeout, as_json)
+    if interval:
+        schedule.repeat(interval)
+    schedule.run()
+
+
+def _schedule_seconds(
+    every: str | None, alert_after: str | None, timeout: str
+) -> tuple[float, float]:
+    """Return the values of --every and --alert-after, with 0 for none."""
+    with output.exit_on_error():
+        if every is None:
+            return 0, seconds(alert_after or 0)
+        interval = seconds(every)
+        alert_seconds = seconds(alert_after or 2 * interval + seconds(timeout))
+    if interval < 1 or 0 < alert_seconds <= interval:
+        output.abort("--every must be at least 1s, and shorter than --alert-after")
+    return interval, alert_seconds
 
 
 def _save(
@@ -113,6 +168,7 @@ def _save(
 ) -> dict[str, object]:
     """Save one group and return the summary, or exit with an error."""
     from raftq.cli.backup_download import Sources, download
+    from raftq.cli.survey import survey
 
     history_file = file.parent / f"{file.name}.history"
     for path in (file, history_file) if history else (file,):
@@ -132,8 +188,11 @@ def _save(
         if http:
             return Sources([http])
         cluster = connected(address, timeout, status, group=group)
+        natives = [node.native_address for node in cluster.nodes if node.native_address]
+        answers, _ = output.run(lambda: survey(address, natives, cluster.cluster_id))
+        responsive = {answer.node for answer in answers}  # A frozen node still counts as reachable.
         # Prefer followers, to keep the load off the leader.
-        nodes = sorted(cluster.nodes, key=lambda node: node.role != "follower")
+        nodes = sorted(cluster.nodes, key=lambda x: (x.id not in responsive, x.role != "follower"))
         advertised = [node.http_address for node in nodes if node.reachable and node.http_address]
         return Sources(advertised, cluster.cluster_id)
 
@@ -148,6 +207,41 @@ def _save(
     if overwrite and not history:
         history_file.unlink(missing_ok=True)  # It belonged to the backup that was replaced.
     return summary
+
+
+@app.command("list")
+def list_backups(
+    directory: Annotated[Path, typer.Argument(help="The directory of `raftq backup take --keep`.")],
+    as_json: AsJson = False,
+) -> None:
+    """List the backups in a directory, with the cluster and the unfinished tasks of each."""
+    from raftq.cli.backup_directory import BackupDirectory
+
+    directory = expand_home(directory)
+    if not directory.is_dir() or not os.access(directory, os.R_OK | os.X_OK):
+        output.abort(f"{directory} is not a readable directory", code=output.EXIT_NOT_FOUND)
+    backups = BackupDirectory(directory).backups()
+    rows: list[list[object]] = []
+    for backup in backups:
+        at_ms = backup.groups[0].taken_at_ms if backup.groups else None
+        sizes = {"unfinished_tasks": backup.task_count, "bytes": backup.size_bytes}
+        if as_json:
+            source = {"cluster_ids": backup.cluster_ids, "taken_at_ms": at_ms}
+            output.print_json({"directory": str(backup.path), **source, **sizes})
+        clusters = ",".join(cluster_id[:8] for cluster_id in backup.cluster_ids) or "unreadable"
+        age = at_ms and times.span(times.now_ms() - at_ms)
+        rows.append([output.safe(backup.path.name), age, clusters, *sizes.values()])
+    if not as_json:
+        output.print_table(["backup", "age", "cluster", "unfinished", "bytes"], rows)
+    if len({tuple(backup.cluster_ids) for backup in backups if backup.groups}) > 1:
+        output.notify("these backups are of different clusters, so the newest may lack your tasks")
+
+
+@app.command()
+def silence(address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False) -> None:
+    """Turn off the alert on overdue backups, until a scheduled backup runs again."""
+    connected(address, timeout, lambda client: client.delete_values(BACKUP_DEADLINE_KEY))
+    output.print_state("silenced", as_json)
 
 
 @app.command()

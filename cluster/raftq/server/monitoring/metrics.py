@@ -17,6 +17,7 @@ from raftq.consensus.background.long_reads import LongReads
 from raftq.consensus.contract import Replica
 from raftq.core.machine import Machine
 from raftq.protocol.replies import NameStatus
+from raftq.server.monitoring.backup_deadline import backup_overdue_ms
 from raftq.server.monitoring.demand import demand, oldest_ready_age_ms, stalled_since_ms
 from raftq.server.monitoring.ranking import STATES, QueueCensus, interleave, largest
 from raftq.server.presence.workers import Workers
@@ -174,6 +175,10 @@ class _ReplicaCollector(Collector):
             "raftq_values_fullness": (
                 "Fraction of the key-value store's capacity in use, from 0 to 1.",
                 machine.values.fullness,
+            ),
+            "raftq_backup_overdue_seconds": (
+                "How long a scheduled backup has been overdue; 0 without a schedule.",
+                backup_overdue_ms(self._replica) / 1_000,
             ),
             "raftq_tasks_live": ("Tasks that are not done.", machine.live_tasks),
             "raftq_payload_bytes_live": (

@@ -1,0 +1,171 @@
+"""A directory of backups, each in a subdirectory that is named after its time.
+
+A backup is written in `running`, and moved back there to be deleted, so a killed run never leaves a
+partial backup under a final name.
+"""
+
+import errno
+import fcntl
+import shutil
+import time
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import typer
+
+from raftq.cli import output
+from raftq.cli.backup_download import OutOfSpace
+from raftq.common.directories import sync_directory
+from raftq.protocol.errors import StorageError
+from raftq.storage.backups import BackupMeta, decode_backup_meta, read_backup_records
+from raftq.storage.files import RealFiles
+
+_NAME_FORMAT: Final = "%Y-%m-%dT%H%M%SZ"
+_HOME_FILE: Final = "raftq.backup"
+TASK_COUNT_FILE: Final = "unfinished-tasks"
+
+
+class SavedBackup(NamedTuple):
+    path: Path
+    groups: list[BackupMeta]
+    """The metadata of each group, starting with the home group. Empty if any is unreadable."""
+
+    @classmethod
+    def read(cls, path: Path) -> "SavedBackup":
+        try:
+            first = {x: next(read_backup_records(RealFiles(), x)) for x in _group_files(path)}
+            return cls(path, [decode_backup_meta(file, record) for file, record in first.items()])
+        except (OSError, StorageError):
+            return cls(path, [])
+
+    @property
+    def cluster_ids(self) -> list[str]:
+        return [group.cluster_id for group in self.groups]
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(file.lstat().st_size for file in self.path.glob("*"))
+
+    @property
+    def task_count(self) -> int | None:
+        with suppress(OSError, ValueError):
+            return int((self.path / TASK_COUNT_FILE).read_text())
+        return None
+
+    @property
+    def age_seconds(self) -> float | None:
+        """The age according to its name, or None if it is incomplete or was renamed."""
+        with suppress(ValueError):
+            named = datetime.strptime(self.path.name, _NAME_FORMAT).replace(tzinfo=UTC)
+            return time.time() - named.timestamp()
+        return None
+
+    def belongs_to(self, cluster_ids: list[str]) -> bool:
+        return bool(self.groups) and set(self.cluster_ids) <= set(cluster_ids)
+
+    def is_intact(self) -> bool:
+        with suppress(OSError, StorageError):
+            for file in _group_files(self.path):
+                for _ in read_backup_records(RealFiles(), file):
+                    pass
+            return True
+        return False
+
+
+def _group_files(path: Path) -> list[Path]:
+    return [path / _HOME_FILE, *sorted(path.glob(f"{_HOME_FILE}.group*[0-9]"))]
+
+
+class BackupDirectory:
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._running = root / "running"
+
+    def backups(self) -> list[SavedBackup]:
+        paths = {file.parent for file in self._root.glob(f"*/{_HOME_FILE}*")} - {self._running}
+        return [SavedBackup.read(path) for path in sorted(paths)]
+
+    def in_rotation(self, cluster_ids: list[str]) -> list[SavedBackup]:
+        """Return the complete backups of these clusters, newest first, even if a clock jumped."""
+        named = [x for x in self.backups() if x.age_seconds is not None and not x.path.is_symlink()]
+        own = [backup for backup in named if backup.belongs_to(cluster_ids)]
+        return sorted(
+            own, key=lambda x: ([group.index for group in x.groups], x.path), reverse=True
+        )
+
+    @contextmanager
+    def locked(self) -> Generator[None]:
+        """Exclude other runs, and exit with an error if the block cannot write the directory."""
+        try:
+            self._root.mkdir(parents=True, exist_ok=True)
+            with (self._root / "lock").open("w") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                yield
+        except BlockingIOError:
+            output.abort(f"another backup is being written to {self._root}", "", output.EXIT_FAILED)
+        except OSError as error:
+            output.abort(f"{self._root} cannot be written: {error}", code=output.EXIT_FAILED)
+
+    def add(self, save: Callable[[Path], int], cluster_ids: list[str], keep: int) -> Path:
+        """Add a backup and delete the oldest ones, or exit with an error. This needs the lock.
+
+        `save` writes all groups, and returns a nonzero exit status if an extra group failed. The
+        files of the others then stay in `incomplete` until a later run saves something.
+        """
+        started = datetime.now(UTC)
+        while (path := self._root / started.strftime(_NAME_FORMAT)).exists():
+            started += timedelta(seconds=1)
+        status = self._write(save, cluster_ids)
+        if not status:  # The cluster may have been replaced since it reported its ids.
+            cluster_ids = SavedBackup.read(self._running).cluster_ids
+        surplus = self.in_rotation(cluster_ids)[keep - 1 :]
+        incomplete = self._root / "incomplete"
+        if SavedBackup.read(incomplete).belongs_to(cluster_ids):
+            shutil.rmtree(incomplete)
+        elif incomplete.exists():
+            incomplete.rename(f"{incomplete}-before-{path.name}")
+        self._running.rename(incomplete if status else path)
+        sync_directory(self._root)
+        if status:
+            output.abort(f"the other groups were saved in {incomplete}", code=status)
+        for backup in surplus:
+            self._delete(backup)
+        return path
+
+    def _write(self, save: Callable[[Path], int], cluster_ids: list[str]) -> int:
+        while True:
+            self._clear_running()
+            try:
+                self._running.mkdir()
+                return save(self._running / _HOME_FILE)
+            except (typer.Exit, OSError) as error:
+                self._clear_running()
+                cause = error.__cause__ or error
+                if getattr(cause, "errno", None) not in (errno.ENOSPC, errno.EDQUOT):
+                    raise
+                self._free(cause.missing_bytes if isinstance(cause, OutOfSpace) else 1, cluster_ids)
+
+    def _free(self, missing_bytes: int, cluster_ids: list[str]) -> None:
+        """Delete the oldest backups if that frees enough space, but never the last intact one."""
+        own = self.in_rotation(cluster_ids)
+        last_good = next(filter(SavedBackup.is_intact, own), None)
+        spare = [backup for backup in own if backup is not last_good]
+        if sum(backup.size_bytes for backup in spare) < missing_bytes:
+            text = f"{self._root} is full, and deleting this cluster's older backups is not enough"
+            advice = f"enlarge it, or delete backups that `raftq backup list {self._root}` shows"
+            output.abort(text, advice, output.EXIT_FAILED)
+        while missing_bytes > 0:
+            missing_bytes -= (oldest := spare.pop()).size_bytes
+            self._delete(oldest)
+            output.notify(f"deleted {oldest.path} to free space for another attempt")
+
+    def _delete(self, backup: SavedBackup) -> None:
+        backup.path.rename(self._running)
+        self._clear_running()
+
+    def _clear_running(self) -> None:
+        if self._running.exists():
+            shutil.rmtree(self._running)
