@@ -176,6 +176,10 @@ class AsyncClient(
             seeds, random, loop_time, name, secrets
         )
         self._manager.endpoints.identity = endpoints.identity
+        # A client of some of a file's nodes, such as a health check, must keep to those.
+        if isinstance(secrets.token, FileToken) and tuple(secrets.token.hosts) == url.hosts:
+            endpoints.reread_seeds = secrets.current_addresses
+            self._manager.endpoints.reread_seeds = secrets.current_addresses
 
     @classmethod
     def _over(

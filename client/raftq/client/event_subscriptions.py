@@ -111,6 +111,7 @@ class SubscriptionManager:
             known = (await directory.require(number, timeout)).endpoints
             self.endpoints.replace_seeds(known.known)
             self.endpoints.identity = known.identity
+            self.endpoints.reread_seeds = known.reread_seeds
 
     async def link(
         self, address: Address, timeout: float, request: Subscribe
@@ -118,9 +119,8 @@ class SubscriptionManager:
         """Connect to a node and subscribe; return the link, cluster id and starting position."""
         hello_seconds = min(timeout, ATTEMPT_SECONDS)
         link, hello, start = await open_link(
-            address, self._name, self._credentials, self.endpoints.identity, hello_seconds, request
+            address, self._name, self._credentials, self.endpoints, hello_seconds, request
         )
-        self.endpoints.learn(hello.nodes, None)
         if not self.endpoints.identity.cluster_id and self.endpoints.needs_cluster_id:
             link.close()  # The subscription could never fail over to another node.
             raise unreachable(address, "it belongs to no cluster yet")

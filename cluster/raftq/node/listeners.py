@@ -29,7 +29,7 @@ from raftq.server.page.overview import Page
 from raftq.server.page.routes import routes
 from raftq.server.service import Service
 
-_LAG_SECONDS: Final = 0.25
+_TICK_SECONDS: Final = 0.25
 _DRAIN_POLL_SECONDS: Final = 0.01
 _HISTORY_STOP_SECONDS: Final = 2.0
 _LINGER_SECONDS: Final = 0.25
@@ -113,7 +113,7 @@ class Server:
         )
         self._ca = access.ca
         self.use_tls(access.tls)
-        self._lag_timer: asyncio.TimerHandle | None = None
+        self._tick_timer: asyncio.TimerHandle | None = None
         self.metrics.add_gauge(
             "raftq_connections", "Native connections.", lambda: len(self.native.connections)
         )
@@ -164,8 +164,8 @@ class Server:
 
     def start_http(self, address: tuple[str, int]) -> None:
         listen_on(self.http, *address)
-        if self._lag_timer is None:
-            self._measure_lag(asyncio.get_running_loop().time())
+        if self._tick_timer is None:
+            self._tick(asyncio.get_running_loop().time())
 
     async def drain(self, deadline: float) -> None:
         """Redirect clients to other nodes, and let running requests finish until the deadline.
@@ -188,8 +188,8 @@ class Server:
         return bool(self.service.calls_running or self.native.calls_running or self._open_requests)
 
     async def stop(self) -> None:
-        if self._lag_timer is not None:
-            self._lag_timer.cancel()
+        if self._tick_timer is not None:
+            self._tick_timer.cancel()
         self.native.stop()
         self.http.stop()
         await self.service.events.stop()
@@ -204,6 +204,8 @@ class Server:
 
     def _greet(self) -> HelloReply:
         status, groups = self._cluster_status(), self.service.machine.groups
+        # Otherwise, a new client would later be notified of what its handshake contained.
+        self.native.notify_new_members(status.nodes)
         return HelloReply(
             NATIVE_PROTOCOL_VERSION,
             status.node,
@@ -216,9 +218,11 @@ class Server:
             has_groups=bool(groups.extra),
         )
 
-    def _measure_lag(self, due: float) -> None:
+    def _tick(self, due: float) -> None:
         loop = asyncio.get_running_loop()
         now = loop.time()
         self._page.charts.sample(time.time())
+        if self.native.connections:
+            self.native.notify_new_members(self._cluster_status().nodes)
         self.metrics.loop_lag.set(max(now - due, 0.0))
-        self._lag_timer = loop.call_later(_LAG_SECONDS, self._measure_lag, now + _LAG_SECONDS)
+        self._tick_timer = loop.call_later(_TICK_SECONDS, self._tick, now + _TICK_SECONDS)

@@ -40,6 +40,14 @@ class ClientCredentials:
             self.token = _reread(self.token)
         return [NATIVE_PROTOCOL_VERSION, name, *([] if self.token is None else [str(self.token)])]
 
+    def current_addresses(self) -> list[Address]:
+        """Return the nodes that the token's URL file lists now, and adopt its address map."""
+        url = _reread_url(self.token) if isinstance(self.token, FileToken) else None
+        if url is None:
+            return []
+        self.address_map = {**url.address_map, **self.address_map}
+        return url.addresses()
+
     def connection_arguments(self, host: str) -> dict[str, Any]:
         """Return the TLS arguments of asyncio's `create_connection` for a host."""
         return {} if self.tls is None else {"ssl": self.tls, "server_hostname": host}
@@ -47,15 +55,22 @@ class ClientCredentials:
 
 def _reread(token: FileToken) -> str:
     """Return the file's current token, or the previous one while the file is being replaced."""
-    if not os.path.isfile(token.path):  # A pipe can be read only once.
-        return token
+    if token.hosts:
+        url = _reread_url(token)
+        return token if url is None else url.token
     with suppress(InvalidRequest):
-        if not token.hosts:
+        if os.path.isfile(token.path):  # A pipe can be read only once.
             return read_token_file(token.path, "the token file") or token
-        url = parse_url(token.path)
-        if url.token and set(url.hosts) & set(token.hosts):  # Otherwise it is another cluster's.
-            return url.token
     return token
+
+
+def _reread_url(token: FileToken) -> UrlParts | None:
+    """Return the URL in a token's file, unless it is unreadable or now names another cluster."""
+    with suppress(InvalidRequest):
+        url = parse_url(token.path) if os.path.isfile(token.path) else None
+        if url and url.token and set(url.hosts) & set(token.hosts):
+            return url
+    return None
 
 
 def first_ca(*settings: T | None) -> T | str | None:

@@ -77,6 +77,7 @@ class DirectConnection:
                 raise codec.error_from_wire(error)
             hello = reply_from_wire(HelloReply, result)
             endpoints.identity.admit(address, hello)
+            endpoints.learn(hello.nodes, hello.leader)
             self._cluster_id = hello.cluster_id
             self.takes_idempotency_keys: Final = hello.takes_marks
         except BaseException:

@@ -14,6 +14,7 @@ from raftq.protocol.replies import NodeStatus
 
 FORGIVEN_AFTER_SECONDS: Final = 5.0
 """Failures expire after this time, so that a leader that was slow once is used again."""
+_REREAD_SECONDS: Final = 0.25
 Address = tuple[str, int]
 
 
@@ -44,6 +45,9 @@ class Endpoints:
         """Whether a node has completed a handshake. A custom transport needs none."""
         self.expects_groups = False
         """Whether another client, or an id, indicates extra groups before any node has answered."""
+        self.reread_seeds: Callable[[], list[Address]] = list
+        """Returns the addresses that are configured now, which may include new members."""
+        self._reread_at = -math.inf
         self._seeds = seeds
         self._random = random
         self._clock = clock
@@ -114,6 +118,8 @@ class Endpoints:
         match method, params:
             case "leader", [str() | None as leader, int(term)]:
                 self.set_leader(leader, term)
+            case "member", [str(node), str(native)] if advertised := host_and_port(native):
+                self._nodes = {**self._nodes, node: advertised}
             case "groups", _:
                 self.has_groups = self.have_groups_changed = True
             case "shutting_down", _:
@@ -165,7 +171,12 @@ class Endpoints:
 
     def failed(self, address: Address) -> None:
         """Record that an address was unreachable, did not reply, or cannot serve calls."""
-        self._failures[address] = (self._failures_of(address) + 1, self._clock())
+        now = self._clock()
+        self._failures[address] = (self._failures_of(address) + 1, now)
+        if now >= self._reread_at:  # Many calls can fail at once.
+            self._reread_at = now + _REREAD_SECONDS
+            if seeds := self.reread_seeds():
+                self.identity.given = self._seeds = seeds
 
     def reject_http_ports(self, address: Address, error: RaftqError) -> None:
         """Record an error; raise InvalidRequest if all seeds are HTTP ports and no node is

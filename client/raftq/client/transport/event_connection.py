@@ -5,7 +5,7 @@ bounds it, and does not delay the program's calls.
 """
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, cast
 
@@ -14,9 +14,8 @@ from msgspec import Struct
 
 from raftq.client.transport.credentials import ClientCredentials
 from raftq.client.transport.dialling import dial, handshake_error, unreachable
-from raftq.client.transport.endpoints import Address
+from raftq.client.transport.endpoints import Address, Endpoints
 from raftq.client.transport.frames import request_frame
-from raftq.client.transport.identity import ClusterIdentity
 from raftq.client.transport.pending_calls import reply_from_wire
 from raftq.protocol import events, limits
 from raftq.protocol.errors import ConnectionLost
@@ -28,7 +27,6 @@ from raftq.protocol.wire import codec
 SILENCE_SECONDS: Final = 3 * limits.EVENT_MARK_MS / 1_000
 """A node that is silent for this long is abandoned. A live node reports its position more often."""
 _READ_BYTES: Final = 64 * limits.KIB
-_GROUPS_CHANGED: Final[list[object]] = [2, "groups", []]
 
 
 class EventConnection:
@@ -43,6 +41,8 @@ class EventConnection:
         """The first bytes received, which identify the peer if it is not a node."""
         self.have_groups_changed = False
         """Whether the node has reported extra groups, or a change of them. The reader resets it."""
+        self.on_member: Callable[[list[object]], None] = lambda _: None
+        """Receives the parameters of each `member` notification."""
 
     async def hello(self, params: list[object]) -> HelloReply:
         """Perform the handshake. This must be the first call."""
@@ -98,9 +98,14 @@ class EventConnection:
             for message in self._unpacker:
                 if not isinstance(message, list):
                     raise ValueError("a message is not an array")
-                if message == _GROUPS_CHANGED:
-                    self.have_groups_changed = True
-                yield cast("list[object]", message)
+                fields = cast("list[object]", message)
+                match fields:
+                    case [2, "groups", _]:
+                        self.have_groups_changed = True
+                    case [2, "member", params] if isinstance(params, list):
+                        self.on_member(cast("list[object]", params))
+                    case _:
+                        yield fields
         except (ValueError, msgpack.UnpackException) as error:
             raise ConnectionLost(f"the node does not speak the native protocol: {error}") from None
 
@@ -145,7 +150,7 @@ async def open_link(
     address: Address,
     name: str,
     credentials: ClientCredentials,
-    identity: ClusterIdentity,
+    endpoints: Endpoints,
     timeout: float,
     request: Subscribe,
 ) -> tuple[EventConnection, HelloReply, Position]:
@@ -162,9 +167,11 @@ async def open_link(
         try:
             async with asyncio.timeout(timeout):
                 handshake = link.hello(credentials.hello_params(name))
-                hello = await identity.verify(address, handshake, link.read_table)
+                hello = await endpoints.identity.verify(address, handshake, link.read_table)
         except (TimeoutError, ConnectionLost) as error:
             raise handshake_error(address, credentials, link.first_bytes, error) from None
+        endpoints.learn(hello.nodes, None)
+        link.on_member = partial(endpoints.on_notification, address, "member")
         try:
             async with asyncio.timeout(timeout + request.timeout_ms / 1_000):
                 return link, hello, await link.subscribe(request)

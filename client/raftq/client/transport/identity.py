@@ -28,7 +28,7 @@ class ClusterIdentity:
     """
 
     def __init__(self, given: Collection[Address] = (), cluster_id: str = "") -> None:
-        self.given: Final = given
+        self.given = given
         self.cluster_id = cluster_id
         self.group: int | None = None
         """The number of the extra group that the nodes must belong to."""

@@ -281,8 +281,8 @@ class NativeConnection:
         except Forbidden:
             self._rejected_hello_id = call_id
             raise
-        self._has_handshake = True
         self.send(codec.encode([_RESPONSE, call_id, None, self._context.greet()]))
+        self._has_handshake = True
         if self._service.is_shutting_down:
             self.notify("shutting_down", [])
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from raftq.consensus.contract import ReplicaView
 from raftq.consensus.peers.network import Stream, direct
 from raftq.protocol import limits
-from raftq.protocol.replies import HelloReply
+from raftq.protocol.replies import HelloReply, NodeStatus
 from raftq.server.access.authentication import Authenticator
 from raftq.server.monitoring.metrics import Metrics
 from raftq.server.native.connection import (
@@ -41,6 +41,7 @@ class NativeServer(DrainingTcpServer):
         )
         self.connections: dict[NativeConnection, None] = {}
         self._per_address: Counter[str] = Counter()
+        self._member_addresses: dict[str, str] = {}
         service.on_leader.append(self._notify_leader)
         service.on_groups_changed.append(self._notify_groups)
         if authenticator.tokens is not None:
@@ -76,6 +77,15 @@ class NativeServer(DrainingTcpServer):
     def _notify_groups(self) -> None:
         for connection in self.connections:
             connection.notify("groups", [])
+
+    def notify_new_members(self, nodes: list[NodeStatus]) -> None:
+        """Send clients the addresses that are new since the previous call."""
+        previous = self._member_addresses
+        self._member_addresses = {node.id: node.native_address for node in nodes}
+        for node, address in self._member_addresses.items():
+            if address and address != previous.get(node):
+                for connection in self.connections:
+                    connection.notify("member", [node, address])
 
     def notify_shutting_down(self) -> None:
         for connection in self.connections:
