@@ -1,0 +1,152 @@
+"""`raftq host`: set up a cluster on one host, and add more hosts to it."""
+
+import pwd
+import shlex
+from contextlib import suppress
+from ipaddress import ip_address
+from itertools import count
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from raftq.cli import output
+from raftq.cli.host_directory import SETTINGS_FILE, HostDirectory, address_of, create, write_files
+from raftq.cli.options import AsJson, Timeout, connected
+from raftq.client import AsyncClient
+from raftq.common.addresses import parse_address
+from raftq.common.paths import expand_home
+from raftq.protocol.limits import MEMBERS_MAX
+from raftq.protocol.replies import ClusterStatus
+
+app = typer.Typer(help="Set up one host, and grow it to three.", no_args_is_help=True)
+_DEFAULT_DIRECTORY: Final = Path("/etc/raftq")
+_IMAGE_UID: Final = 10001
+_Directory = Annotated[Path, typer.Option(help="The configuration directory.")]
+_Compose = Annotated[
+    bool,
+    typer.Option("--compose", envvar="RAFTQ_COMPOSE", help="Compose runs the node, not systemd."),
+]
+
+
+@app.command()
+def init(
+    host: Annotated[str, typer.Argument(help="The name or IP address that other machines use.")],
+    directory: _Directory = _DEFAULT_DIRECTORY,
+    compose: _Compose = False,
+    as_json: AsJson = False,
+) -> None:
+    """Create the settings, certificates and tokens of a new cluster with one node.
+
+    Run it as root, and only on the first host. It never replaces an existing configuration.
+    """
+    directory, host = expand_home(directory).absolute(), _checked_host(host)
+    for path in [directory / SETTINGS_FILE, *directory.glob("*.toml"), directory / "ca.key"]:
+        if path.exists():
+            output.abort(f"{path} exists, so this host is already set up", code=output.EXIT_FAILED)
+    try:
+        create(directory, host, _IMAGE_UID if compose else pwd.getpwnam("raftq").pw_uid)
+    except KeyError:
+        output.abort("the user raftq does not exist", "run deploy/systemd/install.sh first")
+    except ValueError as error:
+        output.abort(str(error))
+    fields = {
+        "start": _start_command(directory, "n1", compose),
+        "addresses": str(directory / "app" / _url_file(compose)),
+        "dashboard": f"https://{address_of(host, 'http')}/",
+        "dashboard_token": str(directory / "dashboard.token"),
+    }
+    if as_json:
+        output.print_json(fields)
+    else:
+        output.print_fields(fields)
+
+
+@app.command()
+def add(
+    hosts: Annotated[list[str], typer.Argument(help="The new hosts' names or IP addresses.")],
+    directory: _Directory = _DEFAULT_DIRECTORY,
+    compose: _Compose = False,
+    timeout: Timeout = "10s",
+    as_json: AsJson = False,
+) -> None:
+    """Add hosts to this host's cluster, and print what to copy and run for each one.
+
+    The cluster keeps serving, and each new node starts to vote when it has caught up. For a host
+    that is already a member, the command only writes its archive again.
+    """
+    directory, hosts = expand_home(directory).absolute(), [_checked_host(host) for host in hosts]
+    by_hand = "docs/operating/members.md shows how to add a node to any other setup"
+    if not (directory / SETTINGS_FILE).exists():
+        output.abort(f"`raftq host init` has not set up {directory}", by_hand)
+
+    async def body(client: AsyncClient) -> dict[str, list[str]]:
+        own = HostDirectory(directory)
+        members = _members_with(await client.cluster(), hosts)
+        if own.node_id not in members:
+            output.abort(f"this host's node {own.node_id} is not a member", "use another host")
+        added = [node for node, host in members.items() if host in hosts and node != own.node_id]
+        files = {f"{node}.tar": own.archive(node, members) for node in added}
+        files |= own.member_files(own.node_id, members)
+        for node in added:
+            await client.add_member(node, address_of(members[node], "peer"))
+        write_files(directory, files)
+        return {members[node]: _commands(directory, node, members[node], compose) for node in added}
+
+    try:
+        commands = connected(str(directory / "admin" / _url_file(compose)), timeout, body)
+    except ValueError as error:
+        output.abort(f"no host was added: {error}", by_hand)
+    lines = ["Install raftq and your application on each new host, without `raftq host init`."]
+    for host, (copy, *rest) in commands.items():
+        lines += ["", "On this host:", f"    {copy}", f"On {host}, as root:"]
+        lines += [f"    {command}" for command in rest]
+    lines += ["", f"Then run `raftq doctor`, and update any copies of {directory}/app elsewhere."]
+    output.print_result({"commands": commands}, "\n".join(lines), as_json)
+
+
+def _checked_host(text: str) -> str:
+    host = text.strip("[]").lower()
+    is_local = host == "localhost"
+    with suppress(ValueError):
+        is_local = ip_address(host).is_loopback or ip_address(host).is_unspecified
+    if is_local:
+        output.abort(f"other machines cannot reach a host as {text}", "use its name or address")
+    return host
+
+
+def _members_with(cluster: ClusterStatus, hosts: list[str]) -> dict[str, str]:
+    """Return the host of each present and future member. New hosts get the lowest free ids."""
+    members = {node.id: parse_address(node.peer_address)[0] for node in cluster.nodes}
+    for node in cluster.nodes:
+        if node.peer_address != address_of(members[node.id], "peer"):
+            raise ValueError(f"{node.id} is at {node.peer_address}, which is not the default port")
+    new = [host for host in dict.fromkeys(hosts) if host not in members.values()]
+    if len(members) + len(new) < 3:
+        output.abort("two nodes stop if either one fails", "name enough hosts to have three")
+    if len(members) + len(new) > MEMBERS_MAX:
+        output.abort(f"a cluster has at most {MEMBERS_MAX} members")
+    free_ids = (f"n{number}" for number in count(1) if f"n{number}" not in members)
+    return members | dict(zip(free_ids, new, strict=False))
+
+
+def _url_file(compose: bool) -> str:
+    return "compose.url" if compose else "cluster.url"
+
+
+def _commands(directory: Path, node: str, host: str, compose: bool) -> list[str]:
+    """Return the command that copies a node's archive, followed by those for its host."""
+    target = f"[{host}]" if ":" in host else host
+    return [
+        shlex.join(["scp", f"{directory}/{node}.tar", f"{target}:"]),
+        f"tar -xf ~/{node}.tar -C {shlex.quote(str(directory.parent))} && rm ~/{node}.tar",
+        _start_command(directory, node, compose),
+    ]
+
+
+def _start_command(directory: Path, node: str, compose: bool) -> str:
+    if compose:
+        return "docker compose up --detach"
+    names = sorted(path.stem.removeprefix("worker-") for path in directory.glob("worker-*.env"))
+    workers = "".join(f" raftq-worker@{name}" for name in names)
+    return f"systemctl enable --now raftqd@{node} raftq-backup.timer{workers}"
