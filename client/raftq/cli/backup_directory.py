@@ -152,7 +152,7 @@ class BackupDirectory:
         """Delete the oldest backups if that frees enough space, but never the last intact one."""
         own = self.in_rotation(cluster_ids)
         last_good = next(filter(SavedBackup.is_intact, own), None)
-        spare = [backup for backup in own if backup is not last_good]
+        spare = [backup for backup in own if backup is not (last_good or own[0])]
         if sum(backup.size_bytes for backup in spare) < missing_bytes:
             text = f"{self._root} is full, and deleting this cluster's older backups is not enough"
             advice = f"enlarge it, or delete backups that `raftq backup list {self._root}` shows"

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import structs
 
 from raftq.cli import output
-from raftq.cli.backup_download import check_reserve, open_private
+from raftq.cli.backup_download import OutOfSpace, check_reserve, open_private
 from raftq.cli.config_file import client_settings
 from raftq.cli.options import connected
 from raftq.client.transport.connection import Connection, open_connection
@@ -109,16 +109,24 @@ class _Download:
         with closing(await self._connect(source)) as connection:
             first = last = (await self._ask(connection, GetStatus())).status
             cursor: tuple[int, int] | None = (0, 0)
+            shortage: OutOfSpace | None = None
             while cursor is not None:
                 request = GetPage(0, self._header.index, cursor, with_timelines=True)
                 answer = await self._ask(connection, request)
                 page, last = msgspec.msgpack.decode(answer.body, type=RowPage), answer.status
                 if last.history_id != first.history_id:
                     raise Conflict("the node has replaced its history")
-                if page.rows:
-                    check_reserve(self._target.fileno(), len(answer.body))
-                    writer.add(page)
+                if shortage:  # Measure the rest, as for the backup itself.
+                    shortage.missing_bytes += len(answer.body)
+                elif page.rows:
+                    try:
+                        check_reserve(self._target.fileno(), len(answer.body))
+                        writer.add(page)
+                    except OutOfSpace as error:
+                        shortage = error
                 cursor = page.next_cursor
+        if shortage:
+            raise shortage
         # The copy may lack the rows of a gap that closed in the meantime.
         writer.finish(structs.replace(last, gaps=first.gaps))
 

@@ -93,7 +93,7 @@ def _cluster_findings(replica: RaftReplica, nodes: list[NodeStatus]) -> Iterator
     if replica.is_leader and (overdue_ms := backup_overdue_ms(replica)):
         yield Finding(
             "backup_overdue",
-            f"the scheduled backup is {overdue_ms / 60_000:,.0f} min overdue",
+            f"the scheduled backup is {max(overdue_ms // 60_000, 1):,} min overdue",
             "read the log of the backup job; if you stopped it on purpose: `raftq backup silence`",
         )
     if replica.leadership.has_founded_lately:

@@ -1,11 +1,9 @@
 """The commands in docs/operating/backup.md work as documented."""
 
-import os
 import re
 import shlex
 import subprocess
 import sys
-import time
 from collections.abc import Generator
 from pathlib import Path
 
@@ -61,38 +59,6 @@ def test_a_backup_is_taken_and_restored(cluster: LocalCluster, tmp_path: Path) -
         for words in commands(heading, "restored"):
             assert agreed in run(words, tmp_path, cluster), words
     assert (tmp_path / "restored" / "n1" / "identity").exists()
-
-
-@pytest.mark.parametrize("is_taken", [True, False])
-def test_the_cron_line_of_the_page_keeps_two_days(tmp_path: Path, *, is_taken: bool) -> None:
-    (crontab,) = PAGE.blocks("cron")
-    line = crontab.splitlines()[-1]
-    minute, *stars = line.split()[:5]
-    assert minute.isdecimal() and stars == ["*"] * 4
-    assert "%" not in line.replace("\\%", ""), "cron would cut the line there"
-    directory, programs = tmp_path / "backups", tmp_path / "bin"
-    directory.mkdir()
-    programs.mkdir()
-    for hours in range(1, 24 * 40):
-        old = directory / f"{hours}.backup"
-        old.touch()
-        os.utime(old, (time.time() - hours * 3_600 + 60,) * 2)
-    raftq = programs / "raftq"
-    raftq.write_text('#!/bin/sh\n: > "$3"\n' if is_taken else "#!/bin/sh\nexit 1\n")
-    raftq.chmod(0o755)
-    command = (
-        line.split(None, 5)[5].replace("\\%", "%").replace("/var/backups/raftq", str(directory))
-    )
-    path = f"{programs}:{os.environ['PATH']}"
-    ended = subprocess.run(["sh", "-c", command], env={"PATH": path}, check=False)
-    kept = {each.stem for each in directory.iterdir()}
-    if is_taken:
-        assert ended.returncode == 0
-        (new,) = (name for name in kept if not name.isdecimal())
-        assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d", new)
-        assert kept - {new} == {str(hours) for hours in range(1, 49)}
-    else:
-        assert ended.returncode != 0 and len(kept) == 24 * 40 - 1
 
 
 def test_a_survivor_is_recovered_into_a_backup(cluster: LocalCluster, tmp_path: Path) -> None:

@@ -35,6 +35,8 @@ _MASKS: Final = (
     (r'("(?:lag_ms|oldest_ready_ms)": )\d+', r"\g<1>250"),
     (r'("\w+_per_second": )[\d.]+', r"\g<1>40.2"),
     (r'("state_hash": )"\w+"', r'\1"9ae1f04c22d7b310"'),
+    (r"\d{4}-\d\d-\d\dT\d{6}Z", "2026-12-24T180700Z"),
+    (r'("cluster_ids": )\["\w+"\]', r'\1["5f0c0d3e"]'),
     (r'("cluster_id": )"\w+"', r'\1"5f0c0d3e"'),
     (r'("(?:chunk_|disk_free_)?bytes": )\d+', r"\g<1>52428"),
     (r'("raftq_version": )"[^"]+"', r'\1"0.1.0"'),
