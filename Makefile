@@ -113,14 +113,20 @@ test-celery: setup ## Run Celery's and kombu's own integration tests (needs redi
 
 COMPOSE := 2
 COMPOSE_PREFIX := $(CURDIR)/build/tools/compose-$(COMPOSE)
-test-compose: setup ## Test the image, the Compose files and their documented commands (needs root and micromamba); COMPOSE=1.29 or 5 selects a version.
+test-compose: setup docker-tools ## Test the image, the Compose files and their documented commands (needs root and micromamba); COMPOSE=1.29 or 5 selects a version.
+	PATH="$(COMPOSE_PREFIX)/bin:$$PATH" $(BIN)/pytest -m compose -rs tests/compose $(ARGS)
+
+test-hosts: setup docker-tools ## Grow one host to three under load, with Compose and with systemd (needs the same).
+	tests/install-tools.sh systemd-container procps
+	PATH="$(COMPOSE_PREFIX)/bin:$$PATH" $(BIN)/pytest -m hosts -rP tests/hosts $(ARGS)
+
+docker-tools:
 	tests/install-tools.sh docker.io mmdebstrap iproute2 util-linux
 ifeq ($(COMPOSE),1.29)
 	tests/install-tools.sh docker-compose
 else
 	test -x $(COMPOSE_PREFIX)/bin/docker-compose || $(CONDA_INSTALL) --prefix $(COMPOSE_PREFIX) docker-compose=$(COMPOSE)
 endif
-	PATH="$(COMPOSE_PREFIX)/bin:$$PATH" $(BIN)/pytest -m compose -rs tests/compose $(ARGS)
 
 test-kubernetes: crd-schemas ## Test the chart on a temporary Kubernetes (needs root and micromamba); ARGS='--kube-context=NAME --image=IMAGE' uses your cluster.
 	$(if $(findstring --kube,$(ARGS)),,tests/kubernetes/install-tools.sh)
