@@ -6,7 +6,7 @@
 # Without these packages, the tests that need them are skipped.
 set -eu
 
-packages=${*:-docker.io docker-compose mmdebstrap iproute2 util-linux prometheus shellcheck chromium-headless-shell postgresql mariadb-server-core}
+packages=${*:-docker.io docker-compose mmdebstrap iproute2 util-linux prometheus shellcheck chromium-headless-shell postgresql mariadb-server-core caddy curl jq}
 missing=
 for package in $packages; do
     status=$(dpkg-query --show --showformat '${db:Status-Status}' "$package" 2>/dev/null || true)

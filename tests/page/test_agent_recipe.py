@@ -4,12 +4,13 @@ import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import expect
 from tests.page.browser import CHROMIUM, chromium
+from tests.page.proxy import CADDY, Caddy
 from tests.support.recipes.deployment import WAIT_SECONDS, Deployment
 
 from raftq.local_cluster import LocalCluster
 from raftq.protocol.feed_cursors import parse_cursor
 
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh")
+pytestmark = pytest.mark.skipif(not (CHROMIUM and CADDY), reason="tests/install-tools.sh")
 WAIT_MS = 1000 * WAIT_SECONDS
 
 
@@ -25,12 +26,22 @@ def agent(tmp_path):
 
 
 @pytest.fixture
-def page(agent):
-    with chromium() as browser, browser.new_page(viewport={"width": 720, "height": 720}) as page:
+def proxy(agent):
+    with Caddy(agent.directory) as proxy:
+        proxy.serve(f"reverse_proxy {agent.url}")
+        yield proxy
+
+
+@pytest.fixture
+def page(proxy):
+    with (
+        chromium() as browser,
+        browser.new_page(viewport={"width": 720, "height": 720}, ignore_https_errors=True) as page,
+    ):
         errors = []
         page.on("pageerror", lambda error: errors.append(error))
         page.set_default_timeout(WAIT_MS)
-        page.goto(agent.url)
+        page.goto(proxy.url)
         yield page
     assert not errors
 
@@ -54,16 +65,21 @@ def expect_transcript(page, agent, count):
     expect(page.locator(".message, .reply:not(:empty)")).to_have_text(saved, timeout=WAIT_MS)
 
 
-def test_the_page_shows_each_reply_once_and_a_refund_needs_its_own_approval(agent, page):
+def test_the_page_shows_each_reply_once_and_a_refund_needs_its_own_approval(agent, proxy, page):
     agent.set_breakpoint("token halfway")
     first = send(page, "Stop <b>exactly</b> halfway through this reply")
     expect_in_log(page, "you wrote: Stop <b>exactly</b>")
     assert send(page, "Please refund $20") == first  # This signal has to survive `run.again`.
 
-    agent.kill_leader_and_stopped_worker()
-    with page.expect_request("**/feed") as reconnection:
+    with page.expect_request("**/feed?*") as reconnection:
         agent.restart_web_server()
-    assert parse_cursor(reconnection.value.all_headers()["last-event-id"])[0] > 10
+    assert parse_cursor(reconnection.value.all_headers()["last-event-id"])[0] > 1
+    with page.expect_response(lambda response: response.status == 502):
+        proxy.serve_bad_gateway()
+    with page.expect_response(lambda r: r.ok and r.request.resource_type == "eventsource"):
+        proxy.serve(f"reverse_proxy {agent.url}")
+
+    agent.kill_leader_and_stopped_worker()
     agent.resume()
 
     expect_in_log(page, "Refund $20?")
@@ -93,3 +109,6 @@ def test_the_page_shows_each_reply_once_and_a_refund_needs_its_own_approval(agen
     expect_transcript(page, agent, 8)
     expect(page.locator(".outcome")).to_have_text(["Refunded $20.", "Not refunded."])
     assert agent.rows("SELECT dollars FROM refunds") == [(20,)]
+
+    proxy.serve("respond 403")
+    expect(page.get_by_role("status")).to_have_text("Please reload the page.", timeout=WAIT_MS)

@@ -40,7 +40,7 @@ export async function call(method, path, body, { signal, json, isExact } = {}) {
   node.roundTripMs = Math.min(node.roundTripMs, performance.now() - startedAt);
   if (response.ok) return result;
   const error = new Error(result.detail ?? `The node returned HTTP ${response.status}.`);
-  throw Object.assign(error, { code: result.code });
+  throw Object.assign(error, { code: result.code, status: response.status });
 }
 
 export const url = (path, query = {}) =>
@@ -77,9 +77,13 @@ export async function signIn(token) {
 
 async function failOver() {
   try {
-    const here = await fetch("page/session", { signal: AbortSignal.timeout(1500) });
-    if (!(await here.json()).may.length) location.reload(); // The token was revoked.
+    const options = { redirect: "manual", signal: AbortSignal.timeout(1500) };
+    const here = await fetch("page/session", options);
+    const needsProxyLogin = here.type === "opaqueredirect" || [401, 403].includes(here.status);
+    // A revoked token may do nothing.
+    if (needsProxyLogin || !(await here.json()).may.length) location.reload();
   } catch {
+    if (session.has_proxy_token) return; // The browser has no token for the nodes' own addresses.
     const probes = others().map((each) =>
       sendNoCors(`${each}/page/page.css?${Date.now()}`).then(() => each),
     );

@@ -32,6 +32,7 @@ const MENU = {
 };
 const VIEWS = Object.entries({ ...MENU, Queue, Task, Workflow, Schedule });
 const TOAST_MS = 10000;
+const RETRY_MS = 2000;
 
 function SignIn() {
   const [error, setError] = useState(null);
@@ -95,7 +96,7 @@ function Frame() {
           .map(entry)}
       </nav>
       <span class="dim">${session.name}${live && ` at ${live.cluster.node}`}</span
-      >${session.name && html`<button onClick=${() => signIn("")}>Sign out</button>`}
+      >${session.name && !session.has_proxy_token && html`<button onClick=${() => signIn("")}>Sign out</button>`}
     </header>
     ${live && html`<${Staleness} live=${live} /><${GroupBanner} live=${live} />`}
     <main tabindex="-1">
@@ -103,4 +104,12 @@ function Frame() {
     </main>`;
 }
 
-readSession().then(() => render(html`<${may("tasks") ? Frame : SignIn} />`, document.body));
+const start = () =>
+  readSession().then(
+    () => render(html`<${may("tasks") ? Frame : SignIn} />`, document.body),
+    (error) => {
+      render(html`<main><${Problem} error=${error} /></main>`, document.body);
+      if (!error.status || error.status >= 500) setTimeout(start, RETRY_MS);
+    },
+  );
+start();

@@ -43,10 +43,10 @@ async def decide(id: UUID, decision: Decision) -> None:
 
 @api.get("/sessions/{id}/feed", response_class=EventSourceResponse)
 async def feed(
-    id: UUID, last_event_id: Annotated[str, Header()] = "0"
+    id: UUID, after: str = "0", last_event_id: Annotated[str, Header()] = ""
 ) -> AsyncIterator[ServerSentEvent]:
     try:
-        async for item in session.job(id).afeed(after=last_event_id):
+        async for item in session.job(id).afeed(after=last_event_id or after):
             yield ServerSentEvent(id=item.cursor, event=item.kind, data=item)
     except Conflict:  # The cluster was restored from a backup, so the page starts again.
         yield ServerSentEvent(event="reset", data="")

@@ -143,7 +143,8 @@ class _SessionHandler(_PageHandler):
             self.reply({"may": []})
         else:
             name = grant.name if grant.hash else None
-            self.reply({"name": name, "may": sorted(grant.operations), "origins": self.origins()})
+            session = {"name": name, "may": sorted(grant.operations), "origins": self.origins()}
+            self.reply({**session, "has_proxy_token": bool(name) and not self.get_cookie(COOKIE)})
 
     def post(self) -> None:
         """Sign in, or sign out with an empty token. For failover, this is sent to all members."""
