@@ -68,7 +68,7 @@ def test_a_connected_client_is_notified_of_new_members(clients):
 
 def test_an_event_stream_continues_on_a_new_member(clients):
     task = clients.fresh.enqueue("followed", b"")
-    assert next(clients.events).task == task.id
+    assert next(clients.events).task_id == task.id
 
 
 def test_a_client_without_a_connection_finds_new_members_in_its_url_file(clients):
@@ -78,7 +78,7 @@ def test_a_client_without_a_connection_finds_new_members_in_its_url_file(clients
 def test_an_event_stream_finds_new_members_in_its_url_file(clients):
     with clients.unused_follower.events(queue="later") as events:
         task = clients.fresh.enqueue("later", b"")
-        assert next(events).task == task.id
+        assert next(events).task_id == task.id
 
 
 def test_a_url_file_without_any_of_its_former_addresses_is_not_followed(clients):

@@ -81,10 +81,10 @@ def add(
         output.abort(f"`raftq host init` has not set up {directory}", by_hand)
 
     async def body(client: AsyncClient) -> dict[str, list[str]]:
-        own = HostDirectory(directory)
-        members = _members_with(await client.cluster(), hosts)
-        if own.node_id not in members:
+        own, cluster = HostDirectory(directory), await client.cluster()
+        if all(node.id != own.node_id for node in cluster.nodes):
             output.abort(f"this host's node {own.node_id} is not a member", "use another host")
+        members = _members_with(cluster, hosts)
         added = [node for node, host in members.items() if host in hosts and node != own.node_id]
         files = {f"{node}.tar": own.archive(node, members) for node in added}
         files |= own.member_files(own.node_id, members)

@@ -1,0 +1,172 @@
+"""`raftq host` with real nodes in one network namespace. `make test-hosts` has whole hosts."""
+
+import json
+import os
+import pwd
+import stat
+import subprocess
+import tomllib
+from contextlib import ExitStack
+
+import pytest
+from tests.support.deployment.files import next_to_python
+from tests.support.real_nodes.clusters import raftq_inside
+from tests.support.real_nodes.nodes import wait_until
+
+from raftq.cli.host_directory import HostDirectory
+from raftq.client.transport.urls import parse_url
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="`raftq host` needs root")
+MEMBERS = {"n1": "10.0.0.1", "n2": "10.0.0.2", "n3": "fd00::3"}
+
+
+def init(directory, host="10.0.0.1"):
+    return raftq_inside("host", "init", host, f"--directory={directory}", "--compose")
+
+
+def contents(directory):
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+def edit(directory, old, new, encoding="utf-8"):
+    path = directory / "node/node.toml"
+    assert old in path.read_text()
+    path.write_text(path.read_text().replace(old, new), encoding)
+
+
+@pytest.fixture
+def directory(tmp_path):
+    (tmp_path / "n1/raftq/node").mkdir(parents=True)  # Docker creates what it mounts.
+    assert init(tmp_path / "n1/raftq").code == 0
+    return tmp_path / "n1/raftq"
+
+
+class Namespace(ExitStack):
+    def __init__(self):
+        super().__init__()
+        script = "ip link set lo up; ip address add 10.0.0.1/24 dev lo; echo; read -r _"
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        holder = subprocess.Popen(["unshare", "--net", "sh", "-ec", script], **pipes)
+        assert self.enter_context(holder).stdout.readline()
+        self._prefix = ["nsenter", f"--net=/proc/{holder.pid}/ns/net"]
+
+    def start_node(self, directory, node):
+        options = [f"--config={directory}/{node}.toml", f"--data-dir={directory}.data"]
+        process = subprocess.Popen([*self._prefix, next_to_python("raftqd"), *options])
+        self.callback(self.enter_context(process).kill)
+        return process
+
+    def raftq(self, *arguments):
+        command = [*self._prefix, next_to_python("raftq"), *arguments, "--timeout=1m", "--json"]
+        return subprocess.run(command, capture_output=True, text=True)
+
+
+def test_the_archives_turn_one_node_into_three(directory, tmp_path):
+    edit(directory, "0.0.0.0", "10.0.0.1")
+    (directory / "worker-shop.env").write_text("APP=shop:app")
+    as_admin, as_app = (f"--address={directory}/{name}/cluster.url" for name in ("admin", "app"))
+    with Namespace() as network:
+        first = network.start_node(directory, "n1")
+        task = json.loads(network.raftq("enqueue", "orders", "1", as_app).stdout)
+
+        def add(*hosts):
+            return network.raftq("host", "add", *hosts, f"--directory={directory}")
+
+        def members():
+            return json.loads(network.raftq("cluster", "status", as_admin).stdout)["nodes"]
+
+        before = contents(directory)
+        for hosts, reason in [
+            (["10.0.0.1", "10.0.0.2", "10.0.0.2"], "three"),
+            (["10.0.0.2", "10.0.0.3:7601"], "neither a host name nor an address"),
+            ([f"10.0.0.{number}" for number in range(2, 9)], "at most 7"),
+        ]:
+            assert reason in add(*hosts).stderr
+        assert (contents(directory), len(members())) == (before, 1)
+
+        commands = json.loads(add("10.0.0.2", "10.0.0.3").stdout)["commands"]
+        assert json.loads(add("10.0.0.3", "10.0.0.1", "10.0.0.2").stdout)["commands"] == commands
+        assert {"raftqd@n3", "raftq-worker@shop"} < set(commands["10.0.0.3"][-1].split())
+        for node in ("n2", "n3"):
+            (tmp_path / node).mkdir()
+            subprocess.check_call(["tar", "-xf", directory / f"{node}.tar", "-C", tmp_path / node])
+            copy = tmp_path / node / "raftq"
+            assert not list(copy.glob("*.tar"))
+            assert access(copy) == access(directory)
+            edit(copy, str(directory), str(copy))
+            network.start_node(copy, node)
+        wait_until(lambda: all(node["is_voter"] for node in members()), "three voters", 60, 1)
+        assert network.raftq("enqueue", "orders", "2", as_app).returncode == 0
+        assert network.raftq("cluster", "remove", "n1", as_app).returncode != 0
+
+        first.kill()
+        assert network.raftq("task", "show", task["id"], as_app).returncode == 0
+        assert network.raftq("cluster", "remove", "n1", as_admin).returncode == 0
+        assert "not a member" in add("10.0.0.4").stderr
+
+
+def access(directory):
+    names = (".", "ca.key", "dashboard.token", "node", "admin", "app", "app/cluster.url")
+    statuses = {name: (directory / name).stat() for name in names}
+    return {name: (x.st_uid, stat.S_IMODE(x.st_mode)) for name, x in statuses.items()}
+
+
+def test_each_program_can_read_only_its_own_secrets(directory):
+    assert access(directory) == {
+        ".": (0, 0o750),
+        "ca.key": (0, 0o600),
+        "dashboard.token": (0, 0o600),
+        "node": (10001, 0o700),
+        "admin": (10001, 0o700),
+        "app": (0, 0o755),
+        "app/cluster.url": (0, 0o644),
+    }
+
+
+@pytest.mark.parametrize("name", ["node/node.toml", "n2.toml", "ca.key"])
+def test_init_never_replaces_a_configuration(tmp_path, name):
+    (tmp_path / "node").mkdir()
+    (tmp_path / name).write_text("mine")
+    assert init(tmp_path).code == 1
+    assert contents(tmp_path) == {tmp_path / name: b"mine"}
+
+
+@pytest.mark.parametrize("host", ["localhost", "127.0.1.1", "0.0.0.0", "[::1]", "a:7601", "", 'a"'])
+def test_init_rejects_a_host_that_others_cannot_reach(tmp_path, host):
+    assert init(tmp_path, host).code == 2
+    assert not contents(tmp_path)
+
+
+def test_init_for_systemd_names_the_script_that_creates_the_user(tmp_path, monkeypatch):
+    monkeypatch.setattr(pwd, "getpwnam", {}.__getitem__)
+    assert "install.sh" in raftq_inside("host", "init", "q1", f"--directory={tmp_path}").err
+
+
+def test_add_refers_other_setups_to_the_manual(tmp_path):
+    assert "members.md" in raftq_inside("host", "add", "q2", "q3", f"--directory={tmp_path}").err
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_growing_keeps_the_settings_and_comments_of_the_user(directory, encoding):
+    edit(directory, "\nhttp", "\r\nhistory_days = 30  # For audits.\r\nhttp", encoding)
+    files = HostDirectory(directory).member_files("n3", MEMBERS)
+    settings = tomllib.loads(files["node/node.toml"].decode())
+    assert (settings["node_id"], settings["join"], settings["history_days"]) == ("n3", "true", 30)
+    assert b"# For audits." in files["node/node.toml"]
+    url = parse_url(files["app/compose.url"].decode())
+    assert url.addresses() == [(host, 7601) for host in MEMBERS.values()]
+    assert url.address_map[("fd00::3", 7601)] == ("raftqd", 7601)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "reason"),
+    [
+        ("0.0.0.0:7601", "0.0.0.0:8601", "native is"),
+        ("\nhttp", '\nadvertise_http = "proxy:7611"\nhttp', "advertise_http is"),
+        ("node_id", "Node-Id", "one line"),
+    ],
+)
+def test_settings_that_cannot_be_adapted_are_rejected(directory, old, new, reason):
+    edit(directory, old, new)
+    with pytest.raises(ValueError, match=reason):
+        HostDirectory(directory).archive("n2", MEMBERS)
