@@ -78,6 +78,10 @@ def _moved(replica: RaftReplica) -> dict[str, str]:
 def _cluster_findings(replica: RaftReplica, nodes: list[NodeStatus]) -> Iterator[Finding]:
     if replica.leadership.leader is None:
         yield _no_leader(replica, [node for node in nodes if node.is_voter])
+    elif len(replica.members.voters) == 2:
+        text = "the cluster has two voters, so it stops if either of them fails"
+        advice = "start a third node; see docs/operating/members.md"
+        yield Finding("two_voters", text, advice, is_note=True)
     if replica.divergence.is_disputed:
         names = ", ".join(sorted([replica.config.node, *replica.divergence.disputing_peers]))
         text = f"the states of {names} differ and none has a majority, so these nodes do not serve"
@@ -121,6 +125,8 @@ def _no_leader(replica: RaftReplica, voters: list[NodeStatus]) -> Finding:
     advice = f"bring {away} back" if away else "an election takes a few seconds; try again"
     if replica.leadership.has_stopped:
         text, advice = f"{node} has stopped", "ask another node, and read the log of this one"
+    elif membership.join_advice:
+        text, advice = f"{node} is not a member yet", membership.join_advice
     elif 2 * len(empty) >= len(voters):
         text = f"{', '.join(empty)} started empty and may not vote, and the rest are not a majority"
         advice = (
@@ -137,6 +143,9 @@ def _no_leader(replica: RaftReplica, voters: list[NodeStatus]) -> Finding:
 
 def _member_findings(replica: RaftReplica, nodes: list[NodeStatus]) -> Iterator[Finding]:
     rejections, silent = replica.links.rejections(), replica.leadership.silent()
+    if replica.membership.join_advice:
+        rejected_by = replica.membership.probation.rejected_by
+        rejections = {**dict.fromkeys(rejected_by, "its connection was rejected"), **rejections}
     for node in nodes:
         has_diverged = node.id in replica.divergence.diverged_peers
         if has_diverged and node.id in replica.divergence.outdated_peers:
@@ -159,7 +168,10 @@ def _member_findings(replica: RaftReplica, nodes: list[NodeStatus]) -> Iterator[
             advice = (
                 f"start it, or fix the network; if it is gone: `raftq cluster remove {node.id}`"
             )
-            yield Finding("away", f"{node.id} cannot be reached at {node.peer_address}", advice)
+            text = f"{node.id} cannot be reached at {node.peer_address}"
+            if not node.is_voter and not replica.members.members[node.id].directory:
+                text += ": it was added but has never joined, so it has no copy of the data"
+            yield Finding("away", text, advice)
         elif node.trouble:
             yield Finding("trouble", f"{node.id}: {node.trouble}", "")
         elif node.id in silent:

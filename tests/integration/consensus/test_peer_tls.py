@@ -56,6 +56,8 @@ class Receiver:
     def check_hello(self, hello: PeerHello) -> Rejection | None:
         return None
 
+    def on_rejected(self, peer: str) -> None: ...
+
     def on_link_up(self, peer: str, hello: PeerHello) -> None:
         self.up.append(peer)
 

@@ -14,6 +14,7 @@ import pytest
 from tests.support.real_nodes.nodes import call, raw_socket, wait_until
 
 from raftq.local_cluster import LocalCluster, NodeProcess, free_ports
+from raftq.storage.data_dir import DataDir
 
 pytestmark = pytest.mark.fresh_processes
 
@@ -134,8 +135,9 @@ def test_a_directory_of_another_node_is_code_4(stopped: Path) -> None:
     assert "belongs to node n1" in other.message and "node n2" in other.message
 
 
-def test_a_directory_of_other_members_is_code_4(stopped: Path) -> None:
-    other = Outcome(*arguments(stopped, members=("n1", "n2", "n3")))
+def test_an_unused_directory_of_other_members_is_code_4(tmp_path: Path) -> None:
+    DataDir.open(tmp_path, node_id="n1", members=["n1"]).close()
+    other = Outcome(*arguments(tmp_path, members=("n1", "n2", "n3")))
     assert other.code == 4
     assert "members n1" in other.message and "n1, n2, n3" in other.message
 

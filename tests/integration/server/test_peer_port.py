@@ -22,6 +22,7 @@ from raftq.consensus.peers.messages import (
     PeerHello,
     PeerMessage,
     RequestVote,
+    decode_message,
     encode_frame,
 )
 from raftq.local_cluster import LocalCluster, NodeProcess
@@ -106,9 +107,10 @@ def test_a_wrong_hello_is_rejected(node: NodeProcess, cluster: LocalCluster) -> 
         hello(node, node.id),
         hello(node, peer, receiver=peer),
         hello(node, peer, version=99),
-        hello(node, peer, cluster_id="f" * 32),
     ):
         assert send_raw(node, wrong + vote) == b""
+    answer = send_raw(node, hello(node, peer, cluster_id="f" * 32) + vote)
+    assert not answer or isinstance(decode_message(answer[4:]), PeerHello)  # A reset may drop it.
     assert cluster.wait_leader().view() is not None
     view = node.view()
     assert view is not None and view["term"] != 10**6

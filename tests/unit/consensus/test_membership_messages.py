@@ -114,6 +114,7 @@ def test_guest_with_an_outdated_list_is_notified_of_its_removal() -> None:
     ended: list[str] = []
     of_n3 = membership(sent, ended.append)
     hello = PeerHello(1, "n4", "n3", "c1", "boot", {}, members_index=4)
+    of_n3.follow()
     assert of_n3.handshake.check_hello(hello) is None, (
         "it may be the leader that brings the newer list"
     )

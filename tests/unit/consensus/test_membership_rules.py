@@ -147,3 +147,10 @@ def test_a_fresh_node_is_trusted_only_while_the_cluster_is_being_founded() -> No
     assert trust.untrusted == ("n2",)
     trust.meet("n2", Memory.KEPT, "c1", 1)
     assert not trust.untrusted
+
+
+def test_empty_node_grants_no_vote_while_it_waits_for_an_absent_member() -> None:
+    probation = Probation(Disk(), lambda: 0)
+    assert probation.may_vote(1)
+    probation.expects_others = lambda: True
+    assert not probation.may_vote(1)

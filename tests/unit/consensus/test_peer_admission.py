@@ -80,9 +80,9 @@ def node():
     return Node()
 
 
-def test_member_of_another_cluster_is_rejected_without_a_notice(node):
+def test_member_of_another_cluster_is_rejected_with_a_hello(node):
     assert node.check() is None and node.check(cluster_id=None) is None
-    assert node.check(cluster_id="c2").farewell is None
+    assert node.check(cluster_id="c2").farewell == node.membership.handshake.introduce("n2")
 
 
 def test_stranger_is_notified_unless_it_is_new_or_has_a_newer_list(node):
@@ -214,3 +214,11 @@ def test_peer_that_accepts_a_link_withdraws_its_notice(node):
     node.meet()
     node.membership.on_message("n3", NotMember("c1", 10))
     assert not node.errors
+
+
+def test_rejection_keeps_only_a_fresh_node_from_voting_and_ends_with_a_link(node):
+    probation = node.membership.probation
+    node.membership.on_rejected("n2")
+    assert probation.may_vote(6) and node.membership.join_advice is None
+    node.meet()
+    assert not probation.rejected_by

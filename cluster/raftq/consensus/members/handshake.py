@@ -67,21 +67,29 @@ class Handshake:
 
         A sender with a newer member list is accepted even if this node's list omits it, because it
         may be the leader that is about to send that list.
+
+        A node of another cluster and a fresh non-member still receive this node's hello. In every
+        release, the former then reports the conflict, and the latter starts its probation, which
+        keeps it from founding a second cluster.
         """
         ours, sender = self._store.cluster_id, hello.sender
         members = self._history.current
         if hello.cluster_id is not None and ours is not None and hello.cluster_id != ours:
             return Rejection(
                 f"{sender} belongs to cluster {hello.cluster_id}, this node to {ours}: one of them "
-                "has a data directory of another cluster"
+                "has a data directory of another cluster",
+                self.introduce(sender),
             )
+        may_found = ours is not None and hello.memory is Memory.FRESH
+        farewell: PeerHello | NotMember | None = self.introduce(sender) if may_found else None
+        if self.linked is None:
+            return Rejection("", farewell)  # This node is still loading its snapshot.
         is_ahead = hello.cluster_id is not None and hello.members_index > self._history.index
         if self.links_to(sender):
             is_member = is_ahead or is_listed(members, sender, hello.directory)
             return None if is_member else self._check_directory(hello)
         if is_ahead:
             return None
-        farewell = None
         committed = self._history.at(self._engine.commit_index)
         if ours is not None and hello.cluster_id is not None and sender not in committed[1].members:
             farewell = self.farewell(ours, committed[0])

@@ -138,6 +138,20 @@ class Membership:
             on_probation[self._me.node] = _ON_PROBATION
         return on_probation | {peer: text for peer, text in self._problems.items() if text}
 
+    @property
+    def join_advice(self) -> str | None:
+        """What to do if this empty node waits to be accepted by an existing cluster, else None."""
+        if self._store.cluster_id is not None or not self.probation.abstains:
+            return None
+        if not self.probation.rejected_by and any(map(self._links.is_linked, self.quorum.counted)):
+            return None
+        node = self._me.node
+        return (
+            f"if {node} is new, run `raftq cluster add {node} "
+            f"{self._me.addresses.get(node, 'HOST:PORT')}` on the existing cluster; otherwise "
+            "start its members, and look for `peer_refused` in their logs"
+        )
+
     def report_problem(self, text: str) -> None:
         """Record this node's problem, and send it to the peers if it has changed."""
         if self._problems.get(self._me.node, "") == text:
@@ -231,9 +245,16 @@ class Membership:
 
     # ------------------------------------------------------------ messages from peers
 
+    def on_rejected(self, peer: str) -> None:
+        if peer not in self.probation.rejected_by:
+            self.probation.rejected_by.add(peer)
+            if advice := self.join_advice:
+                _log.warning("waiting_to_join", extra={"rejected_by": peer, "advice": advice})
+
     def meet(self, peer: str, hello: PeerHello) -> None:
         """Process a hello, which may show that the peer or this node has lost its data."""
         self.probation.meet(hello.cluster_id)
+        self.probation.rejected_by.discard(peer)
         self._versions.meet(peer, hello.entry_version)
         self._directories.meet(peer, hello.directory, hello.memory, hello.members_index)
         self._removal_notices.discard(peer)

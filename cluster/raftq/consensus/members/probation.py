@@ -48,6 +48,9 @@ class Probation:
         self._term = term
         self.expects_others: Callable[[], bool] = lambda: False
         """Returns whether this node is still waiting for a member to connect."""
+        self.rejected_by: set[str] = set()
+        """The members that have rejected this node and have not connected since. Older releases
+        do so without revealing their cluster, so a fresh node must assume that they have one."""
 
     @property
     def memory(self) -> Memory:
@@ -64,12 +67,19 @@ class Probation:
         if cluster_id is not None and self.memory is Memory.FRESH:
             self._store.begin_probation()
 
+    @property
+    def abstains(self) -> bool:
+        """Whether this node stays out of elections, because a cluster may exist without it."""
+        return self.memory is Memory.LOST or (
+            self.memory is Memory.FRESH and bool(self.rejected_by)
+        )
+
     def may_vote(self, term: int) -> bool:
-        return not self._store.is_on_probation and term > self._store.votes_after_term
+        return self.may_campaign and term > self._store.votes_after_term
 
     @property
     def may_campaign(self) -> bool:
-        return not self._store.is_on_probation and not self.waits_to_found
+        return not self.abstains and not self.waits_to_found
 
     @property
     def waits_to_found(self) -> bool:

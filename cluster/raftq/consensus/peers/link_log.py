@@ -54,7 +54,7 @@ class LinkLog:
 
 def _reason(error: Exception) -> str | None:
     if isinstance(error, InvalidRequest):
-        return str(error)
+        return str(error) or None
     if isinstance(error, TimeoutError):
         return "it did not send a complete hello in time"
     cause = error.real_error if isinstance(error, StreamClosedError) else error

@@ -12,6 +12,7 @@ class Rejection:
     """Why a peer is rejected, and the message that it is sent before the connection closes."""
 
     reason: str
+    """Empty if there is nothing for an operator to fix."""
     farewell: PeerMessage | None = None
 
 
@@ -22,6 +23,10 @@ class LinkReceiver(Protocol):
 
     def check_hello(self, hello: PeerHello) -> Rejection | None:
         """Return why the sender of this hello must be rejected, or None to accept it."""
+        ...
+
+    def on_rejected(self, peer: str) -> None:
+        """Called when a peer closes the connection instead of answering this node's hello."""
         ...
 
     def on_link_up(self, peer: str, hello: PeerHello) -> None: ...

@@ -238,7 +238,12 @@ class TcpLinks:
             await finish_handshake(stream)
             self._require_proof(stream, dialled)
             await write_out(stream, bytes(encode_frame(self.receiver.hello_for(dialled))))
-        header = await stream.read_bytes(FRAME_HEADER.size)
+        try:
+            header = await stream.read_bytes(FRAME_HEADER.size)
+        except StreamClosedError as error:
+            if dialled is not None and error.real_error is None:
+                self.receiver.on_rejected(dialled)
+            raise
         (size,) = FRAME_HEADER.unpack(header)
         if size > _HELLO_BYTES_MAX:
             if header.startswith(_TLS_RECORD_START):
@@ -256,9 +261,8 @@ class TcpLinks:
         rejection = self.receiver.check_hello(hello)
         if rejection is None and dialled is None:
             await write_out(stream, bytes(encode_frame(self.receiver.hello_for(hello.sender))))
-            rejection = self.receiver.check_hello(
-                hello
-            )  # It may have been removed during the write.
+            # It may have been removed during the write.
+            rejection = self.receiver.check_hello(hello)
         if rejection is not None:
             if rejection.farewell is not None and dialled is None:
                 await write_out(stream, bytes(encode_frame(rejection.farewell)))

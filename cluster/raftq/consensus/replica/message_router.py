@@ -128,6 +128,9 @@ class MessageRouter:
     def check_hello(self, hello: PeerHello) -> Rejection | None:
         return self._membership.handshake.check_hello(hello)
 
+    def on_rejected(self, peer: str) -> None:
+        self._membership.on_rejected(peer)
+
     def on_link_up(self, peer: str, hello: PeerHello) -> None:
         self.metadata[peer] = hello.metadata
         self._reset_connection(peer)

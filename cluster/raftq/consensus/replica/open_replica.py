@@ -11,6 +11,7 @@ from typing import Final
 
 from raftq.common.addresses import address_text
 from raftq.consensus.background.delayed_child import DelayedChild, Precondition
+from raftq.consensus.peers.messages import Memory
 from raftq.consensus.peers.network import Network, Stream, TornadoNetwork
 from raftq.consensus.peers.tcp_links import TcpLinks
 from raftq.consensus.replica.config import Disk, Environment, ReplicaConfig
@@ -92,19 +93,18 @@ def _compare_members(replica: RaftReplica, config: ReplicaConfig, data_dir: Data
     """Compare the configured members with the current member list.
 
     Raises:
-        UnsupportedFormat: The data directory was created for different members, and this node
-            cannot have missed a membership change, because it is new or was the only member.
+        UnsupportedFormat: The node is still empty, and would found a cluster with the different
+            members for which its data directory was created.
     """
-    membership = replica.membership
-    may_lack_changes = replica.log.stored_term > 0 and len(data_dir.bootstrap) > 1
-    # Every cluster logs a list to record its data directories, even if the members are unchanged.
-    was_changed = set(membership.current.members) != set(data_dir.bootstrap)
-    listed = {node: member.address for node, member in membership.current.members.items()}
-    if not (was_changed or data_dir.is_joining or may_lack_changes):
+    if replica.membership.probation.memory is Memory.FRESH:
         data_dir.check_members(config.members)
+    listed = replica.members.addresses
     configured = {node: config.addresses.get(node, "") for node in config.members}
     if configured != listed:
         details = {"configured": _as_setting(configured), "members": _as_setting(listed)}
+        if new := sorted(configured.keys() - listed.keys()):
+            commands = ", ".join(f"`raftq cluster add {node} {configured[node]}`" for node in new)
+            details["advice"] = f"to add the other nodes, start them with --join and run {commands}"
         _log.warning("cluster_setting_differs", extra=details)
 
 

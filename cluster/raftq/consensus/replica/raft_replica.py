@@ -274,12 +274,14 @@ class RaftReplica:
 
     async def start(self) -> None:
         """Load the state from disk, then connect to the peers."""
+        # Listen first, so that empty nodes do not found another cluster during a long load.
+        self.links.set_peers({})
+        await self.links.start(self.router)
         while not self._loading.resume(self.engine.tick):  # The first tick loads the snapshot.
             await asyncio.sleep(0)
         self._is_running = True
         self.state.check_identity()
         self.membership.follow()
-        await self.links.start(self.router)
         self._on_timer()
 
     async def stop(self) -> None:
@@ -527,6 +529,8 @@ class RaftReplica:
             return "not running"
         if self.divergence.is_suspended:
             return self._suspension().message
+        if advice := self.membership.join_advice:
+            return f"not a member yet: {advice}"
         return self._readiness.reason()
 
     # ------------------------------------------------------------ replication
