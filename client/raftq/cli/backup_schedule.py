@@ -35,7 +35,7 @@ class BackupSchedule:
 
     def repeat(self, interval_seconds: float) -> NoReturn:
         # A container's first process ignores SIGTERM by default. A run may end at any point.
-        signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+        signal.signal(signal.SIGTERM, lambda _number, _frame: os._exit(0))
         while True:
             try:
                 pause = interval_seconds - self.run(interval_seconds)

@@ -282,13 +282,14 @@ COMMANDS = {
     "cluster reset-time": chosen("--group {group}"),
     "cluster resolve-dispute": chosen("n9 --group {group}", answer="n9", one_node=True),
     "backup take": chosen("{file} --group {group}"),
+    "backup silence": home(""),
     "group prefer": chosen("{group} --none"),
     "group add": home("{other_addresses}", one_node=True, answer="has been used"),
     **dict.fromkeys(["group drain", "group retire"], home("9", answer="no group 9")),
 }
 OTHER_COMMANDS = {
     *("dev", "restore", "recover", "inspect", "bench", "sim", "chaos", "node ready"),
-    *("config show", "certs new", "token new", "backup verify"),
+    *("config show", "certs new", "token new", "backup verify", "backup list"),
     "replay",  # It needs a process of its own; see test_replay_command.py.
     "worker",  # It outlasts every outage; see test_group_workers.py.
 }
