@@ -19,6 +19,10 @@ rules:
     resources: ["configmaps"]
     resourceNames: ["raftq-founded"]
     verbs: ["get", "create", "patch"]
+  - apiGroups: [""]
+    resources: ["pods"]
+    resourceNames: ["raftq-0", "raftq-1", "raftq-2"]
+    verbs: ["get"]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -47,7 +51,8 @@ spec:
   replicas: 3
   # The pods start together, because the first is ready only when it has a quorum.
   podManagementPolicy: Parallel
-  # An update still replaces one pod at a time, and waits until it is ready.
+  # An update replaces one pod at a time, but starts even if another is down; see preStop.
+  # With an explicit partition, a pod that you delete returns with the new template.
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
@@ -66,10 +71,9 @@ spec:
         app.kubernetes.io/part-of: raftq
     spec:
       serviceAccountName: raftq-node
-      # Only the init container has a token for the Kubernetes API.
       automountServiceAccountToken: false
       # This allows for preStop and for drain_timeout_ms, with a margin.
-      terminationGracePeriodSeconds: 45
+      terminationGracePeriodSeconds: 3645
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -208,6 +212,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 300
+            terminationGracePeriodSeconds: 45
           # Only a process that hangs is restarted, and not one that lacks a quorum. A node does not
           # respond while it loads a snapshot, which takes eight seconds for each million tasks.
           livenessProbe:
@@ -218,11 +223,18 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 18
+            terminationGracePeriodSeconds: 45
           lifecycle:
             preStop:
-              # Wait until the Service sends no new connections. On SIGTERM, raftqd transfers leadership.
+              # Keep running while the quorum needs this node, and until the Service sends no new
+              # connections. An older image only sleeps. On SIGTERM, raftqd transfers leadership.
               exec:
-                command: ["sleep", "3"]
+                command:
+                  - sh
+                  - -c
+                  - >-
+                    (timeout 3600 python -m raftq.kubernetes await-quorum
+                    raftq-0 raftq-1 raftq-2 || sleep 3) 2>&1 | tee /proc/1/fd/2
           volumeMounts:
             - name: storage
               mountPath: /var/lib/raftq
@@ -234,6 +246,9 @@ spec:
               readOnly: true
             - name: tokens
               mountPath: /run/raftq/tokens
+              readOnly: true
+            - name: kubernetes-api
+              mountPath: /var/run/secrets/kubernetes.io/serviceaccount
               readOnly: true
       volumes:
         - name: tmp
@@ -263,6 +278,8 @@ spec:
             sources:
               - serviceAccountToken:
                   path: token
+                  # At least a fifth of this remains when preStop reads the token.
+                  expirationSeconds: 86400
               - configMap:
                   name: kube-root-ca.crt
               - downwardAPI:

@@ -205,8 +205,9 @@ def test_number_of_another_group_is_rejected(release, capsys):
 
 def test_only_a_complete_backup_displaces_the_oldest(release, tmp_path):
     oldest, older = "2020-01-01T000000Z", "2020-01-02T000000Z"
-    for name in (oldest, older, "lost+found"):
-        (tmp_path / name).mkdir()
+    (tmp_path / "lost+found").mkdir()
+    assert release.back_up(tmp_path) == 0
+    shutil.copytree(next(tmp_path.glob("2*")).rename(tmp_path / oldest), tmp_path / older)
     release.extra.kill()
     try:
         assert release.back_up(tmp_path, "2s") != 0
@@ -217,7 +218,7 @@ def test_only_a_complete_backup_displaces_the_oldest(release, tmp_path):
     kept, new = sorted(tmp_path.glob("2*"))
     assert kept.name == older
     assert {path.name for path in tmp_path.iterdir()} == {older, new.name, "lock", "lost+found"}
-    assert {path.name for path in new.iterdir()} == {
+    assert {path.name for path in new.glob("raftq.*")} == {
         f"raftq.backup{group}{part}" for group in ("", ".group1") for part in ("", ".history")
     }
     assert raftq_inside("inspect", str(new / "raftq.backup")).code == 0

@@ -97,6 +97,16 @@ def test_every_pod_meets_pod_security_restricted(values):
             assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
 
 
+def test_only_a_workers_own_id_remains_if_the_platform_assigns_them():
+    ids = dict.fromkeys(["runAsUser", "runAsGroup", "fsGroup"])
+    worker = {"image": "x", "app": "x", "keda": {"enabled": True}}
+    workers = {"w" * 47: worker, "own": worker | {"runAsUser": 7}}
+    objects = render(EVERYTHING | {"podSecurityContext": ids, "workers": workers})
+    for (_, name), pod in pod_templates(objects).items():
+        fixed = [value for key, value in pod["spec"]["securityContext"].items() if key in ids]
+        assert fixed == ([7, 7, 7] if name.startswith("own") else []) and len(name) <= 63
+
+
 @each_value_set
 def test_helm_owns_neither_secrets_nor_the_record_of_started_nodes(values):
     assert not {"Secret", "ConfigMap"} & {kind for kind, _ in render(values)}
@@ -141,9 +151,10 @@ def test_two_releases_in_a_namespace_share_no_name():
 
 
 def test_job_gets_a_new_name_when_its_pod_changes():
+    workers = {name: x | {"image": "shop:2"} for name, x in EVERYTHING["workers"].items()}
     before = names_of(render(EVERYTHING), "Job")
-    after = names_of(render(EVERYTHING | {"image": {"tag": "2"}}), "Job")
-    assert len(before) == len(after) == 4 and not before & after
+    after = names_of(render(EVERYTHING | {"image": {"tag": "2"}, "workers": workers}), "Job")
+    assert len(before) == len(after) > 4 and not before & after
 
 
 def test_maintenance_stops_only_the_listed_group_and_the_backups():
@@ -161,6 +172,20 @@ def test_backup_omits_the_history_if_nodes_keep_none():
         objects = render({"backup": {"enabled": True}, "settings": {"history_days": days}})
         (container,) = pod_templates(objects)["CronJob", "raftq-backup"]["spec"]["containers"]
         assert ("--history" in arguments_of(container)) == expected
+
+
+@pytest.mark.parametrize(
+    ("backup", "expected"),
+    [
+        ({}, "3h"),
+        ({"schedule": "0 3 * * 0"}, 0),
+        ({"alertAfter": 0}, 0),
+        ({"alertAfter": "8d"}, "8d"),
+    ],
+)
+def test_backup_alert_has_a_default_only_for_an_hourly_schedule(backup, expected):
+    pod = pod_templates(render({"backup": {"enabled": True} | backup}))["CronJob", "raftq-backup"]
+    assert f"--alert-after={expected}" in arguments_of(pod["spec"]["containers"][0])
 
 
 def test_backup_that_never_starts_does_not_block_later_ones():

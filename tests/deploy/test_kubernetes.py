@@ -148,7 +148,7 @@ def test_probes_ask_the_port_that_serves_http_and_liveness_needs_no_majority() -
 
 
 def test_a_pod_has_time_to_hand_over_and_no_unnecessary_privileges() -> None:
-    pause = int(CONTAINER["lifecycle"]["preStop"]["exec"]["command"][1])
+    pause = int(CONTAINER["lifecycle"]["preStop"]["exec"]["command"][2].split()[1])
     drain_seconds = 10
     assert POD["terminationGracePeriodSeconds"] >= pause + 2 * drain_seconds
     assert POD["securityContext"]["runAsNonRoot"] is True

@@ -37,6 +37,7 @@ def new_namespace(cluster):
 class Installation:
     def __init__(self, cluster):
         self.cluster = cluster
+        self.chart = CHART
         self.acknowledged = []
         repository, _, tag = cluster.image.rpartition(":")
         worker = {"image": cluster.image, "app": "load:app", **_APPLICATION}
@@ -53,7 +54,7 @@ class Installation:
         cluster.kubectl("create", "configmap", "application", f"--from-file={source}")
 
     def try_helm(self, command, *options, **values):
-        arguments = [command, "raftq", CHART, "--values=-", TIMEOUT, *options]
+        arguments = [command, "raftq", self.chart, "--values=-", TIMEOUT, *options]
         return self.cluster.try_helm(*arguments, stdin=json.dumps(self.values | values))
 
     def helm(self, command, *options, **values):

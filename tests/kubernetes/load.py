@@ -8,6 +8,7 @@ import ssl
 import sys
 import time
 from pathlib import Path
+from urllib.request import Request, urlopen
 from uuid import uuid4
 
 from raftq import App, TaskFailed, UnknownTask
@@ -25,6 +26,16 @@ app = App(spread=["load"], timeout=_TIMEOUT)
 def digest(text: str) -> str:
     time.sleep(_RUN_SECONDS)
     return hashlib.sha256(text.encode()).hexdigest()
+
+
+if schedule := os.environ.get("SCHEDULE"):
+
+    @app.schedule(every=schedule, name="tick", overlap="skip")
+    @app.task(queue="ticks")
+    def tick() -> None: ...
+
+    @app.task(queue="orders", on="orders.created")
+    def thank() -> None: ...
 
 
 def produce():
@@ -50,6 +61,13 @@ def print_results():
         except (TaskFailed, UnknownTask) as error:
             results[task_id] = repr(error)
     print(json.dumps(results))
+
+
+def print_page(url):
+    context = ssl.create_default_context(cafile=os.environ["RAFTQ_TLS_CA"])
+    headers = {"Authorization": f"Bearer {Path(os.environ['RAFTQ_TOKEN_FILE']).read_text()}"}
+    with urlopen(Request(url, headers=headers), timeout=60, context=context) as response:
+        print(response.read().decode())
 
 
 def print_certificate_names(host, address):

@@ -10,7 +10,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from tests.kubernetes import definitions
-from tests.kubernetes.installation import CHART, NODES, Installation
+from tests.kubernetes.cluster import wait_for
+from tests.kubernetes.installation import CHART, NODES, TIMEOUT, Installation, new_namespace
+from tests.kubernetes.manual import commands_under
 from tests.support.deployment.files import DEPLOY, ROOT
 
 from raftq.cli.certificates import new_ca
@@ -32,6 +34,12 @@ def _define_resources(cluster):
     cluster.kubectl("wait", "--for=condition=Established", "customresourcedefinitions", "--all")
 
 
+@pytest.fixture
+def namespace(cluster):
+    with new_namespace(cluster) as namespaced:
+        yield namespaced
+
+
 def test_api_server_accepts_the_chart_with_every_feature(namespace):
     values = ROOT / "tests/deploy/values/everything.yaml"
     rendered = namespace.helm(
@@ -49,6 +57,66 @@ def test_api_server_accepts_the_chart_with_every_feature(namespace):
 @pytest.mark.parametrize("name", ["scaled-object.yaml", "scaled-object-prometheus.yaml"])
 def test_api_server_accepts_the_manifests_for_keda(namespace, name):
     namespace.kubectl(*DRY_RUN, stdin=(DEPLOY / "kubernetes" / "keda" / name).read_text())
+
+
+def forbid_workers(namespace):
+    """Without KEDA, a new Deployment would start one pod."""
+    namespace.kubectl("create", "quota", "no-workers", "--hard=count/replicasets.apps=0")
+
+
+def scaled_to_zero(installation, schedule):
+    worker = installation.values["workers"]["load"]
+    variables = [worker["env"][0], {"name": "SCHEDULE", "value": schedule}]
+    keda = {"enabled": True}
+    return {"load": worker | {"env": variables, "queues": ["ticks", "orders"], "keda": keda}}
+
+
+def interval_ms(installation):
+    program = "import raftq; print(raftq.Client().schedule('tick').schedule.every_ms)"
+    return int(installation.execute("python", "-c", program))
+
+
+def demand(installation, queue):
+    """Read the metric at the ScaledObject's URL."""
+    triggers = installation.cluster.get("scaledobject", "load-worker")["spec"]["triggers"]
+    (trigger,) = (x["metadata"] for x in triggers if x["metadata"]["url"].endswith(f"/{queue}"))
+    body = installation.execute("python", "-c", f"import load; load.print_page({trigger['url']!r})")
+    return json.loads(body)[trigger["valueLocation"]]
+
+
+def test_every_release_declares_the_app_while_no_worker_runs(namespace):
+    installation, waiting = Installation(namespace), ("--wait", "--wait-for-jobs")
+    forbid_workers(namespace)
+    installation.helm("install", workers=scaled_to_zero(installation, "1s"))
+    namespace.kubectl("scale", "deployment/load-worker", "--replicas=0")
+    namespace.kubectl("delete", "quota", "no-workers")
+    namespace.kubectl("wait", "--for=condition=Complete", "jobs", "--all", TIMEOUT)
+    installation.start_client()
+    wait_for(lambda: demand(installation, "ticks"), "a tick")
+    assert demand(installation, "orders") == 0
+    installation.execute("python", "-c", "import load; load.app.publish('orders.created')")
+
+    installation.helm("upgrade", *waiting, workers=scaled_to_zero(installation, "2s"))
+    assert interval_ms(installation) == 2_000
+    broken = scaled_to_zero(installation, "often")
+    failed = installation.try_helm("upgrade", *waiting, "--timeout=30s", workers=broken)
+    assert failed.returncode != 0 and "load-declare" in failed.stderr
+    namespace.helm("rollback", "raftq", "1", *waiting, TIMEOUT)
+    assert interval_ms(installation) == 1_000
+    assert demand(installation, "orders") == 1 and not installation.pods("load-worker")
+
+
+def test_applied_templates_declare_the_app_even_when_they_are_reverted(namespace, checkout):
+    installation = Installation(namespace)
+    forbid_workers(namespace)
+    (apply,) = commands_under("Install without Helm")
+    for seconds in (1, 2, 1):
+        values = installation.values | {"workers": scaled_to_zero(installation, f"{seconds}s")}
+        (checkout / "values.yaml").write_text(json.dumps(values))
+        namespace.shell(apply, checkout)
+        installation.start_client()
+        assert interval_ms(installation) == seconds * 1_000
+        namespace.kubectl("delete", "pod", "client")
 
 
 def test_nodes_run_with_the_certificates_that_they_request_from_cert_manager(namespace):

@@ -43,6 +43,13 @@ def test_manifests_install_a_cluster_and_add_a_group(namespace, checkout):
     namespace.kubectl("wait", "--for=condition=Complete", "jobs", "--all", TIMEOUT)
     assert installation.raftq("group", "list")["groups"][1]["state"] == "open"
 
+    job = manifests / "keda/declare.yaml"
+    text = job.read_text().replace("your-application:1.0", namespace.image)
+    job.write_text(text.replace("mail:app", "raftq.selftest.bench.app:app"))
+    for _ in range(2):
+        namespace.kubectl("replace", "--force", f"--filename={job}")
+        namespace.kubectl("wait", "--for=condition=Complete", "job/mail-declare", TIMEOUT)
+
 
 def test_released_manifests_are_updated_and_then_adopted_by_the_chart(namespace, checkout):
     installation = Installation(namespace)

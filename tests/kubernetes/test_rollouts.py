@@ -81,6 +81,15 @@ def test_rollback_keeps_tasks_and_credentials(installation):
     assert installation.credentials() == credentials
 
 
+def test_worker_that_cannot_start_does_not_replace_the_running_one(installation):
+    running, worker = installation.pod_ids("load-worker"), installation.values["workers"]["load"]
+    broken = {"load": worker | {"app": "load:missing"}}
+    failed = installation.try_helm("upgrade", "--wait", "--timeout=30s", workers=broken)
+    assert failed.returncode != 0 and "load-worker" in failed.stderr
+    assert running & installation.pod_ids("load-worker")
+    installation.cluster.helm("rollback", "raftq", "--wait", TIMEOUT)
+
+
 @pytest.mark.parametrize(
     ("values", "named"),
     [

@@ -1,14 +1,25 @@
-"""Lose volumes, take backups and restore them."""
+"""Lose volumes, take backups and restore them, with the kind of ids that OpenShift assigns."""
 
 import json
 import re
 
 import pytest
 from tests.kubernetes.cluster import wait_for
-from tests.kubernetes.installation import NODES
+from tests.kubernetes.installation import NODES, TIMEOUT, Installation
 from tests.kubernetes.manual import commands_under
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(3_600)]
+
+
+@pytest.fixture(scope="module")
+def installation(namespace):
+    installation = Installation(namespace)
+    ids = {"runAsUser": 54321, "runAsGroup": 0, "fsGroup": 54321}
+    installation.helm("install", "--wait", podSecurityContext=ids)
+    installation.start_client()
+    for pod in ("raftq-0", "deployment/load-worker"):
+        assert installation.execute("id", pod=pod).startswith("uid=54321 gid=0(")
+    return installation
 
 
 def lose_volumes(installation, *nodes):
@@ -76,12 +87,43 @@ def test_scheduled_backup_restores_a_cluster_that_has_lost_all_volumes(installat
     for node in NODES:
         assert "is empty" in rejection_of(installation, node)
 
-    restore_newest_backup(installation, checkout)
+    restore_newest_backup(installation, checkout, cluster_id)
     installation.wait_until_ready(*NODES)
 
     assert installation.status()["cluster_id"] != cluster_id
     with installation.under_load():
         pass
+
+
+def test_reinstalled_chart_keeps_and_restores_the_backups_of_the_lost_cluster(
+    installation, checkout
+):
+    cluster = installation.cluster
+    backup = {"enabled": True, "size": "1Gi", "schedule": "* * * * *", "keep": 1}
+    installation.helm("upgrade", "--wait", "--wait-for-jobs", backup=backup)
+    with installation.under_load():
+        lost_id = installation.status()["cluster_id"]
+    wait_for_scheduled_backup(cluster)
+
+    cluster.helm("uninstall", "raftq", "--wait", "--cascade=foreground", TIMEOUT)
+    claims = [f"persistentvolumeclaim/storage-{node}" for node in NODES]
+    cluster.kubectl("delete", "pod/client", "configmap/raftq-founded", *claims, TIMEOUT)
+    cluster.kubectl("delete", "secrets", "--all")
+    backup |= {"existingClaim": "raftq-backups"}
+    installation.helm("install", "--wait", "--wait-for-jobs", backup=backup)
+    installation.start_client()
+    empty_id = installation.status()["cluster_id"]
+    wait_for_scheduled_backup(cluster)
+
+    backups = restore_newest_backup(installation, checkout, lost_id)
+    assert [backup["cluster_ids"] for backup in backups[-2:]] == [[lost_id], [empty_id]]
+    installation.wait_until_ready(*NODES)
+    with installation.under_load():
+        (deletion,) = commands_under("Back up")
+        created = cluster.shell(
+            re.sub(r"/backups/\S+Z", backups[-1]["directory"], deletion), checkout
+        )
+        cluster.kubectl("wait", "--for=condition=Complete", created.split()[0], TIMEOUT)
 
 
 def wait_for_scheduled_backup(cluster):
@@ -102,14 +144,17 @@ def wait_for_scheduled_backup(cluster):
     )
 
 
-def restore_newest_backup(installation, checkout):
+def restore_newest_backup(installation, checkout, cluster_id):
+    """Restore the newest backup of a cluster, and return the list that it was chosen from."""
     cluster = installation.cluster
     start, copy, restore, finish = commands_under("Restore a backup")
     cluster.shell(start, checkout)
     for pod in (*NODES, "raftq-backups"):
         installation.wait_until_running(pod)
 
-    newest = installation.execute("sh", "-c", "ls -d /backups/2*", pod="raftq-backups").split()[-1]
+    listing = cluster.shell(f"{copy.splitlines()[0]} --json", checkout)
+    backups = [json.loads(line) for line in listing.splitlines()]
+    newest = max(x["directory"] for x in backups if x["cluster_ids"] == [cluster_id])
     report = installation.raftq("backup", "verify", f"{newest}/raftq.backup", pod="raftq-backups")
     assert report["queues"]["load"]["done"] == len(installation.acknowledged)
     cluster.shell(re.sub(r"/backups/\S+Z", newest, copy), checkout)
@@ -117,3 +162,4 @@ def restore_newest_backup(installation, checkout):
     hashes = re.findall(r"state_hash +(\w+)", cluster.shell(restore, checkout))
     assert hashes == [hashes[0]] * len(NODES)
     cluster.shell(finish, checkout)
+    return backups

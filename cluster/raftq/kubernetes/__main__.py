@@ -24,6 +24,13 @@ def _claim_volume(options: argparse.Namespace) -> int:
     return 0
 
 
+def _await_quorum(options: argparse.Namespace) -> int:
+    from raftq.kubernetes.quorum import await_quorum
+
+    await_quorum(KubernetesApi.in_pod(), os.environ["RAFTQ_NODE_ID"], options.members)
+    return 0
+
+
 def _setup(options: argparse.Namespace) -> int:
     import msgspec
 
@@ -58,6 +65,9 @@ def _parser() -> argparse.ArgumentParser:
     command = commands.add_parser("claim-volume", help="Check or create a node's data directory.")
     command.add_argument("config_map")
     command.set_defaults(run=_claim_volume)
+    command = commands.add_parser("await-quorum", help="Wait until this node may stop.")
+    command.add_argument("members", nargs="+")
+    command.set_defaults(run=_await_quorum)
     command = commands.add_parser("setup", help="Create and renew certificates and tokens.")
     command.add_argument("plan", help="The Secrets, as JSON.")
     command.add_argument("--ca", type=Path, help="The CA of certificates from another issuer.")

@@ -5,7 +5,7 @@ import http.client
 import json
 import os
 import ssl
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -31,7 +31,7 @@ class Secret:
 
 
 class KubernetesApi:
-    """Reads and writes Secrets and ConfigMaps in one namespace."""
+    """Reads and writes Secrets and ConfigMaps, and reads pods, in one namespace."""
 
     def __init__(self, host: str, port: int, service_account: Path) -> None:
         self._host, self._port = host, port
@@ -79,6 +79,16 @@ class KubernetesApi:
         body = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data}
         path = f"configmaps/{name}?fieldManager={manager}&force=true"
         self._request("PATCH", path, body, "application/apply-patch+yaml")
+
+    def ready_pods(self, names: Iterable[str]) -> dict[str, str]:
+        """Return the deletion timestamp of each pod that is ready, or "" if it is not deleted."""
+        ready: dict[str, str] = {}
+        for name in names:
+            pod = self._request("GET", f"pods/{name}")
+            for condition in pod["status"].get("conditions", ()) if pod else ():
+                if (condition["type"], condition["status"]) == ("Ready", "True"):
+                    ready[name] = pod["metadata"].get("deletionTimestamp", "")
+        return ready
 
     def _request(
         self, method: str, path: str, body: object = None, content_type: str = "application/json"

@@ -44,6 +44,15 @@ priorityClassName: ""
 podAnnotations: {}
 podLabels: {}
 
+# The ids of all pods. Set each to null if the platform assigns them, as OpenShift does.
+podSecurityContext:
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+
+# How long a node whose pod is deleted keeps running while its group's quorum depends on it.
+quorumWaitSeconds: 3600
+
 # The numbers of the extra Raft groups, for example [1, 2]. Each is added when its nodes are ready.
 extraGroups: []
 # After `raftq group retire N`, move N from extraGroups to this list to remove its pods.
@@ -81,8 +90,11 @@ monitoring:
 backup:
   enabled: false
   schedule: "7 * * * *"
-  # The number of complete backups to keep.
+  # The number of complete backups to keep. Those of an earlier cluster are never deleted.
   keep: 48
+  # Alert if no backup succeeds for this long. Defaults to 3h if the schedule runs in every hour,
+  # and otherwise to 0, which disables the alert.
+  alertAfter: ""
   # Include the history of tasks, unless settings.history_days is 0.
   history: true
   # The time limit for each group.
@@ -116,11 +128,16 @@ workerDefaults:
   tolerations: []
   podAnnotations: {}
   serviceAccountName: ""
-  runAsUser: 10001
+  # This replaces all three ids of podSecurityContext.
+  # runAsUser: 1000
   readOnlyRootFilesystem: true
+  # The probes, and the Job of keda.declare, need `python3` on the image's PATH.
+  probes: true
   keda:
     enabled: false
     minReplicas: 0
+    # If minReplicas is 0, a Job declares the App's schedules and subscriptions for each release.
+    declare: true
     maxReplicas: 20
     pollingSeconds: 10
     # Read the demand from this Prometheus instead of from the nodes.

@@ -54,6 +54,49 @@ spec:
               value: /run/raftq/ca.crt
             - name: RAFTQ_TOKEN_FILE
               value: /run/raftq/token
+            - name: RAFTQ_HEALTH_FILE
+              value: /tmp/raftq-health
+          startupProbe:
+            exec:
+              command:
+                - python3
+                - -ISc
+                - |
+                  import os, subprocess, sys
+                  if not os.path.exists(os.environ["RAFTQ_HEALTH_FILE"]):
+                      usage = ["raftq", "worker", "--health-file=-", "--help"]
+                      if subprocess.run(usage, capture_output=True).returncode == 0:
+                          sys.exit("the worker has not written its health file")
+            initialDelaySeconds: 5
+            periodSeconds: 5
+            timeoutSeconds: 60
+            failureThreshold: 120
+          # A rollout keeps the old pods until a new one has loaded and declared its App.
+          readinessProbe:
+            exec:
+              command:
+                - python3
+                - -ISc
+                - |
+                  import os, sys
+                  path = os.environ["RAFTQ_HEALTH_FILE"]
+                  if os.path.exists(path) and open(path).read() != "ready\n":
+                      sys.exit("no worker process has started and reached the cluster")
+            periodSeconds: 10
+            timeoutSeconds: 10
+          # This checks only the supervisor, which runs no task and replaces processes that hang.
+          livenessProbe:
+            exec:
+              command:
+                - python3
+                - -ISc
+                - |
+                  import os, sys, time
+                  path = os.environ["RAFTQ_HEALTH_FILE"]
+                  if os.path.exists(path) and time.time() - os.path.getmtime(path) > 60:
+                      sys.exit("the supervisor has not written its health file for a minute")
+            periodSeconds: 30
+            timeoutSeconds: 30
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -13,6 +13,7 @@ from unittest import mock
 from urllib.parse import urlsplit
 
 from tests.support.deployment.chart import NAMESPACE, arguments_of, environment_of, pod_templates
+from tests.support.real_nodes.clusters import raftq_inside
 from tests.support.tls.certified import Authority
 
 from raftq.kubernetes import api
@@ -71,9 +72,11 @@ class ApiServer(HTTPServer):
 def run_container(container, environment, mounts):
     """Run a container's command in this process. `mounts` replaces parts of its arguments."""
     words = arguments_of(container)
-    assert words[:3] == ["python", "-m", "raftq.kubernetes"]
     for old, new in mounts.items():
         words = [word.replace(old, str(new)) for word in words]
+    if words[0] == "raftq":
+        return raftq_inside(*words[1:], **environment).code
+    assert words[:3] == ["python", "-m", "raftq.kubernetes"]
     with mock.patch.dict("os.environ", environment):
         return main(words[3:])
 

@@ -14,6 +14,7 @@ _PROMETHEUS = {"enabled": True, "prometheusAddress": "http://prometheus.monitori
 _PATHS = {
     "add-group.yaml": "groups/add-group-1.yaml",
     "workers.yaml": "keda/worker.yaml",
+    "declare.yaml": "keda/declare.yaml",
     "keda.yaml": "keda/scaled-object.yaml",
 }
 
@@ -39,7 +40,9 @@ def _documents(values):
     """Yield the template, the object's name and the text of each rendered document."""
     parts = re.split(r"(?m)^---\n# Source: raftq/templates/(.*)\n", render_text(values))
     for template, text in zip(parts[1::2], parts[2::2], strict=True):
-        text = re.sub(r"(?m)^(  name: raftq-(setup|g1-add))-[0-9a-f]{8}$", r"\1", text)
+        text = re.sub(
+            r"(?m)^(  name: (raftq-setup|raftq-g1-add|mail-declare))-[0-9a-f]{8}$", r"\1", text
+        )
         text = text.replace("raftq.tasks.svc", "raftq.NAMESPACE.svc").strip() + "\n"
         yield template, yaml.safe_load(text)["metadata"]["name"], text
 

@@ -149,6 +149,14 @@ def worker(
     log_runs: Annotated[
         bool, typer.Option("--log-runs", "-v", help="Also log each successful attempt.")
     ] = False,
+    health_file: Annotated[
+        str | None,
+        option("FILE", "Write `starting` or `ready` here every 5 s.", envvar="RAFTQ_HEALTH_FILE"),
+    ] = None,
+    declare_only: Annotated[
+        bool,
+        typer.Option("--declare-only", help="Store schedules, bindings and limits, and exit."),
+    ] = False,
 ) -> None:
     """Run the tasks of an App until stopped by a signal.
 
@@ -178,8 +186,9 @@ def worker(
             log_level=cast(Level, log_level.value),
             log_style=cast(Style, log_style.value),
             log_runs=log_runs,
+            health_file=health_file,
         )
-        raise typer.Exit(_run(settings, processes, reload))
+        raise typer.Exit(_declare(settings) if declare_only else _run(settings, processes, reload))
 
 
 def with_modules(target: str, include: list[str] | None) -> str:
@@ -200,6 +209,15 @@ def _memory_bytes(text: str) -> int:
     if size < limits.MIB:
         raise InvalidRequest("it must be at least 1MiB")
     return size
+
+
+def _declare(settings: WorkerSettings) -> int:
+    from raftq.worker.supervision.process import declare_once, load_and_validate
+
+    logs = LogRouting(settings.log_level, settings.log_style, "parent")
+    app, _ = load_and_validate(settings)
+    logs.finish_startup()
+    return output.run(lambda: declare_once(app))
 
 
 def _run(settings: WorkerSettings, processes: int, reload: bool) -> int:

@@ -50,6 +50,7 @@ class WorkerSettings(Struct, frozen=True, kw_only=True):
     log_level: Level = "info"
     log_style: Style = "auto"
     log_runs: bool = False
+    health_file: str | None = None
 
     @property
     def threads_max(self) -> int:

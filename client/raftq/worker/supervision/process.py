@@ -11,6 +11,7 @@ import socket
 import sys
 import threading
 import time
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from types import FrameType
 from typing import Final, NoReturn
@@ -176,11 +177,9 @@ class WorkerRuntime:
         while True:
             try:
                 cluster = await client.cluster(timeout=_PROBE_SECONDS)
-                limited, changed = await self._store_limits_and_schedules(client)
-                await subscriptions.try_to_bind()
-                await declare(client, self._app.spread)
-                queues = {task.queue for task in self._app.tasks.values()}
-                left = await left_over(client, self._app.schedules, queues)
+                changes = await _declare_app(
+                    client, self._app, subscriptions.try_to_bind, self._is_registered
+                )
             except RequestError as error:
                 self._rejection = error
                 worker.abandon()
@@ -198,29 +197,40 @@ class WorkerRuntime:
                 "limits": dict(self._plan.queue_limits),
                 "tasks": len(self._app.tasks),
                 "concurrency": self._settings.concurrency,
-                "schedules": len(self._app.schedules),
-                "schedules_changed": changed,
-                "limits_changed": limited,
+                **changes,
                 "cluster": cluster.cluster_id,
             }
             _log.info("worker_ready", extra=fields)
-            if left:
-                advice = "the App no longer declares them, but the cluster still runs them: "
-                advice += "once no worker of the old code is left, delete them with "
-                advice += f"`raftq schedule delete {' '.join(left)}`"
-                _log.warning("schedules_left_over", extra={"schedules": left, "advice": advice})
             return
 
-    async def _store_limits_and_schedules(self, client: AsyncClient) -> tuple[list[str], list[str]]:
-        """Return the keys of the limits and the names of the schedules that changed.
 
-        A routine replacement happens at an arbitrary time, so it must not undo what an operator or
-        a newer deployment has stored. It only adds missing limits, so that no task runs without.
-        """
-        if self._is_registered:
-            return await sync_limits(client, self._limits, replaces=False), []
-        limited = await sync_limits(client, self._limits)
-        return limited, await sync_schedules(client, list(self._app.schedules.values()))
+async def _declare_app(
+    client: AsyncClient, app: App, bind: Callable[[], Awaitable[None]], is_registered: bool = False
+) -> dict[str, object]:
+    """Store the App's limits, schedules, bindings and spread queues, and return log fields.
+
+    A routine replacement (`is_registered`) happens at an arbitrary time, so it must not undo what
+    an operator or a newer deployment has stored. It stores no schedule, and only missing limits.
+    """
+    limits, schedules = declared_limits(app.tasks.values()), list(app.schedules.values())
+    limited = await sync_limits(client, limits, replaces=not is_registered)
+    changed = [] if is_registered else await sync_schedules(client, schedules)
+    await bind()
+    await declare(client, app.spread)
+    if left := await left_over(client, app.schedules, {task.queue for task in app.tasks.values()}):
+        advice = "the App no longer declares them, but the cluster still runs them: "
+        advice += "once no worker of the old code is left, delete them with "
+        advice += f"`raftq schedule delete {' '.join(left)}`"
+        _log.warning("schedules_left_over", extra={"schedules": left, "advice": advice})
+    return {"schedules": len(schedules), "schedules_changed": changed, "limits_changed": limited}
+
+
+async def declare_once(app: App) -> int:
+    """Store what a starting worker would, without running a task, and return the exit status."""
+    async with app.new_async_client("worker") as client:
+        bind = Subscriptions(client, app.tasks, queues=()).bind
+        _log.info("app_declared", extra=await _declare_app(client, app, bind))
+    return link.EXIT_STOPPED
 
 
 def _check_threads(app: App, plan: QueuePlan) -> None:

@@ -25,6 +25,13 @@ class Subscriptions:
         self._has_tried = asyncio.Event()
         self._is_bound = False
 
+    async def bind(self) -> None:
+        for binding in await sync_bindings(self._client, self._tasks, _CALL_SECONDS):
+            advice = "no task of the App declares it; if it is not needed: `raftq topic unbind "
+            advice += f"{binding.queue} '{binding.pattern}' --name {binding.name}`"
+            _log.warning("binding_left_over", extra={"advice": advice})
+        self._is_bound = True
+
     async def try_to_bind(self) -> None:
         """Bind all tasks, or log why the cluster does not accept the bindings yet.
 
@@ -35,19 +42,13 @@ class Subscriptions:
             Forbidden: The worker's token does not allow bindings.
         """
         try:
-            undeclared = await sync_bindings(self._client, self._tasks, _CALL_SECONDS)
+            await self.bind()
         except Forbidden:
             raise
         except RaftqError as error:
             advice = "tasks with `on=` receive nothing until they are bound, which needs every "
             advice += "node to support topics; the worker retries and runs its other tasks"
             _log.warning("bindings_pending", extra={"error": str(error), "advice": advice})
-        else:
-            self._is_bound = True
-            for binding in undeclared:
-                advice = "no task of the App declares it; if it is not needed: `raftq topic unbind "
-                advice += f"{binding.queue} '{binding.pattern}' --name {binding.name}`"
-                _log.warning("binding_left_over", extra={"advice": advice})
         self._has_tried.set()
 
     async def maintain(self) -> None:

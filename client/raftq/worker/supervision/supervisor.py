@@ -19,6 +19,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Final
 
 from raftq.client.consuming.keeper.handle import SILENT_SECONDS
@@ -323,6 +324,7 @@ class Supervisor:
         """
         limit = max(_SILENT_SECONDS, 2 * self._settings.lease_seconds)
         while True:
+            self._report_health()
             slept_at = time.monotonic()
             await asyncio.sleep(_CHECK_SECONDS)
             now = time.monotonic()
@@ -338,6 +340,15 @@ class Supervisor:
                     fields = {**_log_fields(process), "advice": advice}
                     _log.error("worker_process_silent", extra=fields)
                     process.kill()
+
+    def _report_health(self) -> None:
+        if not self._settings.health_file:
+            return
+        is_ready = any(process.is_ready and process.is_running for process in self._all)
+        try:
+            Path(self._settings.health_file).write_text("ready\n" if is_ready else "starting\n")
+        except OSError as error:
+            _log.error("health_file_not_written", extra={"error": str(error)})
 
 
 def _kill_if_running(process: WorkerProcess) -> None:

@@ -51,13 +51,23 @@ app.kubernetes.io/name: {{ index . 1 }}
 app.kubernetes.io/part-of: {{ include "raftq.name" (index . 0) }}
 {{- end }}
 
-{{/* The settings that Pod Security `restricted` requires of a pod. Takes the user id. */}}
+{{/*
+The settings that Pod Security `restricted` requires of a pod. Takes the root and a worker's own user id.
+`helm upgrade --reuse-values` omits the values that an older chart lacked, so templates repeat their defaults.
+*/}}
 {{- define "raftq.podSecurity" -}}
+{{- $values := (index . 0).Values }}{{ $own := index . 1 -}}
 securityContext:
   runAsNonRoot: true
-  runAsUser: {{ int . }}
-  runAsGroup: {{ int . }}
-  fsGroup: {{ int . }}
+  {{- range $key := list "runAsUser" "runAsGroup" "fsGroup" }}
+  {{- $id := 10001 }}
+  {{- if $own }}{{ $id = $own }}
+  {{- else if hasKey $values "podSecurityContext" }}{{ $id = index $values.podSecurityContext $key }}
+  {{- end }}
+  {{- if not (kindIs "invalid" $id) }}
+  {{ $key }}: {{ int $id }}
+  {{- end }}
+  {{- end }}
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile:
     type: RuntimeDefault
@@ -95,7 +105,7 @@ tolerations:
 
 {{/* What all pods with raftq's image have in common. */}}
 {{- define "raftq.pod" -}}
-{{- include "raftq.podSecurity" 10001 }}
+{{- include "raftq.podSecurity" (list . nil) }}
 {{- include "raftq.pullSecrets" . }}
 {{- include "raftq.placement" .Values }}
 {{- end }}
@@ -139,7 +149,7 @@ hooks run only before or after the wait for the nodes, and not at all with `kube
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ $name }}-{{ printf "%s%v" $spec (index . 3) | sha256sum | trunc 8 }}
+  name: {{ trunc 54 $name }}-{{ printf "%s%v" $spec (index . 3) | sha256sum | trunc 8 }}
   labels:
     {{- include "raftq.labels" (list $root $name) | nindent 4 }}
 spec:

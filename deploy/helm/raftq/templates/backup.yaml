@@ -18,13 +18,14 @@ template:
       - name: backup
         {{- include "raftq.container" (list . .Values.jobs.resources) | nindent 8 }}
         args:
-          - python
-          - -m
-          - raftq.kubernetes
+          - raftq
           - backup
+          - take
           - /backups
           - --keep={{ int .Values.backup.keep }}
           - --timeout={{ .Values.backup.timeout }}
+          {{- $isHourly := regexMatch `^([0-9*/,-]+( \*){4}|@hourly)$` .Values.backup.schedule }}
+          - --alert-after={{ dig "alertAfter" "" .Values.backup | toString | default (ternary "3h" "0" $isHourly) }}
           {{- if and .Values.backup.history $hasHistory }}
           - --history
           {{- end }}

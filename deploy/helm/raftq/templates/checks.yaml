@@ -53,6 +53,7 @@
     {{- range .spec.template.spec.volumes }}
       {{- if eq .name "credentials" }}{{ $usesCertManager = hasKey . "projected" }}{{ end }}
     {{- end }}
+    {{- $stopsAtOnce := has "sleep" (dig "lifecycle" "preStop" "exec" "command" list (first .spec.template.spec.containers)) }}
     {{- if has $number $retired }}
     {{- else if not (has $number (append $extra "0")) }}
       {{- fail (printf "group %s is running but is not in extraGroups, so its tasks would be stranded; run `raftq group drain %s` and `raftq group retire %s`, and then add it to retiredGroups" $number $number $number) }}
@@ -64,6 +65,8 @@
       {{- fail (printf "storage.size is %s, but %s was created with %s, and Kubernetes cannot change that; set it back, and edit each PersistentVolumeClaim instead" $.Values.storage.size .metadata.name $size) }}
     {{- else if and (ne $usesCertManager $.Values.tls.certManager.enabled) (not (has $number (toStrings $.Values.maintenance))) }}
       {{- fail (printf "tls.certManager.enabled has changed, and nodes with different CAs cannot connect during a rolling update; put group %s into maintenance for this change" $number) }}
+    {{- else if and $stopsAtOnce (gt $replicas 1) (eq (int (dig "status" "readyReplicas" 0 .)) (add1 (div $replicas 2))) (not (has $number (toStrings $.Values.maintenance))) }}
+      {{- fail (printf "a pod of %s is not ready, and this upgrade could end the quorum, because pods of the installed chart do not wait for each other; repair that pod first, with the installed chart or `helm rollback` if it needs other values" .metadata.name) }}
     {{- end }}
   {{- else if eq (dig "annotations" "meta.helm.sh/release-name" "" .metadata) $.Release.Name }}
     {{- if eq (first .spec.template.spec.containers).name "raftqd" }}

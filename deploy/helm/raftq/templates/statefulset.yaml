@@ -3,6 +3,10 @@
   resources: ["configmaps"]
   resourceNames: ["{{ .name }}-founded"]
   verbs: ["get", "create", "patch"]
+- apiGroups: [""]
+  resources: ["pods"]
+  resourceNames: ["{{ join "\", \"" .nodes }}"]
+  verbs: ["get"]
 {{- end }}
 
 {{/* The variables that the init container and raftqd share. Takes the group. */}}
@@ -33,7 +37,8 @@ spec:
   replicas: {{ int $.Values.replicas }}
   # The pods start together, because the first is ready only when it has a quorum.
   podManagementPolicy: Parallel
-  # An update still replaces one pod at a time, and waits until it is ready.
+  # An update replaces one pod at a time, but starts even if another is down; see preStop.
+  # With an explicit partition, a pod that you delete returns with the new template.
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
@@ -55,11 +60,12 @@ spec:
       {{- end }}
     spec:
       serviceAccountName: {{ $group.name }}-node
-      # Only the init container has a token for the Kubernetes API.
       automountServiceAccountToken: false
       {{- $drainSeconds := div (int (dig "drain_timeout_ms" 10000 $.Values.settings)) 1000 }}
+      {{- $stopSeconds := add 25 (mul 2 $drainSeconds) }}
+      {{- $waitSeconds := ternary 5 (int ($.Values.quorumWaitSeconds | default 3600)) (or $inMaintenance (eq (len $group.nodes) 1)) }}
       # This allows for preStop and for drain_timeout_ms, with a margin.
-      terminationGracePeriodSeconds: {{ add 25 (mul 2 $drainSeconds) }}
+      terminationGracePeriodSeconds: {{ add $waitSeconds $stopSeconds }}
       {{- include "raftq.pod" $ | nindent 6 }}
       {{- with $.Values.priorityClassName }}
       priorityClassName: {{ . | quote }}
@@ -179,6 +185,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 300
+            terminationGracePeriodSeconds: {{ $stopSeconds }}
           # Only a process that hangs is restarted, and not one that lacks a quorum. A node does not
           # respond while it loads a snapshot, which takes eight seconds for each million tasks.
           livenessProbe:
@@ -189,11 +196,18 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 18
+            terminationGracePeriodSeconds: {{ $stopSeconds }}
           lifecycle:
             preStop:
-              # Wait until the Service sends no new connections. On SIGTERM, raftqd transfers leadership.
+              # Keep running while the quorum needs this node, and until the Service sends no new
+              # connections. An older image only sleeps. On SIGTERM, raftqd transfers leadership.
               exec:
-                command: ["sleep", "3"]
+                command:
+                  - sh
+                  - -c
+                  - >-
+                    (timeout {{ $waitSeconds }} python -m raftq.kubernetes await-quorum
+                    {{ join " " $group.nodes }} || sleep 3) 2>&1 | tee /proc/1/fd/2
           {{- end }}
           volumeMounts:
             - name: storage
@@ -206,6 +220,9 @@ spec:
               readOnly: true
             - name: tokens
               mountPath: /run/raftq/tokens
+              readOnly: true
+            - name: kubernetes-api
+              mountPath: /var/run/secrets/kubernetes.io/serviceaccount
               readOnly: true
       volumes:
         - name: tmp
@@ -245,6 +262,8 @@ spec:
             sources:
               - serviceAccountToken:
                   path: token
+                  # At least a fifth of this remains when preStop reads the token.
+                  expirationSeconds: 86400
               - configMap:
                   name: kube-root-ca.crt
               - downwardAPI:

@@ -357,3 +357,23 @@ async def test_a_successor_keeps_its_release_until_that_is_deleted(system, tmp_p
         old.rmdir()
         system.started[1].exit(link.EXIT_RECYCLE)
         assert [process.directory for process in system.started] == [str(old), str(old), str(new)]
+
+
+@in_virtual_time
+async def test_health_file_reports_whether_a_ready_process_runs(system, tmp_path):
+    file = tmp_path / "health"
+    async with system.supervising(is_ready=False, health_file=str(file)) as (process,):
+        assert file.read_text() == "starting\n"
+        await process.send(link.LOADED + link.READY)
+        await asyncio.sleep(9.9)
+        assert file.read_text() == "ready\n"
+        process.exit(1)
+        await asyncio.sleep(0.2)
+        assert file.read_text() == "starting\n"
+
+
+@in_virtual_time
+async def test_health_file_that_cannot_be_written_is_retried(system, tmp_path, caplog):
+    async with system.supervising(health_file=str(tmp_path)):
+        await asyncio.sleep(6)
+        assert caplog.messages.count("health_file_not_written") == 2

@@ -1,0 +1,45 @@
+"""The preStop hook of a node, which keeps it running while its group's quorum depends on it.
+
+With `Parallel` pods, the StatefulSet controller deletes a pod for an update even if one with a
+lower ordinal is down, and it ignores the disruption budget.
+"""
+
+import time
+from collections.abc import Collection, Mapping
+from typing import Final
+
+from raftq.kubernetes.api import KubernetesApi, KubernetesError
+
+_SERVICE_SECONDS: Final = 3
+"""Every node runs this much longer, until the Service sends it no new connections."""
+_SETTLE_SECONDS: Final = 30
+"""A node that was needed runs this much longer, to outlast an election, a failed request or the
+probation of a node with a new volume."""
+
+
+def await_quorum(api: KubernetesApi, node: str, members: Collection[str]) -> None:
+    """Return when `node` may stop. The hook's command limits the time."""
+    stop_at = time.monotonic() + _SERVICE_SECONDS
+    while time.monotonic() < stop_at:
+        try:
+            ready = api.ready_pods(members)
+        except KubernetesError as error:  # For example, `helm uninstall` has deleted the Role.
+            print(f"raftq: warning: {error}")
+            ready = {}
+        if is_needed(node, ready, quorum=len(members) // 2 + 1):
+            awaited = [name for name in members if name != node and ready.get(name) != ""]
+            print(f"raftq: the quorum needs {node}, so it waits for {' or '.join(awaited)}")
+            stop_at = time.monotonic() + _SETTLE_SECONDS
+        time.sleep(_SERVICE_SECONDS)
+
+
+def is_needed(node: str, ready: Mapping[str, str], quorum: int) -> bool:
+    """Return whether stopping `node` would end a quorum, given the result of `ready_pods`.
+
+    Pods stop in the order of their deletion, so that two never wait for each other. Nothing delays
+    a restart after a failed probe, or the deletion of all pods.
+    """
+    if not ready.get(node) or all(ready.values()) or len(ready) < quorum:
+        return False
+    remaining = [name for name, at in ready.items() if not at or (at, name) > (ready[node], node)]
+    return len(remaining) < quorum
