@@ -47,6 +47,11 @@ def load_backup(files: Files, path: Path) -> tuple[BackupMeta, Machine]:
         UnsupportedFormat: An incompatible version of raftq wrote it.
         OSError: It cannot be read.
     """
+    if path.is_dir():
+        raise IsADirectoryError(
+            f"{path} is a directory; pass a file such as DIRECTORY/NAME/raftq.backup, with a name "
+            "from `raftq backup list DIRECTORY`"
+        )
     meta, chunks, index = read_backup(files, path)
     payloads = PayloadStore(_no_entry)
     machine = Machine.load(chunks, payloads)

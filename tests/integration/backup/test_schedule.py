@@ -12,7 +12,13 @@ from types import SimpleNamespace
 import pytest
 from tests.support.documentation.manual import Page
 from tests.support.ports import free_base_port
-from tests.support.real_nodes.clusters import ENVIRONMENT, raftq_inside, start_raftq, wait_until
+from tests.support.real_nodes.clusters import (
+    ENVIRONMENT,
+    raftq,
+    raftq_inside,
+    start_raftq,
+    wait_until,
+)
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster
@@ -79,6 +85,7 @@ def test_listing_distinguishes_a_lost_cluster_from_its_empty_successor(cluster, 
         assert run(cluster, f"backup take {root} --keep 1").code == 0
     assert [backup["unfinished_tasks"] for backup in listed(root)] == [1, 0]
     assert "different clusters" in run(cluster, f"backup list {root}").err
+    assert "raftq backup list" in raftq("backup", "verify", str(root)).err
 
 
 def test_only_a_saved_backup_or_silence_ends_the_alert(cluster, root):
