@@ -125,7 +125,7 @@ class SystemdHost(Host):
         options += ["--resolv-conf=off", "--link-journal=no", f"--machine={namespace}"]
         options += [f"--directory={directory}", f"--network-namespace-path=/run/netns/{namespace}"]
         command = ["setpriv", "--pdeathsig=TERM", "systemd-nspawn", *options]
-        nspawn = subprocess.Popen(["sh", "-ec", f'{enter}exec "$@"', "sh", *command])
+        nspawn = subprocess.Popen(["sh", "-ec", f'{enter}exec "$@" >/dev/null', "sh", *command])
         self.callback(nspawn.wait, 60)
         self.callback(nspawn.terminate)
         find_init = ["pgrep", "--parent", str(nspawn.pid), "--exact", "systemd"]
