@@ -121,7 +121,7 @@ test-hosts: setup docker-tools ## Grow one host to three under load, with Compos
 	PATH="$(COMPOSE_PREFIX)/bin:$$PATH" $(BIN)/pytest -m hosts -rP tests/hosts $(ARGS)
 
 docker-tools:
-	tests/install-tools.sh docker.io mmdebstrap iproute2 util-linux
+	tests/install-tools.sh curl docker.io mmdebstrap iproute2 util-linux
 ifeq ($(COMPOSE),1.29)
 	tests/install-tools.sh docker-compose
 else

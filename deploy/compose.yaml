@@ -6,6 +6,7 @@
 #     docker compose --profile example up --detach       a worker and a producer, too
 #     docker compose --profile monitoring up --detach    Prometheus with rules and alerts, too
 #     docker compose --profile groups up --detach        a second Raft group, too
+#     docker compose --profile backups up --detach       scheduled backups, too
 
 x-image: &image
   image: ${RAFTQ_IMAGE:-raftq:latest}
@@ -21,15 +22,23 @@ x-image: &image
       max-size: 10m
       max-file: "3"
 
-# Each service mounts only its own secret files. They are bind mounts in the short syntax, whose
-# source must exist only when the container starts. Compose's own `secrets` must exist when it is
-# created, which is before the service `secrets` has run.
+# Each service mounts a directory with copies of only its own secrets. These mounts are not `ro`,
+# because Docker could then not add an override's mounts below /run/secrets.
 x-after-secrets: &after-secrets
-  secrets:
-    condition: service_completed_successfully
+  copy-secrets:
+    condition: service_healthy
+
+# An outdated copy may contain a revoked token, so a node neither starts nor is healthy with one.
+# $0 is the guarded command. Further arguments, as from `docker compose run`, replace it.
+x-check-secrets: &check-secrets |
+  [ $$# = 0 ] || exec "$$@"
+  [ -z "$$(find /run/secrets -type d -name secrets -empty -o -name .checked -mmin +1)" ] && exec $$0
+  echo "the secrets are missing or outdated; run: docker compose up --detach copy-secrets" >&2
+  exit 1
 
 x-node: &node
   <<: *image
+  entrypoint: ["sh", "-c", *check-secrets, "raftqd"]
   depends_on: *after-secrets
   tmpfs:
     - /tmp
@@ -37,7 +46,7 @@ x-node: &node
   # Longer than RAFTQ_DRAIN_TIMEOUT_MS (10 s): a node that is told to stop hands over first.
   stop_grace_period: 30s
   healthcheck:
-    test: ["CMD", "raftq", "node", "ready"]
+    test: ["CMD", "sh", "-c", *check-secrets, "raftq node ready"]
     interval: 2s
     timeout: 5s
     retries: 3
@@ -74,15 +83,24 @@ x-client: &client
   healthcheck:
     disable: true
 
+# These services are root so that they can change the owner of files, and they have no network.
+x-setup: &setup
+  <<: *client
+  user: "0:0"
+  cap_add:
+    - CHOWN
+    - DAC_OVERRIDE
+    - FOWNER
+  network_mode: none
+
 x-example: &example
   <<: *client
   profiles:
     - example
   volumes:
     - ../docs/examples/checksums.py:/examples/checksums.py:ro
-    - ${RAFTQ_SECRETS:-./secrets}/ca.crt:/run/secrets/ca.crt:ro
-    - ${RAFTQ_SECRETS:-./secrets}/example.token:/run/secrets/token:ro
-  depends_on:
+    - ${RAFTQ_SECRETS:-./secrets}/.copies/example:/run/secrets
+  depends_on: &after-nodes
     n1:
       condition: service_healthy
     n2:
@@ -92,9 +110,8 @@ x-example: &example
 
 services:
   # This runs before the other services, and creates the certificates and tokens that are missing.
-  # It is root so that it can give them to the owner of the clone, and it has no network.
   secrets:
-    <<: *client
+    <<: *setup
     # Only one service builds the image, because parallel builds of one tag can fail.
     build:
       context: ..
@@ -103,12 +120,6 @@ services:
         BASE: ${RAFTQ_BASE:-python:3.11-slim-bookworm}
         PIP_NO_INDEX: ${PIP_NO_INDEX:-}
         PIP_FIND_LINKS: ${PIP_FIND_LINKS:-}
-    user: "0:0"
-    cap_add:
-      - CHOWN
-      - DAC_OVERRIDE
-      - FOWNER
-    network_mode: none
     command: ["sh", "/make-secrets.sh", "/secrets"]
     environment:
       RAFTQ_PUBLISH: ${RAFTQ_PUBLISH:-127.0.0.1}
@@ -116,6 +127,22 @@ services:
       SECRETS_OWNER_LIKE: /make-secrets.sh
     volumes:
       - ./make-secrets.sh:/make-secrets.sh:ro
+      - ${RAFTQ_SECRETS:-./secrets}:/secrets
+
+  # This passes every change of the secrets, such as a revoked token, to the running services.
+  copy-secrets:
+    <<: *setup
+    command: ["sh", "/copy-secrets.sh", "/secrets", "/tmp/ready"]
+    restart: unless-stopped
+    depends_on:
+      secrets:
+        condition: service_completed_successfully
+    healthcheck:
+      test: ["CMD", "test", "-e", "/tmp/ready"]
+      interval: 2s
+      start_period: 30s
+    volumes:
+      - ./copy-secrets.sh:/copy-secrets.sh:ro
       - ${RAFTQ_SECRETS:-./secrets}:/secrets
 
   n1:
@@ -133,10 +160,7 @@ services:
     volumes:
       - n1:/var/lib/raftq
       - started:/var/lib/raftq-started
-      - ${RAFTQ_SECRETS:-./secrets}/ca.crt:/run/secrets/ca.crt:ro
-      - ${RAFTQ_SECRETS:-./secrets}/n1.crt:/run/secrets/node.crt:ro
-      - ${RAFTQ_SECRETS:-./secrets}/n1.key:/run/secrets/node.key:ro
-      - ${RAFTQ_SECRETS:-./secrets}/tokens:/run/secrets/tokens:ro
+      - ${RAFTQ_SECRETS:-./secrets}/.copies/n1:/run/secrets
 
   n2:
     <<: *node
@@ -152,10 +176,7 @@ services:
     volumes:
       - n2:/var/lib/raftq
       - started:/var/lib/raftq-started
-      - ${RAFTQ_SECRETS:-./secrets}/ca.crt:/run/secrets/ca.crt:ro
-      - ${RAFTQ_SECRETS:-./secrets}/n2.crt:/run/secrets/node.crt:ro
-      - ${RAFTQ_SECRETS:-./secrets}/n2.key:/run/secrets/node.key:ro
-      - ${RAFTQ_SECRETS:-./secrets}/tokens:/run/secrets/tokens:ro
+      - ${RAFTQ_SECRETS:-./secrets}/.copies/n2:/run/secrets
 
   n3:
     <<: *node
@@ -171,10 +192,7 @@ services:
     volumes:
       - n3:/var/lib/raftq
       - started:/var/lib/raftq-started
-      - ${RAFTQ_SECRETS:-./secrets}/ca.crt:/run/secrets/ca.crt:ro
-      - ${RAFTQ_SECRETS:-./secrets}/n3.crt:/run/secrets/node.crt:ro
-      - ${RAFTQ_SECRETS:-./secrets}/n3.key:/run/secrets/node.key:ro
-      - ${RAFTQ_SECRETS:-./secrets}/tokens:/run/secrets/tokens:ro
+      - ${RAFTQ_SECRETS:-./secrets}/.copies/n3:/run/secrets
 
   # A second Raft group, whose published ports are 100 higher.
   g1-n1:
@@ -194,10 +212,7 @@ services:
     volumes:
       - g1-n1:/var/lib/raftq
       - started:/var/lib/raftq-started
-      - ${RAFTQ_SECRETS:-./secrets}/ca.crt:/run/secrets/ca.crt:ro
-      - ${RAFTQ_SECRETS:-./secrets}/g1-n1.crt:/run/secrets/node.crt:ro
-      - ${RAFTQ_SECRETS:-./secrets}/g1-n1.key:/run/secrets/node.key:ro
-      - ${RAFTQ_SECRETS:-./secrets}/tokens:/run/secrets/tokens:ro
+      - ${RAFTQ_SECRETS:-./secrets}/.copies/g1-n1:/run/secrets
 
   g1-n2:
     <<: *node
@@ -216,10 +231,7 @@ services:
     volumes:
       - g1-n2:/var/lib/raftq
       - started:/var/lib/raftq-started
-      - ${RAFTQ_SECRETS:-./secrets}/ca.crt:/run/secrets/ca.crt:ro
-      - ${RAFTQ_SECRETS:-./secrets}/g1-n2.crt:/run/secrets/node.crt:ro
-      - ${RAFTQ_SECRETS:-./secrets}/g1-n2.key:/run/secrets/node.key:ro
-      - ${RAFTQ_SECRETS:-./secrets}/tokens:/run/secrets/tokens:ro
+      - ${RAFTQ_SECRETS:-./secrets}/.copies/g1-n2:/run/secrets
 
   g1-n3:
     <<: *node
@@ -238,10 +250,7 @@ services:
     volumes:
       - g1-n3:/var/lib/raftq
       - started:/var/lib/raftq-started
-      - ${RAFTQ_SECRETS:-./secrets}/ca.crt:/run/secrets/ca.crt:ro
-      - ${RAFTQ_SECRETS:-./secrets}/g1-n3.crt:/run/secrets/node.crt:ro
-      - ${RAFTQ_SECRETS:-./secrets}/g1-n3.key:/run/secrets/node.key:ro
-      - ${RAFTQ_SECRETS:-./secrets}/tokens:/run/secrets/tokens:ro
+      - ${RAFTQ_SECRETS:-./secrets}/.copies/g1-n3:/run/secrets
 
   # The command is idempotent, but it also reopens a group that is draining.
   add-group:
@@ -250,18 +259,11 @@ services:
       - groups
     command: ["raftq", "group", "add", "g1-n1:7601,g1-n2:7601,g1-n3:7601"]
     restart: on-failure:5
-    environment:
-      <<: *client-settings
+    environment: *client-settings
     volumes:
-      - ${RAFTQ_SECRETS:-./secrets}/ca.crt:/run/secrets/ca.crt:ro
-      - ${RAFTQ_SECRETS:-./secrets}/operator.token:/run/secrets/token:ro
+      - ${RAFTQ_SECRETS:-./secrets}/.copies/operator:/run/secrets
     depends_on:
-      n1:
-        condition: service_healthy
-      n2:
-        condition: service_healthy
-      n3:
-        condition: service_healthy
+      <<: *after-nodes
       g1-n1:
         condition: service_healthy
       g1-n2:
@@ -276,11 +278,65 @@ services:
       - tools
     entrypoint: ["raftq"]
     depends_on: *after-secrets
-    environment:
-      <<: *client-settings
+    environment: *client-settings
     volumes:
-      - ${RAFTQ_SECRETS:-./secrets}/ca.crt:/run/secrets/ca.crt:ro
-      - ${RAFTQ_SECRETS:-./secrets}/operator.token:/run/secrets/token:ro
+      - ${RAFTQ_SECRETS:-./secrets}/.copies/operator:/run/secrets
+
+  # Backups are in a directory of the host, so that `docker compose down --volumes` keeps them.
+  scheduled-backups:
+    <<: *client
+    profiles:
+      - backups
+    command: >-
+      raftq backup take /backups --history
+      --every ${RAFTQ_BACKUP_EVERY:-1h} --keep ${RAFTQ_BACKUP_KEEP:-48}
+    restart: unless-stopped
+    environment: *client-settings
+    volumes:
+      - ${RAFTQ_BACKUPS:-./backups}:/backups
+      - ${RAFTQ_SECRETS:-./secrets}/.copies/operator:/run/secrets
+    depends_on:
+      <<: *after-nodes
+      backup-directory:
+        condition: service_completed_successfully
+
+  backup-directory:
+    <<: *setup
+    profiles:
+      - backups
+    command: ["chown", "10001:10001", "/backups"]
+    depends_on: *after-secrets
+    volumes:
+      - ${RAFTQ_BACKUPS:-./backups}:/backups
+
+  # docker compose run --rm restore-backup FILE
+  restore-backup:
+    <<: *setup
+    profiles:
+      - tools
+    working_dir: /backups
+    entrypoint:
+      - sh
+      - -ec
+      - |
+        for node in $$NODES; do
+          cluster=$${cluster:+$$cluster,}$$node=$$node:7621
+          set -- "$$@" --node "$$node=/data/$$node/node"
+        done
+        raftq restore --cluster "$$cluster" "$$@"
+        cd /data && chown -hR 10001:10001 $$NODES
+      - restore-backup
+    environment:
+      NODES: n1 n2 n3
+    depends_on: *after-secrets
+    volumes:
+      - ${RAFTQ_BACKUPS:-./backups}:/backups:ro
+      - n1:/data/n1
+      - n2:/data/n2
+      - n3:/data/n3
+      - g1-n1:/data/g1-n1
+      - g1-n2:/data/g1-n2
+      - g1-n3:/data/g1-n3
 
   worker:
     <<: *example
@@ -288,8 +344,7 @@ services:
     restart: unless-stopped
     # Longer than the worker's own ten seconds for what it runs when it is told to stop.
     stop_grace_period: 30s
-    environment:
-      <<: *client-settings
+    environment: *client-settings
 
   producer:
     <<: *example
@@ -310,8 +365,7 @@ services:
     volumes:
       - ./prometheus:/etc/prometheus:ro
       - prometheus:/prometheus
-      - ${RAFTQ_SECRETS:-./secrets}/ca.crt:/run/secrets/ca.crt:ro
-      - ${RAFTQ_SECRETS:-./secrets}/prometheus.token:/run/secrets/token:ro
+      - ${RAFTQ_SECRETS:-./secrets}/.copies/prometheus:/run/secrets
 
 # These are for services that you add, for example in compose.override.yaml.
 secrets:

@@ -22,8 +22,8 @@ give_to_owner() {
 
 mkdir -p "$directory"
 trap give_to_owner EXIT
-# Only the owner can enter the directory. Containers mount single files, and must be able to read
-# them under their own user id.
+# Only the owner can enter the directory. An override may mount single files, which its containers
+# must be able to read under their own user id.
 chmod 0700 "$directory"
 # Docker creates an empty directory in the place of a mounted file that does not exist yet.
 find "$directory" -mindepth 1 -maxdepth 1 -type d -empty -delete

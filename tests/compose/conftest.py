@@ -1,6 +1,5 @@
 """One Docker engine and one clone. Each module starts without containers or secrets."""
 
-import shutil
 import tempfile
 from collections.abc import Generator
 from pathlib import Path
@@ -40,5 +39,4 @@ def prepared(engine: DockerEngine, directory: Path) -> ComposeProject:
 @pytest.fixture(scope="module")
 def clone(prepared: ComposeProject) -> Generator[ComposeProject]:
     yield prepared
-    prepared.compose("--profile=groups", "--profile=example", "down", "--volumes", "--timeout=1")
-    shutil.rmtree(prepared.secrets, ignore_errors=True)
+    prepared.reset()

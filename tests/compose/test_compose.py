@@ -4,6 +4,7 @@
 can run.
 """
 
+import os
 from collections.abc import Callable
 
 import pytest
@@ -93,11 +94,39 @@ def test_clients_without_a_token_or_tls_are_rejected(whole: ComposeProject) -> N
     assert list_queues("operator.token", "ca.crt", "30s").returncode == 0
 
 
-def test_an_edit_of_the_tokens_file_reaches_the_running_nodes(whole: ComposeProject) -> None:
-    made = whole.raftq("token", "new", "late")
-    whole.shell(f"echo '{made['line']}' >>deploy/secrets/tokens")
-    variables = {"RAFTQ_TOKEN": made["token"], "RAFTQ_TLS_CA": str(whole.secrets / "ca.crt")}
-    patiently(lambda: whole.try_raftq("queue", "list", **variables).returncode == 0, "the token")
+def test_an_edited_or_replaced_tokens_file_reaches_the_running_nodes(whole: ComposeProject) -> None:
+    token = whole.add_token("late")
+    whole.shell("sed -i /late/d deploy/secrets/tokens")
+    whole.wait_for_token(token, is_valid=False)
+
+
+def test_a_node_with_outdated_secrets_is_unhealthy_and_does_not_start(
+    whole: ComposeProject,
+) -> None:
+    token = whole.add_token("revoked")
+    whole.engine.docker("stop", whole.container("copy-secrets"))
+    whole.shell("sed -i /revoked/d deploy/secrets/tokens")
+    for path in whole.secrets.glob(".copies/*/.checked"):
+        earlier = path.stat().st_mtime - 61
+        os.utime(path, (earlier, earlier))
+    patiently(lambda: not any(map(whole.is_healthy, NODES)), "unhealthy nodes")
+    advice = "docker compose up --detach copy-secrets"
+    assert advice in whole.inspect("n1", "{{json .State.Health}}")
+    whole.engine.docker("restart", whole.container("n1"))
+    patiently(lambda: advice in whole.compose("logs", "n1"), "the rejected start")
+    assert whole.compose("run", "--rm", "-T", "--no-deps", "n1", "id", "-u") == "10001"
+    whole.shell(advice)
+    whole.wait_healthy()
+    whole.wait_for_token(token, is_valid=False)
+
+
+def test_running_nodes_load_renewed_certificates(whole: ComposeProject) -> None:
+    whole.shell("rm -f deploy/secrets/{,g1-}n[123].{crt,key}")
+    whole.compose("run", "--rm", "secrets")
+    for port, node in enumerate(NODES, 7611):
+        fetch = f"import ssl; print(ssl.get_server_certificate(('127.0.0.1', {port})))"
+        compare = f'.venv/bin/python -c "{fetch}" | diff -B - deploy/secrets/{node}.crt'
+        patiently(lambda script=compare: whole.try_shell(script).returncode == 0, "the renewal")
 
 
 def test_no_secret_reaches_a_log_or_an_environment(whole: ComposeProject) -> None:

@@ -51,7 +51,7 @@ def docker_objects(project: ComposeProject) -> list[str]:
 
 
 def secrets(project: ComposeProject) -> dict[str, bytes]:
-    return {path.name: path.read_bytes() for path in project.secrets.iterdir()}
+    return {path.name: path.read_bytes() for path in project.secrets.glob("[!.]*")}
 
 
 def test_the_readme_starts_a_cluster_submits_a_task_and_loses_nothing(clone):
@@ -68,7 +68,7 @@ def test_the_readme_starts_a_cluster_submits_a_task_and_loses_nothing(clone):
 
 def test_only_the_user_can_read_the_secrets_and_the_image_has_none(clone):
     assert clone.secrets.stat().st_mode & 0o777 == 0o700
-    assert {path.stat().st_uid for path in (clone.secrets, *clone.secrets.iterdir())} == {USER_ID}
+    assert {path.stat().st_uid for path in (clone.secrets, *clone.secrets.rglob("*"))} == {USER_ID}
     clone.compose("build")
     search = "find / -xdev -name ca.key -o -name '*.token' -o -name host.url"
     assert clone.shell(f"docker run --rm --user 0 raftq:latest {search}") == ""

@@ -12,7 +12,8 @@ COMPOSE = load_yaml(DEPLOY / "compose.yaml")
 SERVICES: dict[str, dict[str, Any]] = COMPOSE["services"]
 NODES = ("n1", "n2", "n3")
 GROUP_1 = ("g1-n1", "g1-n2", "g1-n3")
-CLIENTS = ("raftq", "worker", "producer", "add-group")
+CLIENTS = ("raftq", "worker", "producer", "add-group", "scheduled-backups")
+SETUP = ("secrets", "copy-secrets", "backup-directory", "restore-backup")
 CLIENT_VARIABLES = {"RAFTQ_ADDRESSES", "RAFTQ_TLS_CA", "RAFTQ_TOKEN_FILE"}
 
 
@@ -21,19 +22,10 @@ def seconds(text: str) -> float:
     return float(text.removesuffix("s"))
 
 
-def secret_files(service: str) -> dict[str, str]:
-    """Return path in the container → file of each secret of a service."""
-    prefix = "${RAFTQ_SECRETS:-./secrets}/"
-    volumes = (each for each in SERVICES[service]["volumes"] if each.startswith(prefix))
-    mounts = [each.removeprefix(prefix).split(":") for each in volumes]
-    assert all(mode == "ro" for _, _, mode in mounts)
-    return {target: file for file, target, _ in mounts}
-
-
 @pytest.mark.parametrize("node", NODES)
 def test_a_node_is_watched_restarted_and_given_time_to_stop(node: str) -> None:
     service = SERVICES[node]
-    assert service["healthcheck"]["test"] == ["CMD", "raftq", "node", "ready"]
+    assert service["healthcheck"]["test"][-1] == "raftq node ready"
     assert service["restart"] == "unless-stopped"
     assert service["init"] is True
     (drain,) = (each for each in SETTINGS if each.key == "drain_timeout_ms")
@@ -62,37 +54,24 @@ def test_a_node_starts_secured_with_its_environment(node: str, tmp_path: Path) -
     assert set(environment) <= known
 
 
-@pytest.mark.parametrize("service", (*NODES, *GROUP_1, *CLIENTS))
-def test_every_secret_that_a_service_refers_to_is_mounted(service: str) -> None:
-    referenced = {
-        value for value in SERVICES[service]["environment"].values()
-        if str(value).startswith("/run/secrets/")
-    }  # fmt: skip
-    assert referenced == set(secret_files(service))
-
-
-@pytest.mark.parametrize("node", [*NODES, *GROUP_1])
-def test_a_node_gets_its_own_key_and_no_other(node: str) -> None:
-    files = secret_files(node)
-    assert files["/run/secrets/node.key"] == f"{node}.key"
-    assert sum(file.endswith(".key") for file in files.values()) == 1
-
-
 def test_one_service_builds_the_image_and_all_others_wait_for_it() -> None:
     assert [name for name, each in SERVICES.items() if "build" in each] == ["secrets"]
     for name in SERVICES.keys() - {"secrets"}:
         needs = SERVICES[name]["depends_on"]
-        assert "n1" in needs or needs["secrets"]["condition"] == "service_completed_successfully"
+        if name == "copy-secrets":
+            assert needs["secrets"]["condition"] == "service_completed_successfully"
+        else:
+            assert "n1" in needs or needs["copy-secrets"]["condition"] == "service_healthy"
 
 
-@pytest.mark.parametrize("service", [*NODES, *GROUP_1, *CLIENTS, "secrets"])
+@pytest.mark.parametrize("service", [*NODES, *GROUP_1, *CLIENTS, *SETUP])
 def test_a_container_has_no_unnecessary_privileges(service: str) -> None:
     given = SERVICES[service]
     assert given["read_only"] is True
     assert given["cap_drop"] == ["ALL"]
     assert given["security_opt"] == ["no-new-privileges:true"]
     assert "privileged" not in given
-    if service == "secrets":
+    if service in SETUP:
         assert given["cap_add"] == ["CHOWN", "DAC_OVERRIDE", "FOWNER"]
         assert given["network_mode"] == "none"
     else:
@@ -101,7 +80,7 @@ def test_a_container_has_no_unnecessary_privileges(service: str) -> None:
 
 def test_only_nodes_and_their_setup_run_unless_a_profile_is_asked_for() -> None:
     default = {name for name, each in SERVICES.items() if "profiles" not in each}
-    assert default == {"secrets", *NODES}
+    assert default == {"secrets", "copy-secrets", *NODES}
 
 
 def test_the_second_group_has_its_own_volumes_and_is_added_once_all_nodes_are_healthy() -> None:

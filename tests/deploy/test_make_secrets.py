@@ -1,4 +1,4 @@
-"""deploy/make-secrets.sh creates what is missing, and keeps everything else."""
+"""deploy/make-secrets.sh creates the missing secrets, and copy-secrets.sh distributes them."""
 
 import os
 import shutil
@@ -8,11 +8,19 @@ from pathlib import Path
 
 import pytest
 from tests.support.deployment.files import DEPLOY, load_yaml
+from tests.support.real_nodes.nodes import wait_until
 
 from raftq.client.transport.urls import parse_url
 from raftq.common.addresses import parse_address
+from raftq.server.access.authentication import BadTokensFile, TokenFile
 
-SERVICES = load_yaml(DEPLOY / "compose.yaml")["services"]
+COMPOSE = load_yaml(DEPLOY / "compose.yaml")
+SERVICES = COMPOSE["services"]
+SECRETS = "${RAFTQ_SECRETS:-./secrets}"
+TOKENS = {
+    "raftq": "operator", "add-group": "operator", "scheduled-backups": "operator",
+    "worker": "example", "producer": "example", "prometheus": "prometheus",
+}  # fmt: skip
 
 
 def make_secrets(directory, **variables):
@@ -22,7 +30,7 @@ def make_secrets(directory, **variables):
 
 
 def contents(directory):
-    return {path.name: path.read_bytes() for path in directory.iterdir()}
+    return {path.name: path.read_bytes() for path in directory.glob("[!.]*")}
 
 
 @pytest.fixture(scope="module")
@@ -38,10 +46,60 @@ def secrets(original, tmp_path):
     return shutil.copytree(original, tmp_path / "secrets")
 
 
-def test_every_mounted_file_exists_in_a_private_directory(original):
-    volumes = [volume for service in SERVICES.values() for volume in service.get("volumes", [])]
-    names = {each.split("}/")[1].split(":")[0] for each in volumes if "/run/secrets/" in each}
-    assert len(names) == 17 and all((original / name).is_file() for name in names)
+@pytest.fixture
+def copies(secrets, tmp_path):
+    """The directory that a running copy-secrets.sh maintains."""
+    ready = tmp_path / "ready"
+    with subprocess.Popen([DEPLOY / "copy-secrets.sh", secrets, ready]) as copier:
+        try:
+            wait_until(ready.exists, "the copies")
+            yield secrets / ".copies"
+        finally:
+            copier.kill()
+
+
+def test_each_service_mounts_a_directory_with_exactly_its_own_secrets(secrets, copies):
+    assert copies.stat().st_mode & 0o777 == 0o700
+    for name in SERVICES.keys() - {"secrets", "copy-secrets"}:
+        settings = SERVICES[name].get("environment", {})
+        mounts = [volume for volume in SERVICES[name]["volumes"] if volume.startswith(SECRETS)]
+        if name in TOKENS:
+            files = {"token": f"{TOKENS[name]}.token"}
+        elif "RAFTQ_NODE_ID" in settings:
+            files = {"node.crt": f"{name}.crt", "node.key": f"{name}.key", "tokens": "tokens"}
+        else:
+            assert mounts == []
+            continue
+        files["ca.crt"] = "ca.crt"
+        (mount,) = mounts
+        directory = secrets / mount.removeprefix(f"{SECRETS}/").removesuffix(":/run/secrets")
+        expected = {copy: (secrets / source).read_bytes() for copy, source in files.items()}
+        assert contents(directory) == expected
+        used = {Path(value).name for value in settings.values() if "/run/secrets/" in value}
+        assert used <= set(files)
+
+
+def test_a_copy_that_was_edited_or_became_a_link_is_repaired(secrets, copies):
+    before = contents(secrets)
+    (copies / "link").symlink_to(secrets / "tokens")
+    (copies / "link").replace(copies / "n1" / "node.key")
+    edited = copies / "n2" / "tokens"
+    edited.write_bytes(before["tokens"] * 2)
+    wait_until(lambda: edited.read_bytes() == before["tokens"], "the repair")
+    assert contents(secrets) == before
+
+
+def test_a_missing_tokens_file_is_neither_kept_nor_taken_for_an_empty_one(secrets, copies):
+    copy = copies / "n1" / "tokens"
+    (secrets / "tokens").unlink()
+    wait_until(lambda: "operator" not in copy.read_text(), "the change")
+    with pytest.raises(BadTokensFile):
+        TokenFile(copy)
+
+
+def test_every_declared_secret_exists_in_a_private_directory(original):
+    for secret in COMPOSE["secrets"].values():
+        assert (original / secret["file"].removeprefix(f"{SECRETS}/")).is_file()
     assert original.stat().st_mode & 0o777 == 0o700
     assert (original / "host.url").stat().st_mode & 0o777 == 0o600
 

@@ -21,6 +21,10 @@ _CACHE: Final = ROOT / "build" / "compose-test"
 _BUILD_SECONDS: Final = 600.0
 _WAIT_SECONDS: Final = 60.0
 _PAUSE_SECONDS: Final = 0.25
+_CURL: Final = (
+    "curl --silent --noproxy '*' --cacert deploy/secrets/ca.crt -w '%{stderr}%{http_code} '"
+)
+_CLUSTER_URLS: Final = "https://127.0.0.1:761{1,2,3}/v1/cluster"
 
 
 def patiently(condition: Callable[[], bool], what: str) -> None:
@@ -79,6 +83,8 @@ class ComposeProject:
         self.engine = engine
         self.directory = directory
         self.secrets = directory / "deploy" / "secrets"
+        self.backups = directory / "deploy" / "backups"
+        self.override = directory / "deploy" / "compose.override.yaml"
         engine.environment.update(
             RAFTQ_BASE=BASE, PIP_NO_INDEX="1", PIP_FIND_LINKS="/offline", COMPOSE_ANSI="never"
         )
@@ -92,6 +98,14 @@ class ComposeProject:
         subprocess.run(install, cwd=self.directory, check=True, timeout=_BUILD_SECONDS)
         give_to_user(self.directory)
         self.engine.docker("import", str(fetch_base()), BASE, timeout=_BUILD_SECONDS)
+
+    def reset(self) -> None:
+        """Remove the containers, volumes, secrets, backups and the override file."""
+        profiles = [f"--profile={name}" for name in ("groups", "example", "backups", "tools")]
+        self.compose(*profiles, "down", "--volumes", "--remove-orphans", "--timeout=1")
+        self.override.unlink(missing_ok=True)
+        for directory in (self.secrets, self.backups):
+            shutil.rmtree(directory, ignore_errors=True)
 
     def try_shell(self, script: str, **variables: str) -> subprocess.CompletedProcess[str]:
         """Run commands in the clone's root until one fails. A background job ends with them."""
@@ -145,6 +159,19 @@ class ComposeProject:
         """Run the command line on the host, with these variables or else with host.url."""
         variables = variables or {"RAFTQ_ADDRESSES": str(self.secrets / "host.url")}
         return self.try_shell(f".venv/bin/raftq {shlex.join(arguments)} --json", **variables)
+
+    def wait_for_token(self, token: str, *, is_valid: bool) -> None:
+        """Wait until every node accepts the token, or until every node rejects it."""
+        request = f"{_CURL} --header 'Authorization: Bearer {token}' {_CLUSTER_URLS}"
+        expected = ["200" if is_valid else "401"] * len(NODES)
+        patiently(lambda: self.try_shell(request).stderr.split() == expected, str(expected))
+
+    def add_token(self, name: str) -> str:
+        """Append a new token to the tokens file, and return it once the nodes accept it."""
+        made = self.raftq("token", "new", name)
+        self.shell(f"echo '{made['line']}' >>deploy/secrets/tokens")
+        self.wait_for_token(made["token"], is_valid=True)
+        return made["token"]
 
     def leader(self) -> str:
         """Wait for a leader and return it."""
