@@ -27,8 +27,8 @@ LABEL org.opencontainers.image.title="raftq" \
       org.opencontainers.image.description="A task queue that survives its own servers"
 COPY --from=build /opt/raftq /opt/raftq
 # The data directory is one level below the volume, because a volume may contain lost+found and a
-# new node requires an empty directory.
-RUN install --directory --owner=10001 --group=10001 --mode=0700 /var/lib/raftq /var/lib/raftq-started
+# new node requires an empty directory. OpenShift runs the image as an arbitrary user of group 0.
+RUN install --directory --owner=10001 --group=0 --mode=0770 /var/lib/raftq /var/lib/raftq-started
 ENV PATH=/opt/raftq/bin:$PATH \
     PYTHONUNBUFFERED=1 \
     PYTHONDONTWRITEBYTECODE=1 \

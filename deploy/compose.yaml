@@ -309,7 +309,7 @@ services:
     volumes:
       - ${RAFTQ_BACKUPS:-./backups}:/backups
 
-  # docker compose run --rm restore-backup FILE
+  # docker compose run --rm restore-backup NAME/raftq.backup
   restore-backup:
     <<: *setup
     profiles:

@@ -147,6 +147,11 @@ def test_a_node_runs_unprivileged_on_a_read_only_root(whole: ComposeProject) -> 
     whole.compose("exec", "-T", "n1", "python3", "-c", pip)
 
 
+def test_any_user_of_group_0_can_write_to_the_data_directories(whole: ComposeProject) -> None:
+    files = ("/var/lib/raftq/file", "/var/lib/raftq-started/file")
+    whole.engine.docker("run", "--rm", "--user", "54321:0", IMAGE, "touch", *files)
+
+
 def test_sigkill_of_the_leaders_container_loses_nothing_and_it_comes_back(
     whole: ComposeProject,
 ) -> None:

@@ -16,13 +16,13 @@ def project(clone):
 
 
 def backups(project):
-    return {path.name for path in project.backups.glob("*.backup")}
+    return {path.name for path in project.backups.glob("[0-9]*Z")}
 
 
 @pytest.mark.parametrize("groups", [1, 2])
 def test_a_scheduled_backup_restores_the_tasks(project, groups):
     page = Page("operating/deploying.md")
-    schedule, restore = (block for block in page.blocks("sh") if "--profile backups" in block)
+    schedule, listing, restore = (block for block in page.blocks("sh") if "backup" in block)
     if groups == 2:
         (restore_group,) = re.findall(r"`(docker compose run [^`]*group1\")`", page.text)
         schedule, restore = (
@@ -31,13 +31,15 @@ def test_a_scheduled_backup_restores_the_tasks(project, groups):
         )
     project.shell(schedule, RAFTQ_BACKUP_EVERY="3s", RAFTQ_BACKUP_KEEP="2")
     if groups == 2:
-        patiently(lambda: any(project.backups.glob("*.group1")), "a backup of the second group")
+        patiently(lambda: any(project.backups.glob("*/*.group1")), "a backup of the second group")
     saved = project.raftq("enqueue", "mail", "saved")["id"]
     patiently(lambda: bool(backups(project)), "the first backup")
     earlier = backups(project)
     patiently(lambda: not earlier & backups(project), "the removal of old backups")
-    backup = max(backups(project))
-    project.compose("stop", "scheduled-backups")
+    listed = project.shell(listing)
+    newest = max(backups(project))
+    assert newest in listed
+    backup = f"{newest}/raftq.backup"
     assert (project.backups / f"{backup}.history").exists()
     project.raftq("enqueue", "later", "lost")
 
