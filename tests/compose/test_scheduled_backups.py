@@ -44,7 +44,7 @@ def test_a_scheduled_backup_restores_the_tasks(project, groups):
     project.raftq("enqueue", "later", "lost")
 
     rejected = project.try_shell(f"docker compose run --rm -T restore-backup {backup}")
-    assert rejected.returncode != 0 and "empty" in rejected.stderr
+    assert rejected.returncode != 0 and "in use" in rejected.stderr
     earlier = backups(project)
     project.shell(restore, backup=backup)
     if groups == 2:
