@@ -60,7 +60,7 @@ services:
   # The backups are not in a volume, which `docker compose down --volumes` would delete.
   raftq-backup:
     <<: [*raftq, *not-a-node]
-    command: raftq backup take /var/backups/raftq --keep 48 --every 1h --history
+    command: raftq backup take /var/backups/raftq --keep 48 --free-percent 15 --every 1h --history
     environment:
       RAFTQ_ADDRESSES: /etc/raftq/admin/compose.url
     volumes:

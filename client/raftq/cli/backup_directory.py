@@ -135,6 +135,13 @@ class BackupDirectory:
             self._delete(backup)
         return path
 
+    def leave_free(self, percent: int, newest: SavedBackup) -> None:
+        """Delete the oldest backups until `percent` of the disk stays free during the next one."""
+        disk = shutil.disk_usage(self._root)
+        missing_bytes = disk.total * percent // 100 + newest.size_bytes - disk.free
+        older = [backup for backup in self.in_rotation(newest.cluster_ids) if backup != newest]
+        self._delete_oldest(older, missing_bytes)
+
     def _write(self, save: Callable[[Path], int], cluster_ids: list[str]) -> int:
         while True:
             self._clear_running()
@@ -157,10 +164,13 @@ class BackupDirectory:
             text = f"{self._root} is full, and deleting this cluster's older backups is not enough"
             advice = f"enlarge it, or delete backups that `raftq backup list {self._root}` shows"
             output.abort(text, advice, output.EXIT_FAILED)
-        while missing_bytes > 0:
+        self._delete_oldest(spare, missing_bytes)
+
+    def _delete_oldest(self, spare: list[SavedBackup], missing_bytes: int) -> None:
+        while spare and missing_bytes > 0:
             missing_bytes -= (oldest := spare.pop()).size_bytes
             self._delete(oldest)
-            output.notify(f"deleted {oldest.path} to free space for another attempt")
+            output.notify(f"deleted {oldest.path} to free space")
 
     def _delete(self, backup: SavedBackup) -> None:
         backup.path.rename(self._running)

@@ -12,7 +12,7 @@ from typing import Final, NoReturn
 import typer
 
 from raftq.cli import output, times
-from raftq.cli.backup_directory import TASK_COUNT_FILE, BackupDirectory
+from raftq.cli.backup_directory import TASK_COUNT_FILE, BackupDirectory, SavedBackup
 from raftq.cli.options import connected
 from raftq.client import AsyncClient, RaftqError
 from raftq.protocol.fields import FINISHED_STATES
@@ -28,6 +28,7 @@ class BackupSchedule:
     root: Path
     save: Callable[[Path], int]
     keep: int
+    free_percent: int
     alert_after_seconds: float
     address: str
     timeout: str
@@ -55,6 +56,8 @@ class BackupSchedule:
             recent = [age for age in ages if age and 0 < age < interval_seconds]
             if not recent:
                 path = directory.add(self.save, cluster_ids, self.keep)
+                if self.free_percent:
+                    directory.leave_free(self.free_percent, SavedBackup.read(path))
                 connected(self.address, _REQUEST_TIMEOUT, lambda x: _save_task_count(x, path))
                 output.print_result({"directory": str(path)}, f"saved {path}", self.as_json)
         age = min(recent, default=0)

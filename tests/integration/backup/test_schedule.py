@@ -179,3 +179,10 @@ def test_frozen_follower_is_avoided_and_the_alert_survives_a_failover(root, tmp_
         cluster.kill_all()
         cluster.start()
         wait_until(lambda: alerts(cluster) == (True, True))
+
+
+def test_only_free_percent_deletes_backups_before_the_disk_is_full(cluster, root, monkeypatch):
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=MIB, free=0))
+    for option, count in (("", 1), ("", 2), ("--free-percent 15", 1)):
+        assert run(cluster, f"backup take {root} --keep 9 {option}").code == 0
+        assert len(listed(root)) == count

@@ -2,6 +2,7 @@
 
 import errno
 import shutil
+from types import SimpleNamespace
 
 import pytest
 import typer
@@ -133,3 +134,16 @@ def test_last_intact_backup_is_never_deleted_for_space(tmp_path):
     with pytest.raises(typer.Exit):
         add(tmp_path, errors=[OSError(errno.EDQUOT, "quota")] * 9)
     assert kept(tmp_path) == [2]
+
+
+@pytest.mark.parametrize(
+    ("free", "expected"), [(12_000, [1, 2, 3, NEW]), (10_500, [1, 3, NEW]), (0, [1, NEW])]
+)
+def test_a_shared_disk_keeps_space_for_the_node_and_the_next_backup(
+    tmp_path, monkeypatch, free, expected
+):
+    fill(tmp_path, 1, clusters="b")
+    fill(tmp_path, 2, 3)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=100_000, free=free))
+    BackupDirectory(tmp_path).leave_free(10, SavedBackup.read(add(tmp_path, keep=9)))
+    assert kept(tmp_path) == expected

@@ -63,6 +63,12 @@ def take(
             min=1, help="Add the backup to a directory, and keep this many of the cluster."
         ),
     ] = None,
+    free_percent: Annotated[
+        int,
+        typer.Option(
+            min=0, max=99, help="With --keep, keep fewer to leave this much of a shared disk free."
+        ),
+    ] = 0,
     every: Annotated[
         str | None, typer.Option(help="With --keep, repeat at this interval until stopped.")
     ] = None,
@@ -127,8 +133,8 @@ def take(
 
     file = expand_home(file)
     if keep is None:
-        if every is not None or alert_after is not None:
-            output.abort("--every and --alert-after need --keep, the number of backups to keep")
+        if every is not None or alert_after is not None or free_percent:
+            output.abort("--every, --alert-after and --free-percent need --keep")
         raise typer.Exit(save_groups(file))
     if http or overwrite or group is not None or consistency is not Consistency.LINEARIZABLE:
         text = "--keep adds a current backup of all groups"
@@ -136,7 +142,9 @@ def take(
     from raftq.cli.backup_schedule import BackupSchedule
 
     interval, alert_seconds = _schedule_seconds(every, alert_after, timeout)
-    schedule = BackupSchedule(file, save_groups, keep, alert_seconds, address, timeout, as_json)
+    schedule = BackupSchedule(
+        file, save_groups, keep, free_percent, alert_seconds, address, timeout, as_json
+    )
     if interval:
         schedule.repeat(interval)
     schedule.run()
