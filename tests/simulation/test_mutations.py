@@ -94,7 +94,7 @@ SEEDS: dict[str, tuple[str, int, int]] = {
     "learners-count": ("learners-word", 3, 0),
     "list-in-log": ("membership", 3, 1),
     "probation": ("forgetful", 3, 0),
-    "farewell": ("membership", 3, 3),
+    "farewell": ("membership", 3, 1),
     "snapshot-members": ("membership", 3, 0),
     "order-key": ("task-model", 3, 0),
     "limit-key": ("task-model", 3, 1),

@@ -6,15 +6,18 @@ The addresses that the user gave therefore define the cluster, even after it was
 recreated there. A node at any other address must report the same cluster id in its handshake.
 """
 
+import logging
 from collections.abc import Awaitable, Callable, Collection
 from typing import Final, cast
 
 from raftq.client.transport.dialling import unreachable
-from raftq.common.addresses import Address
+from raftq.common.addresses import Address, address_text
 from raftq.protocol.errors import Forbidden, UnsupportedVersion
 from raftq.protocol.fields import Consistency
 from raftq.protocol.groups import GroupsCall, GroupTable
 from raftq.protocol.replies import HelloReply
+
+_log = logging.getLogger(__name__)
 
 ADDRESS_MAP_ADVICE: Final = "behind a tunnel or published ports, add address_map to the cluster URL"
 
@@ -34,6 +37,7 @@ class ClusterIdentity:
         """The number of the extra group that the nodes must belong to."""
         self.installation = ""
         """If set, a restored cluster of this installation may take the extra group's place."""
+        self._reported_ids: set[str] = set()
 
     def accepts(self, address: Address, cluster_id: str) -> bool:
         """Return whether a node may be used. One without an id may yet join any cluster."""
@@ -45,6 +49,12 @@ class ClusterIdentity:
             # Its fencing tokens would be mistaken for those of another group.
             raise unreachable(address, f"it is not a member of group {self.group}")
         if address in self.given:
+            ids = {self.cluster_id, hello.cluster_id} - {""}
+            if len(ids) > 1 and ids != self._reported_ids:
+                self._reported_ids = ids
+                reason = other_cluster(hello.cluster_id, self.cluster_id)
+                advice = "unless the cluster was restored or recreated, run `raftq doctor`"
+                _log.warning("%s: %s; %s", address_text(address), reason, advice)
             self.cluster_id = hello.cluster_id or self.cluster_id
         elif not (hello.cluster_id and self.cluster_id):
             raise unreachable(address, "it is not yet known to be a member of this cluster")
