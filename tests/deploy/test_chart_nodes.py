@@ -52,7 +52,7 @@ class PodNode(NodeProcess):
         return self.server.run_claim(self.objects, self.id, self.directory, RAFTQ_CLUSTER=members)
 
     def command(self):
-        return super().command() + arguments_of(self.pod["containers"][0])[1:]
+        return super().command() + arguments_of(self.pod["containers"][0])[4:]
 
     def environment(self):
         variables = environment_of(self.pod["containers"][0], self.id)

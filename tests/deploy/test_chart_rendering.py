@@ -142,6 +142,12 @@ def test_nodes_accept_the_settings(tmp_path):
     assert pod["terminationGracePeriodSeconds"] > config.drain_timeout_ms / 1_000
 
 
+def test_shell_of_a_node_forwards_a_reload_and_the_exit_status():
+    container = pod_templates(render())["StatefulSet", "raftq"]["spec"]["containers"][0]
+    node = "trap 'sleep 0.1; exit 6' HUP; while sleep 0.5; do kill -USR1 $PPID; done"
+    assert subprocess.run([*container["args"][:3], "sh", "-c", node], timeout=60).returncode == 6
+
+
 def test_two_releases_in_a_namespace_share_no_name():
     values = {"extraGroups": [1], "backup": {"enabled": True}, "monitoring": {"enabled": True}}
     other = render(values, "shop")
@@ -162,7 +168,7 @@ def test_maintenance_stops_only_the_listed_group_and_the_backups():
     home, extra = (pod_templates(objects)["StatefulSet", x]["spec"] for x in ("raftq", "raftq-g1"))
     assert "raftqd" not in home["containers"][0]["args"]
     assert "initContainers" not in home and "livenessProbe" not in home["containers"][0]
-    assert extra["containers"][0]["args"] == ["raftqd", "--expect-data"]
+    assert extra["containers"][0]["args"][3:] == ["raftqd", "--expect-data"]
     assert objects["CronJob", "raftq-backup"]["spec"]["suspend"] is True
     assert not any(name.startswith("raftq-backup") for name in names_of(objects, "Job"))
 

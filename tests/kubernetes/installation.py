@@ -31,6 +31,9 @@ def new_namespace(cluster):
     try:
         yield replace(cluster, namespace=name)
     finally:
+        # If a pod stops slowly, the namespace remains for half of the nodes' long grace period.
+        nodes = ["statefulsets", "--all", f"--namespace={name}", "--cascade=foreground"]
+        cluster.kubectl("delete", *nodes, TIMEOUT)
         cluster.kubectl("delete", "namespace", name, TIMEOUT)
 
 

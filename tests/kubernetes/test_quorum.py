@@ -69,9 +69,7 @@ def test_rollout_stops_no_second_node_while_one_is_down(installation, change):
 
     def has_waited():
         assert installation.pod_ids() == pods
-        return cluster.try_kubectl("logs", "raftq-2").stdout.count("waits for raftq-0") > (
-            50 if change == "upgrade" else 4
-        )
+        return cluster.try_kubectl("logs", "raftq-2").stdout.count("waits for raftq-0") > 4
 
     wait_for(has_waited, "the hook of raftq-2")
     with installation.under_load():

@@ -39,6 +39,14 @@ def test_deleting_the_leaders_pod_loses_nothing(installation):
         assert installation.status()["term"] > before["term"]
 
 
+def test_deleted_pod_whose_node_hangs_does_not_use_the_whole_grace_period(installation):
+    suspend = "kill -STOP $(grep -l '^PPid:.1$' /proc/[0-9]*/status | cut -d/ -f3)"
+    installation.execute("sh", "-c", suspend, pod="raftq-1")
+    installation.cluster.kubectl("wait", "--for=condition=Ready=false", "pod/raftq-1", TIMEOUT)
+    installation.delete_pods("raftq-1")
+    installation.wait_until_ready(*NODES)
+
+
 def test_upgrade_replaces_every_pod_and_keeps_tasks_and_credentials(installation):
     credentials = installation.credentials()
     assert {"raftq-ca", "raftq-credentials", "raftq-tokens", "raftq-operator"} <= set(credentials)

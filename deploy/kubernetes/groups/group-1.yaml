@@ -209,7 +209,19 @@ spec:
             requests:
               cpu: 500m
               memory: 512Mi
-          args: ["raftqd", "--expect-data"]
+          # The long grace period is only for preStop. The shell kills a node that hangs after
+          # SIGTERM, because the kubelet would wait for all of it.
+          args:
+            - sh
+            - -c
+            - |
+              "$0" "$@" & node=$!
+              trap 'kill $node; (sleep 45; kill -KILL $node) &' TERM INT QUIT
+              trap 'kill -HUP $node' HUP USR1 USR2
+              while wait $node; status=$?; kill -0 $node 2>/dev/null; do :; done
+              exit $status
+            - raftqd
+            - --expect-data
           terminationMessagePolicy: FallbackToLogsOnError
           env:
             - name: NAMESPACE
@@ -273,7 +285,6 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 300
-            terminationGracePeriodSeconds: 45
           # Only a process that hangs is restarted, and not one that lacks a quorum. A node does not
           # respond while it loads a snapshot, which takes eight seconds for each million tasks.
           livenessProbe:
@@ -284,7 +295,6 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 18
-            terminationGracePeriodSeconds: 45
           lifecycle:
             preStop:
               # Keep running while the quorum needs this node, and until the Service sends no new

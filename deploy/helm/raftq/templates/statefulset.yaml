@@ -127,7 +127,19 @@ spec:
           {{- if $inMaintenance }}
           args: ["sh", "-c", "trap exit TERM; sleep infinity & wait"]
           {{- else }}
-          args: ["raftqd", "--expect-data"]
+          # The long grace period is only for preStop. The shell kills a node that hangs after
+          # SIGTERM, because the kubelet would wait for all of it.
+          args:
+            - sh
+            - -c
+            - |
+              "$0" "$@" & node=$!
+              trap 'kill $node; (sleep {{ $stopSeconds }}; kill -KILL $node) &' TERM INT QUIT
+              trap 'kill -HUP $node' HUP USR1 USR2
+              while wait $node; status=$?; kill -0 $node 2>/dev/null; do :; done
+              exit $status
+            - raftqd
+            - --expect-data
           {{- end }}
           terminationMessagePolicy: FallbackToLogsOnError
           env:
@@ -185,7 +197,6 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 300
-            terminationGracePeriodSeconds: {{ $stopSeconds }}
           # Only a process that hangs is restarted, and not one that lacks a quorum. A node does not
           # respond while it loads a snapshot, which takes eight seconds for each million tasks.
           livenessProbe:
@@ -196,7 +207,6 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 18
-            terminationGracePeriodSeconds: {{ $stopSeconds }}
           lifecycle:
             preStop:
               # Keep running while the quorum needs this node, and until the Service sends no new
