@@ -288,7 +288,7 @@ services:
     profiles:
       - backups
     command: >-
-      raftq backup take /backups --history
+      raftq backup take /backups --history --free-percent 15
       --every ${RAFTQ_BACKUP_EVERY:-1h} --keep ${RAFTQ_BACKUP_KEEP:-48}
     restart: unless-stopped
     environment: *client-settings
