@@ -61,6 +61,7 @@ class Server:
         history: HistoryConfig | None = None,
         memory_left: Callable[[int], int] = lambda _: sys.maxsize,
     ) -> None:
+        self._replica = replica
         self._cluster_status = cluster_status
         self.service = Service(
             replica,
@@ -205,7 +206,7 @@ class Server:
     def _greet(self) -> HelloReply:
         status, groups = self._cluster_status(), self.service.machine.groups
         # Otherwise, a new client would later be notified of what its handshake contained.
-        self.native.notify_new_members(status.nodes)
+        self.native.notify_new_members(self._replica)
         return HelloReply(
             NATIVE_PROTOCOL_VERSION,
             status.node,
@@ -223,6 +224,6 @@ class Server:
         now = loop.time()
         self._page.charts.sample(time.time())
         if self.native.connections:
-            self.native.notify_new_members(self._cluster_status().nodes)
+            self.native.notify_new_members(self._replica)
         self.metrics.loop_lag.set(max(now - due, 0.0))
         self._tick_timer = loop.call_later(_TICK_SECONDS, self._tick, now + _TICK_SECONDS)

@@ -126,7 +126,8 @@ def _no_leader(replica: RaftReplica, voters: list[NodeStatus]) -> Finding:
     if replica.leadership.has_stopped:
         text, advice = f"{node} has stopped", "ask another node, and read the log of this one"
     elif membership.join_advice:
-        text, advice = f"{node} is not a member yet", membership.join_advice
+        text = f"{node} is not a member yet"
+        advice = f"{membership.join_advice}; if most have lost their data: `raftq restore` a backup"
     elif 2 * len(empty) >= len(voters):
         text = f"{', '.join(empty)} started empty and may not vote, and the rest are not a majority"
         advice = (

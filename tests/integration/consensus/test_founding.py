@@ -1,6 +1,7 @@
 """Empty nodes do not found a cluster beside one that a listed member belongs to."""
 
 import asyncio
+import shutil
 from dataclasses import replace
 
 import pytest
@@ -137,3 +138,21 @@ def test_nodes_that_were_added_before_they_exist_join_later(tmp_path):
         assert not findings(first).keys() & {"away", "two_voters"}
 
     run_group(tmp_path, body, 1, SHORT_TIMES)
+
+
+def test_empty_majority_still_advises_a_restore_after_the_survivor_stops(tmp_path):
+    async def body(group):
+        await group.propose(enqueue(1))
+        await group.equal()
+        survivor, *emptied = group.members.values()
+        for member in emptied:
+            await member.stop()
+            shutil.rmtree(tmp_path / member.node)
+        for member in emptied:
+            await member.start()
+            await until(lambda m=member: m.running.links.is_linked("n1"), "the probation")
+        await survivor.stop()
+        await until(lambda: emptied[1].running.membership.join_advice, "the loss of the link")
+        assert "raftq restore" in findings(emptied[1])["no_leader"].advice
+
+    run_group(tmp_path, body, 3, SHORT_TIMES)

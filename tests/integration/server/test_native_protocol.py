@@ -408,3 +408,13 @@ async def test_a_closed_connection_is_freed_without_the_garbage_collector(subscr
             assert connections() == before + 1
             client.writer.close()
             await until(lambda: connections() == before)
+
+
+@asynchronous
+async def test_new_member_is_announced_without_measuring_disk_and_memory() -> None:
+    async with serving() as bench:
+        client = await bench.native()
+        bench.replica.metadata = {"n1": {"native": "a:1"}, "removed": {"native": "b:1"}}
+        assert await client.receive() == [2, "member", ["n1", "a:1"]]
+        assert bench.status_calls == 1
+        assert (await client.hello())[0] == 1

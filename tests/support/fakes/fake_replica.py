@@ -26,6 +26,7 @@ class FakeReplica:
     """One member of a group whose other members accept everything."""
 
     def __init__(self, is_leader: bool = True) -> None:
+        self.metadata: dict[str, dict[str, str]] = {}
         self._machine = Machine()
         self._is_leader = is_leader
         self._leader: str | None = "n1" if is_leader else "n2"
@@ -65,6 +66,9 @@ class FakeReplica:
     @property
     def applied_index(self) -> int:
         return self._index
+
+    def member_metadata(self) -> dict[str, dict[str, str]]:
+        return self.metadata
 
     def view(self) -> ReplicaView:
         return ReplicaView(

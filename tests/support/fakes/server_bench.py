@@ -80,6 +80,7 @@ class ServerBench:
     ) -> None:
         self.replica = FakeReplica()
         self.disk_is_full = False
+        self.status_calls = 0
         numbers = itertools.count(1)
         self.server = Server(
             self.replica,
@@ -96,6 +97,7 @@ class ServerBench:
         self._writers: list[asyncio.StreamWriter] = []
 
     def _status(self) -> ClusterStatus:
+        self.status_calls += 1
         view = self.replica.view()
         state_hash = self.replica.machine.state_hash
         return ClusterStatus("c", "n1", view.leader, view.term, 0, 0, state_hash, [])

@@ -7,10 +7,10 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable
 
-from raftq.consensus.contract import ReplicaView
+from raftq.consensus.contract import Replica, ReplicaView
 from raftq.consensus.peers.network import Stream, direct
 from raftq.protocol import limits
-from raftq.protocol.replies import HelloReply, NodeStatus
+from raftq.protocol.replies import HelloReply
 from raftq.server.access.authentication import Authenticator
 from raftq.server.monitoring.metrics import Metrics
 from raftq.server.native.connection import (
@@ -41,7 +41,7 @@ class NativeServer(DrainingTcpServer):
         )
         self.connections: dict[NativeConnection, None] = {}
         self._per_address: Counter[str] = Counter()
-        self._member_addresses: dict[str, str] = {}
+        self._member_addresses: dict[str, str | None] = {}
         service.on_leader.append(self._notify_leader)
         service.on_groups_changed.append(self._notify_groups)
         if authenticator.tokens is not None:
@@ -78,10 +78,11 @@ class NativeServer(DrainingTcpServer):
         for connection in self.connections:
             connection.notify("groups", [])
 
-    def notify_new_members(self, nodes: list[NodeStatus]) -> None:
+    def notify_new_members(self, replica: Replica) -> None:
         """Send clients the addresses that are new since the previous call."""
-        previous = self._member_addresses
-        self._member_addresses = {node.id: node.native_address for node in nodes}
+        previous, metadata = self._member_addresses, replica.member_metadata()
+        members = sorted(replica.view().reachable)
+        self._member_addresses = {node: metadata.get(node, {}).get("native") for node in members}
         for node, address in self._member_addresses.items():
             if address and address != previous.get(node):
                 for connection in self.connections:
