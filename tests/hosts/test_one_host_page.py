@@ -150,6 +150,8 @@ def test_one_host_grows_to_three_loses_hosts_and_is_restored(site):
 
     # The replacement and the host that did not add it must form a majority.
     site.grow(site.hosts["10.0.0.2"], "Replace one of three hosts")
+    site.hosts["10.0.0.3"].shell(f"{site.kind.raftq} host add")
+    wait_until_well(site.hosts["10.0.0.3"], "3 nodes")
     site.kill("10.0.0.2")
     site.wait_for_more_tasks()
     site.stop_load()

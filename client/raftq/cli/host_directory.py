@@ -1,7 +1,7 @@
 """The configuration directory that `raftq host` maintains; docs/operating/one-host.md lists it.
 
 Each kind of program has a subdirectory with only its own secrets, which a container can mount. The
-directories control access, and the files in them are readable by all, because a container may run
+directories control access, and the clients' files are readable by all, because a container may run
 under any user id. All hosts have the CA's key, so that any of them can replace a lost one.
 """
 
@@ -14,9 +14,10 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
+from urllib.parse import quote, urlencode
 
 from raftq.cli.certificates import CA_DAYS, CertifiedKey, new_ca, new_node
-from raftq.client.transport.urls import parse_url
+from raftq.client.transport.urls import UrlParts, parse_url
 from raftq.common.addresses import address_text
 from raftq.common.directories import sync_directory
 from raftq.common.text_files import decode_text, read_settings
@@ -27,6 +28,7 @@ PORTS: Final = {"native": 7601, "http": 7611, "peer": 7621}
 SETTINGS_FILE: Final = "node/node.toml"
 _ROLES: Final = {"admin": "admin", "app": "work", "dashboard": "operate"}
 _CLIENTS: Final = ("admin", "app")
+_URL_FILES: Final = [f"{name}/{kind}.url" for name in _CLIENTS for kind in ("cluster", "compose")]
 _COMPOSE_SERVICE: Final = "raftqd"
 _FIRST_SETTINGS: Final = """\
 node_id = "n1"
@@ -56,13 +58,14 @@ def create(path: Path, host: str, node_uid: int) -> None:
         for name, role in _ROLES.items()
     ]
     settings = _FIRST_SETTINGS.format(peer=address_of(host, "peer"), node=path / "node")
+    urls = {name: UrlParts((), tokens[Path(name).parent.name], "", {}) for name in _URL_FILES}
     files = {
         "ca.key": ca.key,
         "dashboard.token": f"{tokens['dashboard']}\n".encode(),
         "node/tokens": "".join(f"{grant.line}\n" for grant in grants).encode(),
         **{f"{name}/ca.crt": ca.certificate for name in ("node", *_CLIENTS)},
         **_certificate_files(ca, "n1", host),
-        **_url_files(tokens, "n1", {"n1": host}),
+        **_url_files(urls, "n1", {"n1": host}),
         SETTINGS_FILE: settings.encode(),  # A node cannot start before this last file exists.
     }
     for name, mode in (("", 0o750), ("node", 0o700), ("admin", 0o700), ("app", 0o755)):
@@ -86,8 +89,9 @@ class HostDirectory:
         self._text = decode_text((path / SETTINGS_FILE).read_bytes())
         self._settings = read_settings(self._text)
         self.node_id: Final = str(self._settings.get("node_id"))
+        self.cluster_setting: Final = str(self._settings.get("cluster"))
         self._ca = CertifiedKey((path / "node/ca.crt").read_bytes(), (path / "ca.key").read_bytes())
-        self._tokens = {name: parse_url(f"{path}/{name}/cluster.url").token for name in _CLIENTS}
+        self._urls = {name: parse_url(f"{path}/{name}") for name in _URL_FILES}
 
     def archive(self, node: str, members: Mapping[str, str]) -> bytes:
         """Return a tar archive of this directory, adapted to another member."""
@@ -120,7 +124,7 @@ class HostDirectory:
                     changes[key] = address_of(members[node], listener)
                 elif value not in (None, f"0.0.0.0:{port}", f"[::]:{port}"):
                     raise ValueError(f"{key} is {value!r}; expected 0.0.0.0:{port} or {own}")
-        return {SETTINGS_FILE: self._edited(changes), **_url_files(self._tokens, node, members)}
+        return {SETTINGS_FILE: self._edited(changes), **_url_files(self._urls, node, members)}
 
     def _edited(self, changes: Mapping[str, str]) -> bytes:
         """Return the node's settings with some replaced. Other lines and comments are kept."""
@@ -140,7 +144,7 @@ def _certificate_files(ca: CertifiedKey, node: str, host: str) -> dict[str, byte
 
 
 def _url_files(
-    tokens: Mapping[str, str], node: str, members: Mapping[str, str]
+    urls: Mapping[str, UrlParts], node: str, members: Mapping[str, str]
 ) -> dict[str, bytes]:
     addresses = ",".join(address_of(host, "native") for host in members.values())
     # A firewall often keeps containers from reaching the published ports of their own host.
@@ -149,10 +153,12 @@ def _url_files(
         for listener in ("native", "http")
     )
     files: dict[str, bytes] = {}
-    for name in _CLIENTS:
-        url = f"raftq://:{tokens[name]}@{addresses}?tls_ca=ca.crt"
-        files[f"{name}/cluster.url"] = f"{url}\n".encode()
-        files[f"{name}/compose.url"] = f"{url}&address_map={address_map}\n".encode()
+    for name, url in urls.items():
+        options = {**url.options, "tls_ca": "ca.crt"}
+        if name.endswith("compose.url"):
+            options["address_map"] = address_map
+        base = f"raftq://:{quote(url.token, safe='')}@{addresses}/{url.prefix}".rstrip("/")
+        files[name] = f"{base}?{urlencode(options, safe=':=,[]')}\n".encode()
     return files
 
 
@@ -162,7 +168,10 @@ def write_files(directory: Path, files: Mapping[str, bytes]) -> None:
         path = directory / name
         descriptor, temporary = tempfile.mkstemp(dir=path.parent)
         with os.fdopen(descriptor, "wb") as file:
-            os.fchmod(descriptor, 0o600 if path.parent == directory else 0o644)
+            if path.name == "node.key":
+                os.fchown(descriptor, path.parent.stat().st_uid, -1)
+            elif path.parent != directory:
+                os.fchmod(descriptor, 0o644)
             file.write(content)
             file.flush()
             os.fsync(descriptor)

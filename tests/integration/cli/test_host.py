@@ -3,10 +3,12 @@
 import json
 import os
 import pwd
+import socket
 import stat
 import subprocess
 import tomllib
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 from tests.support.deployment.files import next_to_python
@@ -32,6 +34,12 @@ def edit(directory, old, new, encoding="utf-8"):
     path = directory / "node/node.toml"
     assert old in path.read_text()
     path.write_text(path.read_text().replace(old, new), encoding)
+
+
+@pytest.fixture(autouse=True)
+def without_dns(monkeypatch):
+    numeric = partial(socket.getaddrinfo, flags=socket.AI_NUMERICHOST)
+    monkeypatch.setattr(socket, "getaddrinfo", numeric)
 
 
 @pytest.fixture
@@ -69,8 +77,8 @@ def test_the_archives_turn_one_node_into_three(directory, tmp_path):
         first = network.start_node(directory, "n1")
         task = json.loads(network.raftq("enqueue", "orders", "1", as_app).stdout)
 
-        def add(*hosts):
-            return network.raftq("host", "add", *hosts, f"--directory={directory}")
+        def add(*hosts, on=directory):
+            return network.raftq("host", "add", *hosts, f"--directory={on}")
 
         def members():
             return json.loads(network.raftq("cluster", "status", as_admin).stdout)["nodes"]
@@ -78,7 +86,7 @@ def test_the_archives_turn_one_node_into_three(directory, tmp_path):
         before = contents(directory)
         for hosts, reason in [
             (["10.0.0.1", "10.0.0.2", "10.0.0.2"], "three"),
-            (["10.0.0.2", "10.0.0.3:7601"], "neither a host name nor an address"),
+            (["10.0.0.2", "10.0.0.3:7601"], "cannot resolve"),
             ([f"10.0.0.{number}" for number in range(2, 9)], "at most 7"),
         ]:
             assert reason in add(*hosts).stderr
@@ -87,9 +95,17 @@ def test_the_archives_turn_one_node_into_three(directory, tmp_path):
         commands = json.loads(add("10.0.0.2", "10.0.0.3").stdout)["commands"]
         assert json.loads(add("10.0.0.3", "10.0.0.1", "10.0.0.2").stdout)["commands"] == commands
         assert {"raftqd@n3", "raftq-worker@shop"} < set(commands["10.0.0.3"][-1].split())
-        for node in ("n2", "n3"):
+
+        def extract(host, node):
+            command = commands[host][1].replace(str(directory.parent), str(tmp_path / node))
+            subprocess.check_call(command, shell=True, env={**os.environ, "HOME": str(directory)})
+
+        before = contents(directory)
+        extract("10.0.0.2", "n1")
+        assert contents(directory) == before, "an archive replaced a host's configuration"
+        for node, host in (("n2", "10.0.0.2"), ("n3", "10.0.0.3")):
             (tmp_path / node).mkdir()
-            subprocess.check_call(["tar", "-xf", directory / f"{node}.tar", "-C", tmp_path / node])
+            extract(host, node)
             copy = tmp_path / node / "raftq"
             assert not list(copy.glob("*.tar"))
             assert access(copy) == access(directory)
@@ -104,10 +120,17 @@ def test_the_archives_turn_one_node_into_three(directory, tmp_path):
         assert network.raftq("cluster", "remove", "n1", as_admin).returncode == 0
         assert "not a member" in add("10.0.0.4").stderr
 
+        second, third = tmp_path / "n2/raftq", tmp_path / "n3/raftq"
+        assert add(on=third).returncode == 0
+        assert parse_url(f"{third}/app/cluster.url").hosts == ("10.0.0.2:7601", "10.0.0.3:7601")
+        assert "raftqd@n4" in add("10.0.0.4", on=second).stdout
+        assert network.raftq("cluster", "remove", "n4", as_admin).returncode == 0
+        assert "raftqd@n5" in add("10.0.0.4", on=second).stdout
+
 
 def access(directory):
     names = (".", "ca.key", "dashboard.token", "node", "admin", "app", "app/cluster.url")
-    statuses = {name: (directory / name).stat() for name in names}
+    statuses = {name: (directory / name).stat() for name in (*names, "node/node.key")}
     return {name: (x.st_uid, stat.S_IMODE(x.st_mode)) for name, x in statuses.items()}
 
 
@@ -117,6 +140,7 @@ def test_each_program_can_read_only_its_own_secrets(directory):
         "ca.key": (0, 0o600),
         "dashboard.token": (0, 0o600),
         "node": (10001, 0o700),
+        "node/node.key": (10001, 0o600),
         "admin": (10001, 0o700),
         "app": (0, 0o755),
         "app/cluster.url": (0, 0o644),
@@ -131,7 +155,9 @@ def test_init_never_replaces_a_configuration(tmp_path, name):
     assert contents(tmp_path) == {tmp_path / name: b"mine"}
 
 
-@pytest.mark.parametrize("host", ["localhost", "127.0.1.1", "0.0.0.0", "[::1]", "a:7601", "", 'a"'])
+@pytest.mark.parametrize(
+    "host", ["localhost", "127.0.1.1", "0.0.0.0", "[::1]", "a.tset", "a..b", "a:7601", "", 'a"']
+)
 def test_init_rejects_a_host_that_others_cannot_reach(tmp_path, host):
     assert init(tmp_path, host).code == 2
     assert not contents(tmp_path)
@@ -139,11 +165,11 @@ def test_init_rejects_a_host_that_others_cannot_reach(tmp_path, host):
 
 def test_init_for_systemd_names_the_script_that_creates_the_user(tmp_path, monkeypatch):
     monkeypatch.setattr(pwd, "getpwnam", {}.__getitem__)
-    assert "install.sh" in raftq_inside("host", "init", "q1", f"--directory={tmp_path}").err
+    assert "install.sh" in raftq_inside("host", "init", "10.0.0.1", f"--directory={tmp_path}").err
 
 
 def test_add_refers_other_setups_to_the_manual(tmp_path):
-    assert "members.md" in raftq_inside("host", "add", "q2", "q3", f"--directory={tmp_path}").err
+    assert "members.md" in raftq_inside("host", "add", "10.0.0.2", f"--directory={tmp_path}").err
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
@@ -156,6 +182,14 @@ def test_growing_keeps_the_settings_and_comments_of_the_user(directory, encoding
     url = parse_url(files["app/compose.url"].decode())
     assert url.addresses() == [(host, 7601) for host in MEMBERS.values()]
     assert url.address_map[("fd00::3", 7601)] == ("raftqd", 7601)
+
+
+def test_growing_keeps_the_token_and_options_of_each_url_file(directory):
+    (directory / "app/compose.url").write_text("raftq://:new%40@q1/shop?tls_ca=ca.crt&timeout=2m")
+    files = HostDirectory(directory).member_files("n1", MEMBERS)
+    url = parse_url(files["app/compose.url"].decode())
+    assert (url.token, url.prefix, url.options["timeout"]) == ("new@", "shop", "2m")
+    assert url.tls_ca == "ca.crt"
 
 
 @pytest.mark.parametrize(

@@ -1,10 +1,11 @@
 """`raftq host`: set up a cluster on one host, and add more hosts to it."""
 
 import pwd
+import re
 import shlex
+import socket
 from contextlib import suppress
 from ipaddress import ip_address
-from itertools import count
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -22,6 +23,7 @@ from raftq.protocol.replies import ClusterStatus
 app = typer.Typer(help="Set up one host, and grow it to three.", no_args_is_help=True)
 _DEFAULT_DIRECTORY: Final = Path("/etc/raftq")
 _IMAGE_UID: Final = 10001
+_ALREADY_SET_UP: Final = 'this host is already set up; see "Reset a host" in the manual'
 _Directory = Annotated[Path, typer.Option(help="The configuration directory.")]
 _Compose = Annotated[
     bool,
@@ -43,7 +45,7 @@ def init(
     directory, host = expand_home(directory).absolute(), _checked_host(host)
     for path in [directory / SETTINGS_FILE, *directory.glob("*.toml"), directory / "ca.key"]:
         if path.exists():
-            output.abort(f"{path} exists, so this host is already set up", code=output.EXIT_FAILED)
+            output.abort(f"{path} exists", _ALREADY_SET_UP, output.EXIT_FAILED)
     try:
         create(directory, host, _IMAGE_UID if compose else pwd.getpwnam("raftq").pw_uid)
     except KeyError:
@@ -64,7 +66,9 @@ def init(
 
 @app.command()
 def add(
-    hosts: Annotated[list[str], typer.Argument(help="The new hosts' names or IP addresses.")],
+    hosts: Annotated[
+        list[str] | None, typer.Argument(help="The new hosts' names or IP addresses.")
+    ] = None,
     directory: _Directory = _DEFAULT_DIRECTORY,
     compose: _Compose = False,
     timeout: Timeout = "10s",
@@ -73,9 +77,11 @@ def add(
     """Add hosts to this host's cluster, and print what to copy and run for each one.
 
     The cluster keeps serving, and each new node starts to vote when it has caught up. For a host
-    that is already a member, the command only writes its archive again.
+    that is already a member, the command only writes its archive again. Without hosts, it only
+    updates the members' addresses in this host's files.
     """
-    directory, hosts = expand_home(directory).absolute(), [_checked_host(host) for host in hosts]
+    directory = expand_home(directory).absolute()
+    hosts = [_checked_host(host) for host in hosts or []]
     by_hand = "docs/operating/members.md shows how to add a node to any other setup"
     if not (directory / SETTINGS_FILE).exists():
         output.abort(f"`raftq host init` has not set up {directory}", by_hand)
@@ -84,9 +90,9 @@ def add(
         own, cluster = HostDirectory(directory), await client.cluster()
         if all(node.id != own.node_id for node in cluster.nodes):
             output.abort(f"this host's node {own.node_id} is not a member", "use another host")
-        members = _members_with(cluster, hosts)
+        members = _members_with(cluster, hosts, own.cluster_setting)
         added = [node for node, host in members.items() if host in hosts and node != own.node_id]
-        files = {f"{node}.tar": own.archive(node, members) for node in added}
+        files = {f"{members[node]}.tar": own.archive(node, members) for node in added}
         files |= own.member_files(own.node_id, members)
         for node in added:
             await client.add_member(node, address_of(members[node], "peer"))
@@ -97,11 +103,17 @@ def add(
         commands = connected(str(directory / "admin" / _url_file(compose)), timeout, body)
     except ValueError as error:
         output.abort(f"no host was added: {error}", by_hand)
-    lines = ["Install raftq and your application on each new host, without `raftq host init`."]
+    lines = [f"Updated the addresses in {directory}. Update any copies of its `app` directory too."]
     for host, (copy, *rest) in commands.items():
-        lines += ["", "On this host:", f"    {copy}", f"On {host}, as root:"]
+        lines += [
+            "",
+            "On this host:",
+            f"    {copy}",
+            f"On {host}, as root in the application's directory:",
+        ]
         lines += [f"    {command}" for command in rest]
-    lines += ["", f"Then run `raftq doctor`, and update any copies of {directory}/app elsewhere."]
+    if commands:
+        lines += ["", "Then run `raftq host add` on any other older hosts, and `raftq doctor`."]
     output.print_result({"commands": commands}, "\n".join(lines), as_json)
 
 
@@ -112,22 +124,28 @@ def _checked_host(text: str) -> str:
         is_local = ip_address(host).is_loopback or ip_address(host).is_unspecified
     if is_local:
         output.abort(f"other machines cannot reach a host as {text}", "use its name or address")
+    try:
+        socket.getaddrinfo(host, None)
+    except (OSError, UnicodeError):
+        output.abort(f"cannot resolve {text!r}", "use a DNS name or an IP address, without a port")
     return host
 
 
-def _members_with(cluster: ClusterStatus, hosts: list[str]) -> dict[str, str]:
-    """Return the host of each present and future member. New hosts get the lowest free ids."""
+def _members_with(cluster: ClusterStatus, hosts: list[str], setting: str) -> dict[str, str]:
+    """Return the host of each present and future member."""
     members = {node.id: parse_address(node.peer_address)[0] for node in cluster.nodes}
     for node in cluster.nodes:
         if node.peer_address != address_of(members[node.id], "peer"):
             raise ValueError(f"{node.id} is at {node.peer_address}, which is not the default port")
     new = [host for host in dict.fromkeys(hosts) if host not in members.values()]
-    if len(members) + len(new) < 3:
+    if hosts and len(members) + len(new) < 3:
         output.abort("two nodes stop if either one fails", "name enough hosts to have three")
     if len(members) + len(new) > MEMBERS_MAX:
         output.abort(f"a cluster has at most {MEMBERS_MAX} members")
-    free_ids = (f"n{number}" for number in count(1) if f"n{number}" not in members)
-    return members | dict(zip(free_ids, new, strict=False))
+    # The `cluster` setting still lists a removed host, which could return and claim a reused id.
+    used = re.findall(r"\bn(\d+)=", " ".join([setting, *(f"{node}=" for node in members)]))
+    first = max(map(int, used), default=0) + 1
+    return members | {f"n{number}": host for number, host in enumerate(new, first)}
 
 
 def _url_file(compose: bool) -> str:
@@ -137,9 +155,11 @@ def _url_file(compose: bool) -> str:
 def _commands(directory: Path, node: str, host: str, compose: bool) -> list[str]:
     """Return the command that copies a node's archive, followed by those for its host."""
     target = f"[{host}]" if ":" in host else host
+    key, parent = shlex.quote(f"{directory}/ca.key"), shlex.quote(str(directory.parent))
     return [
-        shlex.join(["scp", f"{directory}/{node}.tar", f"{target}:"]),
-        f"tar -xf ~/{node}.tar -C {shlex.quote(str(directory.parent))} && rm ~/{node}.tar",
+        shlex.join(["scp", f"{directory}/{host}.tar", f"{target}:"]),
+        f"if [ -e {key} ]; then echo '{_ALREADY_SET_UP}'; "
+        f"else tar -xf ~/{host}.tar -C {parent} && rm ~/{host}.tar; fi",
         _start_command(directory, node, compose),
     ]
 
