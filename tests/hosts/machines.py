@@ -193,7 +193,7 @@ class ComposeHost(Host):
             mkdir -p upper/raftq work
             mount -t overlay -o lowerdir=/etc,upperdir=upper,workdir=work overlay /etc
             rm -r /etc/raftq
-            for name in /usr/src /srv /var/backups; do mount -t tmpfs tmpfs $name; done
+            for name in /usr/src /srv /var/backups /var/lib; do mount -t tmpfs tmpfs $name; done
             echo && read -r _
         """
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}

@@ -58,6 +58,10 @@ class Site(ExitStack):
             new.shell(commands)
         wait_until_well(host, "3 nodes")
 
+    def choose(self, alternatives):
+        """Return the page's variant for Compose or for systemd."""
+        return dict(zip(HEADINGS, alternatives, strict=True))[self.kind]
+
     def kill(self, address):
         self.hosts.pop(address).kill()
 
@@ -164,10 +168,13 @@ def test_one_host_grows_to_three_loses_hosts_and_is_restored(site):
     for address in list(site.hosts):
         site.kill(address)
     restored = site.prepare("10.0.0.1")
-    restored.shell("\n".join(configure))
+    restored.shell("\n".join([*configure, start]))  # The operator starts it too early.
+    wait_until_well(restored, "1 node")
+    *stop, delete = blocks("Reset a host")[0].splitlines()
+    restored.shell("\n".join([site.choose(stop), delete, *configure]))
     backups = restored.path("/var/backups/raftq")
     shutil.copytree(site.directory / "backups", backups, dirs_exist_ok=True)
-    restore = dict(zip(HEADINGS, blocks("Restore after losing the host"), strict=True))[site.kind]
+    restore = site.choose(blocks("Restore after losing the host"))
     restored.shell(restore.replace("NAME", name) + start)
     wait_until_well(restored, "1 node")
     site.copy_credentials(restored)
