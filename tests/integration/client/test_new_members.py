@@ -8,6 +8,8 @@ import pytest
 from tests.support.real_nodes.clusters import raftq_inside, wait_until
 
 from raftq import Client
+from raftq.client.transport.direct_connection import DirectConnection
+from raftq.client.transport.urls import parse_url
 from raftq.local_cluster import LocalCluster
 from raftq.protocol.errors import NoLeader
 
@@ -33,8 +35,8 @@ def clients(tmp_path_factory):
         first.start()
         wait_until(first.is_ready)
 
-        def connect(addresses=f"raftq://:{token}@{first.native}"):
-            return stack.enter_context(Client(addresses, timeout=30))
+        def connect(addresses=f"raftq://:{token}@{first.native}", **options):
+            return stack.enter_context(Client(addresses, timeout=30, **options))
 
         operator, connected = connect(), connect()
         connected.enqueue("orders", b"before")
@@ -58,6 +60,8 @@ def clients(tmp_path_factory):
             unused=unused,
             unused_follower=unused_follower,
             repointed=repointed,
+            of_first=connect(first.native, token=parse_url(url_file("all", cluster.nodes)).token),
+            of_second=connect(others[0].native, token=token),
             fresh=connect(url_file("fresh", others)),
         )
 
@@ -85,3 +89,16 @@ def test_a_url_file_without_any_of_its_former_addresses_is_not_followed(clients)
     clients.fresh.enqueue("orders", b"The other nodes have a leader.")
     with pytest.raises(NoLeader):
         clients.repointed.enqueue("orders", b"", timeout=0.5)
+
+
+def test_a_client_of_one_node_does_not_use_the_others_in_its_tokens_file(clients):
+    with pytest.raises(NoLeader):
+        clients.of_first.cluster(timeout=0.5)
+
+
+def test_a_direct_connection_learns_the_members_in_its_handshake(clients):
+    clients.fresh.enqueue("orders", b"The other nodes are connected.")
+    route = clients.of_second._client._cluster_route
+    (address,) = route.endpoints.known
+    DirectConnection(address, "test", route.credentials, route.endpoints, bool).close()
+    assert len(route.endpoints.known) == 3
