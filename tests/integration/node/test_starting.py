@@ -175,7 +175,7 @@ def test_damage_in_the_middle_is_code_5_with_path_offset_and_advice(
     shutil.copytree(stopped, directory)
     segment = min((directory / "journal").iterdir())
     content = bytearray(segment.read_bytes())
-    content[len(content) // 2] ^= 0xFF
+    content[len(content.rstrip(b"\0")) // 2] ^= 0xFF  # The segment ends in preallocated zeros.
     segment.write_bytes(content)
     damaged = Outcome(*arguments(directory))
     assert damaged.code == 5

@@ -282,7 +282,7 @@ COMMANDS = {
     "cluster reset-time": chosen("--group {group}"),
     "cluster resolve-dispute": chosen("n9 --group {group}", answer="n9", one_node=True),
     "backup take": chosen("{file} --group {group}"),
-    "backup silence": home(""),
+    "backup silence": work(""),
     "group prefer": chosen("{group} --none"),
     "group add": home("{other_addresses}", one_node=True, answer="has been used"),
     **dict.fromkeys(["group drain", "group retire"], home("9", answer="no group 9")),
