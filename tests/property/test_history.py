@@ -17,7 +17,7 @@ from tests.support.state_machine import command_strategies as some
 from tests.support.state_machine.machines import task_id
 from tests.support.state_machine.samples import given_sample
 
-from raftq.history import tasks
+from raftq.history import call_columns, tasks
 from raftq.history.messages import GetResults
 from raftq.protocol import history, limits
 from raftq.protocol.commands import Ack, Cancel, Fail, SetSchedule
@@ -196,3 +196,5 @@ def test_a_summary_shows_a_call_as_everything_else_does(name, args, kwargs, extr
     text = call_text(payload)
     if len(text) <= limits.CALL_SUMMARY_CHARACTERS_MAX:
         assert summary_of(payload) == (text, None, "")
+    if (columns := call_columns.from_payloads([payload])) is not None:
+        assert columns.text(0) == text

@@ -1,6 +1,6 @@
 """Stores plain tasks that finished in the same second in one row of `blocks`, instead of many.
 
-A plain task is done after one attempt, has no options, and no other table refers to it. Blocks are
+A plain task has any options, is done after one attempt, and no other table refers to it. Blocks are
 never updated. Before anything changes such a task or refers to it, `unpack` replaces its block with
 ordinary rows. Peers and backups receive only rows. See docs/decisions/0048-history-blocks.md.
 
@@ -20,11 +20,13 @@ import msgspec
 from google_crc32c import extend as extend_crc32c
 from msgspec import Struct
 
+from raftq.history import task_rows
 from raftq.history.call_columns import CallColumns, Needle, compact, value_at
-from raftq.history.database import ROW_BYTES, Damaged, checksum
-from raftq.history.messages import OutcomeRow, encode
+from raftq.history.database import ROW_BYTES, Damaged
+from raftq.history.messages import OutcomeRow, Shared, encode
+from raftq.history.task_rows import StoredTask, decode_overrides
 from raftq.protocol import limits
-from raftq.protocol.search.query import NAMES_SEPARATOR, TextQuery, fold
+from raftq.protocol.search.query import TextQuery, fold, keys_text
 
 TASKS_MIN: Final = 8
 _TASKS_MAX: Final = 256
@@ -46,54 +48,11 @@ _NEARBY_REFERENCES: Final = (
 _FROM: Final = "FROM blocks CROSS JOIN kinds USING (kind)"
 
 
-class StoredTask(NamedTuple):
-    """A task with its kind, as a page of rows has it."""
-
-    name: str
-    queue: str
-    state: str
-    sequence: int
-    id: bytes
-    idx: int
-    finished: int
-    crc: int
-    call: str
-    details: bytes | None
-    result: bytes | None
-    enqueued: int
-    result_until: int
-    began: int
-    worker: str
-    token: int
-    attempts_max: int
-    is_call: int
-    attempts: int = 1
-    own_id: str | None = None
-    error_group: str | None = None
-    keys: str | None = None
-    error: str | None = None
-
-
-TASK_COLUMNS: Final = ", ".join(StoredTask._fields[3:])
-_TASK_VALUES: Final = ", ".join(["?" for _ in StoredTask._fields[3:]])
-INSERT_ROW: Final = f"INSERT INTO tasks (kind, {TASK_COLUMNS}) VALUES (?, {_TASK_VALUES})"
-"""Its parameters are a kind and a `StoredTask` without its first three fields."""
-
-
-class Shared(NamedTuple):
-    """What all tasks of a block have in common."""
-
-    kind: int
-    result_ttl_ms: int
-    attempts_max: int
-    is_call: int
-
-
 class Selection(NamedTuple):
     """The tasks that a search wants, apart from its text."""
 
     condition: str
-    """An SQL condition on the kind."""
+    """An SQL condition on the kind, or on the block."""
     parameters: Sequence[object]
     since_ms: int
     until_ms: int
@@ -104,6 +63,7 @@ class _Searched(Struct, array_like=True, gc=False):
 
     workers: list[str]
     calls: CallColumns
+    keys: Sequence[str] = ("",)
 
 
 class _Others(Struct, array_like=True, gc=False):
@@ -118,6 +78,7 @@ class _Others(Struct, array_like=True, gc=False):
 
 _decode_searched: Final = msgspec.msgpack.Decoder(_Searched).decode
 _decode_others: Final = msgspec.msgpack.Decoder(_Others).decode
+_decode_column: Final = msgspec.msgpack.Decoder(list[bytes | None]).decode
 
 # ---------------------------------------------------------------- writing
 
@@ -129,7 +90,7 @@ class NewBlock:
         self.rows = rows
         (
             self.sequences, self.ids, self.enqueued, _, self.began, self.workers, self.tokens,
-            self.calls, self.results, self.details, self.indexes, self.finished,
+            self.calls, self.results, self.details, self.indexes, self.finished, self.overrides,
         ) = zip(*rows, strict=True)  # fmt: skip
         self.bounds = _bounds(self.sequences, self.ids, self.indexes, self.finished)
 
@@ -162,20 +123,22 @@ class NewBlock:
         )
         return overlapping.fetchone() is not None
 
-    def insert(self, db: sqlite3.Connection, shared: Shared, calls: CallColumns) -> int:
+    def insert(self, db: sqlite3.Connection, kind: int, shared: Shared, calls: CallColumns) -> int:
         """Store the block, and return its size."""
         columns = self.enqueued, self.began, self.tokens, self.indexes, self.finished
         others = _Others([*self.sequences], [*self.results], *map(compact, columns))
+        overrides = compact(self.overrides)
+        keys = [keys_text(decode_overrides(item).options) if item else "" for item in overrides]
         content = (
             b"".join(self.ids),
-            encode(_Searched(compact(self.workers), calls)),
+            encode(_Searched(compact(self.workers), calls, compact(keys))),
             encode(others),
+            encode(overrides) if any(overrides) else b"",
         )
         size = ROW_BYTES + sum(map(len, content))
-        kind, result_ttl_ms, attempts_max, is_call = shared
         row = (
-            *(*self.bounds, kind, max(self.finished) + result_ttl_ms, attempts_max, is_call),
-            *(size, _checksum(content), *content),
+            *(*self.bounds, kind, max(self.finished) + shared.result_ttl_ms),
+            *(shared.attempts_max, shared.is_call, size, _checksum(content), *content),
         )
         db.execute(f"INSERT INTO blocks VALUES ({', '.join('?' * len(row))})", row)
         return size
@@ -212,7 +175,7 @@ def split(
 
 def _place(row: OutcomeRow) -> tuple[int, bytes] | None:
     """Return what a task must share with the others in a block, or None if it needs a row."""
-    sequence, task_id, *_, result, details, _, _ = row
+    sequence, task_id, *_, result, details, _, _, _ = row
     if details or len(result or b"") > _RESULT_BYTES_MAX:
         return None
     return sequence | _SEGMENT_MASK, task_id[:_PREFIX_BYTES]
@@ -237,12 +200,12 @@ def _checksum(content: Iterable[bytes]) -> int:
 def unpack(db: sqlite3.Connection, task_id: bytes) -> None:
     """Replace each block that contains a task id with ordinary rows."""
     for block in _blocks_with(db, task_id):
-        rows, kind = block.rows(), block.shared.kind
-        db.executemany(INSERT_ROW, [(kind, *row[3:]) for row in rows])
+        tasks = [*map(block.row, range(len(block.ids)))]
+        task_rows.insert(db, [block.kind] * len(tasks), tasks)
+        size = sum(task.size_bytes() for task in tasks)
         db.execute("DELETE FROM blocks WHERE sequence = ?", (max(block.sequences),))
-        size = sum(ROW_BYTES + len(row.call) + len(row.result or b"") for row in rows)
         update = "UPDATE kinds SET bytes = bytes + ? WHERE kind = ?"
-        db.execute(update, (size - block.size_bytes, kind))
+        db.execute(update, (size - block.size_bytes, block.kind))
 
 
 # ---------------------------------------------------------------- reading
@@ -257,8 +220,8 @@ class StoredBlock:
         ).fetchone()
         if stored is None:
             raise Damaged(f"block {last} does not match its kind or an index")
-        *bounds, kind, until_ms, attempts_max, is_call, size, crc = stored[:-6]
-        content = ids, searched, others = stored[-6:-3]
+        *bounds, kind, until_ms, attempts_max, is_call, size, crc = stored[:-7]
+        content = ids, searched, others, overrides = stored[-7:-3]
         if {*map(type, content)} != {bytes} or _checksum(content) != crc:
             raise Damaged(f"block {last} does not match its checksum")
         self._searched, self._others = _decode_searched(searched), _decode_others(others)
@@ -267,38 +230,22 @@ class StoredBlock:
         if (*bounds,) != _bounds(self.sequences, self.ids, self._others.indexes, finished):
             raise Damaged(f"block {last} does not match its bounds")
         self.size_bytes: int = size
-        self.shared = Shared(kind, until_ms - max(finished), attempts_max, is_call)
-        self._name_queue_state = stored[-3:]
+        self.kind: int = kind
+        self._overrides = _decode_column(overrides) if overrides else [None]
+        name, queue, state = stored[-3:]
+        self._shared = Shared(name, queue, state, is_call, attempts_max, until_ms - max(finished))
 
     def row(self, at: int) -> StoredTask:
-        shared, others, calls = self.shared, self._others, self._searched.calls
-        task_id, result = self.ids[at], others.results[at]
-        names, finished = value_at(calls.names, at), value_at(others.finished, at)
-        name, queue, state = self._name_queue_state
-        return StoredTask(
-            name=name,
-            queue=queue,
-            state=state,
-            sequence=self.sequences[at],
-            id=task_id,
-            idx=value_at(others.indexes, at),
-            finished=finished,
-            crc=checksum(task_id, result),
-            call=calls.text(at),
-            details=None,
-            result=result,
-            enqueued=value_at(others.enqueued, at),
-            result_until=finished + shared.result_ttl_ms,
-            began=value_at(others.began, at),
-            worker=value_at(self._searched.workers, at),
-            token=value_at(others.tokens, at),
-            attempts_max=shared.attempts_max,
-            is_call=shared.is_call,
-            keys=NAMES_SEPARATOR + names if names else None,
-        )
-
-    def rows(self) -> list[StoredTask]:
-        return [*map(self.row, range(len(self.ids)))]
+        others, calls = self._others, self._searched.calls
+        summary = calls.text(at), None, value_at(calls.names, at)
+        outcome = (
+            self.sequences[at], self.ids[at], value_at(others.enqueued, at), 0,
+            value_at(others.began, at), value_at(self._searched.workers, at),
+            value_at(others.tokens, at), summary, others.results[at], None,
+            value_at(others.indexes, at), value_at(others.finished, at),
+            value_at(self._overrides, at),
+        )  # fmt: skip
+        return task_rows.from_outcome(self._shared, outcome, summary)
 
 
 def _blocks_with(
@@ -388,7 +335,8 @@ def _text_filter(query: TextQuery) -> Callable[..., set[int] | None]:
         searched, positions = _decode_searched(stored), {*range(count)}
         for term, needle in needles:
             if positions and needle.shown not in fold(name):
-                found, pattern = searched.calls.find(needle, count), term.worker_pattern
+                found = searched.calls.find(needle, count, searched.keys)
+                pattern = term.worker_pattern
                 workers = {*searched.workers} if pattern is not None else ()
                 if named := {name for name in workers if pattern and pattern.search(fold(name))}:
                     found.update(at for at in positions if value_at(searched.workers, at) in named)

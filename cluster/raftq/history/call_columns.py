@@ -10,15 +10,22 @@ from collections.abc import Callable, Sequence
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, TypeVar
 
+import msgspec
 from msgspec import Struct
 
 from raftq.protocol import limits
 from raftq.protocol.search.query import Term, fold, number_pattern
-from raftq.protocol.wire.envelope import ARGUMENT_CHARACTERS_MAX, UNREADABLE, truncate
-from raftq.protocol.wire.summaries import CallSummary, PlainCall, decode_plain
+from raftq.protocol.wire.envelope import (
+    ARGUMENT_CHARACTERS_MAX,
+    MSGPACK,
+    UNREADABLE,
+    VERSION,
+    extension_value,
+    truncate,
+)
+from raftq.protocol.wire.summaries import CallSummary
 
 T = TypeVar("T")
-_SCALARS: Final = frozenset({int, float, bool, type(None), str, bytes})
 _WORD: Final = re.compile(r"[\w@./-]+")
 _ASCII_WORD: Final = re.compile(_WORD.pattern, re.ASCII)
 _END_OF_ESCAPE: Final = re.compile(r"^(?:[nrt]|x?[0-9a-f]{0,2})")
@@ -132,10 +139,10 @@ class CallColumns(Struct, array_like=True, gc=False):
     def text(self, position: int) -> str:
         return "".join([part.text(position) for part in self.parts])
 
-    def find(self, needle: Needle, count: int) -> set[int]:
-        """Return the positions of the calls that contain a needle, out of `count` calls."""
+    def find(self, needle: Needle, count: int, keys: Sequence[str] = ()) -> set[int]:
+        """Return which of `count` calls contain a needle, or have it in the column `keys`."""
         positions: set[int] = set()
-        for part in (_Formatted(self.names), *self.parts):
+        for part in (_Formatted([*keys]), _Formatted(self.names), *self.parts):
             if found := part.find(needle):
                 if len(part.values) == 1:
                     return {*range(count)}
@@ -148,15 +155,42 @@ def from_summaries(summaries: Sequence[CallSummary]) -> CallColumns:
     return CallColumns([_Formatted(compact(texts))], compact(names))
 
 
+class _Extras(Struct, frozen=True, gc=False):
+    serializer: str = MSGPACK
+    takes: int | None = None
+    secret: tuple[int | str, ...] = ()
+    names: str = ""
+
+
+class _Call(Struct, array_like=True, frozen=True, gc=False):
+    version: int
+    name: str
+    args: list[Any]
+    kwargs: dict[str, Any]
+    extras: _Extras = _Extras()
+
+    def is_plain(self) -> bool:
+        """Return whether all arguments are shown, and nothing else is."""
+        extras = self.extras
+        is_shown = extras.serializer == MSGPACK and extras.takes is None and not extras.secret
+        return is_shown and self.version == VERSION and extras.names.isprintable()
+
+
+_decode_call: Final = msgspec.msgpack.Decoder(_Call, ext_hook=extension_value).decode
+
+
 def from_payloads(payloads: Sequence[Any]) -> CallColumns | None:
     """Return columns with the texts of `summary_of`, or None unless the calls are simple.
 
-    Simple calls have the same parameters, only scalar arguments and no secrets.
+    Simple calls have the same parameters and no secrets.
     """
     try:
-        calls = [*map(decode_plain, payloads)]
+        return _columns_of([*map(_decode_call, payloads)])
     except UNREADABLE:
         return None
+
+
+def _columns_of(calls: list[_Call]) -> CallColumns | None:
     first = calls[0]
     is_alike = [*map(_shared_fields, calls)].count(_shared_fields(first)) == len(calls)
     arguments = _arguments_of(calls) if is_alike and first.is_plain() else None
@@ -171,7 +205,7 @@ def from_payloads(payloads: Sequence[Any]) -> CallColumns | None:
     for label, values in zip(labels, arguments, strict=True):
         column, column_characters = _argument_column(values)
         characters += len(", ") + column_characters
-        if column is None or characters > limits.CALL_SUMMARY_CHARACTERS_MAX:
+        if characters > limits.CALL_SUMMARY_CHARACTERS_MAX:
             return None
         parts += [_Formatted([before + label]), column]
         before = ", "
@@ -179,7 +213,7 @@ def from_payloads(payloads: Sequence[Any]) -> CallColumns | None:
     return CallColumns(parts, [first.extras.names])
 
 
-def _arguments_of(calls: list[PlainCall]) -> list[tuple[Any, ...]] | None:
+def _arguments_of(calls: list[_Call]) -> list[tuple[Any, ...]] | None:
     """Return the values of each parameter, or None if the calls have different parameters."""
     positional, named = [call.args for call in calls], [call.kwargs for call in calls]
     if len({*map(len, positional)}) > 1:
@@ -192,16 +226,16 @@ def _arguments_of(calls: list[PlainCall]) -> list[tuple[Any, ...]] | None:
     return [*arguments, *zip(*(kwargs.values() for kwargs in named), strict=True)]
 
 
-def _argument_column(values: Sequence[Any]) -> tuple[_Formatted | _Strings | _Bytes | None, int]:
-    """Return the column of an argument if it is scalar, and a bound on the length of its texts."""
+def _argument_column(values: Sequence[Any]) -> tuple[_Formatted | _Strings | _Bytes, int]:
+    """Return the column of an argument, and a bound on the length of its texts."""
     types = {*map(type, values)}
-    if not types <= _SCALARS:
-        return None, 0
     if types in ({str}, {bytes}) and (longest := max(map(len, values))) <= ARGUMENT_CHARACTERS_MAX:
         characters = min(len("b''") + len(r"\xff") * longest, ARGUMENT_CHARACTERS_MAX)
         if types == {bytes}:
             return _Bytes(compact(values)), characters
         if all(map(str.isascii, values)):
             return _Strings(compact(values)), characters
-    texts = [*map(_shown if types & {str, bytes} else repr, values)]
+    texts = [*map(repr, msgspec.to_builtins(values, builtin_types=[bytes]))]
+    if max(map(len, texts)) > ARGUMENT_CHARACTERS_MAX:
+        texts = [truncate(text, ARGUMENT_CHARACTERS_MAX) for text in texts]
     return _Formatted(compact(texts)), max(map(len, texts))

@@ -18,7 +18,7 @@ import msgspec
 from raftq.history.messages import HistoryStatus, encode
 
 FILE_NAME: Final = "history.sqlite"
-FORMAT_VERSION: Final = 4
+FORMAT_VERSION: Final = 5
 ROW_BYTES: Final = 120
 """The estimated size of a row and its index entries, without its strings and bytes."""
 _WRITE_VERSION_OFFSET: Final = 18
@@ -95,8 +95,9 @@ _MIGRATIONS: Final = {
     2: ("blocks", _ADDED_IN_FORMAT_2),
     3: ("feeds", _ADDED_IN_FORMAT_3),
     4: ("timelines", _ADDED_IN_FORMAT_4),
+    5: (None, "ALTER TABLE blocks ADD COLUMN overrides BLOB DEFAULT x'';"),
 }
-"""The table that each format adds, and its definition."""
+"""The table that each format adds, if any, and its statements."""
 MEASURED_COLUMNS: Final = {
     "attempts": ("error", "reported_error", "reported_log"),
     "results": ("key", "value"),
@@ -179,15 +180,15 @@ def _schema(db: sqlite3.Connection) -> set[tuple[str, str, str, str | None]]:
     return {*db.execute("SELECT name, type, tbl_name, sql FROM sqlite_master")}
 
 
-def empty_in_memory() -> sqlite3.Connection:
+def empty_in_memory(version: int = FORMAT_VERSION) -> sqlite3.Connection:
     db = sqlite3.connect(":memory:", isolation_level=None)
-    _create(db)
+    _create(db, version)
     return db
 
 
 @cache
-def _own_schema() -> set[tuple[str, str, str, str | None]]:
-    with closing(empty_in_memory()) as db:
+def _own_schema(version: int = FORMAT_VERSION) -> set[tuple[str, str, str, str | None]]:
+    with closing(empty_in_memory(version)) as db:
         return _schema(db)
 
 
@@ -198,9 +199,9 @@ def own_names() -> set[str]:
 
 def _has_older_format(db: sqlite3.Connection) -> bool:
     version = pragma(db, "user_version")
-    tables = [table for added_in, (table, _) in _MIGRATIONS.items() if added_in > version]
-    added = {entry for entry in _own_schema() if entry[2] in tables}
-    return 1 <= version < FORMAT_VERSION and _own_schema() - _schema(db) == added
+    names = own_names()
+    schema = {entry for entry in _schema(db) if entry[0] in names}
+    return 1 <= version < FORMAT_VERSION and schema == _own_schema(version)
 
 
 def check_schema(db: sqlite3.Connection) -> None:
@@ -231,16 +232,16 @@ def row_bytes(table: str, row: str) -> str:
     return "".join([f"{ROW_BYTES}", *lengths])
 
 
-def _create(db: sqlite3.Connection) -> None:
+def _create(db: sqlite3.Connection, version: int = FORMAT_VERSION) -> None:
     status = encode(HistoryStatus(history_id=os.urandom(8).hex()))
     script = [_TABLES, f"INSERT INTO status VALUES (x'{status.hex()}');"]
     later = {table for table, _ in _MIGRATIONS.values()}
     script += [_measuring(table) for table in MEASURED_COLUMNS if table not in later]
-    _upgrade(db, script + _added_after(1))
+    _upgrade(db, script + _added_after(1)[: version - 1])
 
 
 def _added_after(version: int) -> list[str]:
-    """Return the statements that turn a file of an older format into the current one."""
+    """Return the statements of each later format, which make a file current."""
     return [
         definition + (_measuring(table) if table in MEASURED_COLUMNS else "")
         for added_in, (table, definition) in _MIGRATIONS.items()

@@ -17,12 +17,13 @@ from typing import Any, Final
 import msgspec
 
 from raftq.history import database
-from raftq.history.blocks import TASK_COLUMNS, StoredBlock
+from raftq.history.blocks import StoredBlock
 from raftq.history.database import MEASURED_COLUMNS, Damaged, checksum
 from raftq.history.feeds import row_checksum
 from raftq.history.messages import RowPage
 from raftq.history.retention import BLOCKS_PER_STEP, ROWS_PER_STEP, windows
 from raftq.history.statistics import decode_histogram
+from raftq.history.task_rows import TASK_COLUMNS
 from raftq.history.timelines import decode_events
 from raftq.history.workflows import decode_parents
 from raftq.protocol import limits

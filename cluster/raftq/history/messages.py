@@ -7,6 +7,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 from msgspec import Raw, Struct
 
+from raftq.protocol import limits
 from raftq.protocol.feeds import Emitted
 from raftq.protocol.history import (
     AttemptRecord,
@@ -16,6 +17,7 @@ from raftq.protocol.history import (
     TaskSummary,
     WorkflowList,
 )
+from raftq.protocol.options import TaskOptions
 from raftq.protocol.replies import Attempt, TaskStatus
 from raftq.protocol.timeline import Relative, TimelineEvent
 from raftq.protocol.wire.summaries import CallSummary
@@ -49,11 +51,20 @@ OutcomeRow: TypeAlias = tuple[
     bytes | None,  # the encoded `TaskStatus`, if the other fields do not determine it
     int,  # the entry's index
     int,  # the entry's time
+    bytes | None,  # the encoded `Overrides`, if the task has any and no encoded status
 ]
 
 
-class Outcomes(Struct, array_like=True, tag=1, gc=False):
-    """Tasks that one entry finished, with the fields that they share."""
+class Overrides(Struct, array_like=True, frozen=True, gc=False):
+    """What the producer of a task has set, apart from the fields of `Shared`."""
+
+    priority: int = limits.PRIORITY_DEFAULT
+    delay_ms: int = 0
+    options: TaskOptions | None = None
+
+
+class Shared(Struct, array_like=True, frozen=True, gc=False):
+    """The fields by which finished tasks are grouped."""
 
     name: str | None
     queue: str
@@ -61,7 +72,10 @@ class Outcomes(Struct, array_like=True, tag=1, gc=False):
     is_call: bool
     attempts_max: int
     result_ttl_ms: int
-    rows: list[OutcomeRow]
+
+
+class Outcomes(Struct, array_like=True, tag=1, gc=False):
+    groups: dict[Shared, list[OutcomeRow]]
 
 
 class FailedAttempt(Struct, array_like=True, tag=2, gc=False):

@@ -51,10 +51,6 @@ _REPLACE_COUNTS: Final = "INSERT OR REPLACE INTO statistics VALUES (?, ?, ?, ?, 
 decode_histogram: Final = msgspec.msgpack.Decoder(dict[int, int]).decode
 
 
-def _add_row(counts: Counts, runs: int, failures: int, waits: bytes, times: bytes) -> None:
-    counts.add(runs, failures, decode_histogram(waits), decode_histogram(times))
-
-
 class Tally:
     """Collects the counts of one transaction."""
 
@@ -83,9 +79,10 @@ class Tally:
         for (at_ms, name, queue), new in self._counts.items():
             for step in KEPT_MS:
                 key = (step, at_ms - at_ms % step, name, queue)
-                total = Counts(new.runs, new.failures, new.waits.copy(), new.times.copy())
-                for row in self._db.execute(_SELECT_COUNTS, key):
-                    _add_row(total, *row)
+                total = Counts()
+                for runs, failed, waits, times in self._db.execute(_SELECT_COUNTS, key):
+                    total.add(runs, failed, decode_histogram(waits), decode_histogram(times))
+                total.add(new.runs, new.failures, new.waits, new.times)
                 values = total.runs, total.failures, encode(total.waits), encode(total.times)
                 self._db.execute(_REPLACE_COUNTS, (*key, *values))
 

@@ -2,24 +2,23 @@
 
 import sqlite3
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from heapq import merge
-from itertools import islice
+from itertools import islice, starmap
 from operator import attrgetter
-from typing import Any, Final
+from typing import Final
 from uuid import UUID
 
 from msgspec import structs
 
 from raftq.history import blocks
-from raftq.history.blocks import Selection, StoredTask
+from raftq.history.blocks import Selection
 from raftq.history.database import Damaged, checksum, scope_condition
 from raftq.history.messages import GetOutcome, GetResults, StoredRecord, StoredResult
 from raftq.history.prefilter import text_condition
+from raftq.history.task_rows import TASK_COLUMNS, StoredTask
 from raftq.history.workflows import NEWEST, workflow_of
-from raftq.history.writer import decode_status
 from raftq.protocol import limits
-from raftq.protocol.fields import TaskState
 from raftq.protocol.history import (
     AttemptRecord,
     Coverage,
@@ -33,10 +32,7 @@ from raftq.protocol.options import TaskFilter, TaskOptions
 from raftq.protocol.replies import TaskStatus
 from raftq.protocol.search.query import NAMES_SEPARATOR, TextQuery
 
-_SUMMARY: Final = (
-    "id, sequence, nullif(name, ''), queue, state, call, attempts, enqueued, nullif(began, 0), "
-    "finished, nullif(worker, ''), ifnull(error, ''), own_id"
-)
+_COLUMNS: Final = f"name, queue, state, {TASK_COLUMNS}"
 _FROM: Final = "FROM tasks CROSS JOIN kinds USING (kind)"
 _SEARCH_SECONDS: Final = 0.5
 _WINDOW: Final = 50_000
@@ -61,50 +57,29 @@ def outcome(db: sqlite3.Connection, request: GetOutcome) -> TaskStatus | None:
 
 def _finished(db: sqlite3.Connection, task_id: bytes) -> tuple[TaskSummary, TaskStatus, int] | None:
     """Return the newest task with an id, its status and the end of its result TTL."""
-    row: tuple[Any, ...] | None = db.execute(
-        f"SELECT {_SUMMARY}, token, attempts_max, is_call, result_until, crc, details, result "
-        f"{_FROM} WHERE id = ? ORDER BY sequence DESC LIMIT 1",
-        (task_id,),
-    ).fetchone()
-    for packed in blocks.with_id(db, task_id):
-        if row is None or packed.sequence > row[1]:
-            stored = (packed.token, packed.attempts_max, packed.is_call, packed.result_until)
-            row = (*_shown_columns(packed), *stored, packed.crc, packed.details, packed.result)
-    if row is None:
+    select = f"SELECT {_COLUMNS} {_FROM} WHERE id = ? ORDER BY sequence DESC LIMIT 1"
+    rows = [*starmap(StoredTask, db.execute(select, (task_id,))), *blocks.with_id(db, task_id)]
+    if not rows:
         return None
-    *shown, token, attempts_max, is_call, until_ms, crc, details, result = row
-    if checksum(task_id, result, details) != crc:
+    row = max(rows, key=_by_sequence)
+    if checksum(task_id, row.result, row.details) != row.crc:
         raise Damaged(f"the row of task {UUID(bytes=task_id)} does not match its checksum")
-    task = _summary(shown)
-    if details is not None:
-        status = decode_status(details)
-        errors = [attempt.error for attempt in status.history if attempt.error]
-        return task, structs.replace(status, result=result, errors=errors), until_ms
-    status = TaskStatus(
-        *(task.id, task.queue, TaskState.DONE, limits.PRIORITY_DEFAULT, 0, 0, 1, attempts_max),
-        *(token, result, list[str]()),
-        *(task.enqueued_at_ms, task.enqueued_at_ms, task.finished_at_ms),
-        sequence=task.sequence,
-        name=task.name,
-        is_call=bool(is_call),
-    )
-    return task, status, until_ms
+    status = row.status()
+    errors = [attempt.error for attempt in status.history if attempt.error]
+    status = structs.replace(status, result=row.result, errors=errors)
+    return _summary(row), status, row.result_until
 
 
-def _shown_columns(row: StoredTask) -> tuple[Any, ...]:
-    """Return the columns of `_SUMMARY` for a task from a block."""
-    return (
-        *(row.id, row.sequence, row.name or None, row.queue, row.state, row.call, row.attempts),
-        *(row.enqueued, row.began or None, row.finished, row.worker or None, "", None),
-    )
-
-
-def _summary(row: Any) -> TaskSummary:
+def _summary(row: StoredTask) -> TaskSummary:
     try:
-        state = ShownState(row[4])
+        state = ShownState(row.state)
     except ValueError as error:
         raise Damaged(str(error)) from None
-    return TaskSummary(*row[:4], state, *row[5:])  # type: ignore[call-arg]
+    return TaskSummary(
+        *(row.id, row.sequence, row.name or None, row.queue, state, row.call, row.attempts),
+        *(row.enqueued, row.began or None, row.finished, row.worker or None),
+        *(row.error or "", row.own_id),
+    )
 
 
 def record(db: sqlite3.Connection, call: RecordCall) -> StoredRecord:
@@ -160,6 +135,7 @@ def search(db: sqlite3.Connection, call: SearchCall) -> SearchPage:
         return _page(by_id, call.count_max)
     selection = _selection(db, call)
     condition, parameters = _condition(call, selection)
+    of_blocks = _block_selection(call, selection)
     prefilter, needles = text_condition(db, query)
     lowest, highest = db.execute(
         "SELECT min(first_sequence), max(last_sequence) FROM minutes WHERE at > ? AND at <= ?",
@@ -183,9 +159,7 @@ def search(db: sqlite3.Connection, call: SearchCall) -> SearchPage:
         before = max(top - _WINDOW, lowest)
         missing = call.count_max + 1 - len(matches)
         limit = _CANDIDATES_MAX if query.terms or call.more else missing
-        packed: list[StoredTask] = []
-        if _may_match_plain_tasks(call):
-            packed += islice(blocks.descending(db, before, top, selection, query), limit)
+        packed = [*islice(blocks.descending(db, before, top, of_blocks, query), limit)]
         if len(packed) == limit:
             before = packed[-1].sequence
         rows = db.execute(
@@ -197,23 +171,27 @@ def search(db: sqlite3.Connection, call: SearchCall) -> SearchPage:
         if len(rows) == limit:
             before = rows[-1][0]
         candidates = [row[0] for row in rows if not query.terms or query.may_match(*row[1:])]
-        in_blocks = _matching_packed(query, [row for row in packed if row.sequence >= before])
-        in_blocks = (task for task in in_blocks if _has_more(task, None, call.more))
-        in_rows = _matching(db, query, call.more, candidates)
-        matches += islice(merge(in_rows, in_blocks, key=_by_sequence, reverse=True), missing)
+        in_rows = db.execute(
+            f"SELECT {_searched_columns(call)} {_FROM} "
+            f"WHERE sequence IN ({', '.join(map(str, candidates))}) ORDER BY sequence DESC"
+        ).fetchall()
+        in_blocks = [row for row in packed if row.sequence >= before]
+        merged = merge(starmap(StoredTask, in_rows), in_blocks, key=_by_sequence, reverse=True)
+        matches += islice(_matching(merged, query, call.more), missing)
     return _page(matches, call.count_max)
 
 
+def _searched_columns(call: SearchCall) -> str:
+    """Return `_COLUMNS` with NULL in place of the large ones that a search does not need."""
+    return _COLUMNS.replace("details, result,", "details, NULL," if call.more else "NULL, NULL,")
+
+
 def _matching(
-    db: sqlite3.Connection, query: TextQuery, more: TaskFilter | None, sequences: list[int]
+    rows: Iterable[StoredTask], query: TextQuery, more: TaskFilter | None
 ) -> Iterator[TaskSummary]:
-    for *columns, stored_keys, details in db.execute(
-        f"SELECT {_SUMMARY}, ifnull(keys, ''), {'details' if more else 'NULL'} {_FROM} "
-        f"WHERE sequence IN ({', '.join(map(str, sequences))}) ORDER BY sequence DESC"
-    ).fetchall():
-        task = _summary(columns)
-        keys, _, names = stored_keys.partition(NAMES_SEPARATOR)
-        if _has_more(task, details, more) and query.matches(task, names, keys):
+    for row in rows:
+        keys, _, names = (row.keys or "").partition(NAMES_SEPARATOR)
+        if _has_more(row, more) and query.matches(task := _summary(row), names, keys):
             yield task
 
 
@@ -221,37 +199,31 @@ def _keys_of(source: TaskFilter | TaskOptions) -> tuple[str | None, ...]:
     return source.unique_key, source.order_key, source.limit_key, source.fair_key
 
 
-def _may_match_plain_tasks(call: SearchCall) -> bool:
-    """The tasks in blocks have no error, no keys and the default priority."""
+def _block_selection(call: SearchCall, selection: Selection) -> Selection:
+    """Exclude the blocks that cannot match. Their tasks have no errors."""
     more = call.more or TaskFilter()
-    has_error = call.error_group is not None or more.error_contains is not None
-    is_default_priority = more.priority in (None, limits.PRIORITY_DEFAULT)
-    return is_default_priority and not has_error and not any(_keys_of(more))
+    if call.error_group is not None or more.error_contains is not None:
+        return selection._replace(condition="0", parameters=())
+    keys = [key.encode() for key in _keys_of(more) if key]
+    condition = selection.condition + " AND instr(overrides, ?)" * len(keys)
+    if more.priority not in (None, limits.PRIORITY_DEFAULT):
+        condition += " AND length(overrides)"
+    return selection._replace(condition=condition, parameters=[*selection.parameters, *keys])
 
 
-def _has_more(task: TaskSummary, details: bytes | None, more: TaskFilter | None) -> bool:
-    """Return whether a task has the further criteria of a search. A plain task has no details."""
+def _has_more(row: StoredTask, more: TaskFilter | None) -> bool:
+    """Return whether a task has the further criteria of a search."""
     if more is None:
         return True
-    status = None if details is None else decode_status(details)
-    keys = _keys_of((status and status.options) or TaskOptions())
-    error = task.error
-    if status is not None and status.history and task.state is not ShownState.FAILED:
-        error = status.history[-1].error
+    status = row.status()
+    keys = _keys_of(status.options or TaskOptions())
+    error = status.history[-1].error if status.history and row.state != "failed" else row.error
     return (
-        more.priority in (None, limits.PRIORITY_DEFAULT if status is None else status.priority)
-        and more.enqueued_after_ms <= task.enqueued_at_ms < (more.enqueued_before_ms or NEWEST)
+        more.priority in (None, status.priority)
+        and more.enqueued_after_ms <= row.enqueued < (more.enqueued_before_ms or NEWEST)
         and all(key in (None, own) for key, own in zip(_keys_of(more), keys, strict=True))
         and (more.error_contains is None or bool(error and more.error_contains in error))
     )
-
-
-def _matching_packed(query: TextQuery, rows: list[StoredTask]) -> Iterator[TaskSummary]:
-    for row in rows:
-        if query.may_match(row.call, row.name, row.keys, row.worker):
-            task = _summary(_shown_columns(row))
-            if query.matches(task, (row.keys or "").removeprefix(NAMES_SEPARATOR), ""):
-                yield task
 
 
 def _last_enqueued_by(db: sqlite3.Connection, until_ms: int, highest: int) -> int:
@@ -298,21 +270,21 @@ def _search_by_id(
     selection = _selection(db, call, may_use_index=False)
     condition, parameters = _condition(call, selection)
     rows = db.execute(
-        f"SELECT {_SUMMARY}, details {_FROM} "
+        f"SELECT {_searched_columns(call)} {_FROM} "
         f"WHERE sequence IN (SELECT sequence FROM tasks WHERE id IN ({', '.join('?' * len(ids))}) "
         f"UNION SELECT sequence FROM tasks WHERE own_id = ?) AND sequence < ? AND {condition} "
         "ORDER BY sequence DESC LIMIT ?",
         (*ids, query.own_id or None, before, *parameters, _CANDIDATES_MAX + 1),
     )
-    tasks = [(_summary(columns), details) for *columns, details in rows]
+    tasks = [*starmap(StoredTask, rows)]
     if call.error_group is None:
         tasks += [
-            (_summary(_shown_columns(row)), None)
+            row
             for task_id in ids
             for row in blocks.with_id(db, task_id, selection.condition, selection.parameters)
             if row.sequence < before and selection.since_ms <= row.finished <= selection.until_ms
         ]
-    matches = [task for task, details in tasks if _has_more(task, details, call.more)]
+    matches = [_summary(row) for row in tasks if _has_more(row, call.more)]
     return sorted(matches, key=_by_sequence, reverse=True)
 
 

@@ -7,16 +7,17 @@ the receiver can keep recording new entries in the meantime.
 import sqlite3
 from collections.abc import Iterator
 from heapq import merge
+from itertools import starmap
 from operator import itemgetter
 from typing import Any, Final
 
 from msgspec import structs
 
 from raftq.history import blocks, erasure, feeds, statistics, timelines, workflows
-from raftq.history.blocks import TASK_COLUMNS
 from raftq.history.database import ROW_BYTES
 from raftq.history.messages import GetPage, RowPage, WorkflowMember
-from raftq.history.writer import Writer, decode_status
+from raftq.history.task_rows import TASK_COLUMNS, StoredTask
+from raftq.history.writer import Writer
 from raftq.protocol import limits
 
 _WRITTEN: Final = "idx > :after AND idx <= :through"
@@ -68,7 +69,8 @@ def read_page(db: sqlite3.Connection, request: GetPage, through: int) -> RowPage
     )
     if table == "tasks":
         packed = blocks.ascending(db, first, last, range(request.after + 1, request.through + 1))
-        source = merge(source, ((task.sequence, *task) for task in packed), key=itemgetter(0))
+        unpacked = ((task.sequence, *structs.astuple(task)) for task in packed)
+        source = merge(source, unpacked, key=itemgetter(0))
     for rowid, *row in source:
         rows.append(row)
         size += ROW_BYTES + sum([len(value) for value in row if isinstance(value, str | bytes)])
@@ -156,22 +158,19 @@ def _merge_larger(
 
 
 def _merge_tasks(db: sqlite3.Connection, writer: Writer, rows: list[list[Any]]) -> None:
-    added: list[int] = []
+    added: list[StoredTask] = []
     sequences = [row[3] for row in rows] or [0]
     packed = blocks.sequences_between(db, min(sequences), max(sequences))
-    for name, queue, state, *row in rows:
-        sequence, task_id, index, finished, _, call, details, result, *_ = row
+    for task in starmap(StoredTask, rows):
+        sequence, index = task.sequence, task.idx
         is_known = db.execute("SELECT 1 FROM tasks WHERE sequence = ?", (sequence,)).fetchone()
-        if is_known or sequence in packed or writer.is_erased(task_id, index - 1):
+        if is_known or sequence in packed or writer.is_erased(task.id, index - 1):
             continue
-        status = decode_status(details) if state == "cancelled" and details else None
+        status = task.status() if task.state == "cancelled" else None
         if status and status.cause and writer.is_erased(status.cause.id, index - 1):
-            details, crc = erasure.without_cause(status, result)
-            row[4], row[6] = crc, details
-        size = ROW_BYTES + len(call) + len(details or b"") + len(result or b"")
-        db.execute(blocks.INSERT_ROW, (writer.kind(name, queue, state, size), *row))
-        writer.add_to_minute(finished, index, sequence, sequence)
-        added.append(sequence)
+            task.details, task.crc = erasure.without_cause(status, task.result)
+        writer.add_to_minute(task.finished, index, sequence, sequence)
+        added.append(task)
     if added:
-        writer.copy_outcomes(added)
-        writer.apply_reported_errors(added)
+        writer.add_rows(added)
+        writer.apply_reported_errors(task.sequence for task in added)

@@ -1,15 +1,14 @@
 """Turns the changes of log entries into rows. One `Writer` serves one transaction."""
 
 import sqlite3
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
-from itertools import chain
+from itertools import repeat
 from typing import Any, Final
-from zlib import crc32
 
 import msgspec
 
-from raftq.history import blocks, call_columns, erasure, feeds, timelines, workflows
+from raftq.history import blocks, call_columns, erasure, feeds, task_rows, timelines, workflows
 from raftq.history.database import ROW_BYTES, Damaged, checksum, read_status
 from raftq.history.messages import (
     EntryChanges,
@@ -20,34 +19,25 @@ from raftq.history.messages import (
     Outcomes,
     Reports,
     Result,
+    Shared,
     Tick,
     TimelineEvents,
     WorkflowMember,
 )
 from raftq.history.statistics import Tally
+from raftq.history.task_rows import StoredTask, decode_status
 from raftq.protocol import limits
 from raftq.protocol.error_groups import error_group, error_message
 from raftq.protocol.feeds import FeedChunk
 from raftq.protocol.history import AttemptReport
-from raftq.protocol.replies import TaskStatus
-from raftq.protocol.search.query import NAMES_SEPARATOR, keys_text
 from raftq.protocol.wire.summaries import CallSummary, summary_of
 
 TASK_BYTES: Final = (
     f"{ROW_BYTES} + length(call) + ifnull(length(result), 0) + ifnull(length(details), 0)"
 )
 """The estimated size of a task's row, in SQL."""
-_INSERT_TASK: Final = (
-    "INSERT OR IGNORE INTO tasks (sequence, kind, id, idx, enqueued, finished, result_until, "
-    "began, worker, token, attempts_max, is_call, crc, call, keys, result) VALUES "
-)
-_TASK_VALUES: Final = "(?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, nullif(?, ''), nullif(?, 0))"
-"""Only the columns of a plain task, and no None, which takes long to bind."""
 _LATE_REPORT_MS: Final = 7 * limits.DAY_MS
 """Celery may ack a task before it runs, so its report can arrive long after an erasure."""
-_ROWS_PER_INSERT: Final = 64
-_INSERT_TASKS: Final = _INSERT_TASK + ", ".join([_TASK_VALUES] * _ROWS_PER_INSERT)
-decode_status: Final = msgspec.msgpack.Decoder(TaskStatus).decode
 
 
 class Writer:
@@ -64,11 +54,8 @@ class Writer:
         self._kinds: dict[tuple[str, str, str], int] = {}
         self._growth = Counter[int]()
         self._minutes: dict[int, tuple[int, int, int, int]] = {}
-        self._outcomes: dict[tuple[Any, ...], Outcomes] = {}
+        self._outcomes: defaultdict[tuple[Shared, int], list[OutcomeRow]] = defaultdict(list)
         """The tasks that are not inserted yet, by their shared fields and their second."""
-        self._rows: list[tuple[Any, ...]] = []
-        self._details: list[tuple[Any, ...]] = []
-        self._own_ids: list[tuple[str, int]] = []
         self._feeds: dict[feeds.FeedKey, list[FeedChunk]] = {}
         self._feeds_at_ms = 0
 
@@ -77,7 +64,8 @@ class Writer:
         for change in entry.changes:
             match change:
                 case Outcomes():
-                    self._collect_outcomes(change, at_ms)
+                    for shared, rows in change.groups.items():
+                        self._outcomes[shared, at_ms // 1_000] += rows
                 case FailedAttempt():
                     self._add_attempt(change, index)
                 case WorkflowMember():
@@ -150,31 +138,23 @@ class Writer:
         bounds = min(old[0], index), max(old[1], index), min(old[2], first), max(old[3], last)
         self._minutes[minute] = bounds
 
-    def _collect_outcomes(self, group: Outcomes, at_ms: int) -> None:
-        key = (*msgspec.structs.astuple(group)[:-1], at_ms // 1_000)
-        if (earlier := self._outcomes.get(key)) is None:
-            self._outcomes[key] = group
-        else:
-            earlier.rows += group.rows
-
-    def _add_outcomes(self, group: Outcomes) -> None:
-        kind = self.kind(group.name, group.queue, group.state, 0)
-        shared = blocks.Shared(kind, group.result_ttl_ms, group.attempts_max, int(group.is_call))
-        own_ids_before, is_done, rows = len(self._own_ids), group.state == "done", group.rows
+    def _add_outcomes(self, shared: Shared, rows: list[OutcomeRow]) -> list[StoredTask]:
+        """Count tasks and store them in blocks. Return those that need rows instead."""
+        is_done = shared.state == "done"
         new_blocks, rest = blocks.split(self._db, rows) if is_done else ([], rows)
+        tasks = _as_rows(shared, rest, _summaries(shared, rest))
         for block in new_blocks:
-            self._add_block(group, shared, block)
-        self._add_rows(shared, rest, _summaries(group, rest))
+            tasks += self._add_block(shared, block)
         sequences, at_ms = [row[0] for row in rows], rows[0][11]
         first, last = min(sequences), max(sequences)
         for index in (rows[0][10], rows[-1][10]):
             self.add_to_minute(at_ms, index, first, last)
         if is_done:
-            counts = self._tally.counts(at_ms, group.name, group.queue)
+            counts = self._tally.counts(at_ms, shared.name, shared.queue)
             counts.runs += len(rows)
             counts.add_waits([row[4] - row[3] for row in rows])
             # Celery may ack a task before it runs it.
-            if foreign := {sequence for _, sequence in self._own_ids[own_ids_before:]}:
+            if foreign := {task.sequence for task in tasks if task.own_id is not None}:
                 rows = [row for row in rows if row[0] not in foreign]
             # Only a task that was due after its enqueue can have been suspended.
             counts.add_times(
@@ -183,69 +163,38 @@ class Writer:
                     for row in rows
                 ]
             )
+        return tasks
 
     def _earlier_ms(self, row: OutcomeRow) -> int:
         return timelines.run_ms_before_waits(self._db, row[1], row[0], row[10])
 
-    def _add_block(self, group: Outcomes, shared: blocks.Shared, block: blocks.NewBlock) -> None:
+    def _add_block(self, shared: Shared, block: blocks.NewBlock) -> list[StoredTask]:
+        """Store a block, or return its tasks if they need rows after all."""
         if block.overlaps_too_many(self._db):
-            self._add_rows(shared, block.rows, _summaries(group, block.rows))
-            return
-        calls = call_columns.from_payloads(block.calls) if group.is_call else None
+            return _as_rows(shared, block.rows, _summaries(shared, block.rows))
+        calls = call_columns.from_payloads(block.calls) if shared.is_call else None
         if calls is None:
-            summaries = _summaries(group, block.rows)
+            summaries = _summaries(shared, block.rows)
             if any(own_id is not None for _, own_id, _ in summaries):  # These ids need an index.
-                self._add_rows(shared, block.rows, summaries)
-                return
+                return _as_rows(shared, block.rows, summaries)
             calls = call_columns.from_summaries(summaries)
-        self._growth[shared.kind] += block.insert(self._db, shared, calls)
+        kind = self.kind(shared.name, shared.queue, shared.state, 0)
+        self._growth[kind] += block.insert(self._db, kind, shared, calls)
+        return []
 
-    def _add_rows(
-        self, shared: blocks.Shared, outcomes: list[OutcomeRow], summaries: list[CallSummary]
-    ) -> None:
-        kind, ttl_ms, attempts_max, is_call = shared
-        rows, size = self._rows, 0
-        for row, (text, own_id, names) in zip(outcomes, summaries, strict=True):
-            sequence, id_, enqueued, _, began, worker, token, _, result, details, index, at_ms = row
-            crc = crc32(id_)
-            if result:
-                crc = crc32(result, crc)
-                size += len(result)
-            if details is not None:
-                crc = crc32(details, crc)
-                size += len(details)
-                self._details.append(_detail_columns(sequence, details))
-            if own_id is not None:
-                self._own_ids.append((own_id, sequence))
-            size += ROW_BYTES + len(text)
-            # SQLite binds a bytearray faster than bytes.
-            rows.append((
-                sequence, kind, bytearray(id_), index, enqueued, at_ms, at_ms + ttl_ms, began,
-                worker, token, attempts_max, is_call, crc, text,
-                names and NAMES_SEPARATOR + names, 0 if result is None else bytearray(result),
-            ))  # fmt: skip
-        self._growth[kind] += size
+    def add_rows(self, tasks: list[StoredTask]) -> None:
+        kinds = [self.kind(task.name, task.queue, task.state, task.size_bytes()) for task in tasks]
+        task_rows.insert(self._db, kinds, tasks)
+        self.copy_outcomes([task.sequence for task in tasks])
 
     def _insert_tasks(self) -> None:
-        for group in self._outcomes.values():
-            self._add_outcomes(group)
-        self._outcomes = {}
-        if not self._rows:
-            return
-        db = self._db
-        rows, whole = self._rows, len(self._rows) - len(self._rows) % _ROWS_PER_INSERT
-        for at in range(0, whole, _ROWS_PER_INSERT):
-            db.execute(_INSERT_TASKS, [*chain.from_iterable(rows[at : at + _ROWS_PER_INSERT])])
-        db.executemany(_INSERT_TASK + _TASK_VALUES, rows[whole:])
-        db.executemany(
-            "UPDATE tasks SET attempts = ?, error = ?, error_group = ?, "
-            "keys = ? || ifnull(keys, ''), details = ? WHERE sequence = ?",
-            self._details,
-        )
-        db.executemany("UPDATE tasks SET own_id = ? WHERE sequence = ?", self._own_ids)
-        self.copy_outcomes([row[0] for row in rows])
-        self.apply_reported_errors([sequence for _, sequence in self._own_ids])
-        self._rows, self._details, self._own_ids = [], [], []
+        tasks: list[StoredTask] = []
+        for (shared, _), rows in self._outcomes.items():
+            tasks += self._add_outcomes(shared, rows)
+        self._outcomes.clear()
+        if tasks:
+            self.add_rows(tasks)
+            self.apply_reported_errors(task.sequence for task in tasks if task.own_id is not None)
 
     def copy_outcomes(self, sequences: Sequence[int]) -> None:
         """Copy outcomes to the rows of workflows and schedules, which may outlive the tasks."""
@@ -414,19 +363,15 @@ class Writer:
             self._db.execute("INSERT INTO results VALUES (?, ?, ?, 0, NULL)", removal)
 
 
-def _summaries(group: Outcomes, rows: list[OutcomeRow]) -> list[CallSummary]:
+def _summaries(shared: Shared, rows: list[OutcomeRow]) -> list[CallSummary]:
     summaries = [summary_of(row[7]) if isinstance(row[7], bytes) else row[7] for row in rows]
-    if group.is_call or not group.name:
+    if shared.is_call or not shared.name:
         return summaries
     return [
-        (f"{group.name} {text}" if text.startswith("<") else text, own_id, names)
+        (f"{shared.name} {text}" if text.startswith("<") else text, own_id, names)
         for text, own_id, names in summaries
     ]
 
 
-def _detail_columns(sequence: int, details: bytes) -> tuple[Any, ...]:
-    status = decode_status(details)
-    last = status.history[-1] if status.history else None
-    error = "" if last is None else error_message(last.error)
-    group = error_group(last.error, last.end) if last and last.end != "cancelled" else ""
-    return status.attempts, error, group, keys_text(status.options), details, sequence
+def _as_rows(shared: Shared, rows: list[OutcomeRow], calls: list[CallSummary]) -> list[StoredTask]:
+    return [*map(task_rows.from_outcome, repeat(shared), rows, calls)]

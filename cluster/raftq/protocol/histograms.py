@@ -21,11 +21,6 @@ def bucket_of(duration_ms: int) -> int:
     return 0 if duration_ms <= 0 else 1 + round(log(duration_ms, _GROWTH))
 
 
-def _add_durations(histogram: Counter[int], durations_ms: Iterable[int]) -> None:
-    for duration_ms, count in Counter(durations_ms).items():  # The tasks of a batch share theirs.
-        histogram[bucket_of(duration_ms)] += count
-
-
 def percentiles(histogram: Counter[int]) -> Percentiles | None:
     total, buckets = histogram.total(), sorted(histogram.items())
 
@@ -48,10 +43,10 @@ class Counts:
     times: Counter[int] = field(default_factory=Counter[int])
 
     def add_waits(self, durations_ms: Iterable[int]) -> None:
-        _add_durations(self.waits, durations_ms)
+        self.waits.update(map(bucket_of, durations_ms))
 
     def add_times(self, durations_ms: Iterable[int]) -> None:
-        _add_durations(self.times, durations_ms)
+        self.times.update(map(bucket_of, durations_ms))
 
     def add(self, runs: int, failures: int, waits: dict[int, int], times: dict[int, int]) -> None:
         self.runs += runs

@@ -43,11 +43,14 @@ def story(with_feed=True):
     return recording
 
 
-def story_with_a_block(with_feed=True):
+def story_with_a_block(with_feed=True, with_options=True):
     """Return the recording of formats 2 and later. Its last tasks have each type of column."""
     recording = story(with_feed)
     calls = [payload("pack", x, f"text {x}", data=bytes([x, 255])) for x in range(100, 110)]
-    recording.apply(Enqueue("a", [*map(NewTask, map(task_id, range(100, 110)), calls)]))
+    new = [*map(NewTask, map(task_id, range(100, 110)), calls)]
+    if with_options:
+        new[1] = NewTask(task_id(101), calls[1], 2, options=TaskOptions(unique_key="parcel"))
+    recording.apply(Enqueue("a", new))
     recording.apply(Ack([AckItem(each.token, b"packed") for each in recording.lease(count=10)]))
     return recording
 

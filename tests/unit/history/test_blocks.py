@@ -5,6 +5,7 @@
 
 import sys
 from contextlib import closing
+from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
@@ -24,10 +25,10 @@ from raftq.history.trimming import Trimmer
 from raftq.protocol import history
 from raftq.protocol.commands import Ack, AckItem, Enqueue, Fail, FailItem, Lease
 from raftq.protocol.history import AttemptReport, Erase, ReportAttempts
-from raftq.protocol.limits import DAY_MS
-from raftq.protocol.options import NewTask, TaskOptions
+from raftq.protocol.limits import DAY_MS, RETRY_MEMORY_MS
+from raftq.protocol.options import Backoff, NewTask, TaskFilter, TaskOptions
 from raftq.protocol.search.query import TextQuery
-from raftq.protocol.wire.envelope import Envelope, Extras, call_payload, packed
+from raftq.protocol.wire.envelope import OBJECT_EXTENSION, Envelope, Extras, call_payload, packed
 from raftq.protocol.wire.summaries import summary_of
 
 WORDS = ["Ada", "ada lovelace", "order-17", "it's", "a\nda", "\x12" + "34", "x" * 499, "\n17", ""]
@@ -37,13 +38,19 @@ VALUES = {
     "bytes": [*(x.encode() for x in WORDS), b"caf\xc9 \xb5", b"\xab" * 256],
     "foreign": WORDS + FOREIGN,
     "numbers": [17, -17, 170, 1234, 17.0, 1e16, True, None],
-    "nested": [{"order": 17}, ["Ada", b"\xff"], 17],
+    "nested": [{"order": 17}, ["Ada", b"\xff"], 17, {"to": "x" * 600}],
+    "typed": [
+        [datetime(2017, 1, 17, tzinfo=UTC)],
+        msgpack.Ext(OBJECT_EXTENSION, encode(["shop", "Order", {"order": 17}])),
+        msgpack.Ext(2, encode("Ada")),
+    ],
+    "malformed": [17, msgpack.Ext(OBJECT_EXTENSION, b"\x01")],
 }
 TEXTS = [
     *["ada", "da", "nda", '"ada lovelace"', "17", "34", "1234", "order=17", "order 17", "to=ada"],
     *["none", "1e+16", "привет", "café", "μ", "it's", "mail(17", r"\xab", "xab", "a", "b", "b'ada"],
     *["xx…", "mail", "web-1", "web-1 ada", "order", "hunter2", "bytes", "missing", "***"],
-    *["-17", "17.0", "170"],
+    *["-17", "17.0", "170", "tenant-1", "tenant ada", "strasse"],
 ]
 
 
@@ -57,7 +64,7 @@ class RowStore(OpenStore):
 
 def calls_of(random, count):
     """Return payloads that mostly have the same parameters."""
-    pools = random.choices([*VALUES.values()], [3, 3, 1, 3, 1], k=random.randrange(4))
+    pools = random.choices([*VALUES.values()], [3, 3, 1, 3, 2, 2, 0.5], k=random.randrange(4))
     keywords = ["to"] * (bool(pools) and random.random() < 0.3)
     extras = Extras(names=random.choice(["", "order data"]), headers={"key": "hunter2"})
     odd = [payload("mail", "hunter2", secret=[0]), payload("mail", 1, other=2), b"hunter2"]
@@ -97,11 +104,14 @@ class Workload:
 
     def _enqueue(self, queue):
         random, new = self.random, []
+        ttl_ms, attempts_max = random.choice([(0, 0), (0, 0), (600_000, 0), (DAY_MS, 3)])
         for call in calls_of(random, random.randrange(10, 40)):
             prefix = random.choices([0, 1, random.getrandbits(32)], [30, 10, 1])[0]
             self.ids.append(task_id(prefix << 96 | random.getrandbits(64)))
-            options = TaskOptions(result_ttl_ms=DAY_MS) if random.random() < 0.05 else None
-            new.append(NewTask(self.ids[-1], call, options=options))
+            key = random.choice([None, None, "tenant-1", "tenant-12", "Straße"])
+            options = TaskOptions(result_ttl_ms=ttl_ms, fair_key=key) if ttl_ms or key else None
+            priority = random.choice([5, 5, 5, 2])
+            new.append(NewTask(self.ids[-1], call, priority, 0, attempts_max, options=options))
         self.recording.apply(Enqueue(queue, new))
 
     def _settle(self, queue):
@@ -177,6 +187,7 @@ def assert_same_answers(store, reference, workload, texts=TEXTS[:3]):
     searches += [{"count_max": 17}, {"queue": "b", "name": "mail"}, {"scope": ["a*"]}]
     searches += [{"states": ["done"]}, {"states": ["failed"]}, {"error_group": "OSError"}]
     searches += [{key: random.choice(times)} for key in ("since_ms", "until_ms") * 2]
+    searches += [{"more": TaskFilter(priority=2)}, {"more": TaskFilter(fair_key="tenant-1")}]
     for where in searches:
         assert found(store, **where) == found(reference, **where), where
     calls = [kind(x) for x in ids for kind in (history.RecordCall, history.WorkflowCall)]
@@ -265,6 +276,62 @@ def test_long_calls_are_truncated_as_their_summaries_are():
     assert call_columns.from_payloads([payload("mail", *[b"\xff" * 200] * 5)] * 8) is None
 
 
+@pytest.mark.parametrize("count", [2, 10])
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"attempts_max": 2},
+        {"priority": 1},
+        {"delay_ms": 50},
+        {"options": TaskOptions(backoff=Backoff(7), expires_after_ms=DAY_MS)},
+        {"options": TaskOptions(result_ttl_ms=600_000), "attempts_max": 2},
+    ],
+)
+def test_tasks_with_options_keep_their_status_in_blocks_and_rows(
+    recording, open_store, fields, count
+):
+    numbers = range(1, count + 1)
+    new = [NewTask(task_id(x), payload("mail", x), **fields) for x in numbers]
+    recording.apply(Enqueue("a", new))
+    recording.apply(wall_ms=50)
+    recording.apply(Ack([AckItem(x.token, b"sent") for x in recording.lease(count=count)]))
+    store = open_store().catch_up(recording)
+    assert block_count(store) == (count >= blocks.TASKS_MIN)
+    assert [*map(store.outcome, numbers)] == [recording.machine.task(x.id) for x in new]
+    assert store.ask(history.StatisticsCall()).names[0].wait.p50 in (
+        [0] if "delay_ms" in fields else range(45, 55)
+    )
+
+
+@pytest.mark.parametrize("ttl_ms", [1, 600_000, KEPT_MS + DAY_MS])
+def test_a_result_in_a_block_lasts_exactly_for_its_ttl(recording, open_store, ttl_ms):
+    recording.finish(range(1, 11), options=TaskOptions(result_ttl_ms=ttl_ms))
+    recording.apply(wall_ms=max(ttl_ms, RETRY_MEMORY_MS) - 1)
+    store = open_store().catch_up(recording)
+    assert block_count(store) == 1 and store.outcome(1).result == b"sent"
+    recording.apply(wall_ms=1)
+    assert store.catch_up(recording).outcome(1) is None
+    assert block_count(store) == (ttl_ms < KEPT_MS)
+
+
+def test_a_key_in_a_block_is_found_until_its_task_is_erased(recording, open_store):
+    new = [
+        NewTask(task_id(x), payload("mail"), x % 9, options=TaskOptions(unique_key=f"user-{x}"))
+        for x in range(1, 13)
+    ]
+    recording.apply(Enqueue("a", new))
+    recording.apply(Ack([AckItem(x.token) for x in recording.lease(count=len(new))]))
+    store = open_store().catch_up(recording)
+    assert block_count(store) == 1
+    assert (
+        store.numbers(text="USER-1") == store.numbers(more=TaskFilter(unique_key="user-1")) == [1]
+    )
+    assert store.numbers(more=TaskFilter(priority=2)) == [2, 11]
+    recording.apply(Erase(task_id(7)))
+    assert b"user-7" not in stored_bytes(store.catch_up(recording))
+    assert store.outcome(8) == recording.machine.task(task_id(8))
+
+
 def finish_calls(recording, calls):
     recording.apply(Enqueue("a", [NewTask(task_id(x), call) for x, call in enumerate(calls, 1)]))
     recording.apply(Ack([AckItem(x.token) for x in recording.lease(count=len(calls))]))
@@ -338,7 +405,14 @@ def test_an_erasure_removes_one_task_of_a_block_from_the_files(recording, open_s
 
 @pytest.mark.parametrize(
     "change",
-    ["ids = zeroblob(160)", "searched = x'90'", "others = 'text'", "last_id = first_id", "idx = 1"],
+    [
+        "ids = zeroblob(160)",
+        "searched = x'90'",
+        "others = 'text'",
+        "overrides = x'91c0'",
+        "last_id = first_id",
+        "idx = 1",
+    ],
 )
 def test_a_damaged_block_is_recognized(recording, open_store, change):
     recording.finish(range(1, 11))

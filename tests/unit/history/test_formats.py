@@ -19,7 +19,8 @@ def install(version, directory):
 @pytest.mark.parametrize("version", range(1, database.FORMAT_VERSION + 1))
 def test_a_stored_history_is_read_and_continued(version, open_store, tmp_path):
     install(version, tmp_path / "old")
-    store, recording = open_store("old"), story_with_a_block(with_feed=version >= 3)
+    store = open_store("old")
+    recording = story_with_a_block(with_feed=version >= 3, with_options=version >= 5)
     schema = "SELECT sql FROM sqlite_master ORDER BY name"
     assert [*store.db.execute(schema)] == [*open_store("new").db.execute(schema)]
     recording.finish([5])
@@ -31,6 +32,7 @@ def test_a_stored_history_is_read_and_continued(version, open_store, tmp_path):
     assert packed.task.call == r"pack(101, 'text 101', data=b'e\xff')"
     assert packed.status == recording.machine.task(task_id(101))
     assert [store.numbers(text=each) for each in ("MAIL 2", "report oserror")] == [[2], [1]]
+    assert store.numbers(text="parcel") == ([101] if version >= 5 else [])
     assert [(each.after, each.through) for each in store.status.gaps] == [(0, 1)]
     assert [store.outcome(x) for x in (1, 2, 3)] == [
         recording.machine.task(task_id(x)) for x in (1, 2, 3)

@@ -28,14 +28,15 @@ def own_id(number):
 def finished(number, name="busy", queue="q", state="done", result=bytes(300), ttl_ms=DAY_MS):
     call = (f"{name}()", own_id(number), "")
     row = (number, task_id(number), NOW_MS, NOW_MS, NOW_MS, "w", 1, call, result, None)
-    return [messages.Outcomes(name, queue, state, True, 5, ttl_ms, [row])]
+    return [messages.Outcomes({messages.Shared(name, queue, state, True, 5, ttl_ms): [row]})]
 
 
 def plain(number, **fields):
     """Return a task that a block can hold, because it has no id of Celery's."""
-    (group,) = finished(number, **fields)
-    group.rows = [(*row[:7], ("busy()", None, ""), *row[8:]) for row in group.rows]
-    return [group]
+    (change,) = finished(number, **fields)
+    for rows in change.groups.values():
+        rows[:] = [(*row[:7], ("busy()", None, ""), *row[8:]) for row in rows]
+    return [change]
 
 
 def failed(number, name="busy", queue="q", error=None, log="x" * 500):
@@ -68,7 +69,8 @@ def write(store, changes):
     index = store.status.through
     for change in changes:
         if isinstance(change, messages.Outcomes):
-            change.rows = [(*row, index + 1, NOW_MS) for row in change.rows]
+            for rows in change.groups.values():
+                rows[:] = [(*row, index + 1, NOW_MS, None) for row in rows]
     entries = Raw(encode([EntryChanges(index + 1, NOW_MS, changes)]))
     store.write(Batch(index, NOW_MS, index + 1, NOW_MS, NOW_MS, entries, 0))
 

@@ -6,7 +6,7 @@ is a `bin` value.
 """
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Annotated, Any, Final, TypeVar, cast
 
 import msgspec
@@ -90,6 +90,9 @@ class Envelope(Struct, array_like=True, frozen=True):
     args: list[Raw]
     kwargs: dict[str, Raw]
     extras: Extras = Extras()
+
+
+_decode_envelope: Final = msgspec.msgpack.Decoder(Envelope).decode
 
 
 def packed(envelope: Envelope, bytes_max: int = limits.PAYLOAD_BYTES_MAX) -> bytes:
@@ -193,7 +196,7 @@ def json_argument(value: object) -> tuple[Raw, str | None]:
 def call_of(payload: bytes) -> Envelope | None:
     """Decode a payload, or return None if it is not an App's call."""
     try:
-        call = msgspec.msgpack.decode(payload, type=Envelope)
+        call = _decode_envelope(payload)
     except UNREADABLE:
         return None
     return call if call.version == VERSION else None
@@ -295,17 +298,17 @@ def plain_key(stored: bytes) -> str:
     return _key(_untagged(stored))
 
 
-def _untagged(stored: bytes | memoryview | Raw) -> Any:
-    return msgspec.msgpack.decode(stored, ext_hook=_extension)
-
-
-def _extension(code: int, data: memoryview) -> object:
+def extension_value(code: int, data: memoryview) -> object:
+    """Return the plain value in a MessagePack extension, without its type."""
     if code == PAIRS_EXTENSION:
         return {_key(key): item for key, item in _untagged(data)}
     if code == OBJECT_EXTENSION:
         _module, _name, fields = _untagged(data)
         return fields
     return _untagged(data) if 0 < code < OBJECT_EXTENSION else bytes(data)
+
+
+_untagged: Final[Callable[..., Any]] = msgspec.msgpack.Decoder(ext_hook=extension_value).decode
 
 
 def _for_json(value: object) -> object:

@@ -2,9 +2,10 @@
 
 import asyncio
 import logging
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from struct import Struct as Layout
-from typing import Any, Final
+from typing import Final
 
 from msgspec import Raw, structs
 
@@ -15,9 +16,17 @@ from raftq.core.queries.statuses import pending_waits
 from raftq.core.state import history_events as events
 from raftq.core.state.effects import Applied
 from raftq.core.tasks.durable import Durable
-from raftq.core.tasks.task import TaskRecord, due_since_ms, is_final, state_of
+from raftq.core.tasks.task import TaskRecord, due_since_ms, is_final
 from raftq.history import messages
-from raftq.history.messages import Batch, Change, EntryChanges, Outcomes, WorkflowMember, encode
+from raftq.history.messages import (
+    Batch,
+    Change,
+    EntryChanges,
+    OutcomeRow,
+    Shared,
+    WorkflowMember,
+    encode,
+)
 from raftq.protocol import limits
 from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.feeds import Emitted
@@ -241,38 +250,23 @@ class _EntryReader:
             )
 
     def _add_outcomes(self, applied: Applied) -> None:
-        groups: dict[object, list[Any] | None] = {}
-        for start in range(0, len(applied.outcomes), _OUTCOMES_PER_STEP):
-            outcomes = applied.outcomes[start : start + _OUTCOMES_PER_STEP]
-            self._add_to_groups(groups, outcomes, applied.index, applied.wall_at_ms)
-            self._count_work(len(outcomes))
-
-    def _add_to_groups(
-        self,
-        groups: dict[object, list[Any] | None],
-        outcomes: Sequence[events.Finished],
-        index: int,
-        at_ms: int,
-    ) -> None:
         """Add a row for each task. This runs for every task on every node, so it avoids calls."""
-        read_payload, durable = self._machine.payloads.payload, self._durable
-        label = queue = state = rows = None
-        ttl_ms = 0
-        for task, lease, payload_bytes in outcomes:
-            extras = task.extras
-            is_like_previous = task.label is label and task.queue == queue and task.state is state
-            if not is_like_previous or ttl_ms or extras is not None:
-                label, queue, state = task.label, task.queue, task.state
-                ttl_ms = 0 if extras is None else extras.options.result_ttl_ms
-                key = (label.name, label.is_call, queue, state, ttl_ms)
-                if key not in groups:
-                    groups[key] = self._new_group(task, ttl_ms)
-                rows = groups[key]
-            if rows is None:
+        machine, index, at_ms = self._machine, applied.index, applied.wall_at_ms
+        read_payload = machine.payloads.payload
+        groups: defaultdict[Shared, list[OutcomeRow]] = defaultdict(list)
+        queue = settings = None
+        for number, (task, lease, payload_bytes) in enumerate(applied.outcomes, 1):
+            if number % _OUTCOMES_PER_STEP == 0:
+                self._count_work(_OUTCOMES_PER_STEP)
+            if task.queue != queue:
+                queue = task.queue
+                settings = machine.queue_settings(queue) if machine.is_recorded(queue) else None
+            if settings is None:
                 continue
+            label, options = task.label, None if task.extras is None else task.extras.options
             call: bytes | CallSummary
             try:
-                if not task.label.name or not 0 < payload_bytes <= _PAYLOAD_BYTES_MAX:
+                if not label.name or not 0 < payload_bytes <= _PAYLOAD_BYTES_MAX:
                     call = size_summary(payload_bytes)
                 elif payload_bytes <= _RAW_PAYLOAD_BYTES_MAX:
                     call = read_payload(task.sequence, task.id, task.payload_crc)
@@ -282,39 +276,35 @@ class _EntryReader:
             except CorruptRecord as error:  # The queue no longer needs this payload.
                 _log.error("finished_payload_damaged", extra={"reason": error.message})
                 call = size_summary(payload_bytes)
+            details = overrides = None
+            delay_ms = task.not_before_at_ms - task.enqueued_at_ms
             if (
-                lease is not None
-                and extras is None
-                and task.history is None
-                and task.progress is None
-                and task.priority == limits.PRIORITY_DEFAULT
-                and task.not_before_at_ms == task.enqueued_at_ms
-                and not task.attempts_max
-                and task.sequence not in durable
-                and task.sequence not in self._feeds
+                lease is None
+                or task.history is not None
+                or task.progress is not None
+                or task.finished_at_ms != at_ms
+                or task.sequence in self._durable
+                or task.sequence in self._feeds
+                or (options is not None and (options.depends_on or options.debounce_key))
             ):
-                due_at_ms, details = task.enqueued_at_ms, None
-            else:
-                due_at_ms, details = due_since_ms(task), self._details(task)
+                details = self._details(task)
+            elif options is not None or delay_ms or task.priority != limits.PRIORITY_DEFAULT:
+                overrides = encode(messages.Overrides(task.priority, delay_ms, options))
+            due_at_ms = due_since_ms(task) if details or delay_ms else task.enqueued_at_ms
             began_at_ms, worker = (
                 _last_start(task) if lease is None else (lease.granted_at_ms, lease.worker)
             )
-            rows.append((
+            attempts_max = task.attempts_max or settings.attempts_max
+            ttl_ms = (options and options.result_ttl_ms) or settings.result_ttl_ms
+            ttl_ms = ttl_ms if ttl_ms > limits.RETRY_MEMORY_MS else limits.RETRY_MEMORY_MS
+            assert task.state is not None
+            shared = Shared(label.name, task.queue, task.state, label.is_call, attempts_max, ttl_ms)
+            groups[shared].append((
                 task.sequence, task.id, task.enqueued_at_ms, due_at_ms, began_at_ms, worker,
-                task.token, call, task.result, details, index, at_ms,
+                task.token, call, task.result, details, index, at_ms, overrides,
             ))  # fmt: skip
-
-    def _new_group(self, task: TaskRecord, ttl_ms: int) -> list[Any] | None:
-        """Start a task's group of outcomes and return its rows, or None if it is not recorded."""
-        if not self._machine.is_recorded(task.queue):
-            return None
-        settings, label = self._machine.queue_settings(task.queue), task.label
-        ttl_ms = max(ttl_ms or settings.result_ttl_ms, limits.RETRY_MEMORY_MS)
-        group = Outcomes(
-            label.name, task.queue, state_of(task), label.is_call, settings.attempts_max, ttl_ms, []
-        )
-        self._changes.append(group)
-        return group.rows
+        if groups:
+            self._changes.append(messages.Outcomes(groups))
 
     def _details(self, task: TaskRecord) -> bytes:
         self._count_work(10)
