@@ -311,8 +311,10 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             UnreadableResult: The recorded value does not match the return annotation. The same
                 applies.
         """
-        with Boundary(self._journal):
-            call = StepCall.of(*self._blocking, name, (function, args, kwargs), NO_OPTIONS)
+        with Boundary(journal := self._journal):
+            call = StepCall.of(
+                journal, journal.blocking, name, (function, args, kwargs), NO_OPTIONS
+            )
             return cast(R, call.value(run_blocking(call.run())))
 
     @overload
@@ -327,8 +329,9 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         self, name: str, function: Callable[..., object], /, *args: Any, **kwargs: Any
     ) -> Any:
         """Async version of `step`. A plain `def` runs in a thread. Steps may run concurrently."""
-        with Boundary(self._journal):
-            call = StepCall.of(*self._async, name, (function, args, kwargs), NO_OPTIONS)
+        with Boundary(journal := self._journal):
+            driver = journal.async_driver()
+            call = StepCall.of(journal, driver, name, (function, args, kwargs), NO_OPTIONS)
             return call.value(await call.run())
 
     def options(

@@ -7,17 +7,18 @@ signal. Any other error, such as a limit, does not show whether the step has had
 
 import asyncio
 
+from msgspec import Struct
+
 from raftq.app.durable.journal import StepJournal
 from raftq.app.durable.state import Milestone
 from raftq.app.errors import InvalidArguments, TaskFailed, WaitTimeout
 from raftq.protocol.errors import RaftqError
 
 
-class Boundary:
+class Boundary(Struct):
     """Surrounds each call of an operation."""
 
-    def __init__(self, journal: StepJournal) -> None:
-        self._journal = journal
+    _journal: StepJournal
 
     def __enter__(self) -> None:
         pass

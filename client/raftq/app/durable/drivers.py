@@ -1,4 +1,4 @@
-"""The difference between `step` and `astep`: how to call a function, send a request and wait.
+"""The difference between `step` and `astep`: how to call a function and send a request.
 
 Every operation is written once, as a coroutine that takes a driver. With the blocking driver that
 coroutine never yields, so `run_blocking` completes it without an event loop.
@@ -10,9 +10,10 @@ import threading
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final, Protocol, Self, TypeAlias, TypeVar
 
+from msgspec import Struct
+
 from raftq.app.durable import step_calls
-from raftq.app.durable.operation import DurableOperation
-from raftq.app.durable.turns import Turn, Turns
+from raftq.app.durable.turns import Turns
 from raftq.app.jobs.connections import ClusterAccess
 from raftq.app.jobs.job import Job
 from raftq.app.jobs.run_control import WAITS_FOR_GROUP, RunControl
@@ -46,8 +47,6 @@ class StepDriver(Protocol):
         """Send an idempotent request until it is answered, or raise LeaseLost once the lease is."""
         ...
 
-    async def wait(self, operation: DurableOperation, turn: Turn) -> None: ...
-
     async def result(self, job: Job[T]) -> T: ...
 
 
@@ -73,9 +72,6 @@ class BlockingDriver:
                 except OUTAGE as error:
                     retries.check(error)
                 threading.Event().wait(_RETRY_SECONDS)  # Unlike a sleep, this can be interrupted.
-
-    async def wait(self, operation: DurableOperation, turn: Turn) -> None:
-        """Return at once."""
 
     async def result(self, job: Job[T]) -> T:
         return job.result()
@@ -104,10 +100,6 @@ class AsyncDriver:
                     retries.check(error)
                 await asyncio.sleep(_RETRY_SECONDS)
 
-    async def wait(self, operation: DurableOperation, turn: Turn) -> None:
-        if not self.turns.take(operation, turn):
-            await self.turns.wait(operation, turn)
-
     async def result(self, job: Job[T]) -> T:
         return await job.aresult()
 
@@ -123,13 +115,12 @@ def run_blocking(work: Coroutine[Any, Any, T]) -> T:
     raise AssertionError("a blocking operation has yielded")
 
 
-class _Retries:
+class _Retries(Struct):
     """The retries of one request. While its group is down, other groups may use the task's slot."""
 
-    def __init__(self, access: ClusterAccess, control: RunControl) -> None:
-        self._access = access
-        self._control = control
-        self._has_lent_slot = False
+    _access: ClusterAccess
+    _control: RunControl
+    _has_lent_slot: bool = False
 
     def __enter__(self) -> Self:
         return self

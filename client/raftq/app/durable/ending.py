@@ -79,7 +79,8 @@ async def _check_nothing_is_skipped(journal: StepJournal, driver: StepDriver) ->
         end = DurableOperation("", Note(), journal.attempt.token, None, None, [], 0)
         driver.turns.enter(end)
         try:
-            await driver.wait(end, Turn.BEGIN)
+            if not driver.turns.try_begin():
+                await driver.turns.wait(end, Turn.BEGIN)
         finally:
             driver.turns.leave(end)
     with suppress(InvalidStep):  # It is in `journal.state.fatal`.

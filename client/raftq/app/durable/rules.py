@@ -66,7 +66,8 @@ async def operate(
             while journal.calls.follows_cancelled_transaction(operation):
                 await asyncio.sleep(POLL_SECONDS)
                 operation.seen_failures = journal.failures.received_count
-            await driver.wait(operation, Turn.BEGIN)
+            if driver.turns is not None and not driver.turns.try_begin():
+                await driver.turns.wait(operation, Turn.BEGIN)
             if adopt is not None and (other := adopt()) is not None:
                 claim(journal, other)
                 operation.record, _ = journal.replay.look_up(other)
@@ -189,7 +190,8 @@ async def wait_for_order(driver: StepDriver, operation: DurableOperation, positi
     """Wait until all earlier outcomes have returned. Records of older workers have no order."""
     if position:
         operation.position = position
-        await driver.wait(operation, Turn.RETURN)
+        if driver.turns is not None and not driver.turns.try_return(operation):
+            await driver.turns.wait(operation, Turn.RETURN)
 
 
 def check_arguments(journal: StepJournal, operation: DurableOperation, record: StepRecord) -> None:
@@ -233,9 +235,9 @@ async def _perform(
     if not (journal.attempt.keeps_failures or journal.recorder.step_count):
         await journal.recorder.require_steps(driver)
     _check_may_begin(journal)
-    if journal.replay.unreached and not operation.note.is_loose:
-        check_skipped(journal, f"reached the new step {operation.name!r}")
     if not operation.note.is_loose:
+        if journal.replay.unreached:
+            check_skipped(journal, f"reached the new step {operation.name!r}")
         check_other_code(journal, operation)
     if journal.observer is not None:
         journal.observer(operation)
@@ -246,7 +248,7 @@ async def _perform(
     journal.calls.begin(operation)
     try:
         outcome = await perform(operation)
-        own_error = _invalid_step_in(outcome)
+        own_error = None if isinstance(outcome, RecordedStep) else _invalid_step_in(outcome)
     except Exception as error:
         is_key_taken = isinstance(error, Conflict) and operation.note.children is not None
         outcome, own_error = error, None if is_key_taken else error
@@ -276,9 +278,8 @@ def check_other_code(journal: StepJournal, operation: DurableOperation) -> None:
         older_records.check_new(journal, operation)
 
 
-def _invalid_step_in(outcome: Outcome) -> Exception | None:
-    errors = () if isinstance(outcome, RecordedStep) else leaves(outcome)
-    return next((error for error in errors if isinstance(error, InvalidStep)), None)
+def _invalid_step_in(error: BaseException) -> Exception | None:
+    return next((leaf for leaf in leaves(error) if isinstance(leaf, InvalidStep)), None)
 
 
 def _check_may_begin(journal: StepJournal) -> None:

@@ -40,14 +40,15 @@ class Stalls:
         self._returned_at = time.monotonic()
 
     def note_call(self, operation: DurableOperation) -> None:
-        self._called.add(operation.name)
+        if self._late:
+            self._called.add(operation.name)
         self._root_operations += not operation.note.is_branch
         if operation.note.late_ms and not operation.note.is_loose:
             self._open_late[operation] = None
 
     def note_outcome(self, operation: DurableOperation) -> None:
         """Store the latest late call with an outcome, because that call may never get a record."""
-        late = next(reversed(self._open_late), None)
+        late = next(reversed(self._open_late)) if self._open_late else None
         if late is not None and late.note.late_ms > operation.note.late_ms:
             operation.note.behind = _call_of(late)
 

@@ -60,7 +60,7 @@ async def acall(
     """The equivalent of `call` that awaits an async function, and runs a plain one in a thread."""
     is_async = inspect.iscoroutinefunction(function) or getattr(function, "is_async", False) is True
     if is_async and timeout_seconds is None:
-        return await cast(Awaitable[object], function(*args, **kwargs))
+        return await cast("Awaitable[object]", function(*args, **kwargs))
     with _Timeout(name, timeout_seconds) as timeout:
         if is_async:
             timeout.start()
@@ -71,7 +71,7 @@ async def acall(
                 timeout.start()
                 await _finished(threaded)
             value = threaded.result()
-        return await cast(Awaitable[object], value) if inspect.isawaitable(value) else value
+        return await cast("Awaitable[object]", value) if inspect.isawaitable(value) else value
 
 
 def _attempt_slots() -> asyncio.Semaphore:

@@ -22,6 +22,7 @@ from raftq.protocol.steps import StepKind
 
 P = ParamSpec("P")
 R = TypeVar("R")
+_KINDS: Final = (StepKind.VALUE,)
 _CANCEL_ADVICE: Final = (
     "the retries of a step do not receive a graceful cancellation, so no clean-up runs if they "
     "outlast the grace period; poll in a loop with run.sleep instead"
@@ -83,9 +84,7 @@ class StepCall(Struct):
             journal.replay.note_call(formerly)
         if type(function) is StepRunner:
             return function.run(self, note)
-        return rules.operate(
-            self.journal, self.driver, self.name, (StepKind.VALUE,), note, self._perform
-        )
+        return rules.operate(journal, self.driver, self.name, _KINDS, note, self._perform)
 
     def value(self, outcome: rules.Outcome) -> Any:
         """Return the step's value, or raise its exception."""
@@ -161,10 +160,8 @@ class StepOptions:
     def step(self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Like `Context.step`, with these options."""
         with Boundary(self._journal):
-            journal = self._journal
-            call = StepCall.of(
-                journal, journal.blocking, name, (function, args, kwargs), self._policy
-            )
+            driver = self._journal.blocking
+            call = StepCall.of(self._journal, driver, name, (function, args, kwargs), self._policy)
             return cast(R, call.value(run_blocking(call.run())))
 
     @overload

@@ -39,7 +39,8 @@ async def suspend(
     """Stop the run once no step is running, or return the signal that ends the wait at once."""
     operation.wait, operation.is_running = item, False
     while operation.new_step is None:
-        await driver.wait(operation, Turn.SUSPEND)
+        if driver.turns is not None:
+            await driver.turns.wait(operation, Turn.SUSPEND)
         journal.state.check_is_open()
         if operation.new_step is not None:  # The request of another wait has ended this one.
             break

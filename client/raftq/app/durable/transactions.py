@@ -39,7 +39,6 @@ from raftq.app.durable.transaction_rows import (
     is_conflict,
     now_ms,
 )
-from raftq.app.durable.turns import Turn
 from raftq.app.errors import CodecError, InvalidStep, UnreadableResult
 from raftq.app.jobs.job import Job
 from raftq.app.serialization.step_values import ValueType
@@ -195,9 +194,6 @@ class _Transaction:
 
     async def send(self, request: Request[T]) -> T:
         return await self._driver.send(request)
-
-    async def wait(self, operation: DurableOperation, turn: Turn) -> None:
-        await self._driver.wait(operation, turn)
 
     async def result(self, job: Job[T]) -> T:
         return await self._driver.result(job)

@@ -147,31 +147,32 @@ class Turns:
 
     def line_up(self, operation: DurableOperation) -> None:
         """Queue an operation at its position, so that no later outcome returns before it."""
-        ticket = self._tickets[operation]
-        if ticket.order != operation.order:
-            ticket.order = operation.order
+        ticket, order = self._tickets[operation], operation.order
+        if ticket.order != order:
+            ticket.order = order
             if operation.record is None:
                 self._stalls.note_outcome(operation)
-            heapq.heappush(self._outcomes, (ticket.order, ticket.number, ticket))
+            heapq.heappush(self._outcomes, (order, ticket.number, ticket))
 
-    def take(self, operation: DurableOperation, turn: Turn) -> bool:
-        """Take a turn at once and return True, if nothing else can come first.
+    def try_begin(self) -> bool:
+        """Take the turn to begin at once and return True, if nothing else can come first."""
+        if is_next := self._is_next(None):
+            self._is_at_rest = True
+        return is_next
 
-        This is the path of a sequential task, which therefore never yields to the event loop here.
-        """
-        if len(self._tickets) > 1 or self._deferred or turn is Turn.SUSPEND:
+    def try_return(self, operation: DurableOperation) -> bool:
+        """Like `try_begin`. With these two, a sequential task never has to `wait`."""
+        if (operation.record and operation.record.is_cancellation) or not self._is_next(operation):
             return False
-        if operation.record is not None and operation.record.is_cancellation:
-            return False
-        if not (self._is_at_rest or self._rest.check()):
-            return False
-        if self._stalls.seconds_before(operation if turn is Turn.RETURN else None):
-            return False
-        self._is_at_rest = turn is Turn.BEGIN
-        if turn is Turn.RETURN:
-            self._rest.note_wake_up()
-            self._received_until = max(self._received_until, operation.position)
+        self._is_at_rest = False
+        self._rest.note_wake_up()
+        self._received_until = max(self._received_until, operation.position)
         return True
+
+    def _is_next(self, outcome: DurableOperation | None) -> bool:
+        if len(self._tickets) > 1 or self._deferred or not (self._is_at_rest or self._rest.check()):
+            return False
+        return not self._stalls.seconds_before(outcome)
 
     async def wait(self, operation: DurableOperation, turn: Turn) -> None:
         """Wait for an operation's turn, or until the run has ended.

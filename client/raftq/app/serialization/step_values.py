@@ -5,7 +5,7 @@ import warnings
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import lru_cache, partial
-from types import FunctionType, SimpleNamespace
+from types import FunctionType, MethodType, SimpleNamespace
 from typing import Any, Final, cast, get_args, get_origin, get_type_hints
 
 import msgspec
@@ -184,18 +184,21 @@ def _value_type(serializer: Any, annotation: Any) -> ValueType:
 
 def _return_annotation(function: Any) -> Any:
     """Evaluate only the return annotation, because the arguments of a step are never stored."""
-    if type(function) is FunctionType and not function.__dict__:  # The common case, in short.
-        with suppress(NameError):
-            if type(annotation := function.__annotations__.get("return")) is type:
-                return annotation
     while isinstance(function, partial) or hasattr(function, "__wrapped__"):
         is_partial = isinstance(function, partial)
         wrapper = cast(Any, function)
         function = wrapper.func if is_partial else inspect.unwrap(wrapper)
     if isinstance(function, type):
         return function
-    if not inspect.isroutine(function):
+    if type(function) is not FunctionType and not inspect.isroutine(function):
         function = function.__call__
+    function = function.__func__ if type(function) is MethodType else function
+    # A cached local function would keep its variables alive, and is rarely used again.
+    is_global = type(function) is FunctionType and "<locals>" not in function.__qualname__
+    return _cached_annotation(function) if is_global else _evaluated_annotation(function)
+
+
+def _evaluated_annotation(function: Any) -> Any:
     try:
         annotation = getattr(function, "__annotations__", {}).get("return", Any)
     except NameError:  # From Python 3.14 on, this evaluates the parameters' annotations too.
@@ -209,3 +212,6 @@ def _return_annotation(function: Any) -> Any:
     if get_origin(annotation) in (Awaitable, Coroutine):
         return get_args(annotation)[-1]
     return annotation
+
+
+_cached_annotation: Final = lru_cache(_TYPES_CACHED_MAX)(_evaluated_annotation)

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from contextlib import contextmanager
 from random import Random
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast, get_args
 
 from raftq.client.arguments.ids import AnyId, task_ids
 from raftq.client.arguments.times import Duration, seconds
@@ -37,7 +37,8 @@ from raftq.protocol.values import Sum
 
 R = TypeVar("R", bound=Reply)
 Router = Callable[[Directory, Call, float, object | None], Coroutine[Any, Any, object]]
-_WRITE_REPLIES: Final = (Enqueued, Settled, Done, Swept, Published, Sum)
+_WriteReply = Enqueued | Settled | Done | Swept | Published | Sum
+_WRITE_REPLIES: Final = get_args(_WriteReply)
 _REDIRECTS: Final = (ErrorReason.OTHER_GROUP, ErrorReason.NEEDS_ALL_GROUPS)
 FALLBACK_SECONDS: Final = 30.0
 """How long an older kind of call is used after a node has rejected the newer one as unknown."""
@@ -127,8 +128,8 @@ class ClientBase:
             reply = await self._route(directory, call, limit, reply)
         if type(reply) is TaskStatus:
             index = reply.applied_index
-        elif isinstance(reply, _WRITE_REPLIES):
-            index = reply.index
+        elif type(reply) in _WRITE_REPLIES:
+            index = cast(_WriteReply, reply).index
         else:
             return cast(R, reply)
         thread = self._thread_id()

@@ -9,7 +9,7 @@ import asyncio
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, cast
 
 import msgpack
 
@@ -25,7 +25,7 @@ from raftq.client.transport.frames import request_frame as request_frame
 from raftq.client.transport.identity import ClusterIdentity
 from raftq.client.transport.pending_calls import PendingBatch, PendingCall, item_at
 from raftq.protocol import limits
-from raftq.protocol.calls import GIVE_UP, Call, GiveUp, ResultCall, WaitingCall
+from raftq.protocol.calls import GIVE_UP, Call, GiveUp, ResultCall, may_wait
 from raftq.protocol.errors import (
     ConnectionLost,
     InternalError,
@@ -47,7 +47,7 @@ _SLOW_REPLY_SECONDS: Final = 0.25
 _OPEN_MAX_FOR_WAITS: Final = limits.NATIVE_CALLS_IN_FLIGHT_MAX * 9 // 10
 """Above this many pending calls, long polls are rejected. A node stops reading from a connection
 with too many calls in flight, and the other calls must still get through."""
-_WaitingRead: TypeAlias = ResultCall | ValuesCall | FeedRead
+_WAITING_READS: Final = (ResultCall, ValuesCall, FeedRead)
 
 
 class Connection(asyncio.Protocol):
@@ -155,7 +155,7 @@ class Connection(asyncio.Protocol):
             if len(raw) > LARGE_REQUEST_BYTES:
                 self._grace_periods[future] = grace_period_seconds(len(raw), given_up)
                 future.add_done_callback(self._grace_periods.pop)
-            if isinstance(call, _WaitingRead) and call.wait_ms:
+            if type(call) in _WAITING_READS and wait_ms_of(call):
                 future.add_done_callback(partial(self._on_long_poll_done, self._last_id))
         else:
             self._add_to_batch(type(call), raw[:at], raw[at + 1 :], timeout_ms, future)
@@ -284,7 +284,7 @@ class Connection(asyncio.Protocol):
             raise TypeError("a message is not an array")
         fields = cast("list[object]", message)
         match fields:
-            case [1, int(call_id), error, result] if call_id in self._open:
+            case [1, call_id, error, result] if isinstance(call_id, int) and call_id in self._open:
                 for batch in self._open.pop(call_id).answer(error, result):
                     self._send_batch(batch)
             case [1, None, error, _]:
@@ -336,7 +336,7 @@ class Connection(asyncio.Protocol):
 
 
 def wait_ms_of(call: Call) -> int:
-    return call.wait_ms if isinstance(call, WaitingCall) else 0
+    return call.wait_ms if may_wait(call) else 0
 
 
 async def open_connection(

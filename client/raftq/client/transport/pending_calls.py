@@ -8,9 +8,10 @@ therefore resent individually, and only the call at fault receives the error.
 
 import asyncio
 from collections.abc import Sequence
-from typing import Final, TypeVar
+from typing import Final, TypeVar, cast, get_args
 
 import msgspec
+from msgspec import Struct
 
 from raftq.protocol import limits
 from raftq.protocol.calls import Call
@@ -23,22 +24,18 @@ T = TypeVar("T")
 _BATCH_BYTES_MAX: Final = 256 * limits.KIB
 """A batch of this size accepts no more calls, because large requests gain nothing from batching."""
 _BATCH_CALLS_MAX: Final = 1_000
+_SETTLEMENTS: Final = frozenset(get_args(Settlement))
 _PER_CALL_ERRORS: Final = (RequestError, QueueFull, InternalError)
 """Errors that a single call in a batch may have caused. Other errors concern the node. That
 includes an exhausted rate: a batch of any size passes once some of the rate is available, and an
 overloaded node must not receive a thousand requests in place of one."""
 
 
-class PendingCall:
+class PendingCall(Struct):
     """A call that has its own request."""
 
-    __slots__ = ("_future", "_kind")
-
-    def __init__(
-        self, kind: type[Reply] | type[HelloReply], future: "asyncio.Future[object]"
-    ) -> None:
-        self._kind: type[Reply] | type[HelloReply] = kind
-        self._future = future
+    _kind: type[Reply] | type[HelloReply]
+    _future: "asyncio.Future[object]"
 
     def answer(self, error: object, result: object) -> "Sequence[PendingBatch]":
         """Deliver the reply to the caller. Nothing needs to be resent."""
@@ -169,13 +166,9 @@ def item_at(call: Call, raw: bytes) -> int | None:
     """Return the offset of a call's one-item array in `raw`, or None if it cannot be batched."""
     if len(raw) > _BATCH_BYTES_MAX:
         return None
-    if isinstance(call, Enqueue):
-        at = 2 + len(codec.encode(call.queue)) if len(call.tasks) == 1 else None
-    elif isinstance(call, Settlement):
-        at = 2 if len(call.items) == 1 else None
-    else:
-        at = None
-    return at
+    if type(call) is Enqueue:
+        return 2 + len(codec.encode(call.queue)) if len(call.tasks) == 1 else None
+    return 2 if type(call) in _SETTLEMENTS and len(cast(Settlement, call).items) == 1 else None
 
 
 def reply_from_wire(kind: type[T], result: object) -> T:

@@ -127,6 +127,7 @@ class ClusterTransport:
         credentials: ClientCredentials | None = None,
         connect_seconds: float | None = None,
     ) -> None:
+        self._loop = asyncio.get_running_loop()
         self._endpoints = endpoints
         self._connect_seconds = connect_seconds
         self._credentials = credentials
@@ -176,7 +177,7 @@ class ClusterTransport:
             UnavailableError: The call was not executed by the deadline.
             OutcomeUnknown: The call may have been executed. A read never raises this.
         """
-        loop = asyncio.get_running_loop()
+        loop = self._loop
         dialling_since = loop.time()
         # The loop's clock may have another origin than that of `first`.
         began_at = dialling_since - (0 if first is None else monotonic() - first.began_at)
@@ -280,14 +281,14 @@ class ClusterTransport:
             if self.is_closed:
                 raise closed_error(may_have_happened=False)
         except BaseException:
-            self._window.leave(ticket, asyncio.get_running_loop().time(), False)
+            self._window.leave(ticket, self._loop.time(), False)
             raise
 
     def _give_up_at(self, call: Call, began_at: float) -> float:
         """Return when a call ends because its group is down. A slow leader is no such reason."""
         if self._has_leader() or self._survivor_for(call) or not may_fail_fast(call):
             return math.inf
-        now = asyncio.get_running_loop().time()
+        now = self._loop.time()
         return max(now + self._endpoints.seconds_until_down, began_at + RECHECK_SECONDS)
 
     def _has_leader(self) -> bool:
@@ -303,12 +304,12 @@ class ClusterTransport:
 
     def _is_busy_leader(self, address: Address, since: float) -> bool:
         """Return whether a node still commits other calls, so that no other would be faster."""
-        since = max(since, asyncio.get_running_loop().time() - ATTEMPT_SECONDS / 2)
+        since = max(since, self._loop.time() - ATTEMPT_SECONDS / 2)
         return self._window.succeeded_at > since and self._endpoints.leads(address)
 
     def _is_responsive(self, address: Address) -> bool:
         # A live node answers the pings that are sent while a reply is due.
-        alive_since = asyncio.get_running_loop().time() - 2 * ATTEMPT_SECONDS
+        alive_since = self._loop.time() - 2 * ATTEMPT_SECONDS
         connection = self._connections.get(address)
         return connection is not None and connection.last_received_at > alive_since
 
@@ -361,7 +362,6 @@ class ClusterTransport:
         idempotency_key: IdempotencyKey | None = None,
     ) -> object:
         """Send a call to one node, and wait for the reply until the attempt times out."""
-        loop = asyncio.get_running_loop()
         connection = self._connections.get(address)
         if connection is None or connection.is_lost:
             connection = await self._connected(address, deadline)
@@ -369,7 +369,7 @@ class ClusterTransport:
         if cluster_id != identity.cluster_id and not identity.accepts(address, cluster_id):
             connection.close()
             raise unreachable(address, "its cluster has been replaced")
-        now = loop.time()
+        now = self._loop.time()
         wait_left = wait_ends_at - now if wait_ends_at > now else 0.0
         if may_wait(call) and call.wait_ms:
             call = with_wait(call, int(wait_left * 1_000))
@@ -394,7 +394,7 @@ class ClusterTransport:
             opening = asyncio.create_task(self._open(address))
             self._opening[address] = opening
             opening.add_done_callback(lambda done: self._on_opened(address, done))
-        await asyncio.wait([opening], timeout=deadline - asyncio.get_running_loop().time())
+        await asyncio.wait([opening], timeout=deadline - self._loop.time())
         if not opening.done() or opening.cancelled():
             raise unreachable(address, f"{timeout_reason(address[0])} yet")
         return opening.result()

@@ -25,13 +25,19 @@ ALL_FULL: Final = Rejected(
 @contextmanager
 def changing(table: Table, task: TaskRecord) -> Generator[Durable]:
     """Yield a task's durable state, and count the change of its size."""
+    durable, before_bytes = begin_change(table, task)
+    yield durable
+    table.durable.size_bytes += durable.size_bytes - before_bytes
+
+
+def begin_change(table: Table, task: TaskRecord) -> tuple[Durable, int]:
+    """Return a task's durable state, and the size with which it is counted."""
     table.work += 20
-    before = 0 if task.durable is None else task.durable.size_bytes
-    if task.durable is None:
-        table.tasks.own(task)
-        task.durable = Durable()
-    yield task.durable
-    table.durable.size_bytes += task.durable.size_bytes - before
+    if task.durable is not None:
+        return task.durable, task.durable.size_bytes
+    table.tasks.own(task)
+    task.durable = Durable()
+    return task.durable, 0
 
 
 def is_being_checked(task: TaskRecord) -> bool:

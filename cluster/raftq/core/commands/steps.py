@@ -10,6 +10,7 @@ from raftq.core.commands import child_outcomes, timeline
 from raftq.core.commands.durable_rules import (
     ALL_FULL,
     NO_STEPS,
+    begin_change,
     changing,
     is_being_checked,
     limit_rejection,
@@ -52,32 +53,22 @@ def checkpoint(table: Table, command: Checkpoint) -> Recorded | Rejected:
         return rejection
     if rejection := _size_rejection(table, known, changes, step_bytes, len(note)):
         return rejection
-    if task.durable is not None and not (
-        changes or children or known.open_waits or known.overtaking
-    ):
-        # Most steps take this path. `changing` would double its cost.
-        table.work += 20
-        table.add_step(task, step)
-        table.durable.size_bytes += ITEM_BYTES + step_bytes + len(note)
-        task.failures = task.crashes = 0
-        if type(command) is TimedStep:
-            timeline.note_steps(table, task, command.durations, (position,))
-        return Recorded(step, True)
     if children and (rejection := rejection_of(table, command.follow_ups)):
         return rejection
     if type(command) is TimedStep:
         timeline.note_steps(table, task, command.durations, {position, *changes})
-    with changing(table, task) as durable:
-        if changes:
-            _store_failures(table, task, durable, changes)
-        table.add_step(task, step)
-        task.failures = task.crashes = 0  # Each step has its own attempts.
-        if children:
-            before = table.last_sequence
-            enqueued = enqueue_parts(table, command.follow_ups, passes_quotas=True)
-            assert isinstance(enqueued, Enqueued), "validated children were rejected"
-            timeline.note_children(table, task, before, command.name)
-            child_outcomes.watch(table, task, durable, [each.id for each in enqueued.tasks])
+    durable, before_bytes = begin_change(table, task)
+    if changes:
+        _store_failures(table, task, durable, changes)
+    table.add_step(task, step)
+    task.failures = task.crashes = 0  # Each step has its own attempts.
+    if children:
+        before = table.last_sequence
+        enqueued = enqueue_parts(table, command.follow_ups, passes_quotas=True)
+        assert isinstance(enqueued, Enqueued), "validated children were rejected"
+        timeline.note_children(table, task, before, command.name)
+        child_outcomes.watch(table, task, durable, [each.id for each in enqueued.tasks])
+    table.durable.size_bytes += durable.size_bytes - before_bytes
     return Recorded(step, True)
 
 

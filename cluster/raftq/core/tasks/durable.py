@@ -153,7 +153,7 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
     @property
     def size_bytes(self) -> int:
         items = 1 + len(self.steps) + len(self.signals) + len(self.children or ())
-        signal_bytes = sum([len(each.name) + len(each.value) for each in self.signals])
+        signal_bytes = sum(map(bytes_of, self.signals)) if self.signals else 0
         items += len(self.failures or ()) + len(self.arrivals or ()) + bool(self.overtaking)
         note_bytes = self.note_bytes + len(self.wait_note) + len(self.divergence)
         result_bytes = self.result_bytes + self.pinned_bytes
@@ -317,8 +317,8 @@ def _shared(
     return Wait(name, list(signals), [], has_timeout, False, is_backoff, dict(types) or None)
 
 
-def bytes_of(step: RecordedStep) -> int:
-    return len(step.name) + len(step.value)
+def bytes_of(item: RecordedStep | UnreadSignal) -> int:
+    return len(item.name) + len(item.value)
 
 
 def failure_bytes(failure: FailedStep) -> int:

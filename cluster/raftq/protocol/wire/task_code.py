@@ -1,7 +1,6 @@
 """Derives from a durable task's records which code has run it. No rule depends on this."""
 
 from collections.abc import Collection
-from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -28,15 +27,18 @@ def code_of(
 ) -> TaskCode | None:
     stored = {record.note for records in (steps, failures, waits) for record in records}
     notes = dict.fromkeys(stored, _Note())
+    plain, encrypted = PREFIX + EncodedForm.PLAIN, PREFIX + EncodedForm.ENCRYPTED
     for note in stored - {b""}:
-        with suppress(msgspec.DecodeError, ValueError, RecursionError):
-            notes[note] = _decode(note.removeprefix(PREFIX + EncodedForm.PLAIN))
+        try:
+            notes[note] = _decode(note.removeprefix(plain))
+        except (msgspec.DecodeError, ValueError, RecursionError):
+            continue
     versions = sorted({note.version for note in notes.values()} - {0})
     markers = [step.name for step in steps if step.name.startswith(PATCH_PREFIX)]
     answers = {name.removeprefix(PATCH_PREFIX): True for name in markers}
     for note in [step.note for step in steps] + [wait.note for wait in waits]:
         answers.update(notes[note].patches)
     patches = sorted(name for name, answer in answers.items() if answer)
-    is_encrypted = any([note.startswith(PREFIX + EncodedForm.ENCRYPTED) for note in stored])
+    is_encrypted = any([note.startswith(encrypted) for note in stored])
     is_known = versions or patches or is_encrypted
     return TaskCode(versions, patches, is_encrypted) if is_known else None
