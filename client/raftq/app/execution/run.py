@@ -202,19 +202,14 @@ class Run:
     @classmethod
     def _of(cls, lease: LeasedTask) -> "Run":
         """Create the attempt for a new lease."""
-        return cls(
-            lease.task_id,
-            lease.queue,
-            lease.token,
-            lease.attempt,
-            lease.payload,
-            crashes=lease.crashes,
-            has_steps=lease.has_steps or lease.has_failures,
-            _keeps_failures=lease.keeps_failures,
-            _keeps_feeds=lease.keeps_feeds,
-            _combines_waits=lease.combines_waits,
-            _feed_position=lease.feed_position,
-        )
+        run = cls(lease.task_id, lease.queue, lease.token, lease.attempt, lease.payload)
+        run.crashes = lease.crashes
+        run.has_steps = lease.has_steps or lease.has_failures
+        run._keeps_failures = lease.keeps_failures
+        run._keeps_feeds = lease.keeps_feeds
+        run._combines_waits = lease.combines_waits
+        run._feed_position = lease.feed_position
+        return run
 
 
 Handler: TypeAlias = Callable[[Run], Awaitable[bytes | None]]

@@ -79,7 +79,7 @@ def shown(annotation: Any) -> str:
 def is_pydantic_model(kind: type[Any]) -> bool:
     """Return whether a class is a pydantic model, without importing pydantic."""
     pydantic = sys.modules.get("pydantic")
-    return pydantic is not None and issubclass(kind, pydantic.BaseModel)
+    return pydantic is not None and pydantic.BaseModel in kind.__mro__
 
 
 def field_names(kind: type[Any]) -> list[str]:

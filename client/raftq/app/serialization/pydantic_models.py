@@ -7,7 +7,7 @@ pydantic is imported only after the application has imported it.
 import json
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Any, Final, NamedTuple, cast
 
 import msgspec
@@ -38,6 +38,8 @@ from raftq.protocol.wire.marks import (
 )
 
 _OPEN: Final = Slot(Any)
+_DUMP_OPTIONS: Final = {"mode": "json", "by_alias": True, "round_trip": True}
+_MAY_HAVE_MARKS: Final = (MarkedMap, Tagged, list)
 _CONSTANT_FACTORIES: Final = (list, dict, set, frozenset, tuple)
 
 
@@ -60,12 +62,11 @@ def slot_of(kind: Any) -> Slot:
 
 
 def dump_pydantic(model: Any, form: ModelForm) -> Raw:
-    dump = partial(model.model_dump, mode="json", by_alias=True, round_trip=True)
     try:
-        dumped = dump()
+        dumped = model.model_dump(**_DUMP_OPTIONS)
     except ValueError as error:
         try:  # A field of any type can hold a numpy scalar. Before 2.11, this option is unknown.
-            dumped = dump(fallback=_plain_number)
+            dumped = model.model_dump(**_DUMP_OPTIONS, fallback=_plain_number)
         except (TypeError, ValueError):
             raise error from None
     return Raw(encode_marked(_marked(slot_of(model.__class__), model, dumped, form)))
@@ -95,7 +96,7 @@ def readable_form(model: Any) -> ModelForm:
 
 def _marked(slot: Slot, value: Any, dumped: Any, form: ModelForm) -> object:
     """Add marks to the dump of a value. A part that a custom serializer has reshaped gets none."""
-    if not slot.has_records and (not slot.has_open_parts or is_kept(value)):
+    if not slot.may_have_records or (not slot.has_records and is_kept(value)):
         return dumped
     kind = slot.record_of(value)
     if kind is None and slot.is_open and is_record(value.__class__):
@@ -105,7 +106,7 @@ def _marked(slot: Slot, value: Any, dumped: Any, form: ModelForm) -> object:
         return class_tag(tag_name(kind), encode_marked(marked)) if form.has_class_tags else marked
     if kind is None:
         return _marked_container(slot, value, dumped, form)
-    if (root := slot.root(kind)) is not None:
+    if (root := slot.roots.get(kind)) is not None:
         marked = _marked(root, value.root, dumped, form)
     elif type(dumped) is dict:
         marked = _marked_fields(slot, kind, value, dumped, form)
@@ -142,11 +143,14 @@ def _needs_tag(slot: Slot, kind: Any, dumped: Any, form: ModelForm) -> bool:
 def _marked_fields(slot: Slot, kind: Any, value: Any, dumped: Any, form: ModelForm) -> object:
     entries: dict[Any, Any] = dict(dumped)
     given = value.model_fields_set if is_pydantic_model(kind) else None
-    unset, moved = set[object](), list[tuple[StoredField, object, bool]]()
+    unset: set[object] = set()
+    moved: list[tuple[StoredField, object, bool]] = []
     for field, below in slot.fields(kind):
         if field.key not in dumped:
             continue
-        entries[field.key] = _marked(below, field_of(value, field.name), dumped[field.key], form)
+        if below.may_have_records:
+            part = field_of(value, field.name)
+            entries[field.key] = _marked(below, part, dumped[field.key], form)
         is_unset = given is not None and field.name not in given
         if form.has_validation_keys and field.is_renamed:
             moved.append((field, entries.pop(field.key), is_unset))
@@ -172,18 +176,17 @@ def _marked_key(field: StoredField, path: KeyPath) -> str | int:
 def load_pydantic(kind: Any, node: object) -> object:
     """Build a model from plain values or a result of `decode_marked`, or raise ValueError."""
     slot = slot_of(kind)
-    has_marks = isinstance(node, MarkedMap | Tagged | list)
-    if not (has_marks or slot.has_unions or slot.has_renamed_fields):
+    if not (type(node) in _MAY_HAVE_MARKS or slot.has_unions or slot.has_renamed_fields):
         return _validate_json(kind, kind, node)
-    return _load(slot, kind, cast(Any, node))
+    return _load(slot, kind, node)
 
 
 def _load(slot: Slot, record: Any, node: object) -> object:
-    preparation = _Preparation()
-    data = preparation.record(slot, class_of(record), node, may_omit=True)
+    preparation, kind = _Preparation(), class_of(record)
+    data = preparation.record(slot, kind, node, may_omit=True)
     if not preparation.has_instances:
         model = _validate_json(record, slot.owner, data)
-    elif is_pydantic_model(class_of(record)):
+    elif is_pydantic_model(kind):
         # JSON cannot hold an instance, and only lax validation accepts the JSON form of the rest.
         model = record.model_validate(data, strict=False)
     else:
@@ -249,7 +252,7 @@ class _Preparation:
         return node
 
     def record(self, slot: Slot, kind: Any, node: Any, may_omit: bool) -> object:
-        root = slot.root(kind)
+        root = slot.roots.get(kind)
         # A `RootModel` is stored as its root, so the tag can be that of the root.
         if isinstance(node, Tagged) and (root is None or named([kind], node.name)):
             node = node.value
@@ -258,15 +261,17 @@ class _Preparation:
         if not isinstance(node, dict):
             return self._container(slot, node, may_omit)
         entries = cast("dict[object, object]", node)
-        located = _locate(slot.fields(kind), entries)
-        taken = {field.path[0] for field in located if len(field.path) == 1}
+        taken, located = _locate(slot, kind, entries)
         data = {key: unmarked(item) for key, item in entries.items() if key not in taken}
-        for field, below, path, part, is_unset in located:
-            key, *rest = path if path in field.paths else field.paths[0]
-            if rest:
-                data = _put(data, (key, *rest), self.value(below, part, may_omit))
-            elif not (is_unset and may_omit and _is_default(kind, field, part)):
-                data[key] = self.value(below, part, may_omit)
+        kept = len(data)
+        for _, below, path, target, _, default in located:
+            part = _get(entries, path)
+            if len(target) > 1:
+                data = _put(data, target, self.value(below, part, may_omit))
+            elif not (may_omit and default == part):
+                data[target[0]] = self.value(below, part, may_omit)
+        if len(data) == kept:
+            return data
         # A validator or a custom serializer may depend on the order of the keys.
         return {key: data[key] for key in entries if key in data} | data
 
@@ -286,41 +291,62 @@ def _chosen_class(slot: Slot, node: Any) -> tuple[Any, object] | None:
 
 
 class _Located(NamedTuple):
-    field: StoredField
+    name: str
     slot: Slot
     path: KeyPath
-    node: object
+    target: KeyPath
+    """Where validation reads the field."""
     is_unset: bool
+    default: object
+    """The stored value with which the field can be left out, or MISSING."""
 
 
-def _locate(fields: list[tuple[StoredField, Slot]], entries: Mapping[Any, Any]) -> list[_Located]:
-    """Find each field in a map whose keys are either serialization or validation aliases."""
-    matches = [
-        next((path for path in field.paths if _get(entries, path) is not MISSING), None)
-        for field, _ in fields
-    ]
+def _locate(slot: Slot, kind: Any, entries: Any) -> tuple[set[object], list[_Located]]:
+    """Find the fields of a map that need more than a copy, and return the keys that they take."""
+    keys, long_paths = _places(slot, kind)
+    present = keys.intersection(entries)
+    for path in long_paths:
+        if _get(entries, path) is not MISSING:
+            present |= {path}
+    return _layout(slot, kind, present, keys.intersection(getattr(entries, "unset", ())))
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def _places(slot: Slot, kind: Any) -> tuple[frozenset[object], list[KeyPath]]:
+    """Return the keys, and the paths of several steps, at which a record's fields can be."""
+    paths = [path for field, _ in slot.fields(kind) for path in (*field.paths, (field.key,))]
+    return frozenset(path[0] for path in paths), [path for path in paths if len(path) > 1]
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def _layout(
+    slot: Slot, kind: Any, present: frozenset[object], unset: frozenset[object]
+) -> tuple[set[object], list[_Located]]:
+    """Assign fields to places, which are either serialization or validation aliases."""
+    fields = slot.fields(kind)
+    paths = present | {(key,) for key in present}
+    matches = [next((path for path in field.paths if path in paths), None) for field, _ in fields]
     # One field's serialization alias can be another's validation alias, so all are decided at once.
     is_serialized = any(
-        path is None and field.key in entries
+        path is None and field.key in present
         for (field, _), path in zip(fields, matches, strict=True)
     )
     heads = {path[0] for path in matches if path}
-    unset = entries.unset if isinstance(entries, MarkedMap) else ()
     located: list[_Located] = []
-    for (field, slot), path in zip(fields, matches, strict=True):
+    for (field, below), path in zip(fields, matches, strict=True):
         is_copy = field.key in unset and field.key not in heads  # See `_marked_key`.
-        if field.key in entries and (is_serialized or is_copy):
+        if field.key in present and (is_serialized or is_copy):
             path = (field.key,)
         if path is not None:
+            target = path if path in field.paths else field.paths[0]
             is_unset = _marked_key(field, path) in unset
-            located.append(_Located(field, slot, path, _get(entries, path), is_unset))
-    return located
-
-
-def _is_default(kind: Any, field: StoredField, node: object) -> bool:
-    """Return whether a stored value is what the class would assign to the field by itself."""
-    defaults = _stored_defaults(kind)
-    return field.name in defaults and not _has_maps(node) and defaults[field.name] == node
+            default = _stored_defaults(kind).get(field.name, MISSING) if is_unset else MISSING
+            located.append(_Located(field.name, below, path, target, is_unset, default))
+    # If a field moves or shares its key, it can overwrite another one, so all keep their order.
+    in_place = {at.path for at in located if at.path == at.target and len(at.path) == 1}
+    if len(in_place) == len(located):
+        located = [at for at in located if at.is_unset or at.slot.may_have_records]
+    return {at.path[0] for at in located if len(at.path) == 1}, located
 
 
 @lru_cache(CLASSES_CACHED_MAX)
@@ -335,34 +361,35 @@ def _stored_defaults(kind: Any) -> dict[str, object]:
         if not field.is_required() and field.default_factory in (None, *_CONSTANT_FACTORIES):
             with suppress(ValueError):
                 defaults[name] = to_jsonable_python(field.get_default(call_default_factory=True))
-    return defaults
+    return {name: default for name, default in defaults.items() if not _has_maps(default)}
 
 
 def _has_maps(node: object) -> bool:
     """A map can be a nested model, whose own fields may have been set since it was the default."""
     if isinstance(node, list):
         return any(map(_has_maps, cast("list[object]", node)))
-    return isinstance(node, Tagged | dict) and node != {}
+    return isinstance(node, dict) and node != {}
 
 
 def _restore_unset(slot: Slot, value: Any, node: Any) -> None:
     """Remove the marked fields from `model_fields_set` in all models of a validated value."""
     while isinstance(node, Tagged):
         node = node.value
-    if not (slot.has_records or slot.has_open_parts) or not isinstance(node, MarkedMap | list):
+    if not slot.may_have_records or type(node) not in _MAY_HAVE_MARKS:
         return
     if slot.is_open and is_record(value.__class__):
         slot = slot_of(value.__class__)
     kind = slot.record_of(value)
     if kind is None and isinstance(node, MarkedMap):
         kind = slot.record_for(node)
-    if kind is not None and (root := slot.root(kind)) is not None:
+    if (root := slot.roots.get(kind)) is not None:
         _restore_unset(root, getattr(value, "root", None), node)
     elif kind is not None and isinstance(node, MarkedMap):
-        for field, below, _, part, is_unset in _locate(slot.fields(kind), node):
-            if is_unset and is_pydantic_model(value.__class__):
-                value.model_fields_set.discard(field.name)
-            _restore_unset(below, field_of(value, field.name), part)
+        for name, below, path, _, is_unset, _ in _locate(slot, kind, node)[1]:
+            if is_unset and is_pydantic_model(type(value)):
+                value.model_fields_set.discard(name)
+            if below.may_have_records:
+                _restore_unset(below, field_of(value, name), _get(node, path))
         for key, extra in _extras(value).items():
             _restore_unset(_OPEN, extra, node.get(key))
     else:
@@ -409,9 +436,9 @@ def field_of(record: Any, name: str) -> object:
 def _get(data: Any, path: KeyPath) -> object:
     try:
         for step in path:
-            if not isinstance(data, dict | list):
+            if not issubclass(data.__class__, (dict, list)):
                 return MISSING
-            data = cast(Any, data)[step]
+            data = data[step]
     except (LookupError, TypeError):
         return MISSING
     return data

@@ -52,7 +52,7 @@ def not_a_member(name: str) -> ClassMismatch:
 
 
 def class_of(annotation: Any) -> Any:
-    return get_origin(annotation) or annotation
+    return annotation if isinstance(annotation, type) else get_origin(annotation) or annotation
 
 
 def _is_qualifier(kind: object) -> bool:
@@ -248,9 +248,12 @@ class Slot:
         ignored = sum(not any(key in names for names in accepted) for key in keys)
         return ignored, sum(names.isdisjoint(keys) for names in accepted)
 
-    def root(self, kind: Any) -> "Slot | None":
-        """Return the slot of the value that a `RootModel` wraps, or None for any other class."""
-        return self.fields(kind)[0][1] if is_root_model(kind) else None
+    @cached_property
+    def roots(self) -> dict[Any, "Slot"]:
+        """The slot of the value that each `RootModel` of this slot wraps."""
+        return {
+            kind: self.fields(kind)[0][1] for kind in self._record_classes if is_root_model(kind)
+        }
 
     @cached_property
     def reachable(self) -> list["Slot"]:
@@ -271,8 +274,8 @@ class Slot:
         return any(slot.records for slot in self.reachable)
 
     @cached_property
-    def has_open_parts(self) -> bool:
-        return any(slot.is_open for slot in self.reachable)
+    def may_have_records(self) -> bool:
+        return any(slot.records or slot.is_open for slot in self.reachable)
 
     @cached_property
     def has_unions(self) -> bool:
@@ -317,7 +320,7 @@ class Slot:
 
     def unwrapped(self) -> "Slot":
         """Return the slot of plain data that is given for a `RootModel`, or else this slot."""
-        root = None if self.is_union or not self.records else self.root(class_of(self.records[0]))
+        root = None if self.is_union else next(iter(self.roots.values()), None)
         return self if root is None else root.unwrapped()
 
     def _entry_slots(self, entries: Mapping[Any, Any]) -> tuple[dict[object, "Slot"], "Slot"]:

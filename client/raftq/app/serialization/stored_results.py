@@ -85,7 +85,9 @@ def decode_tagged(
     except ClassMismatch:
         raise
     except Exception:
-        plain = serializer.encode(serializer.decoder(Any)(stored))
+        if decode is (decode_any := serializer.decoder(Any)):
+            raise  # The value can contain objects, whose validators must not run again.
+        plain = serializer.encode(decode_any(stored))
         if plain == stored:
             raise
         return decode(plain)

@@ -142,7 +142,7 @@ def value_type(serializer: Any, annotation: Any) -> TypedValues:
 def with_class_tags(serializer: Serializer, value: object, slot: Slot | None = None) -> object:
     """Tag each record that the reader, whose annotation is unknown, may have to find in a union."""
     slot = slot or slot_of(Any)
-    if type(value) in KEPT or not (slot.has_records or slot.has_open_parts):
+    if type(value) in KEPT or not slot.may_have_records:
         return value
     kind = slot.record_of(value) if slot.is_union else None
     if slot.is_open and is_record(type(value)):

@@ -6,15 +6,13 @@ enqueue. An argument that only changes its type causes one warning.
 """
 
 import inspect
-import operator
 import sys
 import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import takewhile
-from typing import Any, Final, cast, get_type_hints
+from typing import Any, Final, get_type_hints
 
 import msgspec
 
@@ -42,8 +40,7 @@ from raftq.client.arguments.error_messages import translate_option_name
 from raftq.protocol import limits
 from raftq.protocol.wire.envelope import HIDDEN, MSGPACK
 
-_BUILTIN_TYPES: Final = (int, str, bytes, float, bool, Any)
-_call: Final = cast("Callable[[Callable[[bytes], object], bytes], object]", operator.call)
+_SHAPES_MAX: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,10 +87,8 @@ class Arguments:
             if parameter.kind in (kinds.POSITIONAL_ONLY, kinds.POSITIONAL_OR_KEYWORD)
         ]
         self._variadic = {parameter.kind: parameter.name for parameter in named}
-        required = [parameter.name for parameter in named if _is_required(parameter)]
-        is_plain = set(required) <= set(self._positional)
-        self._counts = range(len(required), len(self._positional) + 1) if is_plain else range(0)
-        """The numbers of positional arguments that are valid without binding the signature."""
+        self._valid_shapes: set[tuple[object, ...]] = set()
+        """The number of positional arguments and the keywords of calls that fit the signature."""
         self._warned: set[str] = set()
         """The parameters for which a change of type has been reported."""
 
@@ -172,21 +167,10 @@ class Arguments:
         """Decode arguments. With `is_json` they are JSON values in MessagePack, for any
         serializer. So are those at the positions and keywords in `edited`. `names` are the
         `positional_names` of the producer."""
-        positional: list[object] = []
-        if not (kwargs or skipped or is_json or edited) and len(args) in self._builtin_counts:
-            try:
-                positional.extend(map(_call, self._builtin_decoders, args))
-                return positional, {}
-            except Exception as error:
-                # An untyped argument can contain objects, whose validators must not run again.
-                parameter = self.parameter_at(len(positional))
-                if parameter.annotation is Any:
-                    problem = f"is not {parameter.expected(error)}"
-                    raise self._invalid(parameter.name, problem) from None
-                # The general path continues at this argument, and tries it without type tags.
         self._check_signature(args, kwargs, skipped)
+        positional: list[object] = []
         named: dict[str, object] = {}
-        for index, stored in enumerate(args[len(positional) :], skipped + len(positional)):
+        for index, stored in enumerate(args, skipped):
             is_plain = is_json or index - skipped in edited
             positional.append(self._decode_one(self.parameter_at(index), stored, is_plain))
         for name in kwargs:
@@ -269,8 +253,10 @@ class Arguments:
         self, args: Sequence[object], kwargs: Mapping[str, object], skipped: int
     ) -> None:
         # Skip binding when possible: it is slower than encoding a few small arguments.
-        if kwargs or len(args) + skipped not in self._counts:
-            self._bind([*[None] * skipped, *args] if skipped else args, kwargs)
+        if (shape := (skipped + len(args), *kwargs)) not in self._valid_shapes:
+            self._bind([*[None] * skipped, *args], kwargs)
+            if len(self._valid_shapes) < _SHAPES_MAX:
+                self._valid_shapes.add(shape)
 
     def _bind(self, args: Sequence[object], kwargs: Mapping[str, object]) -> inspect.BoundArguments:
         try:
@@ -386,18 +372,6 @@ class Arguments:
         return {name: self._parameter(name) for name in self.signature.parameters}
 
     @cached_property
-    def _builtin_decoders(self) -> list[Callable[[bytes], object]]:
-        """The decoders of the leading parameters that have no type, or one such as int or str."""
-        parameters = map(self._parameters.__getitem__, self._positional)
-        builtin = takewhile(lambda parameter: parameter.annotation in _BUILTIN_TYPES, parameters)
-        return [parameter.typed.decode for parameter in builtin]
-
-    @cached_property
-    def _builtin_counts(self) -> range:
-        """The valid numbers of positional arguments that `_builtin_decoders` covers."""
-        return range(self._counts.start, min(self._counts.stop, len(self._builtin_decoders) + 1))
-
-    @cached_property
     def _result(self) -> Parameter:
         return self._parameter("return")
 
@@ -441,11 +415,6 @@ def _caller_stack_level() -> int:
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("raftq."):
         frame, level = frame.f_back, level + 1
     return level
-
-
-def _is_required(parameter: inspect.Parameter) -> bool:
-    variadic = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
-    return parameter.default is inspect.Parameter.empty and parameter.kind not in variadic
 
 
 def _type_name(value: object) -> str:

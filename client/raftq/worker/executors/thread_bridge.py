@@ -5,10 +5,15 @@ up share the pending wake-up.
 """
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
+from typing import Final
+
+_DEFER_SECONDS_MAX: Final = 1.0
+"""Bounds the number of pending timers, because a shorter one does not cancel a longer one."""
 
 
 class LoopBridge:
@@ -23,6 +28,21 @@ class LoopBridge:
         self._calls: deque[Callable[[], None]] = deque()
         self._is_woken = False
         self._context = copy_context()
+        self.deferred: dict[object, Callable[[], None]] = {}
+        """The functions of `call_within` by their owners, who may remove them."""
+        self._timer_seconds = math.inf
+
+    def call_within(self, seconds: float, owner: object, function: Callable[[], None]) -> None:
+        """Call a function after at most `seconds`, with a shared timer. Use this on the loop."""
+        self.deferred[owner] = function
+        if (seconds := min(seconds, _DEFER_SECONDS_MAX)) < self._timer_seconds:
+            self._timer_seconds = seconds
+            self.loop.call_later(seconds, self._call_deferred, context=self._context)
+
+    def _call_deferred(self) -> None:
+        deferred, self.deferred, self._timer_seconds = self.deferred, {}, math.inf
+        for function in deferred.values():
+            function()
 
     def call(self, *functions: Callable[[], None]) -> None:
         """Schedule functions from any thread. They are dropped if the loop is closed."""

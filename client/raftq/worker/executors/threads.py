@@ -9,9 +9,8 @@ import signal
 import threading
 import time
 from contextlib import suppress
-from enum import Enum, auto
 from queue import SimpleQueue
-from typing import Final
+from typing import Final, Literal
 
 from raftq.app.errors import LimitReached
 from raftq.app.execution.app_attempts import limit_seconds, make_context
@@ -132,7 +131,7 @@ class _ThreadRun:
         self._run = run
         self._invocation = invocation
         self._lock = threading.Lock()
-        self._state = _ThreadState.WAITING
+        self._state: Literal["waiting", "running", "finished"] = "waiting"
         self._thread_id = 0
         self._native_id = 0
         self._started_at = 0.0
@@ -174,7 +173,7 @@ class _ThreadRun:
             with self._lock:
                 if self._was_interrupted:
                     return  # The worker no longer waits for it.
-                self._state, self._thread_id = _ThreadState.RUNNING, threading.get_ident()
+                self._state, self._thread_id = "running", threading.get_ident()
                 self._native_id, self._started_at = native_id, time.monotonic()
             self.timed.start_clock()
             try:
@@ -195,13 +194,13 @@ class _ThreadRun:
     def _disable_interrupts(self) -> None:
         """Prevent further interrupts, and withdraw one that is pending."""
         with self._lock:
-            self._state = _ThreadState.FINISHED
+            self._state = "finished"
             if self._was_interrupted:
                 clear_in_thread(self._thread_id)
 
     def _interrupt(self) -> bool:
         with self._lock:
-            if self._state is _ThreadState.RUNNING and not self._was_interrupted:
+            if self._state == "running" and not self._was_interrupted:
                 kind = self.timed.interruption
                 self._was_interrupted = interrupt_run(self._thread_id, kind)
                 if self._was_interrupted:
@@ -211,13 +210,13 @@ class _ThreadRun:
                     self._signal_programs(signal.SIGTERM)
                 return self._was_interrupted
             self._was_interrupted = True
-        if self._state is _ThreadState.WAITING:
+        if self._state == "waiting":
             self.timed.end(None, Interrupted())
         return True
 
     def _force_stop(self) -> str | None:
         with self._lock:
-            if self._state is not _ThreadState.RUNNING:
+            if self._state != "running":
                 return None
             if self._was_interrupted and self._signal_programs(signal.SIGKILL):
                 return None  # The thread may only have been waiting for them.
@@ -236,9 +235,3 @@ class _ThreadRun:
         started_programs.send(programs, number)
         self.programs += programs
         return bool(programs)
-
-
-class _ThreadState(Enum):
-    WAITING = auto()
-    RUNNING = auto()
-    FINISHED = auto()

@@ -123,8 +123,8 @@ class TimedRun:
         """Whether the worker no longer wants the result."""
         self.started: list[int] = []
         """The pids of the subprocesses that the attempt has started on the task loop."""
-        if limit_seconds is not None:
-            self._timer = self._loop.call_later(limit_seconds, self._on_deadline)
+        if limit_seconds is not None:  # Most attempts end before they need a timer of their own.
+            worker_loop.call_within(limit_seconds, self, self._arm)
 
     # ------------------------------------------------------------ thread-safe, for the task's code
 
@@ -228,13 +228,14 @@ class TimedRun:
         self._result, self._error = result, error
         # The callbacks refer to the owner of this object. Keeping them would leave a reference
         # cycle per task, and collecting those took a third of a busy worker's CPU time.
-        self._interrupt, self._force_stop = _is_done, _nothing
+        del self._interrupt, self._force_stop
         if self._lending is not None:
             self._lending.end()
         if self._exceeded_seconds is not None and error is not None:
             self._error = after_time_limit(error, self._exceeded_seconds, self._run.secrets)
         if self._timer is not None:
             self._timer.cancel()
+        self._worker_loop.deferred.pop(self, None)
         if (on_ended := self._on_ended) is not None:
             self._on_ended = None
             on_ended(result, error is None and self._exceeded_seconds is None)
@@ -301,11 +302,3 @@ class TimedRun:
             if self.is_lost and not self.is_cancelled:  # Its task may be waiting for this slot.
                 left = min(left, _UNWANTED_SECONDS)
             self._set_timer(left, self._on_grace_expired)
-
-
-def _nothing() -> None:
-    return None
-
-
-def _is_done() -> bool:
-    return True

@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextvars import Context, copy_context
 from functools import partial
 from operator import attrgetter
+from types import MethodType
 from typing import Any, Final
 from uuid import UUID
 
@@ -360,14 +361,15 @@ class Worker:
             for task in leases
         ]
         report_progress, on_waiting = self._leases.report_progress, self._on_waiting
+        watch_feed = self._feeds.watch
         for held in new:
             self._leases.add(held, requested_at)
             self._keeper.hold(held.token)
             # The callbacks take the token. A reference to the lease would form a cycle per task,
-            # which only the garbage collector could free.
-            held.run.tell = partial(report_progress, held.token)
-            held.run.wait_for = partial(on_waiting, held.token)
-            held.run._watch_feed = self._feeds.watch
+            # which only the garbage collector could free. `partial` would allocate three objects.
+            held.run.tell = MethodType(report_progress, held.token)
+            held.run.wait_for = MethodType(on_waiting, held.token)
+            held.run._watch_feed = watch_feed
         return new
 
     async def _on_batch(

@@ -12,7 +12,7 @@ See docs/decisions/0030-unset-fields-and-class-tags.md.
 
 import re
 import struct
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, cast
 
@@ -31,8 +31,8 @@ _EXACT_PREFIX: Final = "="
 _MEMBER_TAG: Final = re.compile(rb"\x0b\x93\xa0(?:[\xa1-\xbf]|\xd9.)\|", re.DOTALL)
 _STR_16: Final = 0xDA
 _UNSET_START: Final = b"\xda\x00"
-_MARK: Final = re.compile(rb"\xda\x00|\x0b\x93[\xa0-\xbf\xd9]")
-"""The start of an unset key, or the code of the object extension and the start of its data."""
+_OBJECT_TAG: Final = re.compile(rb"\x0b\x93[\xa0-\xbf\xd9]")
+"""The code of the object extension and the start of its data."""
 _HEADER_16: Final = struct.Struct(">BH")
 HEADER_32: Final = struct.Struct(">BI")
 ARRAY_32: Final = 0xDD
@@ -40,6 +40,7 @@ _MAP_32: Final = 0xDF
 ARRAY_HEADERS: Final = frozenset({*range(0x90, 0xA0), 0xDC, ARRAY_32})
 MAP_HEADER_BYTES: Final = {**dict.fromkeys(range(0x80, 0x90), 1), 0xDE: 3, _MAP_32: 5}
 _EXTENSION_HEADERS: Final = frozenset({0xC7, 0xC8, 0xC9, *range(0xD4, 0xD9)})
+_NESTING_HEADERS: Final = frozenset({*ARRAY_HEADERS, *MAP_HEADER_BYTES, *_EXTENSION_HEADERS})
 _decode_array: Final = msgspec.msgpack.Decoder(list[Raw]).decode
 _decode_object: Final = msgspec.msgpack.Decoder(tuple[str, str, Raw]).decode
 
@@ -87,7 +88,7 @@ def may_have_member_tags(stored: bytes) -> bool:
 
 def may_have_marks(stored: bytes) -> bool:
     """Return whether the bytes of a mark occur, which they also can inside a number or a string."""
-    return _MARK.search(stored) is not None
+    return stored.find(_UNSET_START) >= 0 or _OBJECT_TAG.search(stored) is not None
 
 
 def is_unset_key(stored: bytes) -> bool:
@@ -102,8 +103,8 @@ def split_map(stored: bytes) -> list[tuple[bytes, bytes]]:
     """Return the encoded keys and values of a map, by reading its body as an array."""
     header_bytes = MAP_HEADER_BYTES[stored[0]]
     pairs = int.from_bytes(stored[1:header_bytes]) if header_bytes > 1 else stored[0] & 0x0F
-    parts = split_array(HEADER_32.pack(ARRAY_32, 2 * pairs) + stored[header_bytes:])
-    return list(zip(parts[::2], parts[1::2], strict=True))
+    parts = map(bytes, _decode_array(HEADER_32.pack(ARRAY_32, 2 * pairs) + stored[header_bytes:]))
+    return [(key, next(parts)) for key in parts]
 
 
 def join_array(items: Sequence[bytes]) -> bytes:
@@ -152,7 +153,8 @@ def without_tags(stored: bytes) -> bytes:
 class MarkedMap(dict[Any, Any]):
     """A decoded map that knows which of its keys were marked."""
 
-    unset: Collection[object] = ()
+    __slots__ = ("unset",)
+    unset: list[object]
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,18 +167,22 @@ class Tagged:
 
 def decode_marked(stored: bytes) -> object:
     """Decode MessagePack into plain values, `MarkedMap`s and `Tagged` values."""
-    if not may_have_marks(stored):
+    header = stored[0]
+    if header not in _NESTING_HEADERS or not may_have_marks(stored):
         return _decode_plain(stored)
-    name, stored = untag(stored)
-    if name is not None:
-        return Tagged(name, decode_marked(stored))
-    if stored[0] in ARRAY_HEADERS:
+    if header in ARRAY_HEADERS:
         return [*map(decode_marked, split_array(stored))]
-    if stored[0] not in MAP_HEADER_BYTES:
-        return _decode_plain(stored)
-    pairs = split_map(stored)
-    entries = MarkedMap({_decode_plain(key): decode_marked(value) for key, value in pairs})
-    entries.unset = {_decode_plain(key) for key, _ in pairs if is_unset_key(key)}
+    if header in _EXTENSION_HEADERS:
+        name, inner = untag(stored)
+        node = _decode_plain(stored) if inner is stored else decode_marked(inner)
+        return node if name is None else Tagged(name, node)
+    entries = MarkedMap()
+    entries.unset = []
+    for stored_key, value in split_map(stored):
+        key = _decode_plain(stored_key)
+        entries[key] = decode_marked(value)
+        if stored_key.startswith(_UNSET_START):
+            entries.unset.append(key)
     return entries
 
 
