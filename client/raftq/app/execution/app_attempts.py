@@ -50,13 +50,6 @@ class CallReader(Protocol):
     def _read_packed(self, packed: Envelope, queue: str | None = None) -> Invocation: ...
 
 
-def is_complete(packed: Envelope) -> bool:
-    """Return whether `complete_call` has nothing to do for a call."""
-    extras = packed.extras
-    has_parents = extras.takes is not None or extras.failure_of is not None
-    return not (has_parents or extras.is_json or packed.name == WHEN_FAILED)
-
-
 async def complete_call(
     app: CallReader, client: AsyncClient, run: Run, packed: Envelope
 ) -> Envelope:
@@ -93,7 +86,7 @@ async def complete_call(
 
 
 def read_call(app: CallReader, run: Run, packed: Envelope, takes_results: bool) -> Invocation:
-    """Decode a complete call, and configure `run` for it.
+    """Decode a complete call, and give `run` the task's secrets, log setting and backoff.
 
     Raises:
         UnknownTaskName, UnreadablePayload, InvalidArguments: This App cannot decode it.
@@ -101,34 +94,24 @@ def read_call(app: CallReader, run: Run, packed: Envelope, takes_results: bool) 
     """
     try:
         invocation = app._read_packed(packed, run.queue)
-    except BaseException as error:
-        raise_read_error(error, packed, takes_results)
-    configure_run(run, invocation)
-    return invocation
-
-
-def raise_read_error(error: BaseException, packed: Envelope, takes_results: bool) -> NoReturn:
-    """Raise the exception with which an attempt ends if decoding its call has raised `error`."""
-    if isinstance(error, InvalidArguments):
+    except InvalidArguments as error:
         if takes_results and error.argument:
             raise failed(error) from error  # The task does not accept its parent's result.
         if packed.extras.is_json or packed.extras.edited:
             # No App has validated these arguments, and the producer should get the error now.
             raise RunFailed(failed(error).text, is_final=True) from error
-    if isinstance(error, (*UNREADABLE, KeyboardInterrupt, SystemExit)):
-        raise error
-    # A validator can raise any BaseException, for example at a panic in a Rust extension.
-    raise failed(error) from error
-
-
-def configure_run(run: Run, invocation: Invocation) -> None:
-    """Give `run` the task's secrets, log setting and backoff."""
+        raise
+    except (*UNREADABLE, KeyboardInterrupt, SystemExit):
+        raise
+    except BaseException as error:  # For example, a validator panics in a Rust extension.
+        raise failed(error) from error
     run.secrets, run.keeps_log = invocation.secrets, invocation.task._keeps_logs
     if invocation.has_backoff:
         run.pause_ms = default_retry_delay
     elif (own := invocation.task._policy.fixed) is not None and own.backoff is not None:
         # A task that was enqueued by name does not carry its declared backoff.
         run.pause_ms = partial(pause_ms, own.backoff)
+    return invocation
 
 
 def make_context(

@@ -21,7 +21,6 @@ KEPT: Final = frozenset({type(None), bool, int, float, str, bytes})
 """Types whose values always survive serialization unchanged."""
 EXACT: Final = KEPT - {float}
 """Those that are never converted either. A float may have to become an int."""
-_are_flat: Final = KEPT.issuperset
 MISSING: Final = object()
 _SEQUENCES: Final = (list, tuple, set, frozenset)
 _SCALARS: Final = (UUID, Decimal, date, time, timedelta, Enum)
@@ -33,9 +32,7 @@ def is_kept(value: object) -> bool:
     if kind is list:
         return _are_kept(cast("list[object]", value))
     if kind is dict:
-        entries: dict[object, object] = value  # type: ignore[assignment]  # `cast` is a call.
-        if _are_flat(map(type, entries)) and _are_flat(map(type, entries.values())):
-            return True
+        entries = cast("dict[object, object]", value)
         return _are_kept(entries) and _are_kept(entries.values())
     return kind in KEPT
 

@@ -25,7 +25,7 @@ from raftq.app.errors import (
 )
 from raftq.app.serialization.annotations import is_untyped, shown, signature_of
 from raftq.app.serialization.data_loss import lost_data
-from raftq.app.serialization.round_trip import EXACT, KEPT, MISSING, changed
+from raftq.app.serialization.round_trip import KEPT, MISSING, changed
 from raftq.app.serialization.secrets import is_secret
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
 from raftq.app.serialization.stored_results import (
@@ -216,8 +216,6 @@ class Arguments:
         if value is None:
             return None
         try:
-            if type(value) in EXACT:
-                return self._serializer.encode(value)
             stored, change = encode_kept(self._result_type, value, bytes_max)
         except Exception as error:
             raise UnstorableResult(

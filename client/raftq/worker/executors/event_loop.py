@@ -31,7 +31,6 @@ from raftq.app.tasks.task import Invocation
 from raftq.client.green_threads import keep_loop_to_this_greenlet
 from raftq.client.interrupts import thread_traceback
 from raftq.common import started_programs
-from raftq.worker.executors.direct_attempts import OnEnded, Resume
 from raftq.worker.executors.thread_bridge import BatchedBridge, LoopBridge
 from raftq.worker.executors.timed_run import GRACE_SECONDS, TimedRun
 
@@ -94,13 +93,14 @@ class LoopExecutor:
 
     async def run(self, run: Run, invocation: Invocation) -> bytes | None:
         """Run a task. See `TimedRun.wait` for the exceptions."""
-        return await self.start(run, invocation)()
-
-    def start(self, run: Run, invocation: Invocation, on_ended: OnEnded | None = None) -> Resume:
-        """Start a task, as `run` does. The caller must resume it, unless it reports a success."""
-        started = _LoopRun(self, self._worker_loop, run, invocation, self._grace_seconds, on_ended)
+        started = _LoopRun(self, self._worker_loop, run, invocation, self._grace_seconds)
         self.to_tasks.call(started.start)
-        return started.wait
+        try:
+            return await started.timed.wait()
+        finally:
+            if started.programs:
+                started_programs.log_stopped(started.programs, run._log_fields)
+                await started_programs.wait_or_kill(started.programs, self._grace_seconds)
 
     async def sample(self, tokens: Collection[int]) -> dict[int, StackSample]:
         """Sample the attempts in this process. Thread tasks may also use the loop."""
@@ -163,10 +163,8 @@ class _LoopRun:
         run: Run,
         invocation: Invocation,
         grace_seconds: float,
-        on_ended: OnEnded | None,
     ) -> None:
         self._executor = executor
-        self._grace_seconds = grace_seconds
         self.timed = TimedRun(
             worker_loop,
             run,
@@ -174,7 +172,6 @@ class _LoopRun:
             grace_seconds,
             self._interrupt,
             self._force_stop,
-            on_ended=on_ended,
         )
         self._context = make_context(run, invocation, self.timed)
         self._run = run
@@ -191,14 +188,6 @@ class _LoopRun:
         self._was_forced = False
         self.programs: list[started_programs.Program] = []
         """The subprocesses that the attempt had started when it was cancelled."""
-
-    async def wait(self) -> bytes | None:
-        try:
-            return await self.timed.wait()
-        finally:
-            if self.programs:
-                started_programs.log_stopped(self.programs, self._run._log_fields)
-                await started_programs.wait_or_kill(self.programs, self._grace_seconds)
 
     def start(self) -> None:
         """Start the attempt. This is called on the task loop."""

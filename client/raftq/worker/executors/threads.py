@@ -26,7 +26,6 @@ from raftq.app.tasks.task import Invocation
 from raftq.client.green_threads import green_threads_problem
 from raftq.client.interrupts import clear_in_thread, thread_traceback
 from raftq.common import started_programs
-from raftq.worker.executors.direct_attempts import OnEnded, Resume
 from raftq.worker.executors.thread_bridge import LoopBridge
 from raftq.worker.executors.timed_run import GRACE_SECONDS, TimedRun
 
@@ -61,16 +60,24 @@ class ThreadExecutor:
         Raises:
             RequeueTask: The pool is empty and no thread can be started.
         """
-        return await self.start(run, invocation)()
-
-    def start(self, run: Run, invocation: Invocation, on_ended: OnEnded | None = None) -> Resume:
-        """Start a task, as `run` does. The caller must resume it, unless it reports a success."""
         if len(self._threads) <= len(self._unfinished) and len(self._threads) < self._size:
             self._start_thread()
-        started = _ThreadRun(self, run, invocation, on_ended)
+        started, is_stuck = _ThreadRun(self, run, invocation), False
         self._unfinished.add(started)
         self._runs.put(started)
-        return started.wait
+        try:
+            return await started.timed.wait()
+        except StillRunning:
+            is_stuck = True  # Its thread stays busy until the process exits.
+            raise
+        finally:
+            try:
+                if started.programs:
+                    started_programs.log_stopped(started.programs, run._log_fields)
+                    await started_programs.wait_or_kill(started.programs, self._grace_seconds)
+            finally:
+                if not is_stuck:
+                    self._unfinished.discard(started)
 
     def _lend(self, is_waiting: bool) -> None:
         """Allow one extra thread for as long as another one is waiting."""
@@ -112,11 +119,7 @@ class ThreadExecutor:
 
 
 class _ThreadRun:
-    def __init__(
-        self, executor: ThreadExecutor, run: Run, invocation: Invocation, on_ended: OnEnded | None
-    ) -> None:
-        self._executor = executor
-        self._on_ended = on_ended
+    def __init__(self, executor: ThreadExecutor, run: Run, invocation: Invocation) -> None:
         self.timed = TimedRun(
             executor._worker_loop,
             run,
@@ -125,7 +128,6 @@ class _ThreadRun:
             self._interrupt,
             self._force_stop,
             executor._lend,
-            on_ended and self._report,
         )
         self._context = make_context(run, invocation, self.timed)
         self._run = run
@@ -141,30 +143,6 @@ class _ThreadRun:
         self._can_escalate = False
         """Whether the attempt has only received `LimitReached` so far, and can still get
         `Interrupted`."""
-
-    def _report(self, result: bytes | None, has_succeeded: bool) -> None:
-        on_ended, self._on_ended = self._on_ended, None
-        assert on_ended is not None
-        if has_succeeded:
-            self._executor._unfinished.discard(self)
-        on_ended(result, has_succeeded)
-
-    async def wait(self) -> bytes | None:
-        self._on_ended, is_stuck = None, False
-        try:
-            return await self.timed.wait()
-        except StillRunning:
-            is_stuck = True  # Its thread stays busy until the process exits.
-            raise
-        finally:
-            try:
-                if self.programs:
-                    started_programs.log_stopped(self.programs, self._run._log_fields)
-                    grace_seconds = self._executor._grace_seconds
-                    await started_programs.wait_or_kill(self.programs, grace_seconds)
-            finally:
-                if not is_stuck:
-                    self._executor._unfinished.discard(self)
 
     def execute(self, native_id: int) -> None:
         result: bytes | None = None

@@ -19,7 +19,6 @@ from raftq.app.execution.outcomes import Interrupted, RunCrashed, StillRunning
 from raftq.app.execution.run import Run
 from raftq.app.jobs.feed_buffer import FeedBuffer
 from raftq.protocol.options import NewTask
-from raftq.worker.executors.direct_attempts import OnEnded
 from raftq.worker.executors.thread_bridge import LoopBridge
 
 GRACE_SECONDS: Final = 5.0
@@ -87,7 +86,6 @@ class TimedRun:
             stronger measure, or the code's traceback if nothing can stop it.
         lend: Called with True when the attempt waits for other tasks, so that the executor can add
             capacity, and with False when it resumes.
-        on_ended: Called when the attempt has ended, unless `wait` was called before.
     """
 
     def __init__(
@@ -99,7 +97,6 @@ class TimedRun:
         interrupt: Callable[[], bool],
         force_stop: Callable[[], str | None],
         lend: Callable[[bool], None] = lend_nothing,
-        on_ended: OnEnded | None = None,
     ) -> None:
         self._loop = worker_loop.loop
         self._worker_loop = worker_loop
@@ -112,7 +109,6 @@ class TimedRun:
         self._lending: Lending | None = None
         self._deadline: float | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._on_ended = on_ended
         self._finished: asyncio.Future[None] | None = None
         self._result: bytes | None = None
         self._error: BaseException | None = None
@@ -198,7 +194,7 @@ class TimedRun:
             CancelledError: It was cancelled and finished without a result.
             BaseException: Any other error that the executor reported.
         """
-        was_cancelled, self._on_ended = False, None
+        was_cancelled = False
         while not self._has_finished:
             self._finished = self._loop.create_future()
             try:
@@ -236,10 +232,7 @@ class TimedRun:
         if self._timer is not None:
             self._timer.cancel()
         self._worker_loop.deferred.pop(self, None)
-        if (on_ended := self._on_ended) is not None:
-            self._on_ended = None
-            on_ended(result, error is None and self._exceeded_seconds is None)
-        elif self._finished is not None and not self._finished.done():
+        if self._finished is not None and not self._finished.done():
             self._finished.set_result(None)
 
     def restart_clock(self) -> None:

@@ -5,8 +5,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
-from typing import Final, NoReturn
+from typing import Final
 
 from raftq.app.application.app import App
 from raftq.app.codecs.client import with_codecs
@@ -17,9 +16,6 @@ from raftq.app.execution.app_attempts import (
     UNREADABLE,
     apply_retry_rules,
     complete_call,
-    configure_run,
-    is_complete,
-    raise_read_error,
     read_call,
     resolve_prepared,
 )
@@ -38,7 +34,6 @@ from raftq.app.hooks.lifespan import open_in_worker
 from raftq.app.serialization import envelope
 from raftq.app.serialization.serializer import Serializer
 from raftq.app.tasks.batch import BatchTask
-from raftq.app.tasks.task import Invocation
 from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.foreign import FRAMEWORKS, PassedOn
 from raftq.protocol import limits
@@ -48,7 +43,6 @@ from raftq.protocol.options import WorkerDescription
 from raftq.protocol.requeue_reason import to_progress
 from raftq.protocol.wire.encoded import SERIALIZER
 from raftq.worker.executors.child_process import ChildOptions
-from raftq.worker.executors.direct_attempts import OnEnded, Resume
 from raftq.worker.executors.event_loop import LoopExecutor
 from raftq.worker.executors.processes import ProcessExecutor
 from raftq.worker.executors.thread_bridge import LoopBridge
@@ -66,7 +60,6 @@ UNREADABLE_DELAY_SECONDS: Final = 10.0
 """The delay of an unreadable task. During a deployment, a newer worker is usually up by then."""
 _UNREADABLE_TRACKED_MAX: Final = 100_000
 """How many unreadable tasks are tracked. The timeout of an evicted one restarts."""
-_NOT_PLAIN: Final = frozenset([*FRAMEWORKS, SERIALIZER])
 _HOOKS_CLOSE_SECONDS: Final = 5.0
 
 
@@ -99,7 +92,6 @@ class AppWorker:
             "thread": self._threads.run,
             "process": self._processes.run,
         }
-        self._starters = {"async": self._loops.start, "thread": self._threads.start}
         self._passed_on = PassedOn()
         self._failures = FailureHooks(app.hooks)
         self.worker: Final = Worker(
@@ -118,8 +110,6 @@ class AppWorker:
             batches=plan.batches,
             spread=app.spread,
         )
-        if not (settings.log_runs or app._codecs.is_active):
-            self.worker._start_directly = self._start_directly
         self._discovery = (
             QueueDiscovery(app, client, plan.queues, self.worker.follow)
             if plan.is_open and isinstance(app, OpenQueueApp)
@@ -159,36 +149,6 @@ class AppWorker:
                 "task_dead", extra={**run._log_fields, "error": item.error.partition("\n")[0]}
             )
         self._failures.notify(run, item, is_dead)
-
-    def _start_directly(self, run: Run, on_ended: OnEnded) -> Resume | None:
-        """Start a call that needs no request to the cluster, and no work after it has succeeded."""
-        run.pause_ms = self._app._pause_ms
-        try:
-            packed = envelope.unpack(run.payload)
-            run.name = packed.name
-            if not is_complete(packed) or packed.extras.serializer in _NOT_PLAIN:
-                return None
-            try:
-                task = self._app._resolve_task(packed)
-                start = self._starters.get(task.execution)
-                if start is None or task._checker is not None or isinstance(task, BatchTask):
-                    return None
-                invocation = task._read(packed, run.queue)
-            except BaseException as error:
-                raise_read_error(error, packed, takes_results=False)
-            configure_run(run, invocation)
-            resume = start(run, invocation, on_ended)
-        except BaseException as error:
-            # Leaving the call to `_run` would run its validators a second time.
-            asyncio.get_running_loop().call_soon(on_ended, None, False)
-            return partial(self._raise_start_error, run, error)
-        return partial(_with_retry_rules, resume, run, invocation, packed.extras)
-
-    async def _raise_start_error(self, run: Run, error: BaseException) -> NoReturn:
-        """End a direct attempt that could not start, as `_run` would."""
-        if isinstance(error, _UNREADABLE):
-            raise await self._unreadable.outcome(run, error) from None
-        raise error
 
     async def _run(self, run: Run) -> bytes | None:
         run.pause_ms = self._app._pause_ms
@@ -234,16 +194,6 @@ class AppWorker:
         if invocation.is_check:
             await resolve_prepared(self._client, run, invocation, result)
         return result
-
-
-async def _with_retry_rules(
-    resume: Resume, run: Run, invocation: Invocation, extras: envelope.Extras
-) -> bytes | None:
-    try:
-        return await resume()
-    except RunFailed as error:
-        apply_retry_rules(error, run, invocation, extras)
-        raise
 
 
 class UnreadableTasks:

@@ -35,15 +35,13 @@ class AttemptLease(HeldLease):
 
     run: Run
     task: "asyncio.Task[None] | None" = None
-    """None while the lease is prefetched, and until a direct attempt is resumed."""
+    """None while the lease is prefetched, and once its outcome is queued."""
     must_begin: bool = False
     """See `LeasedTask`."""
     received_at: float = 0.0
     """The event loop's time when the lease arrived."""
     started_at: float = 0.0
     """The event loop's time when the attempt started."""
-    is_direct: bool = False
-    """Whether the attempt was started without an asyncio task."""
 
     def renew(self, held_until: float) -> None:
         self.held_until = self.run.held_until = held_until
@@ -244,9 +242,9 @@ class LeasePoller:
         while not self._stopping.is_set():
             if count := self._slots.take(share):
                 await self._lease(share, count)
-                await asyncio.sleep(0)  # Let the new tasks start before requesting more.
             else:
                 await share.wake.wait()
+            await asyncio.sleep(0)  # New tasks start and outcomes are sent before the next request.
 
     async def _lease(self, share: Share, count: int) -> None:
         if share.request is None:

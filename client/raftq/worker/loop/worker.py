@@ -11,7 +11,7 @@ import os
 import signal
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextvars import Context, copy_context
+from contextvars import copy_context
 from functools import partial
 from operator import attrgetter
 from types import MethodType
@@ -58,7 +58,6 @@ from raftq.protocol.history import AttemptReport
 from raftq.protocol.options import WorkerDescription
 from raftq.protocol.placement import token_group
 from raftq.protocol.replies import LeasedTask, SettledTask
-from raftq.worker.executors.direct_attempts import Resume, StartDirectly
 from raftq.worker.loop.batch_polls import BatchQueue, poll_batches
 from raftq.worker.loop.feed_sender import FeedSender
 from raftq.worker.loop.outcome_wait import QUICK_SECONDS, OutcomeWait
@@ -210,11 +209,7 @@ class Worker:
             + ([self._spread.run] if self._spread else []),
         )
         self._waiting = self._prefetched.leases
-        self._running: set[asyncio.Task[None]] = set()
-        self._direct: dict[AttemptLease, Resume] = {}
-        """The attempts that run without an asyncio task."""
-        self._start_directly: StartDirectly | None = None
-        """For `raftq worker`: tried before the handler."""
+        self._running: dict[asyncio.Task[None], AttemptLease] = {}
         self._deferred_failures: list[FailItem] = []
         """Failures of attempts that cannot be stopped. They are recorded last, at shutdown."""
         self._is_requeueing = False
@@ -338,13 +333,12 @@ class Worker:
         if estimator := self._prefetched.estimator:
             if any(map(_MUST_BEGIN, leases)):
                 estimator.reset(now)  # The next task probably cannot be prefetched either.
-            elif not (self._running or self._direct) and len(new) >= self._slots.asked:
+            elif not self._running and len(new) >= self._slots.asked:
                 estimator.record_starvation(now)
         self._slots.answered(share, len(new))
         if (suspect := self._isolation.add(leases)) is None:
             self._buffer(new)
-            is_alone = len(self._running) + len(self._direct) == 1
-            if new and self._outcome_wait.is_worthwhile and is_alone:
+            if new and self._outcome_wait.is_worthwhile and len(self._running) == 1:
                 await self._outcome_wait.wait()
             return
         *others, held = new
@@ -406,8 +400,7 @@ class Worker:
         self._start_next()
 
     def _free_slots(self) -> int:
-        running = len(self._running) + len(self._direct)
-        return self._concurrency + self._waits.lent + self._batch_items - running
+        return self._concurrency + self._waits.lent + self._batch_items - len(self._running)
 
     def _on_waiting(self, token: int, task_ids: Sequence[UUID]) -> None:
         if WAITS_FOR_GROUP in task_ids and not (self._spread and self._spread.has_groups):
@@ -427,62 +420,23 @@ class Worker:
 
     def _start_next(self) -> None:
         """Start buffered leases while slots are free. Attempts that wait for tasks occupy none."""
-        if self._waiting:
-            for _ in range(min(self._free_slots(), len(self._waiting))):
-                self._start(self._waiting.popleft())
+        while self._waiting and self._free_slots() > 0:
+            self._start(self._waiting.popleft())
 
     def _start(self, held: AttemptLease) -> None:
-        held.started_at = now = self._loop.time()
-        # The current context may be that of another handler, which has just lent its slot.
-        context, start = isolated_context(self._variables), self._start_directly
+        held.started_at = self._loop.time()
         if held.run._group is not None:
             self._batch_items += 1
-        elif start is not None and not (
-            self._upgrades.tasks or self._needs_confirmation(held, now)
-        ):
-            resume = context.run(start, held.run, partial(self._on_direct_ended, held))
-            if resume is not None:
-                self._direct[held], held.is_direct = resume, True
-                self._count_run()
-                return
-        self._create_task(held, partial(self._call_handler, held), context)
+        # The current context may be that of another handler, which has just freed its slot.
+        context = isolated_context(self._variables)
+        held.task = task = self._loop.create_task(self._handle(held), context=context)
+        self._running[task] = held
+        task.add_done_callback(self._on_handler_done, context=context)
 
-    def _create_task(self, held: AttemptLease, attempt: Resume, context: Context) -> None:
-        held.task = task = self._loop.create_task(self._handle(held, attempt), context=context)
-        self._running.add(task)
-        task.add_done_callback(partial(self._on_handler_done, held))
-
-    def _resume(self, held: AttemptLease) -> None:
-        """Give a direct attempt an asyncio task. Cancel that only after it has started."""
-        self._create_task(held, self._direct.pop(held), isolated_context(self._variables))
-
-    async def _resume_all(self) -> None:
-        """Give every direct attempt an asyncio task, and wait until those tasks have started."""
-        if self._start_directly is not None:
-            for held in list(self._direct):
-                self._resume(held)
-            # An attempt that was resumed just before this call has not started its task either.
-            await asyncio.sleep(0)
-
-    def _on_direct_ended(
-        self, held: AttemptLease, result: bytes | None, has_succeeded: bool
-    ) -> None:
-        if held not in self._direct:
-            return  # It already has an asyncio task.
-        if has_succeeded and not held.run.follow_ups:
-            del self._direct[held]
-            self._settle(held, success(held.run, result))
-            self._on_attempt_ended(held)
-        else:
-            self._resume(held)
-
-    def _on_handler_done(self, held: AttemptLease, task: "asyncio.Task[None]") -> None:
-        self._running.discard(task)
+    def _on_handler_done(self, task: "asyncio.Task[None]") -> None:
+        held = self._running.pop(task)
         if held.run.is_cancelled and not held.is_settling and task.cancelled():  # It never started.
             self._settle(held, RequeueItem(held.token))
-        self._on_attempt_ended(held)
-
-    def _on_attempt_ended(self, held: AttemptLease) -> None:
         now = self._loop.time()
         self._outcome_wait.is_worthwhile = now - held.started_at < QUICK_SECONDS
         if held.run._group is not None:
@@ -500,31 +454,20 @@ class Worker:
         if not self._stop.stopping.is_set():
             self._start_next()
 
-    def _count_run(self) -> None:
-        self.runs_total += 1
-        if self._on_activity is not None:
-            self._on_activity()
-
-    def _needs_confirmation(self, held: AttemptLease, now: float) -> bool:
-        # A task that waited for long may have been cancelled since the last extension.
-        is_old = now - held.received_at > PREFETCH_HOLD_SECONDS
-        return is_old or self._leases.needs_confirmation(held)
-
-    async def _call_handler(self, held: AttemptLease) -> bytes | None:
-        if self._upgrades.tasks:
-            self._upgrades.check(held.run)
-        self._count_run()
-        if self._needs_confirmation(held, self._loop.time()):
-            await self._confirm(held)
-            if held.run.lost.is_set():
-                raise asyncio.CancelledError
-        return await self._handler(held.run)
-
-    async def _handle(self, held: AttemptLease, attempt: Resume) -> None:
-        """Await an attempt and queue its outcome, unless the lease is lost or being requeued."""
+    async def _handle(self, held: AttemptLease) -> None:
+        """Run an attempt and queue its outcome, unless the lease is lost or being requeued."""
         run = held.run
         try:
-            outcome: Settlement = success(run, await attempt())
+            if self._upgrades.tasks:
+                self._upgrades.check(run)
+            self.runs_total += 1
+            if self._on_activity is not None:
+                self._on_activity()
+            # A task that waited for long may have been cancelled since the last extension.
+            is_old = self._loop.time() - held.received_at > PREFETCH_HOLD_SECONDS
+            if is_old or self._leases.needs_confirmation(held):
+                await self._confirm(held)
+            outcome: Settlement = success(run, await self._handler(run))
         except StillRunning as error:
             held.is_settling = True
             self._give_up(run, failure(run, error))
@@ -539,6 +482,10 @@ class Worker:
                 return  # This worker interrupted it, so it is requeued rather than failed.
             outcome = self._upgrades.after_error(run, error) or outcome_of(run, error)
         self._settle(held, outcome)
+        if (task := held.task) is not None:  # Freeing the slot now saves an event-loop iteration.
+            held.task = None
+            task.remove_done_callback(self._on_handler_done)
+            self._on_handler_done(task)
 
     async def _confirm(self, held: AttemptLease) -> None:
         """Confirm a lease. A group that is down must not keep a slot from the other groups."""
@@ -548,6 +495,8 @@ class Worker:
                 await self._leases.confirm(held)
         except TimeoutError:
             raise RequeueTask("its group did not confirm the lease") from None
+        if held.run.lost.is_set():
+            raise asyncio.CancelledError
 
     def _settle(self, held: AttemptLease, outcome: Settlement) -> None:
         if (feed := held.run._feed) is not None:
@@ -628,11 +577,7 @@ class Worker:
             self.lost_total += 1
             _log.warning("lease_lost", extra=run._log_fields)
         run.lost.set()
-        if held in self._direct:
-            self._resume(held)
-        if held.task is not None and held.is_direct:
-            self._loop.call_soon(held.task.cancel)  # Only a started task can stop the attempt.
-        elif held.task is not None:
+        if held.task is not None:
             held.task.cancel()
         else:
             if held in self._waiting:  # Otherwise it waits to run in isolation.
@@ -664,7 +609,6 @@ class Worker:
         """Wait until every attempt has finished and is recorded, or until the worker is stopped."""
         while self._waiting:
             self._requeue(self._waiting.pop())
-        await self._resume_all()
         draining = asyncio.create_task(self._stop.draining.wait())
         try:
             while not (draining.done() or extender.done()):
@@ -683,7 +627,6 @@ class Worker:
     async def _shut_down(self) -> None:
         """Wait for handlers up to the drain timeout, record outcomes, and requeue the rest."""
         give_up_at = asyncio.get_running_loop().time() + self._drain_seconds
-        await self._resume_all()
         if tokens := self._prefetched.close():
             await self._leases.requeue(_SETTLE_SECONDS, tokens)
         if self._running:

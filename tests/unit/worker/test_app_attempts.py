@@ -1,4 +1,4 @@
-"""Attempts without an asyncio task can still be cancelled, drained and requeued."""
+"""Attempts in threads and on the task loop can be cancelled, drained and requeued."""
 
 import asyncio
 import threading
@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 from msgspec import structs
-from tests.support.asyncs import asynchronous, until
+from tests.support.asyncs import asynchronous, turns, until
 from tests.unit.worker.fake_queue import FakeQueue
 from tests.unit.worker.test_app_worker import SETTINGS, working
 
-from raftq.worker import App, current
+from raftq.worker import App
 
 KINDS = pytest.mark.parametrize("kind", ["thread", "async"])
 
@@ -48,19 +48,6 @@ class Gate:
 
 @KINDS
 @asynchronous
-async def test_successful_attempt_needs_no_asyncio_task(kind: str) -> None:
-    gate = Gate(kind)
-    async with working(gate.queue, gate.app) as (_, runtime):
-        await until(gate.has_started.is_set)
-        assert not runtime.worker._running
-        gate.is_open.set()
-        await until(lambda: gate.queue.done)
-        assert not (runtime.worker._direct or runtime._threads._unfinished)
-    assert gate.queue.done == {gate.payload: b"\x07"} and runtime.worker.runs_total == 1
-
-
-@KINDS
-@asynchronous
 async def test_cancelled_attempt_is_interrupted_before_it_is_released(kind: str) -> None:
     gate = Gate(kind)
     async with working(gate.queue, gate.app) as (_, runtime):
@@ -79,7 +66,7 @@ async def test_stopping_worker_waits_for_the_result(kind: str, how: str) -> None
     async with working(gate.queue, gate.app) as (_, runtime):
         await until(gate.has_started.is_set)
         getattr(runtime.worker, how)()
-        await until(lambda: runtime.worker._running)
+        await turns()
         gate.is_open.set()
         await until(lambda: gate.queue.done)
     assert gate.queue.requeued == []
@@ -93,17 +80,6 @@ async def test_attempt_is_interrupted_and_requeued_after_the_drain_timeout(kind:
         await until(gate.has_started.is_set)
     assert gate.queue.requeued == [gate.payload]
     await until(gate.has_ended.is_set)
-
-
-@asynchronous
-async def test_direct_attempts_occupy_slots() -> None:
-    gate = Gate("async")
-    gate.queue.waiting *= 3
-    settings = structs.replace(SETTINGS, concurrency=2, drain_seconds=0)
-    async with working(gate.queue, gate.app, settings) as (_, runtime):
-        await until(lambda: runtime.worker.runs_total == 2)
-        await asyncio.sleep(0)
-        assert runtime.worker._free_slots() == 0
 
 
 @KINDS
@@ -155,32 +131,3 @@ async def test_base_exception_of_a_validator_does_not_stop_the_worker() -> None:
     async with working(queue, app, structs.replace(SETTINGS, concurrency=1)):
         await until(lambda: queue.done and queue.failed)
     assert list(queue.done) == [valid] and "Abort" in queue.failed[invalid]
-
-
-@asynchronous
-async def test_attempt_that_ends_just_before_the_shutdown_is_recorded(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    app = App()
-
-    @app.task
-    def second() -> None: ...
-
-    @app.task
-    def first() -> None:
-        current().follow_up(second.s())
-
-    queue = FakeQueue([first._payload((), {}, {})])
-    settings = structs.replace(SETTINGS, drain_seconds=0)
-    async with working(queue, app, settings) as (_, runtime):
-        worker, reports = runtime.worker, list[Any]()
-        report, shut_down = worker._on_direct_ended, worker._shut_down
-
-        async def report_and_shut_down() -> None:
-            report(*reports[0])
-            await shut_down()
-
-        monkeypatch.setattr(worker, "_on_direct_ended", lambda *args: reports.append(args))
-        monkeypatch.setattr(worker, "_shut_down", report_and_shut_down)
-        await until(lambda: reports)
-    assert queue.done and not queue.requeued
