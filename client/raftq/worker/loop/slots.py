@@ -240,11 +240,12 @@ class LeasePoller:
 
     async def _poll(self, share: Share) -> None:
         while not self._stopping.is_set():
-            if count := self._slots.take(share):
-                await self._lease(share, count)
-            else:
+            if not (count := self._slots.take(share)):
                 await share.wake.wait()
+                continue
             await asyncio.sleep(0)  # New tasks start and outcomes are sent before the next request.
+            if not self._stopping.is_set():
+                await self._lease(share, count)
 
     async def _lease(self, share: Share, count: int) -> None:
         if share.request is None:
