@@ -1,4 +1,4 @@
-"""Creating tasks with options in batches has exactly the effect of creating them one by one."""
+"""Creating, leasing and acking tasks in batches has the effect of doing so one by one."""
 
 from random import Random
 
@@ -7,12 +7,12 @@ from tests.support.examples import examples
 from tests.support.state_machine.machines import START_AT_MS, effects_of, entry, task_id
 from tests.support.state_machine.samples import seeds
 
-from raftq.core.commands import readiness
+from raftq.core.commands import enqueue, lease, readiness, settle
 from raftq.core.machine import Machine
 from raftq.protocol import limits
-from raftq.protocol.commands import Cancel, Enqueue, Lease
+from raftq.protocol.commands import Ack, AckItem, Cancel, Enqueue, Lease, SetLimit, WorkerLease
 from raftq.protocol.fields import OnConflict
-from raftq.protocol.options import NewTask, TaskOptions
+from raftq.protocol.options import KeyLimit, NewTask, TaskOptions
 from raftq.protocol.versions import ENTRY_VERSIONS_READABLE
 from raftq.protocol.wire.entries import encode_entry
 
@@ -26,6 +26,8 @@ def random_options(random, earlier_ids, now_ms):
     choices = [
         {"name": random.choice("abcdefg")},
         {"name": random.choice("abcdefg")},
+        {"result_ttl_ms": random.choice([1, 90_000])},
+        {"crashes_max": 2},
         {"order_key": random.choice("ab")},
         {"limit_key": random.choice("ab")},
         {"fair_key": random.choice("aü")},
@@ -61,12 +63,17 @@ def random_entries(random, version):
                 options=options,
             )
             tasks.append(task)
+        queue, size = random.choice("ab"), random.choice([1, 3, TASKS_PER_ENTRY])
+        request = (["a", "b"], random.choice([2, 9]), 500, "w", str(number))
         commands = [
-            Enqueue(random.choice("ab"), tasks),
-            Lease(["a", "b"], 2, 500, "w", str(number)),
-            Cancel([each for each in ids[-30:] if random.random() < 0.7] or ids[:1]),
+            SetLimit("a", KeyLimit(concurrency=1)),
+            *[Enqueue(queue, tasks[at : at + size]) for at in range(0, len(tasks), size)],
+            WorkerLease(*request, 4) if version >= 6 and number % 2 else Lease(*request),
+            *[Ack([AckItem(token)]) for token in range(1, len(ids)) if random.random() < 0.6],
         ]
-        yield encode_entry(version, 300, now_ms, commands[: random.randint(1, 3)])
+        if random.random() < 0.2:
+            commands.append(Cancel([x for x in ids[-30:] if random.random() < 0.7] or ids[:1]))
+        yield encode_entry(version, 300, now_ms, commands)
 
 
 def apply_all(entries):
@@ -75,6 +82,8 @@ def apply_all(entries):
         applied = machine.apply(raw, index)
         assert applied.rejected is None and applied.errors == 0, applied
         machine.check_invariants()
+        applied.replies = [machine.answer(reply) for reply in applied.replies]
+        applied.events = [(x.state, x.queue, each) for x in applied.events for each in x.ids]
         effects.append((effects_of(applied), machine.state_hash, list(machine.dump())))
     return effects
 
@@ -87,9 +96,13 @@ def test_batches_have_the_effect_of_single_tasks(version, seed, batch_size):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(limits, "TASK_NAMES_MAX", 3)
         patch.setattr(limits, "NEW_OBJECTS_AT_ONCE", batch_size)
+        patch.setattr(limits, "NEW_AT_ONCE", 2 * batch_size)
         batched = apply_all(entries)
         patch.setattr(limits, "NEW_OBJECTS_AT_ONCE", 1)
-        patch.setattr(readiness, "is_ready_at_once", lambda *_: False)
+        patch.setattr(readiness, "is_independent", lambda *_: False)
+        patch.setattr(enqueue, "needs_plan", lambda *_: True)
+        patch.setattr(lease, "_take_unconstrained", lambda *_: [])
+        patch.setattr(settle, "_finish_run", lambda *_: 0)
         assert batched == apply_all(entries)
 
 
@@ -109,4 +122,4 @@ def test_large_enqueue_pauses_between_batches_with_a_consistent_state():
     ]
     assert machine.apply(entry(Enqueue("q", tasks), wall_at_ms=START_AT_MS), 1).errors == 0
     machine.check_invariants()
-    assert any(0 < count < limits.NEW_AT_ONCE for count in counts)
+    assert any(0 < count < len(tasks) for count in counts)

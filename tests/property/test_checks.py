@@ -86,14 +86,12 @@ def _ignore_extensions(
     """Answer as if the lease had been extended."""
 
 
-def _shorten_delays(
-    table: Table, queue: str, tasks: Sequence[NewTask], ids: list[bytes], crcs: Sequence[int]
-) -> bool:
+def _shorten_delays(table: Table, queue: str, tasks: Sequence[NewTask], ids: list[bytes]) -> object:
     hasty = [
         NewTask(new.id, new.payload, new.priority, new.delay_ms // 3, new.attempts_max)
         for new in tasks
     ]
-    return _create_plain(table, queue, hasty, ids, crcs)
+    return _store(table, queue, hasty, ids)
 
 
 def _last_in_first_out(
@@ -126,7 +124,7 @@ def _die_early(table: Table, task: TaskRecord) -> bool:
 
 
 _ack = settle._ack  # pyright: ignore[reportPrivateUsage]  # to break it
-_create_plain = enqueue._create_plain  # pyright: ignore[reportPrivateUsage]  # to break it
+_store = enqueue._store  # pyright: ignore[reportPrivateUsage]  # to break it
 _lease, _advance, _keep_outcomes = lease.lease, clock.advance, task_end.keep_outcomes
 
 BROKEN: dict[str, tuple[object, str, Callable[..., object], str]] = {
@@ -136,7 +134,7 @@ BROKEN: dict[str, tuple[object, str, Callable[..., object], str]] = {
     "lease time too fast": (clock, "advance", _run_twice_as_fast, "overlap"),
     "workers robbed": (clock, "advance", _run_twice_as_fast, "robbed"),
     "extensions ignored": (settle, "_extend", _ignore_extensions, "unjust-reject"),
-    "delays shortened": (enqueue, "_create_plain", _shorten_delays, "early"),
+    "delays shortened": (enqueue, "_store", _shorten_delays, "early"),
     "last in, first out": (ReadyQueue, "push_back", _last_in_first_out, "fifo"),
     "requests forgotten": (LeaseRequests, "recall", _remember_no_request, "retry-mismatch"),
     "denies what waits": (lease, "lease", _deny_what_waits, "false-empty"),

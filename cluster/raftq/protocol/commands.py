@@ -1,6 +1,6 @@
 """The commands that change the state machine and are written to the log."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta, Struct
@@ -666,18 +666,16 @@ def follow_ups_of(command: Ack | EndRuns) -> list[EnqueuePart]:
     return [part for item in items for part in item.follow_ups]
 
 
-def new_tasks(command: Command) -> Iterator[NewTask]:
-    """Yield every task that a command may create or publish."""
+def new_tasks(command: Command) -> Sequence[NewTask]:
+    """Return every task that a command may create or publish."""
     match command:
-        case Enqueue(tasks=tasks):
-            yield from tasks
+        case Enqueue():
+            return command.tasks
         case EnqueueParts(parts=parts) | Checkpoint(follow_ups=parts):
-            for part in parts:
-                yield from part.tasks
+            return [task for part in parts for task in part.tasks]
         case Ack() | EndRuns():
-            for part in follow_ups_of(command):
-                yield from part.tasks
+            return [task for part in follow_ups_of(command) for task in part.tasks]
         case FireSchedule(task=task) | Publish(task=task) if task is not None:
-            yield task
+            return [task]
         case _:
-            return
+            return []

@@ -34,7 +34,7 @@ def with_keys(first: int) -> Enqueue:
 @pytest.fixture(autouse=True)
 def short_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "WORK_PER_TURN", 100)
-    monkeypatch.setattr(limits, "NEW_OBJECTS_AT_ONCE", 10)  # An entry pauses only between batches.
+    monkeypatch.setattr(limits, "NEW_AT_ONCE", 10)  # An entry pauses only between batches.
 
 
 async def half_applied(group: Group) -> int:

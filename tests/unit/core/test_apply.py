@@ -194,7 +194,7 @@ def test_bug_in_batched_enqueues_is_counted_for_each_command(
         raise ZeroDivisionError("bug")
 
     machine = Machine()
-    monkeypatch.setattr(enqueue, "_create_plain", broken)
+    monkeypatch.setattr(enqueue, "_store", broken)
     commands = [Enqueue("q", [NewTask(task_id(number), b"")]) for number in (1, 2, 3)]
     applied = machine.apply(entry(*commands, FoundCluster("c")), 1)
     assert applied.errors == 3
@@ -213,7 +213,7 @@ def test_memory_error_propagates_from_batched_enqueues(
         raise MemoryError
 
     machine = Machine()
-    monkeypatch.setattr(enqueue, "_create_plain", out_of_memory)
+    monkeypatch.setattr(enqueue, "_store", out_of_memory)
     with pytest.raises(MemoryError):
         machine.apply(entry(*[Enqueue("q", [NewTask(task_id(n), b"")]) for n in (1, 2)]), 1)
 

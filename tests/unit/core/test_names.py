@@ -159,7 +159,8 @@ def test_batch_of_calls_is_counted_like_individual_calls() -> None:
     tasks.append(NewTask(bytes(16), calls[0], options=TaskOptions(name="other")))
     for run in product(tasks, repeat=3):
         together, alone = Names(), Names()
-        assert together.count_new(run, {}) == [alone.count_new([each], {})[0] for each in run]
+        _, numbers = together.count_new(run, True)
+        assert numbers == [alone.count_new([each], True)[1][0] for each in run]
         assert together.rows() == alone.rows()
 
 

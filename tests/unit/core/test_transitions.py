@@ -76,7 +76,7 @@ def _add(driver: Driver, number: int, **options: object) -> None:
     assert isinstance(delay_ms, int)
     task_options = msgspec.convert(options, TaskOptions)
     new = NewTask(task_id(number), b"", 5, delay_ms, 1, options=task_options)
-    (reply,) = driver.apply(Enqueue("o", [new])).replies
+    reply = driver.one(Enqueue("o", [new]))
     assert isinstance(reply, Enqueued)
 
 

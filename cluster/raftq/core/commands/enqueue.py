@@ -1,8 +1,8 @@
 """Enqueues tasks atomically: everything is validated before anything changes.
 
 A task is *plain* if it has no option other than a name. Plain tasks become packed rows, and the
-others become objects. Both are created in batches. Replicas that run different releases must agree,
-so a batch has exactly the effect of creating its tasks one by one, including the state hash.
+others become objects. A batch can contain both. Replicas that run different releases must agree, so
+a batch has exactly the effect of creating its tasks one by one, including the state hash.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -10,16 +10,16 @@ from itertools import groupby, islice
 from typing import TypeAlias
 
 from google_crc32c import value as crc32c
-from msgspec import structs
+from msgspec import Struct, structs
 
 from raftq.core.commands import debounce, readiness, task_end
-from raftq.core.commands.enqueue_plan import PlannedTask, plan
-from raftq.core.commands.quotas import check_quotas, is_limited, take_from_rates
+from raftq.core.commands.enqueue_plan import PlannedTask, needs_plan, plan
+from raftq.core.commands.quotas import check_quotas, take_from_rates
 from raftq.core.commands.time_forward import note_start
 from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.state.effects import Created, Event
 from raftq.core.state.history_events import Linked
-from raftq.core.state.state_hash import fold_new_object, fold_ready_objects, fold_tasks
+from raftq.core.state.state_hash import fold_new_object, fold_tasks
 from raftq.core.state.table import Table
 from raftq.core.state.unique_keys import Holder
 from raftq.core.tasks.task import (
@@ -48,8 +48,21 @@ _KnownParents: TypeAlias = dict[bytes, TaskRecord]
 look them up. Tasks are evicted only after the command, so the objects stay current."""
 
 
+class _Batch(Struct):
+    """Consecutive tasks that are stored but have no place yet. The sequences are parallel."""
+
+    queue: ReadyQueue
+    first: int
+    tasks: Sequence[NewTask]
+    ids: list[bytes]
+    crcs: list[int]
+    labels: list[Label]
+    options: list[TaskOptions | None]
+    """None for a plain task."""
+
+
 def enqueue(table: Table, command: Enqueue) -> Created | Enqueued | Rejected:
-    if _enqueue_plain(table, command.queue, command.tasks):
+    if _enqueue_unplanned(table, command.queue, command.tasks):
         return Created(command.tasks, table.index)
     return enqueue_parts(table, [EnqueuePart(command.queue, command.tasks)])
 
@@ -57,7 +70,7 @@ def enqueue(table: Table, command: Enqueue) -> Created | Enqueued | Rejected:
 def enqueue_together(table: Table, commands: Sequence[Enqueue]) -> list[Created]:
     """Execute enqueues on one queue as a batch. Return no replies if that is not possible."""
     tasks = [new for command in commands for new in command.tasks]
-    if not _enqueue_plain(table, commands[0].queue, tasks):
+    if not _enqueue_unplanned(table, commands[0].queue, tasks):
         return []
     return [Created(command.tasks, table.index) for command in commands]
 
@@ -102,112 +115,122 @@ def _existing_task_response(
     return EnqueuedTask(planned.id, states.get(planned.id, planned.state), False)
 
 
-def _enqueue_plain(table: Table, queue: str, tasks: Sequence[NewTask]) -> bool:
-    """Create new tasks without options, if no limit applies. Otherwise return False."""
-    known = table.queues.get(queue)
-    if (known is None and len(table.queues) >= limits.QUEUES_MAX) or is_limited(table, known):
+def _enqueue_unplanned(table: Table, queue: str, tasks: Sequence[NewTask]) -> bool:
+    """Create tasks that are all new and need no plan. Otherwise create none and return False."""
+    ids, size = [new.id for new in tasks], limits.NEW_AT_ONCE
+    if len(set(ids)) < len(ids) or needs_plan(table, queue, tasks):
         return False
-    ids = [new.id for new in tasks]
-    if len(set(ids)) < len(ids):
+    if len(ids) > size and table.tasks.has_any(ids):
         return False
-    if [True for new in tasks if new.options is not None or new.not_before_at_ms]:
-        return False
-    if len(tasks) <= limits.NEW_AT_ONCE:
-        return _create_plain(table, queue, tasks, ids, [crc32c(new.payload) for new in tasks])
-    if table.tasks.has_any(ids):
-        return False
-    for at in range(0, len(tasks), limits.NEW_AT_ONCE):
-        part = tasks[at : at + limits.NEW_AT_ONCE]
-        crcs = [crc32c(new.payload) for new in part]
-        are_new = _create_plain(table, queue, part, ids[at : at + limits.NEW_AT_ONCE], crcs)
-        assert are_new, "a task id appeared after it was checked"
+    for at in range(0, len(ids), size):
+        batch = _store(table, queue, tasks[at : at + size], ids[at : at + size])
+        if batch is None:
+            assert not at, "a task id appeared after it was checked"
+            return False
+        _place_independent(table, batch)
         table.may_pause()
     return True
 
 
-def _create_plain(
-    table: Table, queue_name: str, tasks: Sequence[NewTask], ids: list[bytes], crcs: Sequence[int]
-) -> bool:
-    """Create one or more plain tasks. If any id is known, create none and return False.
+def _store(
+    table: Table, queue_name: str, tasks: Sequence[NewTask], ids: list[bytes]
+) -> _Batch | None:
+    """Store and count tasks with distinct `ids`. If any is known, store none and return None.
 
-    `ids` and `crcs` are parallel to `tasks`, and the ids must be distinct.
+    Start times must be delays. There must be no pause until all of the tasks have a place.
     """
-    first = table.last_sequence + 1
+    first, count = table.last_sequence + 1, len(tasks)
     if not table.tasks.add_ids(first, ids):
-        return False
-    table.work += 3 * len(ids)
+        return None
     queue = table.queue_of(queue_name)
-    numbers, labels, unnumbered = _labels(table, tasks)
-    table.tasks.add(first, tasks, crcs, numbers, queue.number, table.wall_now_ms)
-    _count_new(table, queue, first, tasks)
-    table.hash = fold_tasks(table.hash, first, tasks, ids, crcs, table.wall_now_ms)
-    for position in unnumbered:
-        task = table.tasks.get(first + position)
-        task.label = labels[position]
-        table.tasks.own(task)
-        table.work += 5
-    _place_new(table, queue, first, tasks, ids, labels)
-    return True
-
-
-def _labels(table: Table, tasks: Sequence[NewTask]) -> tuple[list[int], list[Label], list[int]]:
-    """Count new tasks by name, and return label numbers, labels, and unnumbered positions."""
-    if table.entry_version < ENTRY_VERSION_WITH_NAMES:
-        return [0] * len(tasks), [NO_LABEL] * len(tasks), []
-    names = table.tasks.names
-    unnumbered: dict[int, Label] = {}
-    numbers = names.count_new(tasks, unnumbered if table.entry_version >= ENTRY_VERSION_6 else None)
-    labels = [names.labels[each] for each in numbers]
-    for position, label in unnumbered.items():
-        labels[position] = label
-    return numbers, labels, list(unnumbered)
-
-
-def _count_new(table: Table, queue: ReadyQueue, first: int, tasks: Sequence[NewTask]) -> None:
-    payload_bytes = sum([len(new.payload) for new in tasks])
-    table.last_sequence += len(tasks)
+    if table.entry_version >= ENTRY_VERSION_WITH_NAMES:
+        labels, numbers = table.tasks.names.count_new(tasks, table.entry_version >= ENTRY_VERSION_6)
+    else:
+        labels, numbers = [NO_LABEL] * count, list[int | None]([0] * count)
+    batch = _Batch(queue, first, tasks, ids, [], labels, [None] * count)
+    payload_bytes = 0
+    for position, new in enumerate(tasks):
+        payload_bytes += len(new.payload)
+        batch.crcs.append(crc32c(new.payload))
+        if new.options is not None and not _is_plain(new.options):
+            batch.options[position], numbers[position] = new.options, None
+        if numbers[position] is None:
+            _store_object(table, batch, position)
+    table.tasks.add(first, tasks, batch.crcs, numbers, queue.number, table.wall_now_ms)
     table.payloads.keep(table.index, first, tasks)
-    queue.enqueued += len(tasks)
-    queue.payload_bytes += payload_bytes
-    table.live_tasks += len(tasks)
+    table.work += 3 * count
+    table.last_sequence += count
+    table.live_tasks += count
     table.live_payload_bytes += payload_bytes
+    queue.enqueued += count
+    queue.payload_bytes += payload_bytes
+    return batch
 
 
-def _place_new(
-    table: Table,
-    queue: ReadyQueue,
-    first: int,
-    tasks: Sequence[NewTask],
-    ids: list[bytes],
-    labels: list[Label],
-) -> None:
-    begin, priority = first, tasks[0].priority
-    for sequence, new in enumerate(tasks, first):
-        if new.delay_ms or new.priority != priority:
-            run = slice(begin - first, sequence - first)
-            _push_new(table, queue, begin, priority, ids[run], labels[run])
-            begin, priority = sequence, new.priority
+def _store_object(table: Table, batch: _Batch, position: int) -> None:
+    new, now_ms = batch.tasks[position], table.wall_now_ms
+    task = TaskRecord(
+        batch.first + position,
+        batch.queue.name,
+        new.id,
+        len(new.payload),
+        batch.crcs[position],
+        new.priority,
+        new.attempts_max,
+        now_ms + new.delay_ms if new.delay_ms else now_ms,  # Shares the int object.
+        now_ms,
+        None,
+        batch.labels[position],
+    )
+    if options := batch.options[position]:
+        task.extras = extras = TaskExtras(options, options.expires_at_ms)
+        if options.expires_after_ms:
+            end_ms = now_ms + options.expires_after_ms
+            extras.expires_at_ms = min(end_ms, options.expires_at_ms or end_ms)
+        if options.confirm_within_ms:
+            extras.confirm_by_ms = now_ms + options.confirm_within_ms
+        if options.unique_key is not None:
+            until_ms = now_ms + options.unique_ms if options.unique_ms else 0
+            table.unique_keys.take(options.unique_key, Holder(task.sequence, task.id, until_ms))
+    table.tasks.add_object(task)
+    table.work += 7
+
+
+def _place_independent(table: Table, batch: _Batch) -> None:
+    """Do what `_place_object` does, for a batch of which every task is ready or scheduled."""
+    first, tasks, objects, now_ms = batch.first, batch.tasks, table.tasks.objects, table.wall_now_ms
+    table.hash = fold_tasks(table.hash, first, tasks, batch.options, batch.crcs, now_ms)
+    begin, place = 0, None
+    for position, new in enumerate(tasks):
+        state = SCHEDULED if new.delay_ms else READY
         if new.delay_ms:
-            table.start_timers.add(table.wall_now_ms + new.delay_ms, sequence)
-            table.count(queue, None, SCHEDULED)
-            table.note(SCHEDULED, queue.name, [new.id], [labels[sequence - first]])
-            begin = sequence + 1
-    _push_new(table, queue, begin, priority, ids[begin - first :], labels[begin - first :])
+            table.start_timers.add(now_ms + new.delay_ms, first + position)
+        if task := objects.get(first + position):
+            task.state = state
+            if task.extras is not None and task.extras.expires_at_ms:
+                table.set_wait_timer(task)
+        options = batch.options[position]
+        previous, place = place, (state, new.priority, options and (options.fair_key or ""))
+        if position and place != previous:
+            _place_run(table, batch, begin, position)
+            begin = position
+    _place_run(table, batch, begin, len(tasks))
 
 
-def _push_new(
-    table: Table,
-    queue: ReadyQueue,
-    begin: int,
-    priority: int,
-    ids: list[bytes],
-    labels: list[Label],
-) -> None:
-    if ids:
-        queue.push_back(begin, priority, len(ids))
-        table.count(queue, None, READY, len(ids))
+def _place_run(table: Table, batch: _Batch, begin: int, end: int) -> None:
+    """Count tasks of one kind, state, priority and fair key, and append ready ones to a line."""
+    queue, new, options = batch.queue, batch.tasks[begin], batch.options[begin]
+    ids, labels = batch.ids[begin:end], batch.labels[begin:end]
+    state = SCHEDULED if new.delay_ms else READY
+    table.count(queue, None, state, len(ids))
+    if state is READY:
+        fair_key = (options and options.fair_key) or ""
+        queue.push_back(batch.first + begin, new.priority, len(ids), fair_key)
         table.became_ready[queue.name] = None
-        table.events.append(Event(READY, queue.name, ids, labels))
+    if state is READY and options is None:  # Every release starts a new event here.
+        table.events.append(Event(state, queue.name, ids, labels))
+    else:
+        table.note(state, queue.name, ids, labels)
 
 
 def _create_all(table: Table, new: Sequence[PlannedTask]) -> list[TaskRecord]:
@@ -216,38 +239,40 @@ def _create_all(table: Table, new: Sequence[PlannedTask]) -> list[TaskRecord]:
     known_parents: _KnownParents = {}
     for queue, is_plain, group in _runs(new):
         first = table.last_sequence + 1
-        if is_plain:
-            tasks = [_with_delay(each.task, table.wall_now_ms) for each in group]
-            ids, crcs = [each.id for each in tasks], [crc32c(each.payload) for each in tasks]
-            is_new = _create_plain(table, queue, tasks, ids, crcs)
-            assert is_new, "a task that was planned is known"
-        else:
-            for batch in _batches(group, table.wall_now_ms):
-                if (holder := batch[0].cancels) is not None:
-                    task_end.cancel(table, holder)
-                _create_batch(table, queue, [each.task for each in batch], known_parents)
-                table.may_pause()
+        for batch in [group] if is_plain else _batches(group, table.wall_now_ms):
+            if (holder := batch[0].cancels) is not None:
+                task_end.cancel(table, holder)
+            _create_batch(table, queue, [each.task for each in batch], known_parents)
+            table.may_pause()
         for sequence, each in enumerate(group, first):
             if each.task.not_before_at_ms > table.wall_now_ms and not each.task.delay_ms:
                 note_start(table, sequence, is_timestamp=True)
-        table.may_pause()
         created += [table.tasks.get(each) for each in range(first, table.last_sequence + 1)]
     return created
 
 
 def _create_batch(
-    table: Table, queue: str, new: Sequence[NewTask], known_parents: _KnownParents
+    table: Table, queue: str, tasks: Sequence[NewTask], known_parents: _KnownParents
 ) -> None:
-    if new[0].options is None or new[0].options.debounce_key is None:
-        _create_objects(table, queue, new, known_parents)
-        return
-    stored, debounced, position = debounce.supersede(table, queue, new[0])
-    if position is None:
-        _create_objects(table, queue, [stored], known_parents)
+    """Create tasks that are all plain or all have options. A debounced call must be alone."""
+    objects, now_ms = table.tasks.objects, table.wall_now_ms
+    debounced, position = None, None
+    if tasks[0].options is not None and tasks[0].options.debounce_key is not None:
+        stored, debounced, position = debounce.supersede(table, queue, tasks[0])
+        tasks = [stored]
+    tasks = [_with_delay(new, now_ms) for new in tasks]
+    batch = _store(table, queue, tasks, [new.id for new in tasks])
+    assert batch is not None, "a task that was planned is known"
+    table.work += 30
+    if position is not None:
+        debounce.take_position(table, objects[batch.first], position)
+    elif all(readiness.is_independent(options, now_ms) for options in batch.options if options):
+        _place_independent(table, batch)
     else:
-        (task,) = _store_objects(table, table.queue_of(queue), [stored])
-        debounce.take_position(table, task, position)
-    debounce.start(table, table.tasks.objects[table.last_sequence], debounced)
+        for sequence in range(batch.first, batch.first + len(tasks)):
+            _place_object(table, objects[sequence], known_parents)
+    if debounced is not None:
+        debounce.start(table, objects[batch.first], debounced)
 
 
 def _runs(new: Sequence[PlannedTask]) -> Iterator[tuple[str, bool, list[PlannedTask]]]:
@@ -301,74 +326,10 @@ def _may_finish_a_task(planned: PlannedTask, now_ms: int) -> bool:
     return has_expired or replaces or bool(options.depends_on)
 
 
-def _create_objects(
-    table: Table, queue_name: str, new: Sequence[NewTask], known_parents: _KnownParents
-) -> None:
-    """Create tasks with options. There must be no pause until all of them have a place."""
-    queue = table.queue_of(queue_name)
-    ready: list[TaskRecord] = []
-    for task in _store_objects(table, queue, new):
-        extras = task.extras
-        assert extras is not None
-        if (key := extras.options.unique_key) is not None:
-            unique_ms = extras.options.unique_ms
-            until_ms = table.wall_now_ms + unique_ms if unique_ms else 0
-            table.unique_keys.take(key, Holder(task.sequence, task.id, until_ms))
-        if readiness.is_ready_at_once(task, extras, table.wall_now_ms):
-            ready.append(task)
-            continue
-        if ready:
-            _place_ready(table, queue, ready)
-            ready = []
-        _place_object(table, task, extras, known_parents)
-    if ready:
-        _place_ready(table, queue, ready)
-
-
-def _store_objects(table: Table, queue: ReadyQueue, new: Sequence[NewTask]) -> list[TaskRecord]:
-    """Store and count new tasks, which have no state and no place yet."""
-    first, now_ms = table.last_sequence + 1, table.wall_now_ms
-    _, labels, _ = _labels(table, new)
-    tasks = [
-        TaskRecord(
-            first + position,
-            queue.name,
-            each.id,
-            len(each.payload),
-            crc32c(each.payload),
-            each.priority,
-            each.attempts_max,
-            max(now_ms + each.delay_ms, each.not_before_at_ms),
-            now_ms,
-            label=labels[position],
-            extras=_extras(each.options, now_ms),
-        )
-        for position, each in enumerate(new)
-    ]
-    table.work += 30 + 10 * len(tasks)
-    are_new = table.tasks.add_ids(first, [each.id for each in new])
-    assert are_new, "a task that was planned is known"
-    table.tasks.enter_run(tasks)
-    _count_new(table, queue, first, new)
-    return tasks
-
-
-def _extras(options: TaskOptions | None, now_ms: int) -> TaskExtras:
-    assert options is not None
-    extras = TaskExtras(options, options.expires_at_ms)
-    if options.expires_after_ms:
-        end_ms = now_ms + options.expires_after_ms
-        extras.expires_at_ms = min(end_ms, options.expires_at_ms or end_ms)
-    if options.confirm_within_ms:
-        extras.confirm_by_ms = now_ms + options.confirm_within_ms
-    return extras
-
-
-def _place_object(
-    table: Table, task: TaskRecord, extras: TaskExtras, known_parents: _KnownParents
-) -> None:
+def _place_object(table: Table, task: TaskRecord, known_parents: _KnownParents) -> None:
     """Hash a new task and give it its first state, whichever options it has."""
-    options = extras.options
+    assert task.extras is not None
+    extras, options = task.extras, task.extras.options
     if options.check_queue is not None:
         table.queue_of(options.check_queue)  # The limit on queues may be reached later.
     table.hash = fold_new_object(table.hash, task, options)
@@ -380,20 +341,6 @@ def _place_object(
         task_end.end(table, task, EXPIRED)
     else:
         readiness.place(table, task)
-
-
-def _place_ready(table: Table, queue: ReadyQueue, tasks: Sequence[TaskRecord]) -> None:
-    """Do what `_place_object` does, for consecutive tasks that are ready at once."""
-    table.hash = fold_ready_objects(table.hash, tasks)
-    for task in tasks:
-        assert task.extras is not None
-        task.state = READY
-        queue.push_back(task.sequence, task.priority, 1, task.extras.options.fair_key or "")
-        if task.extras.expires_at_ms:
-            table.set_wait_timer(task)
-    table.count(queue, None, READY, len(tasks))
-    table.became_ready[queue.name] = None
-    table.note(READY, queue.name, [task.id for task in tasks], [task.label for task in tasks])
 
 
 def _link_to_parents(

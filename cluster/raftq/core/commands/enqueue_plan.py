@@ -11,6 +11,8 @@ from uuid import UUID
 from google_crc32c import value as crc32c
 from msgspec import Struct, structs
 
+from raftq.core.commands.quotas import is_limited
+from raftq.core.commands.readiness import is_independent
 from raftq.core.state.table import Table
 from raftq.core.state.unique_keys import Holder
 from raftq.core.tasks.task import (
@@ -68,6 +70,27 @@ def plan(
             answers.append(planner.add(part.queue, new))
             table.may_pause()
     return EnqueuePlan(planner.new, answers)
+
+
+def needs_plan(table: Table, queue: str, tasks: Sequence[NewTask]) -> bool:
+    """Return whether tasks with new ids may be rejected, deduplicated or affected by others."""
+    known = table.queues.get(queue)
+    if (known is None and len(table.queues) >= limits.QUEUES_MAX) or is_limited(table, known):
+        return True
+    keys: set[str] = set()
+    for new in tasks:
+        if new.not_before_at_ms:
+            return True
+        if (options := new.options) is None:
+            continue
+        # An enqueue with options also continues the pending notifications.
+        if table.to_notify or _error_in(options) or not is_independent(options, table.wall_now_ms):
+            return True
+        if (key := options.unique_key) is not None:
+            if key in keys or table.unique_keys.get(key):
+                return True
+            keys.add(key)
+    return False
 
 
 def _check_queues(table: Table, parts: Sequence[EnqueuePart], passes_quotas: bool) -> None:
@@ -132,7 +155,8 @@ class _Planner:
             raise InvalidRequest("not_before_at_ms is too far away")
         cancels = None
         if options is not None:
-            _check_options(options)
+            if error := _error_in(options):
+                raise InvalidRequest(error)
             if options.debounce_key is not None:
                 self._debounced.add(new.id)
             if options.depends_on:
@@ -250,16 +274,17 @@ def _answer_known(table: Table, queue: str, new: NewTask, task: TaskRecord) -> E
     return EnqueuedTask(new.id, state_of(task), False)
 
 
-def _check_options(options: TaskOptions) -> None:
+def _error_in(options: TaskOptions) -> str | None:
     if options.check_queue is not None and not options.confirm_within_ms:
-        raise InvalidRequest("check_queue needs confirm_within_ms")
+        return "check_queue needs confirm_within_ms"
     if options.unique_ms and options.unique_key is None:
-        raise InvalidRequest("unique_ms needs a unique_key")
+        return "unique_ms needs a unique_key"
     if options.debounce_max_ms and options.debounce_key is None:
-        raise InvalidRequest("debounce_max_ms needs a debounce_key")
+        return "debounce_max_ms needs a debounce_key"
     has_other_key = options.unique_key is not None or options.order_key is not None
     if options.debounce_key and (has_other_key or options.depends_on or options.confirm_within_ms):
-        raise InvalidRequest(
+        return (
             "a debounced task cannot have a unique key, an order key, parents or a confirmation; "
             "its debounce key already deduplicates and orders it"
         )
+    return None

@@ -1,6 +1,7 @@
 """Dispatches the commands of a log entry to their handlers."""
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from itertools import groupby
 from typing import Final, TypeVar, assert_never
 
 from google_crc32c import value as crc32c
@@ -109,34 +110,23 @@ def execute_entry(table: Table, entry: Entry, applied: Applied) -> None:
 
 
 def _execute_all(table: Table, all_commands: Sequence[Command], applied: Applied) -> None:
-    for commands in _runs(all_commands):
-        are_together = len(commands) > 1 and not (
-            table.groups.installation
-            and any([group_rules.rejection_of(table, each) for each in commands])
-        )
-        done = _execute_together(table, commands, applied) if are_together else 0
+    for key, group in groupby(all_commands, _batch_key):
+        commands = list(group)
+        done = _execute_together(table, commands, applied) if key and len(commands) > 1 else 0
         for command in commands[done:]:
             applied.replies.append(_execute_shielded(table, command, applied))
             table.may_pause()
 
 
-def _runs(commands: Iterable[Command]) -> Iterator[list[Command]]:
-    """Group consecutive acks and consecutive enqueues on one queue. Other commands stay alone."""
-    run: list[Command] = []
-    before: object = None
-    for command in commands:
-        kind = command.queue if isinstance(command, Enqueue) else type(command)
-        if run and (kind != before or not isinstance(command, Enqueue | Ack)):
-            yield run
-            run = []
-        before = kind
-        run.append(command)
-    if run:
-        yield run
+def _batch_key(command: Command) -> str | bool:
+    """Acks can be batched, and so can enqueues on one queue. Other commands have the key False."""
+    return command.queue if isinstance(command, Enqueue) else isinstance(command, Ack)
 
 
 def _execute_together(table: Table, commands: Sequence[Command], applied: Applied) -> int:
     """Execute a prefix of a group as one batch, and return the length of that prefix."""
+    if table.groups.installation and any([group_rules.rejection_of(table, x) for x in commands]):
+        return 0
     replies: Sequence[AppliedReply]
     try:
         if isinstance(commands[0], Ack):
@@ -212,16 +202,16 @@ def execute(table: Table, command: Command) -> AppliedReply:
             return enqueue.enqueue(table, command)
         case Lease():
             return lease.lease(table, command)
-        case Ack(items=items):
-            return _settled(table, settle.ack_all(table, items))
+        case Ack():
+            return _settled(table, settle.ack_all(table, command.items))
+        case Checkpoint():
+            return steps.checkpoint(table, command)
         case Fail(items=items):
             return _each(table, settle.fail, items)
         case Requeue(items=items):
             return _each(table, settle.requeue, items)
         case Extend(items=items):
             return _each(table, settle.extend, items)
-        case Checkpoint():
-            return steps.checkpoint(table, command)
         case Emit(items=batches):
             return _each(table, feeds.emit, batches)
         case RecordFailures():

@@ -1,11 +1,11 @@
-"""Grants leases, either one by one or for a whole run of packed rows.
+"""Grants leases.
 
-The batch path is only an optimization. It produces the same places, counts, events and state hash
-as leasing the tasks one by one.
+Tasks to which no rule applies are granted together. That produces the same places, counts, events
+and state hash as leasing them one by one.
 """
 
 from collections.abc import Iterable, Iterator
-from itertools import accumulate
+from functools import partial
 
 from google_crc32c import value as crc32c
 from msgspec.structs import force_setattr
@@ -13,7 +13,7 @@ from msgspec.structs import force_setattr
 from raftq.core.commands import debounce, task_end
 from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.state.effects import Granted, GrantedTask
-from raftq.core.state.state_hash import fold_lease, fold_leases
+from raftq.core.state.state_hash import fold_leases
 from raftq.core.state.table import Table
 from raftq.core.tasks.id_table import SEQUENCE_MAX
 from raftq.core.tasks.task import (
@@ -91,16 +91,17 @@ def _lease_from(
     passed_over = 0
     has_pending_notifications = bool(table.to_notify)
     is_rated = queue.settings.rate is not None
+    task: TaskRecord | None = None
     while len(granted) < count and queue.ready:
         left = count - len(granted)
-        if left > 1 and not is_rated and chosen is None:
+        # If the previous task's options kept it out of a batch, the next task's probably do too.
+        if left > 1 and not is_rated and chosen is None and not (task and task.extras):
             bytes_left = limits.LEASE_REPLY_BYTES_MAX - payload_bytes
-            if leased := _grant_run(table, queue, command, left, bytes_left):
-                granted += [_granted(task, command.lease_ms) for task in leased]
-                payload_bytes += sum([task.payload_bytes for task in leased])
+            if tasks := _take_unconstrained(table, queue, left, bytes_left):
+                granted += grant(table, queue, tasks, command)
+                payload_bytes += sum([task.payload_bytes for task in tasks])
                 continue
-        task: TaskRecord | None = None
-        is_front = False
+        task, is_front = None, False
         if is_rated and _is_out_of_tokens(table, queue):
             if queue.resuming:
                 task = table.tasks.objects[queue.resuming.first() & SEQUENCE_MAX]
@@ -131,8 +132,7 @@ def _lease_from(
         payload_bytes += (task.durable and len(round_payload(task))) or task.payload_bytes
         if granted and payload_bytes > limits.LEASE_REPLY_BYTES_MAX:
             break
-        grant(table, queue, task, command.worker, command.lease_ms, is_front)
-        granted.append(_granted(task, command.lease_ms))
+        granted += _grant_one(table, queue, task, command, is_front)
         if is_suspect:
             may_continue = False
             break
@@ -178,7 +178,7 @@ def task_allows_prefetch(table: Table, task: TaskRecord) -> bool:
     """
     if task.extras is None:
         return True
-    if task_end.may_wait_again(table, task):
+    if task.extras.parents and task_end.may_wait_again(table, task):
         return False
     options = task.extras.options
     if options.expires_at_ms or options.expires_after_ms or options.crashes_max:
@@ -305,15 +305,38 @@ def _park(table: Table, queue: ReadyQueue, task: TaskRecord) -> bool:
 
 
 def grant(
-    table: Table,
-    queue: ReadyQueue,
-    task: TaskRecord,
-    worker: str,
-    lease_ms: int,
-    is_front: bool,
-) -> None:
+    table: Table, queue: ReadyQueue, tasks: list[TaskRecord], command: Lease
+) -> list[GrantedTask]:
+    """Lease ready tasks that are stored as objects and have left their line."""
+    table.work += 2 + 3 * len(tasks)
+    deadline_ms, first_token = table.lease_now_ms + command.lease_ms, table.last_token + 1
+    record = LeaseRecord(command.worker, deadline_ms, table.wall_now_ms)
+    granted: list[GrantedTask] = []
+    for token, task in enumerate(tasks, first_token):
+        if task.token:
+            table.by_token.pop(task.token, None)
+        table.by_token[token] = task
+        task.token = token
+        task.released_by = None
+        task.lease = record
+        task.state = LEASED
+        if task.history is not None:
+            table.retrying.update(task)
+        granted.append(_granted(task, command.lease_ms))
+    table.last_token += len(tasks)
+    table.lease_timers.add(deadline_ms, first_token, len(tasks))
+    queue.leased += len(tasks)
+    table.count(queue, READY, LEASED, len(tasks))
+    table.hash = fold_leases(table.hash, tasks, deadline_ms)
+    table.note(LEASED, queue.name, [task.id for task in tasks], [task.label for task in tasks])
+    return granted
+
+
+def _grant_one(
+    table: Table, queue: ReadyQueue, task: TaskRecord, command: Lease, is_front: bool
+) -> list[GrantedTask]:
     """Lease a ready task, whose record was just read. Only the front charges its fair key."""
-    table.work += 5
+    assert task.state is READY, f"illegal move of a task from {task.state} to {LEASED}"
     needs_token = task.durable is None or not task.durable.is_resuming
     if is_front:
         queue.pop()
@@ -322,31 +345,17 @@ def grant(
     else:
         table.leave_line(task)
     table.tasks.own(task)
-    if task.token:
-        table.by_token.pop(task.token, None)
-    table.last_token = token = table.last_token + 1
-    task.token = token
-    table.by_token[token] = task
-    task.released_by = None
     if task.durable is not None:
         task.durable.escaped_wait = None
         task.durable.is_resuming = False
-    deadline_ms = table.lease_now_ms + lease_ms
-    task.lease = LeaseRecord(worker, deadline_ms, table.wall_now_ms)
-    table.count(queue, task.state, LEASED)
-    task.state = LEASED
-    if task.history is not None:
-        table.retrying.update(task)
-    table.note(LEASED, queue.name, [task.id], [task.label])
-    table.hash = fold_lease(table.hash, task.sequence, token, deadline_ms)
-    table.lease_timers.add(deadline_ms, token)
-    queue.leased += 1
+    granted = grant(table, queue, [task], command)
     if task.extras is not None:
         _stop_waiting(table, task, needs_token=needs_token)
         if task.extras.debounce is not None:
             debounce.outdate_dead_calls(table, task)
     if queue.settings.rate is not None and queue.bucket is not None and needs_token:
         queue.bucket.take(queue.settings.rate, table.wall_now_ms)
+    return granted
 
 
 def _stop_waiting(table: Table, task: TaskRecord, *, needs_token: bool) -> None:
@@ -361,35 +370,35 @@ def _stop_waiting(table: Table, task: TaskRecord, *, needs_token: bool) -> None:
     table.set_wait_timer(task)
 
 
-def _grant_run(
-    table: Table, queue: ReadyQueue, command: Lease, count_max: int, payload_bytes_max: int
+def _take_unconstrained(
+    table: Table, queue: ReadyQueue, count_max: int, bytes_left: int
 ) -> list[TaskRecord]:
-    """Lease a run of consecutive packed rows, with the same effect as `grant` for each.
+    """Take the next tasks out of a queue without a rate, up to one to which a rule may apply."""
+    taken: list[TaskRecord] = []
+    read_object = partial(_unconstrained_object, table)
+    while queue.ready and len(taken) < count_max:
+        first, length = queue.run()
+        tasks = table.tasks.rows.read_run(first, min(length, count_max - len(taken)), read_object)
+        for position, task in enumerate(tasks):
+            bytes_left -= task.payload_bytes
+            if bytes_left < 0:
+                del tasks[position:]
+                break
+        if not tasks:
+            break
+        queue.pop_run(len(tasks))
+        table.tasks.own_run(tasks)
+        taken += tasks
+    return taken
 
-    In batches of 100 a lease takes 2.4 µs per task, against 5.1 µs one by one. The queue must not
-    have a rate. The result is empty if the next task does not start such a run.
-    """
-    first, ready = queue.run()
-    tasks = table.tasks.rows.read_run(first, min(ready, count_max)) if ready else []
-    if sum([task.payload_bytes for task in tasks]) > payload_bytes_max:
-        sizes = accumulate(task.payload_bytes for task in tasks)
-        tasks = [task for task, size in zip(tasks, sizes, strict=True) if size <= payload_bytes_max]
-    if not tasks:
-        return tasks
-    table.work += 3 * len(tasks)
-    queue.pop_run(len(tasks))
-    table.tasks.own_run(tasks)
-    deadline_ms, first_token = table.lease_now_ms + command.lease_ms, table.last_token + 1
-    granted = LeaseRecord(command.worker, deadline_ms, table.wall_now_ms)
-    for token, task in enumerate(tasks, first_token):
-        task.token = token
-        task.lease = granted
-        task.state = LEASED
-        table.by_token[token] = task
-    table.last_token += len(tasks)
-    table.lease_timers.add(deadline_ms, first_token, len(tasks))
-    queue.leased += len(tasks)
-    table.count(queue, READY, LEASED, len(tasks))
-    table.hash = fold_leases(table.hash, tasks, deadline_ms)
-    table.note(LEASED, queue.name, [task.id for task in tasks], [task.label for task in tasks])
-    return tasks
+
+def _unconstrained_object(table: Table, line_number: int) -> TaskRecord | None:
+    """Return a task if any worker may prefetch it, and its lease affects no timer or other task."""
+    task = table.tasks.objects.get(line_number)
+    if task is None or task.state is not READY:  # A debounced call has inherited the number.
+        return None
+    if task.crashes or task.durable is not None or line_number in table.feeds.by_sequence:
+        return None
+    if task.extras is not None and (task.extras.options.limit_key or task.extras.debounce):
+        return None
+    return task if task_allows_prefetch(table, task) else None

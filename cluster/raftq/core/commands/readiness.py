@@ -8,7 +8,8 @@ leased. A suspended task stays scheduled until its wait ends, and is checked the
 from raftq.core.commands import open_waits
 from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Durable, Overtaking
-from raftq.core.tasks.task import SCHEDULED, Blocked, TaskExtras, TaskRecord, is_suspended
+from raftq.core.tasks.task import SCHEDULED, Blocked, TaskRecord, is_suspended
+from raftq.protocol.options import TaskOptions
 from raftq.protocol.steps import StepKind, Wait
 from raftq.protocol.versions import ENTRY_VERSION_7
 
@@ -63,12 +64,10 @@ def _signals_in_time(durable: Durable, wait: Wait) -> int:
     return sum([x.index <= timer.index or not timer.has_expired(x.at_ms) for x in durable.signals])
 
 
-def is_ready_at_once(task: TaskRecord, extras: TaskExtras, now_ms: int) -> bool:
-    """Return whether a new task is certain to be ready, regardless of all other tasks."""
-    options = extras.options
-    if options.confirm_within_ms or options.depends_on or options.order_key is not None:
-        return False
-    return task.not_before_at_ms <= now_ms and not 0 < extras.expires_at_ms <= now_ms
+def is_independent(options: TaskOptions, now_ms: int) -> bool:
+    """Return whether a new task is certain to be ready or scheduled, regardless of other tasks."""
+    may_block = options.confirm_within_ms or options.depends_on or options.order_key
+    return not (may_block or options.debounce_key or 0 < options.expires_at_ms <= now_ms)
 
 
 def _blocked_by(task: TaskRecord) -> Blocked | None:

@@ -23,6 +23,7 @@ from raftq.protocol.versions import ENTRY_VERSION_8, ENTRY_VERSION_WITH_IDEMPOTE
 
 _LEASE_LOST: Final = SettledTask(None, LeaseLost.code)
 _UNKNOWN: Final = SettledTask(None, OutcomeUnknown.code)
+_ACK: Final = SettledBy.ACK
 _LEASED: Final = SettledTask(LEASED)
 _ENCODED_STATES: Final = {str(state): str(state).encode() for state in TaskState}
 _CANCELLED: Final = SettledTask(CANCELLED, TaskCancelled.code)
@@ -58,7 +59,7 @@ def _extend(table: Table, task: TaskRecord, lease_ms: int, progress: bytes | Non
 
 
 def ack_all(table: Table, items: Sequence[AckItem]) -> list[SettledTask]:
-    """Ack leases, batching consecutive tasks without options."""
+    """Ack leases, batching consecutive tasks whose end affects no other task."""
     settled: list[SettledTask] = []
     while len(settled) < len(items):
         settled += [ACKED] * _finish_run(table, items, len(settled))
@@ -120,9 +121,8 @@ def _ack(table: Table, item: AckItem) -> SettledTask:
 def _finish_run(table: Table, items: Sequence[AckItem], begin: int) -> int:
     """Ack a batch of items from position `begin`, with the effect of `_ack`, and return how many.
 
-    The batch ends at a task that is not leased, is in another queue, or has options, steps,
-    children or follow-ups, and after `SETTLED_AT_ONCE` items. In batches of 100 an ack takes 1.6 µs
-    per task, against 4.7 µs one by one.
+    The batch ends after `SETTLED_AT_ONCE` items, and at a task that is not leased, is in another
+    queue, or affects other tasks: by steps, relatives, follow-ups, an order key or a limit key.
     """
     by_token, now_ms, finished = table.by_token, table.wall_now_ms, table.finished
     tasks: list[TaskRecord] = []
@@ -130,10 +130,16 @@ def _finish_run(table: Table, items: Sequence[AckItem], begin: int) -> int:
     for at in range(begin, min(begin + limits.SETTLED_AT_ONCE, len(items))):
         item = items[at]
         task = by_token.get(item.token)
-        if task is None or task.state is not LEASED or task.extras is not None or task.children:
+        if task is None or task.state is not LEASED or task.children:
             break
         if item.follow_ups or task.durable is not None or (task.queue != queue_name and tasks):
             break
+        if (extras := task.extras) is not None:
+            options = extras.options
+            if extras.parents or options.order_key or options.limit_key:
+                break
+            if options.unique_key is not None:
+                table.unique_keys.note_finished(options.unique_key, task.sequence, DONE)
         if task.ready_at_ms:
             timeline.note_lease(table, task, "done")
         queue_name = task.queue
@@ -141,7 +147,7 @@ def _finish_run(table: Table, items: Sequence[AckItem], begin: int) -> int:
             table.tasks.names.count_attempt(task, now_ms, has_failed=False)
         finished.append((task, task.lease, task.payload_bytes))
         task.state = DONE
-        task.released_by = SettledBy.ACK
+        task.released_by = _ACK
         task.lease = None
         task.result = item.result
         task.finished_at_ms = now_ms

@@ -1,6 +1,7 @@
 """Finishes tasks: releases their keys, notifies their relatives and retains their outcomes."""
 
 from collections.abc import Sequence
+from itertools import groupby
 from typing import Final
 
 from google_crc32c import value as crc32c
@@ -365,15 +366,11 @@ def _keep_if_unneeded(table: Table, task: TaskRecord) -> None:
 
 
 def keep_outcomes(table: Table, tasks: Sequence[TaskRecord], queue: ReadyQueue) -> None:
-    """Start the retention of finished tasks of one queue, which no child needs any more.
-
-    `tasks` is either one task, or several without options.
-    """
-    extras = tasks[0].extras
-    own_ms = 0 if extras is None else extras.options.result_ttl_ms
-    keep_ms = own_ms or queue.settings.result_ttl_ms
+    """Start the retention of finished tasks of one queue, which no child needs any more."""
     since_ms = table.lease_now_ms if table.entry_version >= ENTRY_VERSION_WITH_IDEMPOTENCY else None
-    table.outcomes.add(tasks, max(keep_ms, limits.RETRY_MEMORY_MS), since_ms)
+    for own_ms, run in groupby(tasks, lambda x: x.extras and x.extras.options.result_ttl_ms):
+        keep_ms = own_ms or queue.settings.result_ttl_ms
+        table.outcomes.add(run, max(keep_ms, limits.RETRY_MEMORY_MS), since_ms)
 
 
 def pack_outcomes(table: Table) -> None:

@@ -179,17 +179,19 @@ class ReadyQueue:
     def run(self) -> tuple[int, int]:
         """Return the next task to lease, and how many consecutive tasks can be leased from it on.
 
-        The count is 0 if fair keys, ageing, or returned or removed tasks may affect the order.
+        The count is 1 if fair keys, ageing, or returned or removed tasks may affect the order.
         """
         first, front = self.first(), self._front
         if not isinstance(front, ReadyLine) or self._rival is not None:
-            return first, 0
-        return first, front.run()
+            return first, 1
+        return first, front.run() or 1
 
     def pop_run(self, count: int) -> None:
-        assert isinstance(self._front, ReadyLine)
-        self._front.pop_run(count)
-        self.ready -= count
+        if count > 1:
+            assert isinstance(self._front, ReadyLine)
+            self._front.pop_run(count - 1)
+            self.ready -= count - 1
+        self.pop()
 
     def _find_front(self) -> ReadyLine | FairLine | None:
         front, self._front_priority, self._rival = self._rank_lines()

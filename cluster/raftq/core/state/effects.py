@@ -48,7 +48,7 @@ class Granted(Struct, frozen=True):
 
 
 class Created(Struct, frozen=True):
-    """The reply to `Enqueue` if all its tasks are new and plain."""
+    """The reply to `Enqueue` if all its tasks are new, and ready or scheduled."""
 
     tasks: Sequence[NewTask]
     index: int

@@ -5,7 +5,7 @@ below it, so functions that fold in several numbers skip some of the masking.
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from struct import Struct, unpack
+from struct import Struct
 from typing import Final
 
 from google_crc32c import value as crc32c
@@ -23,11 +23,6 @@ _READY: Final = STATE_NUMBERS[READY]
 _SCHEDULED: Final = STATE_NUMBERS[SCHEDULED]
 _LEASED: Final = STATE_NUMBERS[LEASED]
 _DONE: Final = STATE_NUMBERS[DONE]
-
-
-def fold_lease(value: int, sequence: int, token: int, deadline_ms: int) -> int:
-    value = ((value ^ sequence) * PRIME & MASK ^ _LEASED) * PRIME
-    return ((value ^ token) * PRIME & MASK ^ deadline_ms) * PRIME & MASK
 
 
 def fold_leases(value: int, tasks: Iterable[TaskRecord], deadline_ms: int) -> int:
@@ -59,40 +54,36 @@ def fold_new_object(value: int, task: TaskRecord, options: TaskOptions) -> int:
     value = ((value ^ task.payload_crc) * PRIME ^ high) * PRIME & MASK
     value = ((value ^ low) * PRIME ^ task.priority) * PRIME
     value = ((value ^ task.attempts_max) * PRIME ^ task.sequence) * PRIME & MASK
+    return _fold_keys(value, options)
+
+
+def _fold_keys(value: int, options: TaskOptions) -> int:
     for key in (options.unique_key, options.order_key, options.limit_key, options.fair_key):
         value = (value ^ crc32c(key.encode()) if key else value) * PRIME
     return value & MASK
-
-
-def fold_ready_objects(value: int, tasks: Iterable[TaskRecord]) -> int:
-    """Fold in new tasks with options, each followed by its transition to ready."""
-    for task in tasks:
-        assert task.extras is not None
-        value = fold_new_object(value, task, task.extras.options)
-        value = ((value ^ task.sequence) * PRIME ^ _READY) * _NO_TOKEN & MASK
-    return value
 
 
 def fold_tasks(
     value: int,
     first_sequence: int,
     tasks: Sequence[NewTask],
-    ids: Sequence[bytes],
+    options: Sequence[TaskOptions | None],
     crcs: Sequence[int],
     wall_now_ms: int,
 ) -> int:
     """Fold in new tasks.
 
     The fields are the CRC, both halves of the id, priority, attempts_max, sequence number, state,
-    token (0) and, for a scheduled task, the start time.
+    token (0) and, for a scheduled task, the start time. A task with stored `options` has its keys
+    and its sequence number once more before the state.
     """
-    halves = unpack(f">{2 * len(ids)}Q", b"".join(ids))
-    sequences = range(first_sequence, first_sequence + len(ids))
-    rows = zip(sequences, tasks, crcs, halves[::2], halves[1::2], strict=True)
-    for sequence, new, crc, high, low in rows:
-        value = ((value ^ crc) * PRIME ^ high) * PRIME & MASK
+    for position, new in enumerate(tasks):
+        sequence, (high, low) = first_sequence + position, _id_halves(new.id)
+        value = ((value ^ crcs[position]) * PRIME ^ high) * PRIME & MASK
         value = ((value ^ low) * PRIME & MASK ^ new.priority) * PRIME
         value = ((value ^ new.attempts_max) * PRIME & MASK ^ sequence) * PRIME
+        if stored := options[position]:
+            value = (_fold_keys(value, stored) ^ sequence) * PRIME
         if new.delay_ms:
             value = (value ^ _SCHEDULED) * _NO_TOKEN & MASK
             value = (value ^ (wall_now_ms + new.delay_ms)) * PRIME & MASK

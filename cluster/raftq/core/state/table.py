@@ -8,9 +8,8 @@ Invariants:
 - `by_token` holds the newest token of each task that is an object, unless that lease expired, and
   no other token.
 - Every state transition is counted through `count`, added to `events` and folded into `hash`.
-  `change` does all three for one task. The fast paths in `commands.enqueue`, `commands.lease` and
-  `commands.settle` do the same themselves and assign `hash` directly, and commands fold in their
-  other changes with `mix`.
+  `change` does all three for one task. `commands.enqueue`, `commands.lease` and `commands.settle`
+  do the same for a batch and assign `hash` directly. Commands fold in other changes with `mix`.
 """
 
 from collections import OrderedDict, deque

@@ -22,9 +22,11 @@ from raftq.protocol.fields import TASK_NAME_PATTERN
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import NameStatus
 
-_CALL_HEADS: Final = (b"\x95\x01", b"\x94\x01")
+_CALL_ARRAYS: Final = (0x95, 0x94)
+_CALL_VERSION: Final = 1
 """An App's payload is MessagePack: `[1, name, [arguments], …]`."""
-_FIXSTR: Final = range(0xA0, 0xC0)
+_FIXSTR: Final = 0xA0
+_FIXSTR_END: Final = 0xC0
 _STR8: Final = 0xD9
 _ARRAYS: Final = frozenset([*range(0x90, 0xA0), 0xDC, 0xDD])
 _OTHER_SERIALIZER: Final = b"\xaaserializer"
@@ -56,48 +58,40 @@ class Names:
         self._free_from = 1
         """All numbers below this one are in use."""
 
-    def count_new(self, tasks: Sequence[NewTask], unnumbered: dict[int, Label] | None) -> list[int]:
-        """Count new tasks and return their label numbers.
+    def count_new(
+        self, tasks: Sequence[NewTask], may_be_unnumbered: bool
+    ) -> tuple[list[Label], list[int | None]]:
+        """Count new tasks, and return their labels and label numbers.
 
-        `unnumbered` receives the labels without a number, keyed by position in `tasks`. If it is
-        None, such tasks get no name.
+        If no number is free, a task gets the number None if it `may_be_unnumbered`, or no name.
         """
-        numbers: list[int] = []
-        head, number, counts = b"", 0, None
-        for new in tasks:
+        labels = [NO_LABEL] * len(tasks)
+        numbers: list[int | None] = [0] * len(tasks)
+        function, head = None, b""
+        for position, new in enumerate(tasks):
             payload = new.payload
-            if counts and not new.options and payload.startswith(head):  # Same name again.
-                counts.enqueued += 1
-                counts.unfinished += 1
-                numbers.append(number + (payload.find(_OTHER_SERIALIZER, -_TAIL_BYTES) < 0))
-            elif new.options or payload.startswith(_CALL_HEADS):
-                label = self._count_new(new, may_be_unnumbered=unnumbered is not None)
-                if unnumbered is not None and not label.has_number:
-                    unnumbered[len(numbers)] = label
-                numbers.append(self.number_of(label) if label.has_number else 0)
-                if not new.options and (name := self.labels[numbers[-1]].name):
-                    head = payload[: len(name.encode()) + (5 if payload[2] == _STR8 else 4)]
-                    counts = self._counts[name]
-                    number = 2 * counts.number
+            is_same_function = function is not None and payload.startswith(head)
+            if not is_same_function and (function := function_of(payload)):
+                head = payload[: len(function.encode()) + (5 if payload[2] == _STR8 else 4)]
+            name = new.options.name or function if new.options else function
+            if name is None:
+                continue
+            counts = self._counts.get(name) or self._add(name)
+            if counts is None:
+                if not may_be_unnumbered:
+                    continue
+                counts = self._counts[name] = NameCounts(0, name)
+            if not counts.unfinished:
+                self._idle.discard(name)
+            counts.enqueued += 1
+            counts.unfinished += 1
+            is_call = function is not None and payload.find(_OTHER_SERIALIZER, -_TAIL_BYTES) < 0
+            if counts.number:
+                numbers[position] = number = 2 * counts.number + is_call
+                labels[position] = self.labels[number]
             else:
-                numbers.append(0)
-        return numbers
-
-    def _count_new(self, new: NewTask, *, may_be_unnumbered: bool) -> Label:
-        function = function_of(new.payload)
-        name = new.options.name or function if new.options else function
-        if name is None:
-            return NO_LABEL
-        counts = self._counts.get(name) or self._add(name)
-        if counts is None:
-            if not may_be_unnumbered:
-                return NO_LABEL
-            counts = self._counts[name] = NameCounts(0, name)
-        self._idle.discard(name)
-        counts.enqueued += 1
-        counts.unfinished += 1
-        is_call = function is not None and new.payload.find(_OTHER_SERIALIZER, -_TAIL_BYTES) < 0
-        return self.label_of(name, is_call)
+                numbers[position], labels[position] = None, self.label_of(name, is_call)
+        return labels, numbers
 
     def _add(self, name: str) -> NameCounts | None:
         if len(self.labels) // 2 >= limits.TASK_NAMES_MAX:
@@ -183,10 +177,10 @@ def function_of(payload: bytes) -> str | None:
     The bytes are parsed by hand, because all replicas must agree regardless of their library
     versions and of how deeply the arguments are nested.
     """
-    if len(payload) < 4 or not payload.startswith(_CALL_HEADS):
+    if len(payload) < 4 or payload[1] != _CALL_VERSION or payload[0] not in _CALL_ARRAYS:
         return None
-    if payload[2] in _FIXSTR:
-        begin, end = 3, 3 + payload[2] - _FIXSTR.start
+    if _FIXSTR <= payload[2] < _FIXSTR_END:
+        begin, end = 3, 3 + payload[2] - _FIXSTR
     elif payload[2] == _STR8:
         begin, end = 4, 4 + payload[3]
     else:

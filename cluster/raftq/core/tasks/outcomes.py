@@ -4,7 +4,7 @@ An evicted task leaves a tombstone, so that retried requests still get the right
 """
 
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from heapq import heapify, heappop, heappush
 from typing import Final
 
@@ -53,7 +53,7 @@ class KeptOutcomes:
 
     def add(
         self,
-        tasks: Sequence[TaskRecord],
+        tasks: Iterable[TaskRecord],
         keep_ms: int = limits.RESULT_RETENTION_MS,
         since_ms: int | None = None,
     ) -> None:
@@ -63,14 +63,13 @@ class KeptOutcomes:
             task.retained_since_ms = since_ms
             if task.result is not None or task.progress is not None or task.history is not None:
                 self.result_bytes += outcome_bytes(task)
-        if keep_ms == limits.RESULT_RETENTION_MS:
-            self._newest.extend(tasks)
-            self.can_pack = len(self._newest) >= self._pack_at
-            if not self._oldest:
-                self._refill()
-        else:
-            for task in tasks:
-                self.add_timed(task.finished_at_ms + keep_ms, task)
+            if keep_ms == limits.RESULT_RETENTION_MS:
+                self._newest.append(task)
+            else:
+                heappush(self._timed, (task.finished_at_ms + keep_ms, task.sequence, task))
+        self.can_pack = len(self._newest) >= self._pack_at
+        if not self._oldest:
+            self._refill()
 
     def pack_block(self) -> None:
         """Pack one block. A reference to one of its tasks then refers to a copy."""
@@ -89,13 +88,9 @@ class KeptOutcomes:
         if self._newest and not self._oldest:
             self._oldest.extend(self._take_block())
 
-    def add_timed(self, at_ms: int, task: TaskRecord) -> None:
-        """Retain a task until `at_ms`. Its size must already be counted."""
-        heappush(self._timed, (at_ms, task.sequence, task))
-
     def restore_timed(self, at_ms: int, task: TaskRecord) -> None:
         self.result_bytes += outcome_bytes(task)
-        self.add_timed(at_ms, task)
+        heappush(self._timed, (at_ms, task.sequence, task))
 
     def remove(self, task: TaskRecord) -> None:
         """Stop retaining one task, which must be an object. This scans all outcomes."""

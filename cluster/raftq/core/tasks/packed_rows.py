@@ -8,7 +8,7 @@ Otherwise a few long-lived tasks among many short-lived ones would pin every chu
 """
 
 import struct
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import groupby
 from struct import Struct
 from typing import Final, NamedTuple, TypeAlias
@@ -178,47 +178,31 @@ class Rows:
         first_sequence: int,
         tasks: Sequence[NewTask],
         crcs: Sequence[int],
-        labels: Sequence[int],
+        labels: Sequence[int | None],
         queue_number: int,
         at_ms: int,
     ) -> None:
-        begin = 0
-        while begin < len(tasks):
-            sequence = first_sequence + begin
-            end = begin + self._mask + 1 - (sequence & self._mask)
-            self._fill(
-                sequence, tasks[begin:end], crcs[begin:end], labels[begin:end], queue_number, at_ms
-            )
-            begin = end
-
-    def _fill(
-        self,
-        first_sequence: int,
-        tasks: Sequence[NewTask],
-        crcs: Sequence[int],
-        labels: Sequence[int],
-        queue_number: int,
-        at_ms: int,
-    ) -> None:
-        number = first_sequence >> self._shift
-        if number != self._newest:
-            self._start_chunk(number)
-        chunk, at = self._chunks[number], (first_sequence & self._mask) * ROW_BYTES
-        for new, crc, label in zip(tasks, crcs, labels, strict=True):
+        """Add the rows of consecutive tasks, except for those whose label number is None."""
+        for position, label in enumerate(labels):
+            if label is None:
+                continue
+            new, sequence = tasks[position], first_sequence + position
+            number = sequence >> self._shift
+            if number != self._newest:
+                self._start_chunk(number)
             _pack_into(
-                chunk,
-                at,
+                self._chunks[number],
+                (sequence & self._mask) * ROW_BYTES,
                 new.id,
                 _SCHEDULED if new.delay_ms else _READY,
                 new.priority,
                 new.attempts_max,
                 label << QUEUE_BITS | queue_number,
-                crc,
+                crcs[position],
                 at_ms,
                 new.delay_ms << LENGTH_BITS | len(new.payload),
             )
-            at += ROW_BYTES
-        self._used[number] += len(tasks)
+            self._used[number] += 1
 
     def restore(self, task: TaskRecord, queue_number: int, label_number: int) -> None:
         """Add an untouched task from a dump. Sequence numbers must ascend from call to call."""
@@ -268,11 +252,12 @@ class Rows:
         if used <= self._sparse_rows and number != self._newest:
             self._check_occupancy(number)
 
-    def remove_run(self, first_sequence: int, count: int) -> None:
+    def remove_run(self, first_sequence: int, length: int, rows: int) -> None:
+        """Remove the rows of `length` consecutive tasks in one chunk, of which `rows` have one."""
         number = first_sequence >> self._shift
         at = (first_sequence & self._mask) * ROW_BYTES
-        self._chunks[number][at + _STATE_AT : at + count * ROW_BYTES : ROW_BYTES] = bytes(count)
-        self._used[number] = used = self._used[number] - count
+        self._chunks[number][at + _STATE_AT : at + length * ROW_BYTES : ROW_BYTES] = bytes(length)
+        self._used[number] = used = self._used[number] - rows
         if used <= self._sparse_rows and number != self._newest:
             self._check_occupancy(number)
 
@@ -315,19 +300,22 @@ class Rows:
         row: _Fields = _unpack_from(chunk, (sequence & self._mask) * ROW_BYTES)
         return None if row[1] == _FREE else self._task(sequence, row)
 
-    def read_run(self, first_sequence: int, count: int) -> list[TaskRecord]:
-        """Return up to `count` consecutive tasks, stopping at a free row or the chunk's end."""
+    def read_run(
+        self, first_sequence: int, count: int, read_object: Callable[[int], TaskRecord | None]
+    ) -> list[TaskRecord]:
+        """Return up to `count` consecutive tasks, stopping at the chunk's end or a missing task."""
         chunk = self._chunks.get(first_sequence >> self._shift)
-        if chunk is None:
-            return []
-        begin = first_sequence & self._mask
-        end = min(begin + count, self._mask + 1)
-        rows = _ROW.iter_unpack(memoryview(chunk)[begin * ROW_BYTES : end * ROW_BYTES])
+        at = (first_sequence & self._mask) * ROW_BYTES
+        end = min(first_sequence + count, (first_sequence | self._mask) + 1)
         tasks: list[TaskRecord] = []
-        for sequence, row in enumerate(rows, first_sequence):
-            if row[1] == _FREE:
+        for sequence in range(first_sequence, end):
+            if chunk is not None and chunk[at + _STATE_AT] != _FREE:
+                tasks.append(self._task(sequence, _unpack_from(chunk, at)))
+            elif task := read_object(sequence):
+                tasks.append(task)
+            else:
                 break
-            tasks.append(self._task(sequence, row))
+            at += ROW_BYTES
         return tasks
 
     def _task(self, sequence: int, row: _Fields) -> TaskRecord:

@@ -89,7 +89,7 @@ class TaskStore:
     def add_ids(self, first_sequence: int, ids: Sequence[bytes]) -> bool:
         """Register the ids of new consecutive tasks. If any is known, add none and return False.
 
-        After a successful call, the tasks must be stored with `add` or `enter_run`.
+        After a successful call, the tasks must be stored with `add`.
         """
         return self.ids.add(first_sequence, ids)
 
@@ -98,11 +98,14 @@ class TaskStore:
         first_sequence: int,
         tasks: Sequence[NewTask],
         crcs: Sequence[int],
-        labels: Sequence[int],
+        labels: Sequence[int | None],
         queue_number: int,
         at_ms: int,
     ) -> None:
-        """Store tasks as rows after `add_ids`. Sequence numbers must ascend from call to call."""
+        """Store tasks as rows after `add_ids`. Sequence numbers must ascend from call to call.
+
+        A task whose label number is None gets no row, and must be passed to `add_object`.
+        """
         self.rows.add(first_sequence, tasks, crcs, labels, queue_number, at_ms)
         self.by_queue.add(self._queue_names[queue_number], first_sequence, len(tasks))
         if self.rows.sparse_chunks:
@@ -218,22 +221,15 @@ class TaskStore:
             found = [each for each in range(begin, end) if each in objects]
             yield from sorted(found + self.packed_outcomes.sequences_between(begin, end))
 
-    def enter_run(self, tasks: Sequence[TaskRecord]) -> None:
-        """Store new consecutive tasks of one queue as objects, after `add_ids`."""
-        first, end = tasks[0].sequence, tasks[-1].sequence + 1
-        self.by_queue.add(tasks[0].queue, first, len(tasks))
-        for task in tasks:
-            self.objects[task.sequence] = task
-            if task.extras is not None and task.extras.options.check_queue is not None:
-                self._add_other_references(task)
-        while first < end:
-            count = min(end - first, _BLOCK_SIZE - first % _BLOCK_SIZE)
-            self._count(first, count)
-            first += count
+    def add_object(self, task: TaskRecord) -> None:
+        self._store_object(task)
+        if task.extras is not None and task.extras.options.check_queue is not None:
+            self._add_other_references(task)
 
     def _store_object(self, task: TaskRecord) -> None:
         self.objects[task.sequence] = task
-        self._count(task.sequence, 1)
+        number = task.sequence >> _BLOCK_SHIFT
+        self._blocks[number] = self._blocks.get(number, 0) + 1
 
     def _count(self, sequence: int, change: int) -> None:
         number = sequence >> _BLOCK_SHIFT
@@ -261,9 +257,13 @@ class TaskStore:
         (self.packed_outcomes if task.is_kept else self.rows).write_times(task)
 
     def own_run(self, tasks: Sequence[TaskRecord]) -> None:
-        self.objects.update([(task.sequence, task) for task in tasks])
-        self._count(tasks[0].sequence, len(tasks))
-        self.rows.remove_run(tasks[0].sequence, len(tasks))
+        """Do what `own` does for the result of `Rows.read_run`."""
+        objects, before = self.objects, len(self.objects)
+        for task in tasks:
+            objects[task.sequence] = task
+        if rows := len(objects) - before:
+            self._count(tasks[0].sequence, rows)
+            self.rows.remove_run(tasks[0].sequence, len(tasks), rows)
         if self.rows.sparse_chunks:
             self._unpack_sparse()
 
@@ -313,7 +313,7 @@ class TaskStore:
         for task in tasks:
             sequence = task.sequence
             del objects[sequence]
-            if task.extras is not None or task.moved_from is not None:
+            if task.moved_from or (task.extras and task.extras.options.check_queue):
                 self._remove_other_references(task)
             if sequence != end or task.queue != queue or not sequence % _BLOCK_SIZE:
                 if first:

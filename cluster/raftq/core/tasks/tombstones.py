@@ -12,12 +12,11 @@ A tombstone costs 60 bytes: a row of 45, its record in the id table, and one byt
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Sequence
-from itertools import islice
 from struct import Struct
 from typing import Final, NamedTuple, TypeAlias
 
 from raftq.core.tasks.id_table import SEQUENCE_MAX
-from raftq.core.tasks.task import DONE, STATE_NUMBERS, SettledBy, TaskExtras, TaskRecord
+from raftq.core.tasks.task import STATE_NUMBERS, SettledBy, TaskExtras, TaskRecord
 from raftq.protocol import limits
 from raftq.protocol.options import TaskOptions
 
@@ -34,8 +33,6 @@ _STATE_BITS: Final = 0b111
 _SETTLING_SHIFT: Final = 3
 _SETTLING_BITS: Final = 0b111
 _IS_CONFIRMED: Final = 1 << 6
-_ACK: Final = SettledBy.ACK
-_ACKED: Final = STATE_NUMBERS[DONE] | _ACK << _SETTLING_SHIFT
 _CONFIRMED: Final = TaskExtras(TaskOptions(confirm_within_ms=1))
 
 
@@ -203,7 +200,9 @@ class Tombstones:
         tokens: list[int] = []
         too_many = self._count - limits.TOMBSTONES_KEPT_MAX
         old_ms, old_if_many_ms = now_ms - limits.TOMBSTONE_MS, now_ms - limits.TOMBSTONE_MS_MIN
-        for row in islice(self._unpacked(), count_max):
+        for position in range(self._dropped, self._dropped + min(self._count, count_max)):
+            chunk = self._chunks[position // PER_CHUNK]
+            row: _Fields = _ROW.unpack_from(chunk, position % PER_CHUNK * TOMBSTONE_BYTES)
             since_ms = row[-1]
             if since_ms > old_ms and (len(old) >= too_many or since_ms > old_if_many_ms):
                 break
@@ -213,12 +212,6 @@ class Tombstones:
             self._ends.remove(tokens)
             self._drop(len(old))
         return old
-
-    def _unpacked(self) -> Iterator[_Fields]:
-        dropped = self._dropped
-        for chunk in self._chunks:
-            yield from _ROW.iter_unpack(memoryview(chunk)[dropped * TOMBSTONE_BYTES :])
-            dropped = 0
 
     def _drop(self, count: int) -> None:
         self._count -= count
@@ -233,8 +226,6 @@ class Tombstones:
 
 
 def _encode_end(task: TaskRecord) -> int:
-    if task.extras is None and task.released_by is _ACK:
-        return _ACKED
     assert task.state is not None
     end = STATE_NUMBERS[task.state] | (task.released_by or 0) << _SETTLING_SHIFT
     extras = task.extras

@@ -66,6 +66,7 @@ ClientCommand: TypeAlias = Enqueue | Settlement | StepCommand | Emit | ControlCo
 """The calls that go into the log directly. A lease arrives as a `LeaseCall`, and only the leader
 fires schedules."""
 _Keyed: TypeAlias = KeyedSignal | KeyedSignalWithStart
+_NeverDebounced: TypeAlias = SetSchedule | Bind | Publish
 _WITH_NEW_TASKS: Final = calls_with(Admission.NEW_TASKS)
 _WITHOUT_RESERVE: Final = calls_with(Admission.NO_RESERVE)
 _CONTROL_MESSAGE_BYTES_MAX: Final = 16 * limits.KIB
@@ -104,24 +105,19 @@ def admit(
         Conflict, NotReady: Some nodes are too old to apply the command.
     """
     version = machine.entry_version
-    if type(command) is Enqueue and _is_plain(command):  # The most common call.
-        _check_capacity(
-            machine, command, len(command.tasks), disk_is_full, memory_is_short, has_reserve
-        )
-        return command
     if type(command) is RecordStep and version >= ENTRY_VERSION_8 and not command.follow_ups:
         return command
     if type(command) is TimedStep and version >= ENTRY_VERSION_10 and not command.follow_ups:
         return command
     if version < ENTRY_VERSION:
         command = _for_version(command, version)
-    if isinstance(command, SetSchedule | Bind | Publish) and _has_debounce(command):
+    if isinstance(command, _NeverDebounced) and _has_debounce(command):
         raise InvalidRequest("a schedule, a binding or a published task cannot be debounced")
     for queue in target_queues(command):
         if queue in (".", "..") and not machine.has_queue(queue):
             raise InvalidRequest(f"queue name {queue!r} is not valid in a URL; choose another name")
     if type(command) in _WITH_NEW_TASKS:
-        tasks = command.tasks if type(command) is Enqueue else list(new_tasks(command))
+        tasks = new_tasks(command)
         _check_parents(tasks)
         _check_capacity(machine, command, len(tasks), disk_is_full, memory_is_short, has_reserve)
         return command
@@ -153,10 +149,6 @@ def admit(
         case _:
             pass
     return command
-
-
-def _is_plain(command: Enqueue) -> bool:
-    return command.queue[0] != "." and not [True for task in command.tasks if task.options]
 
 
 def _for_version(command: ClientCommand, version: int) -> ClientCommand:
@@ -216,16 +208,16 @@ def target_queues(command: ClientCommand) -> list[str | None]:
     """Return the queues that a command may create."""
     queues: list[str | None]
     match command:
-        case Publish():
-            queues = [None]
         case Enqueue() | SetQueue() | Bind():
             queues = [command.queue]
         case Ack():
             queues = [part.queue for item in command.items for part in item.follow_ups]
-        case EndRuns():
-            queues = [part.queue for part in follow_ups_of(command)]
         case EnqueueParts(parts=parts) | Checkpoint(follow_ups=parts):
             queues = [part.queue for part in parts]
+        case EndRuns():
+            queues = [part.queue for part in follow_ups_of(command)]
+        case Publish():
+            queues = [None]
         case SpreadQueue():
             queues = [command.spread.queue]
         case SetSchedule():
@@ -234,7 +226,7 @@ def target_queues(command: ClientCommand) -> list[str | None]:
             queues = [command.to_queue]
         case _:
             queues = []
-    return queues and queues + [options.check_queue for options in _options(command)]
+    return queues and queues + [x.check_queue for x in _options(command) if x.check_queue]
 
 
 def _check_capacity(

@@ -277,18 +277,14 @@ class EvictedTasks:
 
 
 def _may_meet_unknown_task(command: ClientCommand) -> bool:
-    if type(command) is Enqueue:  # This and the next are the most common commands.
-        return any([task.options and task.options.depends_on for task in command.tasks])
-    if type(command) is Ack and not any([item.follow_ups for item in command.items]):
-        return False
-    if type(command) in (Ack, EndRuns) or type(command) in _WITH_PARENTS:
-        return any(task.options and task.options.depends_on for task in new_tasks(command))
+    if type(command) in (Enqueue, Ack, EndRuns) or type(command) in _WITH_PARENTS:
+        return any([task.options and task.options.depends_on for task in new_tasks(command)])
     return True
 
 
 def _parents(command: ClientCommand) -> list[bytes]:
     """Return the distinct parents of a command's tasks that it does not create itself."""
-    tasks = list(new_tasks(command))
+    tasks = new_tasks(command)
     new_ids = {task.id for task in tasks}
     parents = (x for task in tasks if task.options for x in task.options.depends_on)
     return [parent for parent in dict.fromkeys(parents) if parent not in new_ids]

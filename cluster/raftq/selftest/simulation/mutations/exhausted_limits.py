@@ -11,8 +11,8 @@ from raftq.selftest.simulation.mutations.mutation import Mutation, returning
 _count_new: Final = Names.count_new
 
 
-def _count_new_without_overflow(names: Names, tasks: Sequence[NewTask], _: object) -> list[int]:
-    return _count_new(names, tasks, None)
+def _count_new_without_overflow(names: Names, tasks: Sequence[NewTask], _: object) -> object:
+    return _count_new(names, tasks, False)
 
 
 MUTATIONS: Final[dict[str, Mutation]] = {

@@ -105,16 +105,16 @@ def _client_ids(
     return attempt(self, address, call, *rest)
 
 
-@around(enqueue_module, "_enqueue_plain")
+@around(enqueue_module, "_enqueue_unplanned")
 def _enqueue_once(
-    enqueue_plain: Inside, table: Inside, queue: str, new_tasks: Sequence[NewTask]
+    enqueue: Inside, table: Inside, queue: str, new_tasks: Sequence[NewTask]
 ) -> object:
     tasks = table.tasks
     for new in new_tasks:
         sequence = tasks.find(new.id)
         if sequence and tasks.get(sequence).lease is None:
             tasks.ids.remove([(new.id, sequence)])
-    return enqueue_plain(table, queue, new_tasks)
+    return enqueue(table, queue, new_tasks)
 
 
 def _retry_memory() -> list[Patch]:
@@ -124,12 +124,13 @@ def _retry_memory() -> list[Patch]:
 
 
 def _fencing() -> list[Patch]:
-    grant = cast("Callable[..., None]", original(lease_module, "grant"))
+    grant = cast("Callable[..., object]", original(lease_module, "grant"))
 
-    def keeping(table: Inside, queue: Inside, task: Inside, *rest: object) -> None:
+    def keeping(table: Inside, queue: Inside, tasks: Inside, *rest: object) -> object:
         old = table.by_token.copy()
-        grant(table, queue, task, *rest)
-        table.by_token.update({token: known for token, known in old.items() if known is task})
+        granted = grant(table, queue, tasks, *rest)
+        table.by_token.update({token: known for token, known in old.items() if known in tasks})
+        return granted
 
     run_out = cast("Callable[[Inside, Inside], None]", original(settle_module, "run_out"))
 
@@ -171,7 +172,7 @@ def _whole_dump(
 
 
 def _determinism() -> list[Patch]:
-    grant = cast("Callable[..., None]", original(lease_module, "grant"))
+    grant = cast("Callable[..., object]", original(lease_module, "grant"))
     grants_of_all_nodes = count()
 
     def varied(table: Inside, *rest: object) -> None:
