@@ -194,8 +194,8 @@ dbos: setup
 	$(BIN)/uv pip install --quiet --python .venv-dbos --editable . dbos
 	@command -v initdb >/dev/null || test -d /usr/lib/postgresql || apt-get install --yes postgresql
 
-bench-record: setup ## Measure again and update docs/benchmarks.md.
-	$(BIN)/python -m tests.tidy.performance record
+bench-record: setup ## Update the published figures of `raftq bench`; ARGS selects runs.
+	$(BIN)/python -m tests.tidy.performance record $(ARGS)
 
 bench-plots: setup ## Measure throughput against backlog size and worker count.
 	$(BIN)/python -m tests.tidy.performance record curves

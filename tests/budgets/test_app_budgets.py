@@ -8,6 +8,7 @@ import asyncio
 from contextlib import closing
 
 import pytest
+from tests.support.benchmarks.declared_task import OPTIONS, Mail, send
 from tests.support.benchmarks.python_calls import counting_calls
 
 from raftq import App
@@ -15,8 +16,8 @@ from raftq.local_cluster import LocalCluster
 from raftq.worker.loop.app_worker import AppWorker
 from raftq.worker.loop.settings import WorkerSettings, plan_queues
 
-ENQUEUE_CALLS_MAX = 90
-ROUND_TRIP_CALLS_MAX = 385
+ENQUEUE_CALLS_MAX = {"plain": 90, "options and a model": 198}
+ROUND_TRIP_CALLS_MAX = {"plain": 385, "options and a model": 575}
 ARGUMENT = "x" * 256
 
 
@@ -30,27 +31,39 @@ def length(data: str) -> int:
     return len(data)
 
 
+TASKS = {
+    "plain": (length, {}, ARGUMENT),
+    "options and a model": (send, OPTIONS, Mail(text=ARGUMENT)),
+}
+
+
 def fewest_calls(operation, calls_so_far):
     counts = []
     for _ in range(100):
         before = calls_so_far()
         operation()
         counts.append(calls_so_far() - before)
+    print(f"{min(counts)} calls")
     return min(counts)
 
 
-def test_a_blocking_enqueue_is_within_its_budget(addresses):
+@pytest.mark.parametrize("kind", TASKS)
+def test_a_blocking_enqueue_is_within_its_budget(addresses, kind):
+    function, options, argument = TASKS[kind]
     with counting_calls() as calls_so_far, closing(App(addresses, timeout=60)) as app:
-        task = app.task(queue="unserved")(length)
-        assert 10 < fewest_calls(lambda: task.enqueue(ARGUMENT), calls_so_far) <= ENQUEUE_CALLS_MAX
+        task = app.task(queue="unserved", **options)(function)
+        calls = fewest_calls(lambda: task.enqueue(argument), calls_so_far)
+    assert 10 < calls <= ENQUEUE_CALLS_MAX[kind]
 
 
-def test_a_round_trip_through_a_worker_is_within_its_budget(addresses):
+@pytest.mark.parametrize("kind", TASKS)
+def test_a_round_trip_through_a_worker_is_within_its_budget(addresses, kind):
+    function, options, argument = TASKS[kind]
     app = App(addresses, timeout=60)
-    task = app.task(queue="served")(length)
+    task = app.task(queue="served", **options)(function)
 
     def round_trip():
-        assert task.enqueue(ARGUMENT).result(timeout=60) == len(ARGUMENT)
+        assert task.enqueue(argument).result(timeout=60) == len(ARGUMENT)
 
     async def measure(calls_so_far):
         settings = WorkerSettings(target=f"{__name__}:app")
@@ -64,4 +77,4 @@ def test_a_round_trip_through_a_worker_is_within_its_budget(addresses):
                 await running
 
     with counting_calls() as calls_so_far:
-        assert 10 < asyncio.run(measure(calls_so_far)) <= ROUND_TRIP_CALLS_MAX
+        assert 10 < asyncio.run(measure(calls_so_far)) <= ROUND_TRIP_CALLS_MAX[kind]

@@ -2,7 +2,8 @@
 
 The counts are exact. The budgets for calls are about 5% above the counts on Python 3.11; later
 versions inline comprehensions and count fewer. Raise a budget only for a cost that you have
-measured with `raftq bench` and accept, and lower it when you have saved work.
+measured with `raftq bench` and accept, and lower it when you have saved work. `pytest -rP` prints
+the counts.
 """
 
 import asyncio
@@ -11,6 +12,7 @@ from random import Random
 import pytest
 from msgspec import msgpack, structs
 from tests.support.benchmarks.counted_cluster import CountedCluster
+from tests.support.benchmarks.declared_task import OPTIONS, Mail, send
 
 from raftq import App
 from raftq.client import AckItem
@@ -25,13 +27,25 @@ def length(data) -> int:
     return len(data)
 
 
-def app_tasks(client, count, *, is_text=True):
+send_task = app.task(name="send", **OPTIONS)(send)
+
+
+def text_draft(random):
+    return length.draft(random.randbytes(128).hex())
+
+
+def bytes_draft(random):
+    return length.draft(random.randbytes(256))
+
+
+def model_draft(random):
+    return send_task.draft(Mail(text=random.randbytes(128).hex()))
+
+
+def app_tasks(client, count, make_draft=text_draft):
     """Return an App's tasks, with 256-byte arguments, and with ids from the seeded client."""
     random = Random(0)
-    arguments = [
-        random.randbytes(128).hex() if is_text else random.randbytes(256) for _ in range(count)
-    ]
-    drafts = [length.draft(argument)._new_task for argument in arguments]
+    drafts = [make_draft(random)._new_task for _ in range(count)]
     return [structs.replace(draft, id=client.new_task(b"").id) for draft in drafts]
 
 
@@ -40,8 +54,8 @@ async def single_enqueue(client, measure):
     await measure(lambda: client.enqueue_many(QUEUE, [tasks.pop()]), repetitions=50, tasks=1)
 
 
-async def round_trip(client, measure):
-    tasks = app_tasks(client, 100)
+async def round_trip(client, measure, make_draft=text_draft):
+    tasks = app_tasks(client, 100, make_draft)
 
     async def handle(_run):
         return RESULT
@@ -58,8 +72,8 @@ async def round_trip(client, measure):
     await running
 
 
-async def batched_life_cycle(client, measure, *, is_text=True):
-    batches = [app_tasks(client, 100, is_text=is_text) for _ in range(20)]
+async def batched_life_cycle(client, measure, make_draft=text_draft):
+    batches = [app_tasks(client, 100, make_draft) for _ in range(20)]
 
     async def finish_batch():
         await client.enqueue_many(QUEUE, batches.pop())
@@ -71,7 +85,15 @@ async def batched_life_cycle(client, measure, *, is_text=True):
 
 
 async def batched_life_cycle_with_bytes(client, measure):
-    await batched_life_cycle(client, measure, is_text=False)
+    await batched_life_cycle(client, measure, bytes_draft)
+
+
+async def batched_life_cycle_with_options(client, measure):
+    await batched_life_cycle(client, measure, model_draft)
+
+
+async def round_trip_with_options(client, measure):
+    await round_trip(client, measure, model_draft)
 
 
 COUNTS = ("calls in the nodes", "calls in the client", "log entries", "fsyncs", "SQL statements")
@@ -80,12 +102,15 @@ BUDGETS = {
     round_trip: (2_160, 307, 2, 6, 1.64),
     batched_life_cycle: (58, 2.8, 0.03, 0.09, 0.11),
     batched_life_cycle_with_bytes: (58, 2.8, 0.03, 0.09, 0.11),
+    batched_life_cycle_with_options: (337, 2.8, 0.03, 0.09, 3.3),
+    round_trip_with_options: (2_450, 307, 2, 6, 7.6),
 }
 
 
 @pytest.mark.parametrize("program", BUDGETS)
 def test_the_work_for_each_task_is_within_its_budget(program, tmp_path):
     counts = CountedCluster(tmp_path).count(program)
+    print({name: round(counts[name], 3) for name in COUNTS})
     exceeded = {
         name: f"{counts[name]:.4g} against a budget of {budget}"
         for name, budget in zip(COUNTS, BUDGETS[program], strict=True)

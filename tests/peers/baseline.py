@@ -12,12 +12,12 @@ def install(revision: str, directory: Path) -> str:
     """Install a revision with this Python and the same pins, and return its interpreter."""
     archive, source, environment = directory / "tar", directory / "source", directory / "venv"
     python, uv = environment / "bin" / "python", (sys.executable, "-m", "uv", "--quiet")
-    source.mkdir()
+    source.mkdir(parents=True)
     output_of("git", "archive", "--format=tar", "--output", archive, revision)
     output_of("tar", "-xf", archive, "-C", source)
     output_of(*uv, "venv", "--python", sys.executable, environment)
     pins = ("--constraint", "requirements-dev.txt")
-    output_of(*uv, "pip", "install", "--python", python, *pins, source, "celery")
+    output_of(*uv, "pip", "install", "--python", python, *pins, source, "pydantic")
     return str(python)
 
 

@@ -1,7 +1,7 @@
 """The same two tasks in each framework. Workers import this, and running it measures a round.
 
-The part, `text` or `bytes`, is the type of the 256-byte argument of the backlog's tasks. Every
-framework keeps their results.
+The part is the kind of task. With `Kind.OPTIONS`, every framework allows five attempts of 30
+seconds. With `Kind.RESULT_TTL`, raftq keeps results for a minute, and the others have no options.
 """
 
 import json
@@ -9,26 +9,31 @@ import os
 import sys
 from pathlib import Path
 
-from tests.peers.measuring import Progress, Setup, time_calls
+from tests.peers.measuring import DRAIN, ONE_CALLER, Kind, Progress, Setup, time_calls
 from tests.peers.processes import process
 
 SETUP = Setup.from_environment()
 KIND, BROKER, RESULTS = SETUP.kind, SETUP.address, SETUP.results
 MODULE, PROGRESS = "tests.peers.frameworks", Progress(Path(SETUP.directory), every=100)
-IS_TEXT = SETUP.part == "text"
+HAS_LIMITS = SETUP.part == Kind.OPTIONS
 
 
 def scaled(thousands: int) -> int:
     return 1_000 * max(round(thousands * SETUP.seconds), 1)
 
 
-def argument() -> str | bytes:
-    return os.urandom(128).hex() if IS_TEXT else os.urandom(256)
+def argument() -> str:
+    return os.urandom(128).hex()
 
 
-def measure_length(number: int, data: str if IS_TEXT else bytes) -> int:
+def measure_length(number: int, data: str) -> int:
     PROGRESS.record(number)
     return len(data)
+
+
+def discard_length(number: int, data: str) -> None:
+    """Without a result backend, Dramatiq logs a warning for each task that returns a value."""
+    measure_length(number, data)
 
 
 def double(number: int) -> int:
@@ -39,7 +44,9 @@ if KIND == "raftq":
     from raftq import App
 
     app = App(BROKER)
-    length, double = app.task(name="length")(measure_length), app.task(name="double")(double)
+    options = {"max_attempts": 5, "timeout": "30s"} if HAS_LIMITS else {"result_ttl": "1m"}
+    length = app.task(name="length", **options)(measure_length)
+    double = app.task(name="double", **options)(double)
     WORKER, BACKLOG = ["raftq", "worker", MODULE, "--processes", 2], scaled(40)
 
     def fill():
@@ -54,8 +61,10 @@ elif KIND == "Celery":
     from celery import Celery
 
     app = Celery(broker=BROKER, backend=RESULTS)
-    length = app.task(name="length")(measure_length)
-    double = app.task(name="double")(double)
+    limits = {"autoretry_for": (Exception,), "max_retries": 4, "time_limit": 30}
+    options = limits if HAS_LIMITS else {}
+    length = app.task(name="length", **options)(measure_length)
+    double = app.task(name="double", **options)(double)
     WORKER, BACKLOG = ["celery", "-A", MODULE, "worker", "--concurrency", 2], scaled(3)
 
     def fill():
@@ -72,14 +81,14 @@ else:
     from dramatiq.results import Results
     from dramatiq.results.backends import RedisBackend
 
-    if not IS_TEXT:
-        dramatiq.set_encoder(dramatiq.PickleEncoder())  # Its default, JSON, has no bytes.
     broker = (RedisBroker if BROKER.startswith("redis") else RabbitmqBroker)(url=BROKER)
-    broker.add_middleware(Results(backend=RedisBackend(url=RESULTS)))
+    options = {"max_retries": 4, "time_limit": 30_000} if HAS_LIMITS else {}
+    if RESULTS:
+        broker.add_middleware(Results(backend=RedisBackend(url=RESULTS), store_results=True))
     dramatiq.set_broker(broker)
-    length = dramatiq.actor(measure_length, store_results=True)
-    double = dramatiq.actor(double, store_results=True)
-    WORKER, BACKLOG = ["dramatiq", MODULE, "--processes", 2], scaled(6)
+    length = dramatiq.actor(measure_length if RESULTS else discard_length, **options)
+    double = dramatiq.actor(double, **options)
+    WORKER, BACKLOG = ["dramatiq", MODULE, "--processes", 2], scaled(10)
 
     def fill():
         for number in range(BACKLOG):
@@ -97,10 +106,10 @@ def measure():
     PROGRESS.reset()
     fill()
     with process(PROGRESS.directory, sys.executable, "-m", *WORKER):
-        figures = {f"backlog drained, {SETUP.part} /s": PROGRESS.wait_for_rate(BACKLOG)}
-        if IS_TEXT:
+        figures = {DRAIN: PROGRESS.wait_for_rate(BACKLOG)}
+        if HAS_LIMITS and (KIND == "raftq" or RESULTS):
             durations = time_calls(round_trip, SETUP.seconds)
-            figures["one caller: enqueue, run, result /s"] = len(durations) / sum(durations)
+            figures[ONE_CALLER] = len(durations) / sum(durations)
     return figures
 
 

@@ -3,10 +3,27 @@
 import json
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from enum import StrEnum
 from pathlib import Path
 from statistics import median
+
+RATES = (0, 50, 200)
+"""The tasks per second of a small installation."""
+DRAIN = "backlog drained by two worker processes"
+ONE_CALLER = "one caller that waits for each result"
+
+
+class Kind(StrEnum):
+    """The ways to declare a task whose costs are compared."""
+
+    PLAIN = "no options"
+    OPTIONS = "`max_attempts` and `timeout`"
+    RESULT_TTL = "`result_ttl`"
+    NAMES = "one of 30 task names"
+    MODEL = "a pydantic model with an unset field"
+    UNIQUE_KEY = "`unique_key`"
 
 
 @dataclass(frozen=True)
@@ -16,7 +33,7 @@ class Setup:
     Attributes:
         kind: The framework or broker, such as "Celery" or "NATS".
         part: What to measure, if the program has several parts.
-        results: The address of a separate result backend, if the framework needs one.
+        results: The address of a peer's result backend. Without one, the peer keeps no results.
         seconds: The duration of a timed loop. Backlogs are proportional to it.
     """
 
@@ -26,6 +43,7 @@ class Setup:
     results: str | None
     directory: str
     seconds: float
+    node_pids: Sequence[int] = ()
 
     @classmethod
     def from_environment(cls) -> "Setup":

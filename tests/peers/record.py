@@ -8,6 +8,8 @@ from typing import Any
 
 CURRENT, BASELINE = "raftq", "baseline"
 """The columns of the two versions of raftq."""
+STEPS_BASELINE = "8a254926"
+"""The revision with which durable steps are compared, and its column."""
 
 
 @dataclass
@@ -33,10 +35,22 @@ class Record:
     def values(self, table: str, column: str, row: str) -> list[float]:
         return self.figures.get(table, {}).get(column, {}).get(row, [])
 
+    def published_over(self, earlier: "Record") -> "Record":
+        """Return this run without its baselines, plus the earlier tables of the same processor."""
+        is_comparable = earlier.settings.get("processor") == self.settings["processor"]
+        figures = dict(earlier.figures) if is_comparable else {}
+        for table, columns in self.figures.items():
+            figures[table] = {
+                column: rows
+                for column, rows in columns.items()
+                if column not in (BASELINE, STEPS_BASELINE)
+            }
+        return Record({name: self.settings[name] for name in ("processor", "versions")}, figures)
+
     def save(self, path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         partial = path.with_suffix(".partial")
-        partial.write_text(json.dumps(asdict(self), indent=1))
+        partial.write_text(json.dumps(asdict(self), indent=1) + "\n")
         partial.replace(path)
 
     @classmethod

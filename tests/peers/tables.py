@@ -1,20 +1,21 @@
-"""The tables of figures for docs/benchmarks.md, which show neither targets nor the baseline."""
+"""The published tables of `make bench-peers`, which show neither targets nor baselines."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
 from statistics import median
 
-from tests.peers.record import BASELINE, CURRENT, Record
+from tests.peers.measuring import DRAIN, ONE_CALLER, RATES, Kind
+from tests.peers.record import CURRENT, Record
 
 MISSING = "not measured"
 FLOOR = "floor, p50 ms"
-DRAINS = ("backlog drained, text /s", "backlog drained, bytes /s")
-TITLES = {
-    "frameworks": "tasks",
-    "bridges": "Celery's broker and backend",
-    "brokers": "three-node brokers",
+DURABLE_DRAMATIQ = "Dramatiq + Redis, fsync, no results"
+HEADLINE = (CURRENT, "Dramatiq + Redis, no results", "Dramatiq + Redis", "Celery + Redis")
+FAILOVER = {
+    "leader killed": "leader-killed: gap, median ms",
+    "leader frozen": "leader-hangs: gap, median ms",
 }
+STEPS = {"async": "steps-100: steps, async /s", "in threads": "steps-100: steps, sync /s"}
 
 
 @dataclass(frozen=True)
@@ -54,20 +55,83 @@ def markdown(head: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
 
 
 def page_tables(record: Record) -> dict[str, str]:
-    """Return the text for each marked place of the page that the run has measured."""
-    builders = {
-        **{table: partial(_peers, table=table) for table in TITLES},
-        "single_calls": _single_calls,
-        "transports": _transports,
-    }
-    settings = record.settings
+    """Return the text for each marked place of the pages."""
+    versions = ", ".join(record.settings.get("versions", [MISSING]))
     return {
-        **{name: build(record) for name, build in builders.items() if name in record.figures},
-        "versions": (
-            f"The comparisons are medians of up to {settings['rounds']} rounds, with "
-            f"{', '.join(settings['versions'])}.\n"
+        "headline": _headline(record),
+        "frameworks": _frameworks(
+            record, list(record.figures.get("frameworks", HEADLINE)), summary
         ),
+        "result_ttl": _result_ttl(record),
+        "kinds": _kinds(record),
+        "steady": _steady(record),
+        "single_calls": _single_calls(record),
+        "failover": _summaries(record, "failover", ["fault", "failover, ms"], FAILOVER),
+        "steps": _summaries(record, "steps", ["100 concurrent tasks", "steps per second"], STEPS),
+        "brokers": _peers(record, "brokers", "three-node brokers"),
+        "bridges": _peers(record, "bridges", "Celery's broker and backend"),
+        "transports": _transports(record),
+        "versions": f"The peers' versions are {versions}.\n",
     }
+
+
+def _median(values: list[float]) -> str:
+    return number(median(values)) if values else MISSING
+
+
+def _headline(record: Record) -> str:
+    gap_ms = _median(record.values("failover", CURRENT, FAILOVER["leader killed"]))
+    return (
+        f"{_frameworks(record, HEADLINE, _median)}\n"
+        f"After the leader is killed, the cluster accepts tasks again in a median of {gap_ms} ms.\n"
+    )
+
+
+def _frameworks(record: Record, names: Sequence[str], cell: Callable[[list[float]], object]) -> str:
+    def row(name: str) -> list[object]:
+        drain, waiting = (record.values("frameworks", name, what) for what in (DRAIN, ONE_CALLER))
+        return [name, cell(drain), "-" if name.endswith("no results") else cell(waiting)]
+
+    return markdown(["tasks per second", DRAIN, ONE_CALLER], [row(name) for name in names])
+
+
+def _result_ttl(record: Record) -> str:
+    ours, theirs = (
+        record.values("result_ttl", name, DRAIN) for name in (CURRENT, DURABLE_DRAMATIQ)
+    )
+    rows = [
+        ['raftq, `result_ttl="1m"`', summary(ours)],
+        [DURABLE_DRAMATIQ, summary(theirs)],
+        ["ratio", ratio(ours, theirs)],
+    ]
+    return markdown(["tasks per second", DRAIN], rows)
+
+
+def _kinds(record: Record) -> str:
+    def costs(kind: Kind, role: str) -> list[float]:
+        return record.values("kinds", CURRENT, f"{kind}: {role}")
+
+    def row(kind: Kind) -> list[object]:
+        relative = ratio(costs(kind, "total"), costs(Kind.PLAIN, "total"))
+        return [kind, _median(costs(kind, "nodes")), _median(costs(kind, "worker")), relative]
+
+    head = ["task", "three nodes, µs", "worker, µs", "both, relative to no options"]
+    return markdown(head, [row(kind) for kind in Kind])
+
+
+def _steady(record: Record) -> str:
+    names = ["nodes, cores", "nodes, MB", "worker, cores", "worker, MB"]
+
+    def row(rate: int) -> list[str]:
+        figures = (record.values("steady", CURRENT, f"{rate}/s: {name}") for name in names)
+        return [str(rate), *map(_median, figures)]
+
+    return markdown(["tasks per second", *names], [row(rate) for rate in RATES])
+
+
+def _summaries(record: Record, table: str, head: list[str], rows: dict[str, str]) -> str:
+    cells = [[label, summary(record.values(table, CURRENT, row))] for label, row in rows.items()]
+    return markdown(head, cells)
 
 
 def _single_calls(record: Record) -> str:
@@ -83,19 +147,20 @@ def _single_calls(record: Record) -> str:
     return markdown(["one blocking caller", "p50 ms", "p99 ms", "p50 divided by the floor"], rows)
 
 
-def _peers(record: Record, table: str) -> str:
-    columns = {name: rows for name, rows in record.figures[table].items() if name != BASELINE}
+def _peers(record: Record, table: str, title: str) -> str:
+    if not (columns := record.figures.get(table)):
+        return f"{MISSING}\n"
     names = dict.fromkeys(name for rows in columns.values() for name in rows)
-    names = sorted(names, key=lambda name: name not in DRAINS)
     rows = [
-        [name, *(number(median(each[name])) if name in each else None for each in columns.values())]
+        [name, *(_median(record.values(table, column, name)) for column in columns)]
         for name in names
     ]
-    return markdown([TITLES[table], *columns], rows)
+    return markdown([title, *columns], rows)
 
 
 def _transports(record: Record) -> str:
-    transports = record.figures["transports"]
+    if not (transports := record.figures.get("transports")):
+        return f"{MISSING}\n"
     rows = [
         [name, *(number(median(values)) for values in figures.values())]
         for name, figures in transports.items()

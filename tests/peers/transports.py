@@ -35,14 +35,14 @@ class Transport:
     delay_ms: float = 0
 
 
-DISTANT = Transport("native, 20 ms each way", delay_ms=20)
+NATIVE, HTTP = Transport("native"), Transport("HTTP", is_http=True)
 TRANSPORTS = (
-    Transport("native"),
+    NATIVE,
     Transport("native with TLS", has_tls=True),
-    Transport("HTTP", is_http=True),
+    HTTP,
     Transport("HTTPS", is_http=True, has_tls=True),
     Transport("native, 2 ms each way", delay_ms=2),
-    DISTANT,
+    Transport("native, 20 ms each way", delay_ms=20),
 )
 
 

@@ -1,69 +1,113 @@
-"""Generate the tables of docs/benchmarks.md from saved runs of `raftq bench`.
+"""Generate the figures of the README and the manual from saved benchmark runs.
 
     python -m tests.tidy.performance                    write the tables
     python -m tests.tidy.performance record [RUN …]     measure and save, then write them
 
-The runs are saved as docs/benchmarks/RUN.json. A missing figure is shown as not measured. No
-figure causes a failure.
+The runs of `raftq bench` are saved as docs/benchmarks/RUN.json, and `make bench-peers` saves
+peers.json. A missing figure is shown as not measured.
 """
 
 import json
+import math
+import re
 import subprocess
 import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
+from tests.peers.record import Record
+from tests.peers.tables import MISSING, markdown, page_tables
+
 from raftq.selftest.bench.report import short
 from raftq.selftest.bench.results import BenchRecord, Figure, read_record
 from raftq.selftest.bench.scaling import CHARTS
 
-PAGE: Final = Path(__file__).parents[2] / "docs" / "benchmarks.md"
+_ROOT: Final = Path(__file__).parents[2]
+PAGE: Final = _ROOT / "docs" / "benchmarks.md"
+SIZING: Final = _ROOT / "docs" / "operating" / "sizing.md"
+PAGES: Final = (PAGE, SIZING, _ROOT / "README.md")
 DIRECTORY: Final = PAGE.with_suffix("")
-RUNS: Final[dict[str, tuple[str, ...]]] = {
-    "standard": (),
-    "curves": (*(word for curve in CHARTS for word in ("--case", curve.name)), "--seconds", "2"),
-    "large-payloads": ("--case", "backlog", "--rounds", "1", "--payload-bytes", "4096"),
+RUNS: Final = {
+    "standard": "--case enqueue-batched --case life-cycle --case life-cycle-batched --seconds 3",
+    "backlog": "--case backlog --rounds 1",
+    "history": "--case history --case history-cost --seconds 1 --rounds 1",
+    "feeds": "--case feeds --tasks 300",
+    "groups": "--case groups-throughput --case groups-batching --rounds 2",
+    "curves": " ".join(f"--case {chart.name}" for chart in CHARTS) + " --seconds 1 --rounds 1",
 }
 """The arguments of `raftq bench` for each saved run."""
 
-_SPEED_ROWS: Final = {
-    "enqueue, batches of 100": ("enqueue-batched", "rate"),
-    "life cycle, single calls": ("life-cycle", "rate"),
-    "life cycle, batches of 100": ("life-cycle-batched", "rate"),
-    "CPU of all nodes at 200/s": ("paced", "CPU of all nodes"),
-    "failover, leader killed": ("leader-killed", "gap, median"),
-    "failover, leader frozen": ("leader-hangs", "gap, median"),
+_LIFE_CYCLES: Final = {
+    "life cycles, batches of 100": ("life-cycle-batched", "rate"),
+    "life cycles, single calls": ("life-cycle", "rate"),
 }
-"""The label of each row, and the case and name of its figure in the standard run."""
-_BACKLOG_ROWS: Final = {
-    "1,000,000 of 256 B": "standard",
-    "1,000,000 of 4 KiB": "large-payloads",
+_GROUP_EFFICIENCY: Final = ("groups-throughput", "4 groups: relative to linear")
+_PLANNED_RATE: Final = 100_000
+_ROWS: Final = {
+    "standard": {"enqueues, batches of 100": ("enqueue-batched", "rate"), **_LIFE_CYCLES},
+    "backlog": {
+        "memory, without the history process": ("backlog", "memory of a node"),
+        "disk": ("backlog", "disk of a node"),
+        "restart": ("backlog", "restart until ready"),
+        "rebuild from an empty directory": ("backlog", "rebuild from empty until ready"),
+    },
+    "history": {
+        "memory of a node and its history": (
+            "history",
+            "memory of a node with its history process",
+        ),
+        "disk of a node's history": ("history", "disk of a node's history"),
+        "read a result by id, p99": ("history", "read a result by id, p99"),
+        "first page of a filtered search": ("history", "search by name, state and time, slowest"),
+        "search by text in all tasks": ("history", "search by text in 1,000,000 tasks"),
+        "batched life cycles, relative to no history": (
+            "history-cost",
+            "the same, relative to no history",
+        ),
+        "time of an enqueue, relative to no history": (
+            "history-cost",
+            "its time, relative to no history",
+        ),
+    },
+    "feeds": {
+        "items delivered": ("feeds", "items"),
+        "emit to reader, p50": ("feeds", "emit to reader, p50"),
+        "emit to reader, p99": ("feeds", "emit to reader, p99"),
+        "CPU of the leader, of one core": ("feeds", "CPU of the leader"),
+        "p50 of an enqueue, relative to idle": ("feeds", "enqueue, relative to idle"),
+    },
+    "groups": {
+        "2 throttled groups, relative to linear": (
+            "groups-throughput",
+            "2 groups: relative to linear",
+        ),
+        "4 throttled groups, relative to linear": _GROUP_EFFICIENCY,
+        "nodes' CPU for a light load in 4 groups, relative to 1": (
+            "groups-batching",
+            "4 groups: CPU per task, nodes, relative to 1 group",
+        ),
+    },
 }
-_BACKLOG_COLUMNS: Final = {
-    "memory": "memory of a node",
-    "disk": "disk of a node",
-    "restart": "restart until ready",
-    "rebuild from empty": "rebuild from empty until ready",
-}
+"""For each run's table, the label of each row, and the case and name of its figure."""
+MARKED_PLACE: Final = re.compile(r"<!-- begin: (\w+) -->.*?<!-- end: \1 -->", re.DOTALL)
 
 
-def page(text: str, records: Mapping[str, BenchRecord]) -> str:
-    """Return the page with its tables regenerated."""
-    return with_tables(text, {"speed": _speed(records), "backlog": _backlog(records)})
+def tables(records: Mapping[str, BenchRecord], peers: Record) -> dict[str, str]:
+    """Return the text for each marked place of the pages."""
+    own = {name: _table(name, records.get(name)) for name in _ROWS}
+    return {**page_tables(peers), **own, "machine": _machine(records), "plan": _plan(records)}
 
 
-def with_tables(text: str, tables: Mapping[str, str]) -> str:
-    """Return the page with each table between the markers that have its name."""
-    for name, table in tables.items():
-        begin, end = f"<!-- begin: {name} -->", f"<!-- end: {name} -->"
-        before, _, rest = text.partition(begin)
-        _, found, after = rest.partition(end)
-        if not found:
-            raise ValueError(f"{PAGE.name} has no place for the table {name!r}")
+def with_tables(text: str, contents: Mapping[str, str]) -> str:
+    """Return a page with each table between the markers that have its name."""
+
+    def filled(place: re.Match[str]) -> str:
+        name = place[1]
         # Python-Markdown only recognizes a table between blank lines.
-        text = f"{before}{begin}\n\n{table}\n{end}{after}"
-    return text
+        return f"<!-- begin: {name} -->\n\n{contents[name]}\n<!-- end: {name} -->"
+
+    return MARKED_PLACE.sub(filled, text)
 
 
 def saved_records() -> dict[str, BenchRecord]:
@@ -72,21 +116,44 @@ def saved_records() -> dict[str, BenchRecord]:
     return {name: read_record(path) for name, path in paths.items() if path.exists()}
 
 
-def _speed(records: Mapping[str, BenchRecord]) -> str:
-    text = _head("measurement", "case", "median", "range")
-    for label, (case, what) in _SPEED_ROWS.items():
-        figure = _find(records.get("standard"), case, what)
-        spread = f"{short(min(figure.values))} to {short(max(figure.values))}" if figure else ""
-        text += _row(label, f"`{case}`", _value(figure), spread)
-    return text
+def saved_peers() -> Record:
+    path = DIRECTORY / "peers.json"
+    return Record.load(path) if path.exists() else Record({})
 
 
-def _backlog(records: Mapping[str, BenchRecord]) -> str:
-    text = _head("waiting tasks", *_BACKLOG_COLUMNS)
-    for label, run in _BACKLOG_ROWS.items():
-        figures = (_find(records.get(run), "backlog", what) for what in _BACKLOG_COLUMNS.values())
-        text += _row(label, *map(_value, figures))
-    return text
+def publish_peers(run: Record) -> None:
+    """Save the tables that a run of `make bench-peers` has measured, and write the pages."""
+    run.published_over(saved_peers()).save(DIRECTORY / "peers.json")
+    _write()
+
+
+def _table(name: str, run: BenchRecord | None) -> str:
+    rows = [[label, _value(_find(run, *figure))] for label, figure in _ROWS[name].items()]
+    return markdown(["measurement", "result"], rows) + f"\nCommand: `raftq bench {RUNS[name]}`\n"
+
+
+def _machine(records: Mapping[str, BenchRecord]) -> str:
+    if "standard" not in records:
+        return f"{MISSING}\n"
+    return (
+        "All figures come from one virtual machine with {cores} {processor} cores, {file_system}\n"
+        "({fdatasync_ms:.1f} ms per fsync) and CPython {python}.\n"
+    ).format_map(records["standard"].machine)
+
+
+def _plan(records: Mapping[str, BenchRecord]) -> str:
+    efficiency = _find(records.get("groups"), *_GROUP_EFFICIENCY)
+
+    def row(label: str) -> list[object]:
+        rate = _find(records.get("standard"), *_LIFE_CYCLES[label])
+        if rate is None or efficiency is None:
+            return [label, rate and f"{short(rate.value)}/s", None, None]
+        per_group = rate.value * min(efficiency.value, 1)
+        groups = math.ceil(_PLANNED_RATE / per_group)
+        return [label, f"{short(rate.value)}/s", f"{round(per_group, -2):,.0f}/s", groups]
+
+    head = ["Load", "One group, measured", "Each of several", f"Groups for {_PLANNED_RATE:,}/s"]
+    return markdown(head, [row(label) for label in _LIFE_CYCLES])
 
 
 def _find(run: BenchRecord | None, case: str, what: str) -> Figure | None:
@@ -96,23 +163,17 @@ def _find(run: BenchRecord | None, case: str, what: str) -> Figure | None:
 
 def _value(figure: Figure | None) -> str:
     if figure is None:
-        return "not measured"
-    return f"{short(figure.value)} {figure.unit}".replace(" /", "/")
-
-
-def _head(*cells: str) -> str:
-    return _row(*cells) + "|---" * len(cells) + "|\n"
-
-
-def _row(*cells: str) -> str:
-    return f"| {' | '.join(cells)} |\n"
+        return MISSING
+    unit = {"x": "", "/s": "/s", "%": "%"}.get(figure.unit, f" {figure.unit}")
+    low, high = short(min(figure.values)), short(max(figure.values))
+    return short(figure.value) + unit + (f" ({low} to {high})" if low != high else "")
 
 
 def record(name: str) -> bool:
     """Measure and save a run, plot it if it has charts, and return whether it succeeded."""
     command = [sys.executable, "-m", "raftq.cli.main", "bench"]
     finished = subprocess.run(
-        [*command, *RUNS[name], "--json"], stdout=subprocess.PIPE, check=False
+        [*command, *RUNS[name].split(), "--json"], stdout=subprocess.PIPE, check=False
     )
     if finished.returncode:
         print(f"{name} was not measured", file=sys.stderr)
@@ -141,7 +202,9 @@ def main(arguments: list[str]) -> int:
 
 
 def _write() -> None:
-    PAGE.write_text(page(PAGE.read_text(), saved_records()))
+    contents = tables(saved_records(), saved_peers())
+    for page in PAGES:
+        page.write_text(with_tables(page.read_text(), contents))
 
 
 if __name__ == "__main__":

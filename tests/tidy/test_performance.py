@@ -1,43 +1,76 @@
-"""The tables of docs/benchmarks.md match the saved runs."""
+"""The figures of the README and the manual match the saved runs."""
 
 import json
+import re
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from tests.peers.record import Record
+from tests.peers.tables import MISSING
 from tests.support.benchmarks.bench_program import bench_inside
 from tests.support.benchmarks.bench_records import record as any_record
 from tests.tidy import performance
-from tests.tidy.performance import PAGE, RUNS, main, page, saved_records
+from tests.tidy.performance import (
+    MARKED_PLACE,
+    PAGE,
+    PAGES,
+    RUNS,
+    SIZING,
+    main,
+    saved_peers,
+    saved_records,
+    tables,
+    with_tables,
+)
 
-from raftq.selftest.bench.results import BenchRecord
+from raftq.selftest.bench.results import BenchRecord, Figure, Pick
 
 
 def record(rate: float = 40_000.0) -> BenchRecord:
-    """Return a run whose first figure is in the speed table."""
+    """Return a run whose first figure is the rate of batched life cycles."""
     run = any_record(rate)
-    run.figures[0].case = "enqueue-batched"
-    return run
+    run.figures[0].case = "life-cycle-batched"
+    return replace(run, machine={**run.machine, "file_system": "ext4", "python": "3.11"})
 
 
-def test_the_tables_are_up_to_date() -> None:
-    written = PAGE.read_text()
-    assert written == page(written, saved_records()), "run `python -m tests.tidy.performance`"
+def page(text: str, records: dict[str, BenchRecord]) -> str:
+    return with_tables(text, tables(records, Record({})))
 
 
-def test_the_saved_runs_have_every_figure_of_the_page() -> None:
-    assert "| not measured |" not in page(PAGE.read_text(), saved_records())
+def test_the_pages_have_every_table_once_and_up_to_date() -> None:
+    written = "".join(path.read_text() for path in PAGES)
+    contents = tables(saved_records(), saved_peers())
+    assert sorted(MARKED_PLACE.findall(written)) == sorted(contents)
+    assert written == with_tables(written, contents), "run `python -m tests.tidy.performance`"
+
+
+def test_every_figure_was_measured_on_the_same_processor() -> None:
+    records, peers = saved_records(), saved_peers()
+    assert not [name for name, text in tables(records, peers).items() if MISSING in text]
+    assert {run.machine["processor"] for run in records.values()} == {peers.settings["processor"]}
+
+
+def test_the_sizing_page_plans_with_rates_that_the_benchmarks_page_shows() -> None:
+    rates = re.findall(r"^\| [^|]+ \| [\d,]+/s", SIZING.read_text(), re.MULTILINE)
+    assert rates and all(rate in PAGE.read_text() for rate in rates)
+
+
+@pytest.mark.parametrize(("efficiency", "plan"), [(0.75, "30,000/s | 4"), (1.3, "40,000/s | 3")])
+def test_the_plan_scales_as_measured_and_at_most_linearly(efficiency: float, plan: str) -> None:
+    what = "4 groups: relative to linear"
+    groups = BenchRecord(
+        {}, {}, [Figure("groups-throughput", what, "x", Pick.MEDIAN, [efficiency])]
+    )
+    text = page(SIZING.read_text(), {"standard": record(), "groups": groups})
+    assert f"| 40,000/s | {plan} |" in text
 
 
 def test_a_figure_is_shown_with_its_range_or_as_not_measured() -> None:
     text = page(PAGE.read_text(), {"standard": record(rate=35_000.0)})
-    assert "| `enqueue-batched` | 35,000/s | 34,999 to 36,000 |" in text
-    assert "| `life-cycle` | not measured |" in text
-
-
-def test_page_without_a_table_marker_is_rejected() -> None:
-    with pytest.raises(ValueError, match="no place for the table 'speed'"):
-        page("# Performance\n", {})
+    assert "| life cycles, batches of 100 | 35,000/s (34,999 to 36,000) |" in text
+    assert "| life cycles, single calls | not measured |" in text
 
 
 def test_prose_is_kept_when_the_tables_change() -> None:
@@ -54,7 +87,7 @@ def elsewhere(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     """Return a copy of the page, with saved runs in the same directory."""
     copy = tmp_path / PAGE.name
     copy.write_text(page(PAGE.read_text(), {}))
-    monkeypatch.setattr(performance, "PAGE", copy)
+    monkeypatch.setattr(performance, "PAGES", [copy])
     monkeypatch.setattr(performance, "DIRECTORY", copy.with_suffix(""))
     return copy
 
@@ -72,9 +105,9 @@ def test_a_recorded_run_is_kept_and_written_into_the_page(
 
     monkeypatch.setattr(subprocess, "run", measured)
     assert main(["record", "standard", "curves"]) == 0
-    assert asked[:2] == [["--json"], [*RUNS["curves"], "--json"]]
+    assert asked[:2] == [[*RUNS[name].split(), "--json"] for name in ("standard", "curves")]
     text = elsewhere.read_text()
-    assert "| 40,000/s |" in text
+    assert "| 40,000/s " in text
     assert (elsewhere.with_suffix("") / "curves.png").read_bytes().startswith(b"\x89PNG")
     assert saved_records() == {"standard": record(), "curves": record()}
 
@@ -83,12 +116,12 @@ def test_failed_run_is_reported_and_other_runs_are_still_recorded(
     elsewhere: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def measured(command: list[str], **_: object) -> subprocess.CompletedProcess[bytes]:
-        return subprocess.CompletedProcess(command, 1 if "4096" in command else 0, b"{}")
+        return subprocess.CompletedProcess(command, 1 if "backlog" in command else 0, b"{}")
 
     monkeypatch.setattr(subprocess, "run", measured)
     monkeypatch.setattr(performance, "saved_records", dict)
-    assert main(["record", "large-payloads", "standard"]) == 1
-    assert capsys.readouterr().err == "large-payloads was not measured\n"
+    assert main(["record", "backlog", "standard"]) == 1
+    assert capsys.readouterr().err == "backlog was not measured\n"
     assert [each.name for each in elsewhere.with_suffix("").iterdir()] == ["standard.json"]
 
 
