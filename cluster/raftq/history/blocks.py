@@ -1,8 +1,8 @@
 """Stores plain tasks that finished in the same second in one row of `blocks`, instead of many.
 
-A plain task has any options, is done after one attempt, and no other table refers to it. Blocks are
-never updated. Before anything changes such a task or refers to it, `unpack` replaces its block with
-ordinary rows. Peers and backups receive only rows. See docs/decisions/0048-history-blocks.md.
+A plain task is done after one attempt, and no other table refers to it. It may have options. Blocks
+are never updated. Before anything changes such a task or refers to it, `unpack` replaces its block
+with rows. Peers and backups receive only rows. See docs/decisions/0048-history-blocks.md.
 
 The ids in a block share a prefix, and its sequence numbers share a *segment*. An index on the
 bounds of the blocks therefore finds a task after a short scan. Blocks may overlap, but only a
@@ -10,7 +10,7 @@ limited number of them can cover one id.
 """
 
 import sqlite3
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import heappop, heappush
 from math import ceil
@@ -94,17 +94,6 @@ class NewBlock:
         ) = zip(*rows, strict=True)  # fmt: skip
         self.bounds = _bounds(self.sequences, self.ids, self.indexes, self.finished)
 
-    def is_uniform(self) -> bool:
-        """Return whether all tasks have the same `_place`, at a fraction of its cost."""
-        last, first, last_id, first_id = self.bounds[:4]
-        results: Iterable[bytes] = filter(None, self.results)
-        return (
-            last | _SEGMENT_MASK == first | _SEGMENT_MASK
-            and last_id[:_PREFIX_BYTES] == first_id[:_PREFIX_BYTES]
-            and not any(self.details)
-            and max(map(len, results), default=0) <= _RESULT_BYTES_MAX
-        )
-
     def referenced_ids(self, db: sqlite3.Connection) -> set[bytes]:
         """Return the ids that occur in other tables, or all ids if that takes long to find out."""
         last_id, first_id = self.bounds[2:4]
@@ -148,37 +137,29 @@ def split(
     db: sqlite3.Connection, rows: list[OutcomeRow]
 ) -> tuple[list[NewBlock], list[OutcomeRow]]:
     """Divide done tasks of one kind into blocks and the tasks that need rows."""
-    if len(rows) < TASKS_MIN:
-        return [], rows
-    groups: list[list[OutcomeRow]]
-    if len(rows) > _TASKS_MAX:
-        size = ceil(len(rows) / ceil(len(rows) / _TASKS_MAX))
-        groups, rest = [rows[at : at + size] for at in range(0, len(rows), size)], []
-    elif not (block := NewBlock(rows)).is_uniform():
-        by_place: defaultdict[object, list[OutcomeRow]] = defaultdict(list)
-        for row in rows:
-            by_place[_place(row)].append(row)
-        rest = by_place.pop(None, [])
-        groups = [*by_place.values()]
-    elif referenced := block.referenced_ids(db):
-        rest = [row for row in rows if row[1] in referenced]
-        groups = [[row for row in rows if row[1] not in referenced]]
-    else:
-        return [block], []
+    rest: list[OutcomeRow] = []
+    by_place: defaultdict[tuple[int, bytes], list[OutcomeRow]] = defaultdict(list)
+    for row in rows:
+        result, details = row[8], row[9]
+        if details or (result and len(result) > _RESULT_BYTES_MAX):
+            rest.append(row)
+        else:
+            by_place[row[0] | _SEGMENT_MASK, row[1][:_PREFIX_BYTES]].append(row)
     new_blocks: list[NewBlock] = []
-    for group in groups:
-        packed, unpacked = split(db, group)
-        new_blocks += packed
-        rest += unpacked
+    groups = deque(by_place.values())
+    while groups:
+        group = groups.popleft()
+        if len(group) < TASKS_MIN:
+            rest += group
+        elif len(group) > _TASKS_MAX:
+            size = ceil(len(group) / ceil(len(group) / _TASKS_MAX))
+            groups += [group[at : at + size] for at in range(0, len(group), size)]
+        elif referenced := (block := NewBlock(group)).referenced_ids(db):
+            rest += [row for row in group if row[1] in referenced]
+            groups.append([row for row in group if row[1] not in referenced])
+        else:
+            new_blocks.append(block)
     return new_blocks, rest
-
-
-def _place(row: OutcomeRow) -> tuple[int, bytes] | None:
-    """Return what a task must share with the others in a block, or None if it needs a row."""
-    sequence, task_id, *_, result, details, _, _, _ = row
-    if details or len(result or b"") > _RESULT_BYTES_MAX:
-        return None
-    return sequence | _SEGMENT_MASK, task_id[:_PREFIX_BYTES]
 
 
 def _highest_with_prefix(task_id: bytes) -> bytes:

@@ -69,7 +69,8 @@ TASK_COLUMNS: Final = ", ".join(StoredTask.__struct_fields__[3:])
 
 
 def from_outcome(shared: Shared, row: OutcomeRow, summary: CallSummary) -> StoredTask:
-    sequence, id_, enqueued, _, began, worker, token, _, result, details, index, at_ms, own = row
+    sequence, id_, enqueued, _, began, worker, token, _, result, details, index, at_ms = row[:12]
+    overrides = row[12]
     call, own_id, names = summary
     task = StoredTask(
         shared.name or "", shared.queue, shared.state, sequence, id_, index, at_ms, 0, call,
@@ -77,8 +78,8 @@ def from_outcome(shared: Shared, row: OutcomeRow, summary: CallSummary) -> Store
         shared.attempts_max, int(shared.is_call), own_id=own_id,
         keys=NAMES_SEPARATOR + names if names else None,
     )  # fmt: skip
-    if details or own:
-        status = task.status(decode_overrides(own) if own else _NO_OVERRIDES)
+    if details or overrides:
+        status = task.status(decode_overrides(overrides) if overrides else _NO_OVERRIDES)
         last = status.history[-1] if status.history else None
         task.details, task.attempts = details or encode(status), status.attempts
         task.keys = keys_text(status.options) + (task.keys or "")

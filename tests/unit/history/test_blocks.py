@@ -323,9 +323,8 @@ def test_a_key_in_a_block_is_found_until_its_task_is_erased(recording, open_stor
     recording.apply(Ack([AckItem(x.token) for x in recording.lease(count=len(new))]))
     store = open_store().catch_up(recording)
     assert block_count(store) == 1
-    assert (
-        store.numbers(text="USER-1") == store.numbers(more=TaskFilter(unique_key="user-1")) == [1]
-    )
+    assert store.numbers(text="USER-1") == [1]
+    assert store.numbers(more=TaskFilter(unique_key="user-1")) == [1]
     assert store.numbers(more=TaskFilter(priority=2)) == [2, 11]
     recording.apply(Erase(task_id(7)))
     assert b"user-7" not in stored_bytes(store.catch_up(recording))

@@ -4,7 +4,6 @@ import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from struct import Struct as Layout
 from typing import Final
 
 from msgspec import Raw, structs
@@ -52,9 +51,6 @@ _WORK_PER_TURN: Final = 2_000
 """A plain task counts as 1, and takes about a microsecond."""
 _OUTCOMES_PER_STEP: Final = 250
 _RESERVE_BYTES: Final = limits.DISK_RESERVE_BYTES + 128 * limits.MIB
-_ARRAY_32: Final = 0xDD
-_ARRAY_HEAD: Final = Layout(">BI")
-"""The type and length of a MessagePack array. Joining its items is faster than encoding them."""
 
 
 class Recorder:
@@ -64,7 +60,7 @@ class Recorder:
         self._loop = asyncio.get_running_loop()
         self._after = self._after_ms = self._through = self._through_ms = 0
         """The open batch covers the entries above `_after` and up to `_through`."""
-        self._entries: list[bytes] = []
+        self._entries: list[Raw] = []
         self._size_bytes = 0
         self._sent_policy: tuple[Mapping[str, int] | None, int] = (None, 0)
         self._timer: asyncio.TimerHandle | None = None
@@ -101,7 +97,7 @@ class Recorder:
         if changes:
             if not self._entries and self._timer is not None:
                 self._flush_in(_FLUSH_SECONDS)
-            self._entries.append(encoded)
+            self._entries.append(Raw(encoded))
             self._size_bytes += len(encoded)
             if self._size_bytes >= _BATCH_BYTES:
                 self._send()
@@ -138,7 +134,7 @@ class Recorder:
         batch = Batch(
             *(self._after, self._after_ms, self._through, self._through_ms),
             max(self._replica.wall_ms, machine.wall_now_ms),
-            Raw(b"".join([_ARRAY_HEAD.pack(_ARRAY_32, len(self._entries)), *self._entries])),
+            Raw(encode(self._entries)),
             _RESERVE_BYTES + machine.snapshot_bytes,
             dict(machine.history_ms) if has_policy else None,
         )
@@ -263,7 +259,8 @@ class _EntryReader:
                 settings = machine.queue_settings(queue) if machine.is_recorded(queue) else None
             if settings is None:
                 continue
-            label, options = task.label, None if task.extras is None else task.extras.options
+            label, extras = task.label, task.extras
+            options = None if extras is None else extras.options
             call: bytes | CallSummary
             try:
                 if not label.name or not 0 < payload_bytes <= _PAYLOAD_BYTES_MAX:
@@ -285,9 +282,9 @@ class _EntryReader:
                 or task.finished_at_ms != at_ms
                 or task.sequence in self._durable
                 or task.sequence in self._feeds
-                or (options is not None and (options.depends_on or options.debounce_key))
+                or (extras is not None and (extras.debounce or extras.options.depends_on))
             ):
-                details = self._details(task)
+                details = self._details(task)  # The row cannot determine this task's status.
             elif options is not None or delay_ms or task.priority != limits.PRIORITY_DEFAULT:
                 overrides = encode(messages.Overrides(task.priority, delay_ms, options))
             due_at_ms = due_since_ms(task) if details or delay_ms else task.enqueued_at_ms
