@@ -6,6 +6,7 @@ members of a workflow, whose rows supply their names and states.
 
 import sqlite3
 from contextlib import closing
+from itertools import chain
 from typing import Any, Final, TypeGuard
 from zlib import crc32
 
@@ -26,30 +27,43 @@ _EARLIER_ROWS: Final = (
     "SELECT events FROM timelines WHERE (id, sequence) = (?, ?) AND idx < ? ORDER BY idx DESC"
 )
 _ROWS_PER_PRUNING: Final = 256
+_ROWS_PER_INSERT: Final = 16
 
 
 def begins_round(event: TimelineEvent) -> TypeGuard[RunEnded]:
-    return isinstance(event, RunEnded) and event.end == "again"
+    return type(event) is RunEnded and event.end == "again"
 
 
 def _needs_code(event: TimelineEvent) -> bool:
-    return isinstance(event, RunEnded) and event.wait.startswith(NEEDS_PREFIX)
+    return type(event) is RunEnded and event.wait.startswith(NEEDS_PREFIX)
 
 
-def add(db: sqlite3.Connection, change: TimelineEvents, index: int, at_ms: int) -> None:
-    """Add a row. A new round replaces the earlier rows, so that an endless task stays small."""
-    key = (change.task_id, change.sequence)
-    if len(change.events) == 1 and _needs_code(change.events[0]):
-        # Workers may leave a task to newer code every minute for days, which is all one wait.
-        latest = db.execute(f"{_EARLIER_ROWS} LIMIT 1", (*key, index)).fetchone()
-        if latest and _needs_code(decode_events(latest[0])[-1]):
-            return
-    if any(map(begins_round, change.events)):
-        db.execute("DELETE FROM timelines WHERE (id, sequence) = (?, ?) AND idx < ?", (*key, index))
-    stored = encode(change.events)
-    db.execute(INSERT_ROW, (*key, change.queue, index, at_ms, stored))
-    if not crc32(stored) % _ROWS_PER_PRUNING:  # The checksum saves a counter for each task.
-        _prune(db, *key)
+def add(db: sqlite3.Connection, changes: list[TimelineEvents], index: int, at_ms: int) -> None:
+    """Add the rows of an entry. They share statements, which the table's trigger makes costly."""
+    rows = [
+        (change.task_id, change.sequence, change.queue, index, at_ms, encode(change.events))
+        for change in changes
+        if not (_needs_code(change.events[0]) and _continues_wait(db, change, index))
+    ]
+    for start in range(0, len(rows), _ROWS_PER_INSERT):
+        part = rows[start : start + _ROWS_PER_INSERT]
+        db.execute(INSERT_ROW + ", (?, ?, ?, ?, ?, ?)" * (len(part) - 1), [*chain(*part)])
+    for task_id, sequence, _, _, _, stored in rows:
+        if not crc32(stored) % _ROWS_PER_PRUNING:  # The checksum saves a counter for each task.
+            _prune(db, task_id, sequence)
+
+
+def _continues_wait(db: sqlite3.Connection, change: TimelineEvents, index: int) -> bool:
+    """Workers may leave a task to newer code every minute for days, which is all one wait."""
+    key = change.task_id, change.sequence, index
+    latest = db.execute(f"{_EARLIER_ROWS} LIMIT 1", key).fetchone()
+    return len(change.events) == 1 and bool(latest) and _needs_code(decode_events(latest[0])[-1])
+
+
+def drop_before(db: sqlite3.Connection, task_id: bytes, sequence: int, index: int) -> None:
+    """Remove the rows before a new round, so that an endless task stays small."""
+    key = task_id, sequence, index
+    db.execute("DELETE FROM timelines WHERE (id, sequence) = (?, ?) AND idx < ?", key)
 
 
 def _prune(db: sqlite3.Connection, task_id: bytes, sequence: int) -> None:

@@ -61,8 +61,12 @@ class Writer:
 
     def add(self, entry: EntryChanges) -> None:
         index, at_ms = entry.index, entry.at_ms
+        if timed := [change for change in entry.changes if type(change) is TimelineEvents]:
+            timelines.add(self._db, timed, index, at_ms)
         for change in entry.changes:
             match change:
+                case TimelineEvents():
+                    self._end_rounds(change, index)
                 case Outcomes():
                     for shared, rows in change.groups.items():
                         self._outcomes[shared, at_ms // 1_000] += rows
@@ -73,9 +77,6 @@ class Writer:
                     if change.state == "done":  # Its worker may have reported a failure.
                         blocks.unpack(self._db, change.task_id)
                         self.copy_outcomes([change.sequence])
-                case TimelineEvents():
-                    self._count_rounds(change, index)  # Adding a round removes the previous one.
-                    timelines.add(self._db, change, index, at_ms)
                 case Tick():
                     self._db.execute(
                         "INSERT OR IGNORE INTO ticks (sequence, id, queue, schedule, at, created, "
@@ -306,11 +307,12 @@ class Writer:
                 at_ms, failed.name, failed.queue, failed.task_id, attempt.error, attempt.end
             )
 
-    def _count_rounds(self, change: TimelineEvents, index: int) -> None:
-        """Count a run that ends with `run.again` as a successful attempt."""
+    def _end_rounds(self, change: TimelineEvents, index: int) -> None:
+        """Count a run that ends with `run.again` as a successful attempt, and drop its rows."""
         for run in filter(timelines.begins_round, change.events):
             task = change.task_id, change.sequence
             earlier_ms = timelines.run_ms_before_waits(self._db, *task, index)
+            timelines.drop_before(self._db, *task, index)
             counts = self._tally.counts(run.ended_at_ms, change.name, change.queue)
             counts.runs += 1
             counts.add_waits([run.began_at_ms - run.due_at_ms])

@@ -5,6 +5,7 @@ from tests.support.state_machine.machines import START_AT_MS, task_id
 from tests.support.state_machine.reloading import Cluster
 
 from raftq.core.machine import Machine
+from raftq.core.tasks.durable import Durable
 from raftq.protocol import limits
 from raftq.protocol.commands import (
     Ack,
@@ -29,6 +30,7 @@ from raftq.protocol.commands import (
 )
 from raftq.protocol.history import RetryTask
 from raftq.protocol.options import NewTask, QueueChanges, TaskOptions
+from raftq.protocol.steps import RecordedStep, StepKind
 from raftq.protocol.wire.entries import encode_entry
 
 
@@ -93,6 +95,16 @@ def test_discarding_a_dead_task_releases_its_descendants(cluster):
     assert cluster.machine.live_payload_bytes == 0
     cluster.forget()
     assert cluster.machine.task(task_id(3)) is None
+
+
+def test_steps_are_found_although_the_hashes_of_their_names_collide():
+    steps = [RecordedStep(f"step-{number}", StepKind.VALUE, 0) for number in range(600)]
+    durable = Durable(tuple(steps[:300]))
+    for step in steps[300:]:
+        durable.add_step(step)
+    assert [durable.step(step.name) for step in steps] == steps
+    durable.keep_steps(steps[100:])
+    assert [durable.step(step.name) for step in steps] == [None] * 100 + steps[100:]
 
 
 def test_a_step_is_recorded_once_with_its_children_and_never_by_a_stale_worker(cluster):

@@ -101,6 +101,19 @@ def test_a_plain_task_needs_no_events(story):
     assert story.store.db.execute("SELECT * FROM timelines").fetchall() == []
 
 
+@pytest.mark.parametrize("count", [16, 35])
+def test_each_task_keeps_its_step_of_a_shared_entry(story, count):
+    steps = []
+    for number in range(1, count + 1):
+        story.enqueue(number)
+        story.start(1)
+        steps.append(commands.TimedStep(story.token, "s", b"", [], 1, b"", [], [(1, number, 0)]))
+    story.apply(*steps, wall_ms=100)
+    for number in range(1, count + 1):
+        rows = story.record(number).timeline.rows
+        assert [row.duration_ms for row in rows if row.name == "s"] == [number]
+
+
 def test_delay_backoff_death_and_queue_are_told_apart(story):
     story.enqueue(delay_ms=500)
     assert story.phases(ms=100) == [("delayed", 100)]

@@ -50,11 +50,10 @@ class StepDriver(Protocol):
     async def result(self, job: Job[T]) -> T: ...
 
 
-class BlockingDriver:
-    def __init__(self, access: ClusterAccess, control: RunControl) -> None:
-        self.turns: Final = None
-        self._access: Final = access
-        self._control: Final = control
+class BlockingDriver(Struct):
+    _access: ClusterAccess
+    _control: RunControl
+    turns: None = None
 
     async def call(
         self, name: str, call: Call, timeout_seconds: float | None
@@ -77,11 +76,10 @@ class BlockingDriver:
         return job.result()
 
 
-class AsyncDriver:
-    def __init__(self, access: ClusterAccess, control: RunControl, turns: Turns) -> None:
-        self._access: Final = access
-        self._control: Final = control
-        self.turns: Final = turns
+class AsyncDriver(Struct):
+    _access: ClusterAccess
+    _control: RunControl
+    turns: Turns
 
     async def call(
         self, name: str, call: Call, timeout_seconds: float | None

@@ -64,9 +64,7 @@ class StepRecorder:
         except (LeaseLost, UnknownTask) as error:
             self._state.abandon(error.message)
         if not (recorded.steps or recorded.failures or recorded.restarts):
-            self._state.abandon(
-                "the task has finished since it was leased"
-            )  # Its steps are dropped.
+            self._state.abandon("the task has finished since it was leased")  # That drops steps.
         if self.codec is not None or has_encoded(recorded):
             self.codec = self.codec or StepCodec(
                 self._attempt.app._codecs, self._attempt.task_id.bytes
@@ -131,13 +129,11 @@ class StepRecorder:
         step.position = self.next_position()
         if driver.turns is not None:
             driver.turns.line_up(step)
-        held = (
-            self._failures.held_before(step)
-            if step.seen_failures and self._attempt.keeps_failures
-            else []
-        )
-        note = notes.encode(step.note) if self._attempt.keeps_failures else b""
-        periods = self._periods_of([failure.stored for failure in held]) if held else {}
+        keeps_failures = self._attempt.keeps_failures
+        held = self._failures.held_before(step) if step.seen_failures and keeps_failures else []
+        failures = [failure.stored for failure in held] if held else []
+        note = notes.encode(step.note) if keeps_failures else b""
+        periods = self._periods_of(failures) if held else {}
         periods[step.position] = step.began_at or ended_at, ended_at
         reply = await self._send(
             driver,
@@ -147,9 +143,9 @@ class StepRecorder:
                 step.name,
                 stored,
                 children=children,
-                position=step.position if self._attempt.keeps_failures else 0,
+                position=step.position if keeps_failures else 0,
                 note=note if codec is None else codec.note_for(stored, note),
-                failures=[failure.stored for failure in held] if held else (),
+                failures=failures,
                 durations=self._durations(periods),
             ),
         )

@@ -26,12 +26,7 @@ from raftq.client.transport.identity import ClusterIdentity
 from raftq.client.transport.pending_calls import PendingBatch, PendingCall, item_at
 from raftq.protocol import limits
 from raftq.protocol.calls import GIVE_UP, Call, GiveUp, ResultCall, may_wait
-from raftq.protocol.errors import (
-    ConnectionLost,
-    InternalError,
-    NoLeader,
-    RateLimited,
-)
+from raftq.protocol.errors import ConnectionLost, InternalError, NoLeader, RateLimited
 from raftq.protocol.feeds import FeedRead
 from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.operations import METHOD_OF, REPLY_OF, calls_with
@@ -112,10 +107,8 @@ class Connection(asyncio.Protocol):
         self._send(PendingCall(HelloReply, future), self._hello_frame())
         reply = cast(HelloReply, await future)
         self.cluster_id = reply.cluster_id
-        self._supports_idempotency_keys, self._supports_give_up = (
-            reply.takes_marks,
-            reply.takes_give_up,
-        )
+        self._supports_idempotency_keys = reply.takes_marks
+        self._supports_give_up = reply.takes_give_up
         return reply
 
     def call(

@@ -4,9 +4,7 @@ import msgspec
 
 from raftq.client.arguments.error_messages import describe_invalid_value
 from raftq.protocol import limits
-from raftq.protocol.calls import (
-    Call,
-)
+from raftq.protocol.calls import Call
 from raftq.protocol.errors import InvalidRequest, PayloadTooLarge
 from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.operations import METHOD_OF

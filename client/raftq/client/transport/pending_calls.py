@@ -16,11 +16,12 @@ from msgspec import Struct
 from raftq.protocol import limits
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import Enqueue, Settlement
-from raftq.protocol.errors import ConnectionLost, InternalError, QueueFull, RequestError
+from raftq.protocol.errors import ConnectionLost, InternalError, QueueFull, RaftqError, RequestError
 from raftq.protocol.replies import Enqueued, HelloReply, Reply, Settled
 from raftq.protocol.wire import codec
 
 T = TypeVar("T")
+WRONG_ITEM_COUNT: Final = "the server's reply has a different number of items than the call"
 _BATCH_BYTES_MAX: Final = 256 * limits.KIB
 """A batch of this size accepts no more calls, because large requests gain nothing from batching."""
 _BATCH_CALLS_MAX: Final = 1_000
@@ -111,11 +112,10 @@ class PendingBatch:
             return self._reject(error)
         try:
             answers = _answers(self.kind, result)
+            if len(answers) != len(self._futures):
+                raise InternalError(WRONG_ITEM_COUNT)
         except InternalError as problem:
-            self._fail_all(problem.message)
-            return ()
-        if len(answers) != len(self._futures):
-            self._fail_all("the server's reply has a different number of items than the call")
+            self.fail(problem.message, InternalError)
             return ()
         for future, each in zip(self._futures, answers, strict=True):
             if not future.done():
@@ -136,15 +136,10 @@ class PendingBatch:
         batch.add(item, future, self.timeout_ms)
         return batch
 
-    def _fail_all(self, text: str) -> None:
+    def fail(self, text: str, kind: type[RaftqError] = ConnectionLost) -> None:
         for future in self._futures:
             if not future.done():
-                future.set_exception(InternalError(text))
-
-    def fail(self, text: str) -> None:
-        for future in self._futures:
-            if not future.done():
-                future.set_exception(ConnectionLost(text))
+                future.set_exception(kind(text))
 
     def abandon(self, future: "asyncio.Future[object]") -> bool:
         """Return whether the request has no waiters left once `future` is abandoned."""

@@ -25,14 +25,11 @@ from raftq.client.transport.credentials import ClientCredentials
 from raftq.client.transport.dialling import cluster_unreachable, unreachable
 from raftq.client.transport.endpoints import Address, Endpoints
 from raftq.client.transport.fail_fast import RECHECK_SECONDS, is_outage, may_fail_fast, needs_leader
+from raftq.client.transport.pending_calls import WRONG_ITEM_COUNT
 from raftq.common.congestion import WAIT_SHARE, CongestionWindow, Ticket
 from raftq.common.connecting import timeout_reason, waits_for_name_server
 from raftq.protocol import limits
-from raftq.protocol.calls import (
-    Call,
-    WaitingCall,
-    may_wait,
-)
+from raftq.protocol.calls import Call, WaitingCall, may_wait
 from raftq.protocol.commands import Enqueue, EnqueueParts, new_tasks
 from raftq.protocol.errors import (
     CommitTimeout,
@@ -478,7 +475,7 @@ def checked_reply(call: Call, reply: object, is_new: bool) -> object:
     elif type(reply) is Settled:
         fits = len(reply.items) == len(getattr(call, "items", None) or getattr(call, "ids", [call]))
     if not fits:
-        raise InternalError("the server's reply has a different number of items than the call")
+        raise InternalError(WRONG_ITEM_COUNT)
     return _as_created(call, reply) if is_new else reply
 
 

@@ -27,7 +27,7 @@ DurableRow: TypeAlias = tuple[
 
 def as_stored(durable: Durable) -> Durable:
     """Return what is encoded like `durable`, without the unused fields of formats 11 and 12."""
-    steps, wait, *rest = structs.astuple(durable)
+    steps, wait, *rest, _name_hashes = structs.astuple(durable)
     if wait is not None and wait.value_types is None:
         wait = structs.astuple(wait)[:-1]
     while rest[-1] in (None, ()):  # The last field of the earlier formats is a bool.

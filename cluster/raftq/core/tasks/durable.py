@@ -7,6 +7,7 @@ wait first is recorded as a step, so the log decides once between a signal and a
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final
+from zlib import crc32
 
 from msgspec import Struct
 
@@ -128,6 +129,11 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
     open_waits: tuple[StartedWait, ...] = ()
     overtaking: Overtaking | None = None
     """It describes the last of `steps`, whose outcome a `WidenWait` may then replace."""
+    name_hashes: bytes = b""
+    """One byte for each of `steps`, so that a lookup compares few names. Snapshots omit it."""
+
+    def __post_init__(self) -> None:
+        self.name_hashes = b"".join([_name_hash(step.name) for step in self.steps])
 
     def awaited(self) -> list[tuple[StartedWait, OpenWait]]:
         """Return the waits whose union is `wait`. The list is empty for an ordinary wait."""
@@ -145,9 +151,10 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
         self.open_waits = tuple([each for each in self.open_waits if each.name != name])
 
     def step(self, name: str) -> RecordedStep | None:
-        for each in self.steps:
-            if each.name == name:
-                return each
+        name_hash, at = _name_hash(name), -1
+        while (at := self.name_hashes.find(name_hash, at + 1)) >= 0:
+            if self.steps[at].name == name:
+                return self.steps[at]
         return None
 
     @property
@@ -206,6 +213,7 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
 
     def add_step(self, step: RecordedStep) -> None:
         self.steps += (step,)
+        self.name_hashes += _name_hash(step.name)
         self.overtaking = None
         self.step_bytes += bytes_of(step)
         self.note_bytes += len(step.note)
@@ -215,6 +223,7 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
     def keep_steps(self, steps: Iterable[RecordedStep]) -> None:
         self.note_bytes -= sum([len(each.note) for each in self.steps])
         before, self.steps = self.steps, tuple(steps)
+        self.name_hashes = b"".join([_name_hash(step.name) for step in self.steps])
         self.overtaking = None
         if (request := self.cancellation) and any(each.is_cancel_request for each in before):
             request.is_delivered = any(each.is_cancel_request for each in self.steps)
@@ -315,6 +324,10 @@ def _shared(
     *types: tuple[str, str],
 ) -> Wait:
     return Wait(name, list(signals), [], has_timeout, False, is_backoff, dict(types) or None)
+
+
+def _name_hash(name: str) -> bytes:
+    return crc32(name.encode()).to_bytes(4)[:1]
 
 
 def bytes_of(item: RecordedStep | UnreadSignal) -> int:

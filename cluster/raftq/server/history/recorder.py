@@ -160,7 +160,7 @@ class _EntryReader:
     def changes(self, applied: Applied) -> list[Change]:
         last: list[Change] = []
         for event in applied.history_events:
-            if isinstance(event, Erase):
+            if type(event) is Erase:
                 last.append(messages.Erasure(event.id))
             else:
                 self._add_event(event)
@@ -186,6 +186,8 @@ class _EntryReader:
     def _add_event(self, event: events.HistoryEvent) -> None:
         is_recorded, add = self._machine.is_recorded, self._changes.append
         match event:
+            case events.Timed() if is_recorded(event.task.queue):
+                self._add_to_timeline(event.task, event.event)
             case events.AttemptEnded(task, queue, token, attempt, due_at_ms) if is_recorded(queue):
                 failed = (task.id, task.label.name, queue, token, due_at_ms, attempt)
                 add(messages.FailedAttempt(*failed, task.sequence))
@@ -197,8 +199,6 @@ class _EntryReader:
                         self._add_member(parent, [])
                 self._add_member(task, [parent.sequence for parent in parents])
                 self._count_work(len(parents))
-            case events.Timed(task, timed) if is_recorded(task.queue):
-                self._add_to_timeline(task, timed)
             case events.Started(task, step, children) if is_recorded(task.queue):
                 self._add_children(task, step, [x for x in children if is_recorded(x.queue)])
             case events.Ticked(schedule, tick_at_ms, task) if is_recorded(task.queue):
