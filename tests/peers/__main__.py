@@ -20,6 +20,7 @@ from tests.peers.tables import page_tables
 from tests.peers.targets import targets_table
 from tests.tidy.performance import publish_peers
 
+from raftq.client import RaftqError
 from raftq.local_cluster import raise_keyboard_interrupts
 from raftq.selftest.bench.machine import describe_machine
 
@@ -77,7 +78,7 @@ def take(measurement: Measurement, record: Record) -> None:
     began_at, outcome = time.monotonic(), "done"
     try:
         record.add(measurement.table, measurement.column, measurement.run())
-    except (NotMeasured, RuntimeError) as error:  # A cluster that fails raises RuntimeError.
+    except (NotMeasured, RaftqError, OSError, RuntimeError) as error:
         record.problems[measurement.name] = str(error)
         outcome = "FAILED"
     seconds = time.monotonic() - began_at

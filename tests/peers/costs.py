@@ -60,7 +60,7 @@ def cpu_seconds(roles):
 
 def backlog_costs(kind, roles):
     """Return the CPU microseconds for each task, from its enqueue until it is in the history."""
-    tasks = BATCH * max(round(40 * SETUP.seconds), 1)
+    tasks = BATCH * max(round(24 * SETUP.seconds), 1)
     with Client(SETUP.address) as client:
         client.pause(plain.queue)
         before = cpu_seconds(roles)

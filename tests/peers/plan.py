@@ -87,7 +87,7 @@ class Plan:
             yield self._transport("http", transport)
         for version in (STEPS_BASELINE, CURRENT):
             yield self._bench("steps", version, "steps-100", f"--seconds={3 * self.seconds}")
-        for case, count in {"leader-killed": 3, "leader-hangs": 1}.items():
+        for case, count in {"leader-killed": 2, "leader-hangs": 1}.items():
             for version in versions:
                 yield self._bench("failover", version, case, f"--disturbances={count}")
 
