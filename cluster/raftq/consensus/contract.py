@@ -60,7 +60,7 @@ class ReplicaListener(Protocol):
     @property
     def has_waiters(self) -> bool:
         """Whether a client waits for this node to apply entries. Otherwise a follower applies them
-        in batches, up to 20 ms late."""
+        in batches, up to 20 ms late, and the leader may delay background acks."""
         ...
 
     def on_schedules_due(self) -> None:
@@ -132,6 +132,10 @@ class Replica(Protocol):
                 the future.
             RaftqError: The state machine rejected the command. Set on the future.
         """
+        ...
+
+    def send_delayed_acks(self) -> None:
+        """Stop delaying background acks, because a client has started to wait without a barrier."""
         ...
 
     async def read_barrier(self, deadline: float) -> None:

@@ -47,6 +47,7 @@ from raftq.core.state.values import Values
 from raftq.core.tasks import packed_rows, tombstones
 from raftq.core.tasks.payloads import Payloads, PayloadsInMemory
 from raftq.core.tasks.task import CANCELLED, TaskRecord, is_final, round_payload, state_of
+from raftq.protocol import limits
 from raftq.protocol.errors import CorruptRecord, RequestError
 from raftq.protocol.fields import FINISHED_STATES, QueueName, TaskId, TaskState
 from raftq.protocol.groups import GroupTable
@@ -380,6 +381,18 @@ class Machine:
         task = self._table.by_token.get(token)
         return task is not None and task.lease is not None
 
+    def ack_may_wait(self, token: int) -> bool:
+        """Return whether a brief delay of an ack can neither hold up a task nor lose the lease."""
+        task = self._table.by_token.get(token)
+        if task is None or task.lease is None or task.durable is not None:
+            return False
+        if task.lease.deadline_ms - self.lease_now_ms < limits.DELAYED_ACK_LEASE_MS_MIN:
+            return False
+        if task.extras and (task.extras.options.order_key or task.extras.options.limit_key):
+            return False
+        has_successors = task.children or self.is_awaited(task.id)
+        return not has_successors and self.queue_settings(task.queue).concurrency is None
+
     def stored_tasks(self, queue: QueueName) -> int:
         """Return the number of tasks in a queue, including finished ones that are still kept."""
         return self._table.tasks.by_queue.count(queue)
@@ -597,16 +610,17 @@ class Machine:
         """Return the earliest deadline of a lease, in lease time."""
         return self._table.lease_timers.next_ms()
 
-    def next_wall_due_at_ms(self) -> int | None:
+    def next_wall_due_at_ms(self, eviction_slack_ms: int = 0) -> int | None:
         """Return the wall time at which the next timer is due, not counting schedules."""
         table = self._table
         if table.to_notify:
             return table.wall_now_ms
+        evicts_at_ms = table.outcomes.next_ms()
         due_times = (
             table.start_timers.next_ms(),
             table.wait_timers.next_ms(),
             table.grace_timers.next_ms() if table.grace_timers.live else None,
-            table.outcomes.next_ms(),
+            None if evicts_at_ms is None else evicts_at_ms + eviction_slack_ms,
             next(iter(table.held.values()), None),
             table.limit_keys.next_ms(),
             table.queue_timers.next_ms(),

@@ -7,6 +7,7 @@ from msgspec import Meta, Struct, structs
 from raftq.protocol import limits
 from raftq.protocol.commands import (
     Ack,
+    BackgroundAck,
     ControlCommand,
     EndRuns,
     Enqueue,
@@ -331,6 +332,7 @@ Call: TypeAlias = (
     | ReplayLeaseCall
     | WatchCall
     | Ack
+    | BackgroundAck
     | Fail
     | Requeue
     | Extend

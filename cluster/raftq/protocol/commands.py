@@ -180,6 +180,10 @@ class Ack(Struct, array_like=True, frozen=True, tag=3, forbid_unknown_fields=Tru
     items: Annotated[list[AckItem], Meta(min_length=1, max_length=limits.SETTLEMENTS_PER_CALL_MAX)]
 
 
+class BackgroundAck(Ack, tag=79, frozen=True):
+    """An `Ack` whose sender does not wait for the response, so it may share a later log entry."""
+
+
 class Fail(Struct, array_like=True, frozen=True, tag=4, forbid_unknown_fields=True):
     """Record failed attempts."""
 
@@ -619,6 +623,7 @@ Command: TypeAlias = (
     | ReplayLease
     | ChosenLease
     | Ack
+    | BackgroundAck
     | Fail
     | Requeue
     | Extend

@@ -385,6 +385,8 @@ ENTRY_BYTES_TARGET: Final = 256 * KIB
 ENTRY_LEASED_BYTES_MAX: Final = 16 * MIB
 """Payloads that the leader loads for the leases of one entry. Further leases wait for the next."""
 ENTRY_COMMANDS_MAX: Final = 2_000
+DELAYED_ACK_LEASE_MS_MIN: Final = 5_000
+"""The ack of a lease with less time left never waits to share a log entry."""
 ENTRIES_IN_FLIGHT_MAX: Final = 4
 """Uncommitted entries at which the leader collects further commands until they fill an entry."""
 BYTES_IN_FLIGHT_MAX: Final = 4 * MIB

@@ -66,7 +66,7 @@ class LeasedTask(Struct, array_like=True, frozen=True, gc=False):
     feed_position: int = 0
     """The last position of the task's feed, or 0 if it has emitted nothing."""
     combines_waits: bool = False
-    """Whether the cluster accepts `AnyWaitItem` and `EndWait`."""
+    """Whether the cluster accepts `AnyWaitItem`, `EndWait` and `BackgroundAck`."""
 
     uuid = UuidOf("task_id")
 

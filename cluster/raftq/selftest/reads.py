@@ -75,6 +75,7 @@ def read_everything(machine: Machine, sample_size: int) -> None:
         machine.has_signal_key(task.id)
         machine.durable_bytes_of(task.token)
         machine.is_lease_held(task.token)
+        machine.ack_may_wait(task.token)
         machine.unwatched(task.token, [task.id])
         if task.lease is not None:
             machine.remembers_request(task.lease.worker, "1")

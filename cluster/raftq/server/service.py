@@ -576,6 +576,7 @@ class Service:
             or queries.values.waiting
             or self.feeds.waiting
             or self.events.has_subscribers
+            or self.waiters.gate.is_active
         )
 
     def on_applied(self, applied: Applied) -> None:

@@ -49,6 +49,7 @@ TABLE = [
     (calls.WorkerLeaseCall(["mail.x", "none"], 1, 9_000, "w", "r"), "wa!"),
     (calls.ReplayLeaseCall(["mail.x", "none"], 1, 9_000, "w", "r"), "wa!"),
     (commands.Ack([commands.AckItem(10**9, None, [PART])]), "wa!"),
+    (commands.BackgroundAck([commands.AckItem(10**9, None, [PART])]), "wa!"),
     (commands.Fail([commands.FailItem(10**9, "x")]), "wa"),
     (commands.Requeue([commands.RequeueItem(10**9)]), "wa"),
     (commands.Extend([commands.ExtendItem(10**9, 9_000)]), "wa"),

@@ -85,6 +85,9 @@ class FakeReplica:
             lag_ms=0 if self._is_leader else self.lag_ms,
         )
 
+    def send_delayed_acks(self):
+        """This replica delays nothing."""
+
     def propose(
         self, command: Command, deadline: float, mark: IdempotencyKey | None = None
     ) -> "asyncio.Future[Reply]":

@@ -23,7 +23,7 @@ try:
 except ModuleNotFoundError:  # `on_release` runs this module on a released version.
     from raftq.server.admission import is_command
 
-_SETTLEMENTS = ("Ack", "Fail", "Requeue", "Suspend", "StartWaits", "EndRuns")
+_SETTLEMENTS = ("Ack", "BackgroundAck", "Fail", "Requeue", "Suspend", "StartWaits", "EndRuns")
 """These are names, because a released version lacks some of the classes."""
 _VIRTUAL_SECONDS_MAX = 600
 _send = MemoryCalls.call

@@ -167,9 +167,10 @@ async def published_tasks(client, filler):
     await gather(client.publish("news", b"x", order_key="k") for _ in range(20))
 
 
-@kind("ack", rounds=300)
+@kind("ack background_ack", rounds=300)
 async def results(client, filler):
-    await client.ack_many([AckItem(x.token, bytes(50 * KIB)) for x in await filler.leases(40)])
+    for ack in (client.ack_many, client._ack_in_background):
+        await ack([AckItem(x.token, bytes(50 * KIB)) for x in await filler.leases(20)])
 
 
 @kind("ack", rounds=1)

@@ -17,6 +17,7 @@ from raftq.protocol.commands import (
     AckItem,
     AgainItem,
     AnyWaitItem,
+    BackgroundAck,
     Cancel,
     CancelledItem,
     Checkpoint,
@@ -589,6 +590,7 @@ _any_waits = st.builds(
 any_waits = _any_waits.map(lambda item: EndRuns([item]))
 OF_OPEN_WAITS: Final[Kinds] = {
     EndWait: _any_waits.map(lambda item: EndWait(*astuple(item))),
+    BackgroundAck: _tokens.map(lambda token: BackgroundAck([AckItem(token, b"result")])),
     WidenWait: st.builds(WidenWait, _tokens, _step_names, st.just(["yes", "no"])),
     KeyedSignal: OF_STEPS[Signal].map(lambda x: KeyedSignal(*astuple(x), f"key {x.value}")),
     KeyedSignalWithStart: OF_LIFECYCLE[SignalWithStart].map(
@@ -828,7 +830,7 @@ class Scene:
             case EndRuns():
                 return EndRuns([self._run_end(item) for item in drawn.items])
             case Ack():
-                return Ack([self._ack(item) for item in drawn.items])
+                return type(drawn)([self._ack(item) for item in drawn.items])
             case Fail():
                 return Fail([replace(item, token=self._token(item.token)) for item in drawn.items])
             case Requeue():

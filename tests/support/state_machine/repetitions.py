@@ -16,6 +16,7 @@ from raftq.protocol.commands import (
     Ack,
     AckItem,
     AgainItem,
+    BackgroundAck,
     Cancel,
     Checkpoint,
     ChosenLease,
@@ -152,6 +153,7 @@ STORIES: Final[Mapping[type[Command], Story]] = {
     Lease: Story([_TASKS], _lease("mine", "w"), [_lease("r")]),
     WorkerLease: Story([_TASKS], WorkerLease(["q"], 1, LEASE_MS, "w", "mine", 1), [_lease("r")]),
     Ack: Story(_LEASED, Ack([AckItem(1, b"result")]), [Cancel([task_id(1)])]),
+    BackgroundAck: Story(_LEASED, BackgroundAck([AckItem(1, b"result")]), [Cancel([task_id(1)])]),
     Fail: Story(_LEASED, Fail([FailItem(1, "broken")]), [_lease("r")]),
     Requeue: Story(_LEASED, Requeue([RequeueItem(1)]), [_lease("r")]),
     Extend: Story(

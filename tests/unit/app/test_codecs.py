@@ -581,7 +581,8 @@ def test_the_protocol_explains_what_it_cannot_show():
 def test_every_command_that_carries_bytes_is_classified():
     """A new one must be encoded in `raftq.app.codecs.client`, or else be added to `exempt`."""
     encoded_by_the_client = (
-        "Ack Checkpoint EndRuns Enqueue EnqueueParts Publish RecordFailures RecordStep SetSchedule "
+        "Ack BackgroundAck "
+        "Checkpoint EndRuns Enqueue EnqueueParts Publish RecordFailures RecordStep SetSchedule "
         "Signal SignalWithStart StartWaits TimedFailures TimedStep "
         "EndWait KeyedSignal KeyedSignalWithStart"
     )

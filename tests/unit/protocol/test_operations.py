@@ -41,6 +41,7 @@ worker_lease        wa    denied -         -      -         home      waits
 replay_lease        wa    denied -         -      -         home      waits
 watch               wa    denied -         -      -         home      waits
 ack                 wa    denied -         -      reserve   by_tokens evicted waits adds
+background_ack      wa    denied -         11:wait reserve   by_tokens evicted waits adds
 fail                wa    hidden -         -      trimmed   by_tokens waits
 requeue             wa    hidden -         -      free      by_tokens waits
 extend              wa    hidden -         -      trimmed   by_tokens key waits

@@ -43,6 +43,7 @@ _SETTLE_RETRY_SECONDS: Final = 0.2
 _EXTENSIONS_PER_LEASE: Final = 3
 _PROGRESS_INTERVAL_SECONDS: Final = 0.5
 """The minimum time between two progress reports, because each one is a log entry."""
+_BACKGROUND_REQUESTS_MAX: Final = 4
 _BATCH_BYTES_MAX: Final = limits.REQUEST_BYTES_MAX // 2
 """A request over the size limit would be rejected together with every outcome in it."""
 
@@ -355,8 +356,8 @@ class Settlements:
 
     Each kind has at most one request in flight per Raft group, and the outcomes that arrive
     meanwhile form the next batch. Nothing waits for a batch to fill. An outage delays outcomes but
-    never drops them. Outcomes that must wait for their last progress have requests of their own, so
-    that they do not delay the others.
+    never drops them. Background acks, and outcomes that must wait for their last progress, have
+    requests of their own, so that they do not delay the others.
 
     Args:
         on_settled: Called with each item and the cluster's response to it.
@@ -377,12 +378,13 @@ class Settlements:
         self._by_group: dict[tuple[int, bool], _GroupSettlements] = {}
         """By Raft group, and by whether progress is recorded first."""
 
-    def add(self, item: Settlement) -> None:
+    def add(self, item: Settlement, *, may_wait: bool = False) -> None:
+        """Queue an outcome. With `may_wait`, the leader may delay an ack to save a log entry."""
         has_progress = self._leases is not None and self._leases.has_progress(item.token)
         key = token_group(item.token), has_progress
         if (group := self._by_group.get(key)) is None:
             group = self._by_group[key] = self._new_group(self._leases if has_progress else None)
-        group.add(item)
+        group.add(item, may_wait)
 
     @property
     def senders(self) -> list[asyncio.Task[None]]:
@@ -401,14 +403,18 @@ class _GroupSettlements:
     ) -> None:
         shared = on_settled, on_error, batch_size, leases
         self._acks = _Batcher[AckItem](client.ack_many, _ack_bytes, *shared)
+        self._background = [
+            _Batcher[AckItem](client._ack_in_background, _ack_bytes, *shared)
+            for _ in range(_BACKGROUND_REQUESTS_MAX)
+        ]
         self._fails = _Batcher[FailItem](client.fail_many, lambda x: 4 * len(x.error), *shared)
         self._requeues = _Batcher[RequeueItem](client.requeue_many, lambda x: 0, *shared)
         self._suspends = _Batcher[SuspendItem](client.suspend_many, _suspend_bytes, *shared)
         self._ends = _Batcher[RunEnd](client.end_runs, _end_bytes, *shared)
 
-    def add(self, item: Settlement) -> None:
+    def add(self, item: Settlement, may_wait: bool) -> None:
         if isinstance(item, AckItem):
-            self._acks.add(item)
+            (self._background_batcher() if may_wait else self._acks).add(item)
         elif isinstance(item, FailItem):
             self._fails.add(item)
         elif isinstance(item, RunEnd):
@@ -418,10 +424,19 @@ class _GroupSettlements:
         else:
             self._requeues.add(item)
 
+    def _background_batcher(self) -> "_Batcher[AckItem]":
+        """An ack never queues behind a delayed one, because someone may be waiting for it.
+
+        When acks come faster than that allows, ordinary batches take over until there is a pause.
+        """
+        if self._acks.sender is not None:
+            return self._acks
+        return next((batcher for batcher in self._background if not batcher.is_sending), self._acks)
+
     @property
     def senders(self) -> list[asyncio.Task[None]]:
         batchers = self._acks, self._fails, self._requeues, self._suspends, self._ends
-        return [each.sender for each in batchers if each.sender is not None]
+        return [each.sender for each in (*batchers, *self._background) if each.sender is not None]
 
 
 class _Batcher(Generic[Item]):
@@ -442,6 +457,7 @@ class _Batcher(Generic[Item]):
         self._batch_size = batch_size
         self._waiting: deque[Item] = deque()
         self.sender: asyncio.Task[None] | None = None
+        self.is_sending = False
 
     def add(self, item: Item) -> None:
         self._waiting.append(item)
@@ -450,6 +466,7 @@ class _Batcher(Generic[Item]):
 
     async def _send_all(self) -> None:
         await asyncio.sleep(0)  # Outcomes from the same event-loop iteration join the batch.
+        self.is_sending = True
         try:
             while self._waiting:
                 batch = self._next_batch()
@@ -457,7 +474,7 @@ class _Batcher(Generic[Item]):
                     self._waiting.extendleft(reversed(batch))
                     await asyncio.sleep(_SETTLE_RETRY_SECONDS)
         finally:
-            self.sender = None
+            self.sender, self.is_sending = None, False
 
     def _next_batch(self) -> list[Item]:
         batch = [self._waiting.popleft()]

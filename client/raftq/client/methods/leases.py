@@ -24,6 +24,7 @@ from raftq.protocol.calls import (
 from raftq.protocol.commands import (
     Ack,
     AckItem,
+    BackgroundAck,
     Extend,
     ExtendItem,
     Fail,
@@ -240,6 +241,9 @@ class LeaseMethods(ClientBase):
         """Ack leases independently; return the `state` and `error_code` of each, in order."""
         items = listed("items", items)
         return (await self._call(Ack(items), Settled, timeout)).items if items else []
+
+    async def _ack_in_background(self, items: Sequence[AckItem]) -> list[SettledTask]:
+        return (await self._call(BackgroundAck(list(items)), Settled, None)).items
 
     async def fail(
         self,

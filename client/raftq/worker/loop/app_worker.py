@@ -115,6 +115,7 @@ class AppWorker:
             if plan.is_open and isinstance(app, OpenQueueApp)
             else None
         )
+        self.worker._acks_in_background = True
 
     async def run(self, on_started: Callable[[], Awaitable[None]] | None = None) -> None:
         """Run tasks until the worker stops.

@@ -221,6 +221,8 @@ class Worker:
         """By Raft group."""
         self._on_activity: Callable[[], None] | None = None
         """For `raftq worker`: called whenever an attempt starts or finishes."""
+        self._acks_in_background = False
+        """For `raftq worker`: whether the leader may delay acks for which no one waits."""
         self.runs_total = 0
         self.failures_total = 0
         self.crashes_total = 0
@@ -526,7 +528,9 @@ class Worker:
         if self._spread is not None and self._spread.has_groups:
             # If its group is down, a suspect from another group must not wait for the response.
             self._isolation.shorten(held.token, TURN_SECONDS)
-        self._settlements.add(outcome)
+        # Under a backlog, acks share their entries with leases anyway.
+        may_wait = self._acks_in_background and held.run._combines_waits and not self._waiting
+        self._settlements.add(outcome, may_wait=may_wait)
         self._outcome_wait.end()
 
     def _report_log(self, run: Run) -> None:

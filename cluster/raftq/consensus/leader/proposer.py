@@ -10,8 +10,9 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import chain
+from math import inf
 from operator import attrgetter
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
@@ -20,6 +21,7 @@ from raftq.consensus.state_machine.replicated_state import ReplicatedState
 from raftq.core.state.effects import Applied, AppliedReply, Granted, GrantedTask
 from raftq.protocol import limits
 from raftq.protocol.commands import (
+    BackgroundAck,
     ChosenLease,
     Command,
     Enqueue,
@@ -28,6 +30,7 @@ from raftq.protocol.commands import (
     Settlement,
     StepCommand,
     StepTime,
+    follow_ups_of,
 )
 from raftq.protocol.errors import (
     CommitTimeout,
@@ -48,14 +51,16 @@ from raftq.protocol.wire import codec
 from raftq.protocol.wire.entries import EntryIdempotencyKey, encode_entry
 
 _ENTRY_OVERHEAD_BYTES: Final = 64
+_ENTRIES_TIMED: Final = 16
 _PAYLOAD_BYTES: Final = attrgetter("payload_bytes")
 
 
-class _Waiting(NamedTuple):
+class _Waiting(msgspec.Struct, frozen=True):
     future: "asyncio.Future[Reply]"
     deadline: float
     command: bytes
     idempotency_key: IdempotencyKey | None
+    background_ack: BackgroundAck | None
 
 
 class Proposer:
@@ -76,6 +81,7 @@ class Proposer:
         entry_version: Callable[[], int],
     ) -> None:
         self._entry_version = entry_version
+        self._loop = asyncio.get_running_loop()
         self._state = state
         self._propose = propose
         self._clock = clock
@@ -89,6 +95,7 @@ class Proposer:
         """Granted leases whose payloads are loaded after a later entry. Their calls cannot just be
         retried, because the state recognizes only the latest requests of each worker."""
         self._number = 0
+        self._sent_at = deque([-inf] * _ENTRIES_TIMED, _ENTRIES_TIMED)
 
     @property
     def is_idle(self) -> bool:
@@ -102,6 +109,21 @@ class Proposer:
     def entries_in_flight(self) -> int:
         return len(self._in_flight)
 
+    @property
+    def entry_interval_seconds(self) -> float:
+        """The average time between the latest entries."""
+        return (self._loop.time() - self._sent_at[0]) / _ENTRIES_TIMED
+
+    def background_tokens(self, count_max: int) -> list[int]:
+        """Return the acked tokens if only a few background acks without follow-ups are waiting."""
+        tokens: list[int] = []
+        for item in self._waiting:
+            ack = item.background_ack
+            if ack is None or len(tokens) + len(ack.items) >= count_max or follow_ups_of(ack):
+                return []
+            tokens += [acked.token for acked in ack.items]
+        return [] if self._deferred else tokens
+
     def submit(
         self, command: Command, deadline: float, idempotency_key: IdempotencyKey | None = None
     ) -> "asyncio.Future[Reply]":
@@ -114,9 +136,10 @@ class Proposer:
         is_full = self._waiting_bytes >= limits.PROPOSAL_BYTES_WAITING_MAX
         if is_full and isinstance(command, Enqueue | EnqueueParts | Publish | SetValue):
             raise _rate_limited(f"{limits.PROPOSAL_BYTES_WAITING_MAX} bytes")
-        future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[Reply] = self._loop.create_future()
         raw = codec.encode(command)
-        self._waiting.append(_Waiting(future, deadline, raw, idempotency_key))
+        ack = command if type(command) is BackgroundAck else None
+        self._waiting.append(_Waiting(future, deadline, raw, idempotency_key, ack))
         self._waiting_bytes += len(raw)
         self._wake()
         return future
@@ -153,7 +176,8 @@ class Proposer:
                 break
             item = self._waiting.popleft()
             self._waiting_bytes -= len(item.command)
-            if not item.future.done():  # Its caller may have cancelled.
+            # Its caller may have cancelled. A delayed ack must survive the death of its worker.
+            if not item.future.done() or item.background_ack is not None:
                 batch.append(item)
         return batch
 
@@ -174,6 +198,7 @@ class Proposer:
         if version >= ENTRY_VERSION_6:
             self._send_step(version, wall_at_ms)
         entry = encode_entry(version, lease_advance_ms, wall_at_ms, commands, idempotency_keys)
+        self._sent_at.append(self._loop.time())
         self._number += 1
         number = self._number
         self._in_flight[number] = batch

@@ -143,6 +143,8 @@ class HeartbeatResponse(Struct, array_like=True, frozen=True, tag=10):
     wall_at_ms: Annotated[int, Meta(ge=0, le=2**53)]
     held_jump_ms: Annotated[int, Meta(ge=0, le=2**53)] = 0
     """A jump of its clock that the sender is holding back. Older releases ignore the field."""
+    has_waiters: bool = False
+    """Whether a client waits for the sender to apply entries."""
 
 
 class StaleTermResponse(Struct, array_like=True, frozen=True, tag=11):

@@ -120,6 +120,9 @@ class Elector:
         self._transfer_term: int | None = None
         self.yields_to: str | None = None
         """The peer that an unhealthy leader asks to take over, instead of sending heartbeats."""
+        self.has_waiters: Callable[[], bool] = lambda: False
+        """Returns whether a client waits for this node to apply entries."""
+        self._reader_seen_at = -inf
 
     @property
     def quorum(self) -> Quorum:
@@ -312,6 +315,8 @@ class Elector:
                 progress = self._progress[peer]
                 if is_current:
                     progress.answered_round = max(round_, progress.answered_round)
+                if message.has_waiters:
+                    self._reader_seen_at = self._clock()
                 if is_current and peer in self.quorum.counted:
                     progress.confirmed_round = max(round_, progress.confirmed_round)
                     round_trip = self._clock() - self._sent_at.get(round_, -inf)
@@ -341,8 +346,8 @@ class Elector:
     def _respond_to_leader(self, leader: str, round_: int) -> None:
         self._record_leader_contact()
         self._responded_at = self._leader_contact_at
-        wall_at_ms, held_jump_ms = self._clocks.own_wall_ms, self._clocks.own_held_jump_ms
-        self._send(leader, HeartbeatResponse(self._raft.term, round_, wall_at_ms, held_jump_ms))
+        clock = self._clocks.own_wall_ms, self._clocks.own_held_jump_ms
+        self._send(leader, HeartbeatResponse(self._raft.term, round_, *clock, self.has_waiters()))
 
     def _adopt_term(self, term: int) -> None:
         if self._health.can_persist:
@@ -366,6 +371,16 @@ class Elector:
 
     # ------------------------------------------------------------ reads
 
+    @property
+    def has_readers(self) -> bool:
+        """On a leader, whether a client may be waiting for entries on any node.
+
+        A wait on a follower starts with a read on the leader. That read counts until the follower
+        has reported the wait in its response to a heartbeat.
+        """
+        is_recent = self._clock() - self._reader_seen_at < 2 * self._times.heartbeat
+        return is_recent or self.has_waiters()
+
     def confirm_read(self, done: Callable[[bool], None]) -> None:
         """Call `done(True)` when a read is linearizable, or `done(False)` if leadership is lost.
 
@@ -375,6 +390,7 @@ class Elector:
         if not self._raft.is_leader or self._led_term != self._raft.term or index is None:
             done(False)
             return
+        self._reader_seen_at = self._clock()
         self._reads.add(self._heartbeat_round + 1, index, done)
         self._next_heartbeat_at = 0.0
 

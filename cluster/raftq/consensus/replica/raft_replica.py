@@ -27,6 +27,7 @@ from raftq.consensus.health.divergence import DivergenceDetector, dispute_advice
 from raftq.consensus.health.node_health import NodeHealth
 from raftq.consensus.health.resolution import Resolution
 from raftq.consensus.health.state_transfer import StateTransfer
+from raftq.consensus.leader.ack_delay import AckDelay
 from raftq.consensus.leader.cluster_time import ClusterTime
 from raftq.consensus.leader.forwarding import Forwarder
 from raftq.consensus.leader.leadership import Leadership
@@ -226,6 +227,12 @@ class RaftReplica:
             self.state,
             lambda: self.membership.entry_version,
         )
+        self._ack_delay = AckDelay(
+            self.proposer,
+            self._is_next_entry_awaited,
+            lambda token: self.state.machine.ack_may_wait(token),
+            self._writing.schedule,
+        )
         self.leadership = Leadership(
             config.node,
             environment.clock,
@@ -367,6 +374,7 @@ class RaftReplica:
 
     def attach(self, listener: ReplicaListener, handler: CallHandler) -> None:
         self._listener = listener
+        self.elector.has_waiters = lambda: listener.has_waiters
         self.forwarder.serve(handler)
 
     def propose(
@@ -375,6 +383,12 @@ class RaftReplica:
         if not self.leadership.is_leader or self._proposals_are_paused:
             raise self.leadership.not_leader()
         return self.proposer.submit(command, deadline, idempotency_key)
+
+    def send_delayed_acks(self) -> None:
+        self._ack_delay.end()
+
+    def _is_next_entry_awaited(self) -> bool:
+        return self.elector.has_readers or self._proposals_are_paused or not self.is_between_entries
 
     @property
     def _proposals_are_paused(self) -> bool:
@@ -546,6 +560,7 @@ class RaftReplica:
             self.leadership.is_leader
             and not self.leadership.waits_for_disk
             and proposer.has_waiting
+            and not self._ack_delay.holds()
         ):
             self.links.cork()
             proposer.flush()
@@ -732,6 +747,7 @@ class RaftReplica:
             is_paused = self._proposals_are_paused or leadership.waits_for_disk
             if not is_paused and time_is_due(self.machine, self.clock):
                 self.proposer.send_time()
+                self._ack_delay.end()
             self.membership.end_probations()
             if not is_paused and self.membership.needs_entry():
                 self.proposer.send_time()

@@ -19,6 +19,8 @@ IDLE_SECONDS: Final = 0.1
 well below the leader clock's `STEP_MAX_MS`, above which lease time is lost."""
 _SOON_SECONDS: Final = 0.001
 """The shortest interval, so that slightly different clocks cause no busy loop."""
+_EVICTION_SLACK_MS: Final = 250
+"""How long an expired outcome waits for any entry to evict it, before it gets an empty one."""
 
 
 class CoalescedCall:
@@ -111,7 +113,7 @@ class Timer:
 def time_is_due(machine: Machine, clock: LeaderClock) -> bool:
     """Return whether the state machine has work that an entry with the current time triggers."""
     lease_due_ms = machine.next_lease_deadline_ms()
-    wall_due_at_ms = machine.next_wall_due_at_ms()
+    wall_due_at_ms = machine.next_wall_due_at_ms(_EVICTION_SLACK_MS)
     lease_now_ms = machine.lease_now_ms + clock.pending_lease_ms
     is_lease_due = lease_due_ms is not None and lease_due_ms <= lease_now_ms
     return is_lease_due or (wall_due_at_ms is not None and wall_due_at_ms <= clock.wall_ms)
@@ -131,7 +133,7 @@ def due_seconds(machine: Machine, clock: LeaderClock) -> float:
     lease_due_ms = machine.next_lease_deadline_ms()
     lease_now_ms = machine.lease_now_ms + clock.pending_lease_ms
     in_ms = inf if lease_due_ms is None else lease_due_ms - lease_now_ms
-    times_ms = [machine.next_wall_due_at_ms(), machine.next_schedule_at_ms()]
+    times_ms = [machine.next_wall_due_at_ms(_EVICTION_SLACK_MS), machine.next_schedule_at_ms()]
     if times_ms != [None, None]:
         in_ms = min(in_ms, min(at_ms for at_ms in times_ms if at_ms is not None) - clock.wall_ms)
     return in_ms / 1_000

@@ -17,6 +17,7 @@ from raftq.protocol.calls import LeaseCall, QueueCall, TaskCall
 from raftq.protocol.commands import (
     Ack,
     AckItem,
+    BackgroundAck,
     Enqueue,
     Extend,
     Fail,
@@ -40,6 +41,7 @@ from raftq.selftest.history import RecordedCall
 
 _KINDS: Final[dict[type[Settlement], Kind]] = {
     Ack: Kind.ACK,
+    BackgroundAck: Kind.ACK,
     Fail: Kind.FAIL,
     Requeue: Kind.REQUEUE,
     Extend: Kind.EXTEND,

@@ -17,6 +17,7 @@ from raftq.core.tasks.task import is_final
 from raftq.protocol import limits
 from raftq.protocol.commands import (
     Ack,
+    BackgroundAck,
     Cancel,
     Checkpoint,
     Confirm,
@@ -67,7 +68,7 @@ _WithWaits: TypeAlias = Suspend | StartWaits | EndRuns | EndWait
 _RECALL_SECONDS: Final = limits.RECALL_MS / 2_000
 """A recall must end well before the first tasks that it holds are released."""
 _WITH_PARENTS: Final = calls_with(Routing.NEW_TASKS) | {Publish, Checkpoint, RecordStep, TimedStep}
-_WITH_IDS: Final = calls_with(Routing.TASK, Routing.TASKS) | _WITH_PARENTS | {Ack}
+_WITH_IDS: Final = calls_with(Routing.TASK, Routing.TASKS) | _WITH_PARENTS | {Ack, BackgroundAck}
 _ACTIONS: Final[dict[type, str]] = {
     **dict.fromkeys((Signal, KeyedSignal), "receive a signal"),
     RetryTask: "be retried",
@@ -277,7 +278,7 @@ class EvictedTasks:
 
 
 def _may_meet_unknown_task(command: ClientCommand) -> bool:
-    if type(command) in (Enqueue, Ack, EndRuns) or type(command) in _WITH_PARENTS:
+    if isinstance(command, (Enqueue, Ack, EndRuns)) or type(command) in _WITH_PARENTS:
         return any([task.options and task.options.depends_on for task in new_tasks(command)])
     return True
 

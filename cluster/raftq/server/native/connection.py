@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 from tornado.iostream import StreamClosedError
@@ -98,7 +98,7 @@ def encode_fatal_error(error: RaftqError, call_id: int | None = None) -> bytes:
     return codec.encode([_RESPONSE, call_id, codec.error_to_wire(error), None])
 
 
-class _RunningCall(NamedTuple):
+class _RunningCall(msgspec.Struct, frozen=True):
     call_id: int
     name: str
     call: Call
