@@ -4,7 +4,7 @@ import asyncio
 import socket
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, cast
+from typing import Final
 
 import msgspec
 from msgspec import Raw, structs
@@ -134,7 +134,7 @@ class FeedStreamHandler(_ReadHandler):
 
     def _limit_kernel_buffer(self) -> None:
         """The kernel would accept megabytes for each reader, which count against a cgroup."""
-        connection = cast(Any, self.request.connection).stream.socket
+        connection = self.client.stream.socket
         if connection is not None:
             with suppress(OSError):  # Not every kernel has this option.
                 connection.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _KERNEL_UNSENT_BYTES)

@@ -3,11 +3,12 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Any, Final, NamedTuple, Protocol, cast
+from typing import Any, Final, cast
 
 import msgspec
+from tornado.http1connection import HTTP1Connection
 from tornado.httputil import HTTPConnection
 from tornado.web import Finish, RequestHandler
 
@@ -29,9 +30,10 @@ from raftq.protocol.operations import METHOD_OF
 from raftq.protocol.replies import Reply, TaskStatus
 from raftq.server.access.authentication import Authenticator
 from raftq.server.access.scopes.calls import execute_as
-from raftq.server.admission.client_memory import Buffer, truthful
+from raftq.server.admission.client_memory import truthful
 from raftq.server.backups import Backups
 from raftq.server.http import problems
+from raftq.server.http.connection import ClientConnection
 from raftq.server.http.parameters import whole_number
 from raftq.server.monitoring.metrics import Metrics
 from raftq.server.service import Service, wait_seconds
@@ -44,11 +46,6 @@ _APPLIED_INDEX: Final = "Raftq-Applied-Index"
 """The header of a stale response. The response is at least as new as this log index."""
 
 
-class HttpBuffers(NamedTuple):
-    request: Buffer
-    response: Buffer
-
-
 @dataclass(frozen=True, slots=True)
 class HttpContext:
     service: Service
@@ -59,23 +56,13 @@ class HttpContext:
     open_requests: set[HTTPConnection]
     """The connections with a request whose response has not been sent completely."""
     answer_seconds: float
-    """How long a client may take to read a response."""
+    """How long a client may take to send a body or to read a response."""
     backups: Backups
     authenticator: Authenticator
-    buffers: dict[HTTPConnection, HttpBuffers] = field(
-        default_factory=dict[HTTPConnection, HttpBuffers]
-    )
-    """The listener keeps these from the start of a request until its response has been sent."""
 
 
 def deadline_in(timeout_ms: int) -> float:
     return asyncio.get_running_loop().time() + timeout_ms / 1_000
-
-
-class _Closable(Protocol):
-    """A method that Tornado's connections have, but that their declared type lacks."""
-
-    def close(self) -> None: ...
 
 
 class Handler(RequestHandler):
@@ -91,10 +78,11 @@ class Handler(RequestHandler):
     def initialize(self, context: HttpContext) -> None:
         self.context = context
         self._started_at = asyncio.get_running_loop().time()
-        self._running: asyncio.Future[Reply] | None = None
+        self._running: asyncio.Task[object] | None = None
         self.is_client_gone = False
-        self._buffers = context.buffers[cast(HTTPConnection, self.request.connection)]
-        self.output = self._buffers.response
+        self._connection = cast(HTTP1Connection, self.request.connection)
+        self.client = cast(ClientConnection, self._connection.context)
+        self.output = self.client.output
 
     def prepare(self) -> Awaitable[None] | None:
         """Reject unknown query parameters instead of ignoring them."""
@@ -160,15 +148,13 @@ class Handler(RequestHandler):
         except RateLimited as rejection:
             has_key = IDEMPOTENCY_KEY in self.request.headers
             raise truthful(rejection, may_have_happened=has_key) from None
-        self._running = asyncio.ensure_future(
-            execute_as(grant, service, call, deadline, idempotency_key)
-        )
+        answer: Awaitable[Reply] = execute_as(grant, service, call, deadline, idempotency_key)
         if name in grant.audited:
-            self._running.add_done_callback(
-                partial(service.audit.on_answer, grant.name, self.host, call)
-            )
+            answer = asyncio.ensure_future(answer)
+            answer.add_done_callback(partial(service.audit.on_answer, grant.name, self.host, call))
+        self._running = asyncio.current_task()
         try:
-            reply = await self._running
+            reply = await answer
             if isinstance(reply, TaskStatus) and reply.lag_ms is not None:
                 self.set_header(_APPLIED_INDEX, str(reply.applied_index))
             return reply
@@ -179,7 +165,8 @@ class Handler(RequestHandler):
             raise
         finally:
             service.client_memory.call_bytes -= size_bytes
-            self._running = None  # A stream must not keep the reply.
+            self._running = None
+            del answer  # Its error refers to this frame, which would be a reference cycle.
 
     async def execute_unkeyed(self, call: Call, timeout_ms: int) -> Reply:
         """Execute one step of a request, without its idempotency key, role check or audit entry."""
@@ -217,7 +204,7 @@ class Handler(RequestHandler):
     def reply(self, body: object, status: int = 200) -> None:
         encoded = msgspec.json.encode(body)
         try:
-            self._buffers.request.resize(0)
+            self.client.input.resize(0)
             self.output.reserve(len(encoded))
         except RateLimited as rejection:
             del encoded, body  # The traceback keeps this frame.
@@ -257,22 +244,14 @@ class Handler(RequestHandler):
             self.set_header("Connection", "close")
         if body:  # Tornado rejects even an empty write after the status 204.
             self.write(body)
-        flushed = self.finish()  # pyright: ignore[reportUnknownMemberType]  # Tornado's dict is bare
-        connection, open_requests = self.request.connection, self.context.open_requests
-        # A client that does not read its response would hold the connection forever.
-        timeout = asyncio.get_running_loop().call_later(
-            self.context.answer_seconds, cast(_Closable, connection).close
-        )
-
-        def on_flushed(_: "asyncio.Future[None]") -> None:
-            timeout.cancel()
-            open_requests.discard(connection)
-
-        flushed.add_done_callback(on_flushed)
+        self.finish()  # pyright: ignore[reportUnknownMemberType]  # Tornado's dict is bare
+        if self.client.stream.writing():
+            # A client that does not read its response would hold the connection forever.
+            self.client.close_after(self.context.answer_seconds)
 
     def close_connection(self) -> None:
         """Close the connection immediately, even in the middle of a response."""
-        cast(_Closable, self.request.connection).close()
+        self._connection.close()
 
     def methods(self) -> list[str]:
         return [

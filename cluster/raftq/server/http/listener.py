@@ -7,16 +7,18 @@ connection with unread input would reset it, and the client would lose the respo
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, Protocol, cast
+from math import inf
+from typing import Final, cast
 
-from tornado.httpserver import HTTPServer
+from tornado.http1connection import HTTP1ConnectionParameters, HTTP1ServerConnection
 from tornado.httputil import (
     HTTPConnection,
     HTTPHeaders,
     HTTPMessageDelegate,
+    HTTPServerConnectionDelegate,
     RequestStartLine,
     ResponseStartLine,
 )
@@ -25,13 +27,13 @@ from tornado.web import Application
 
 from raftq.protocol import limits
 from raftq.protocol.errors import Forbidden, PayloadTooLarge, RaftqError, RateLimited
-from raftq.server.access.authentication import Authenticator
-from raftq.server.admission.client_memory import REQUEST_COPIES, Buffer, truthful
+from raftq.server.admission.client_memory import REQUEST_COPIES, truthful
 from raftq.server.admission.pacer import IterationQuota, Pacer
 from raftq.server.http import problems
+from raftq.server.http.connection import ClientConnection
 from raftq.server.http.cookie import apply_session_cookie
-from raftq.server.http.handler import IDEMPOTENCY_KEY, HttpBuffers, HttpContext
-from raftq.server.http.request_head import check_next_request
+from raftq.server.http.handler import IDEMPOTENCY_KEY, HttpContext
+from raftq.server.http.request_head import CheckedStream
 from raftq.server.tcp_server import DrainingTcpServer, close_with_message
 
 _STARTS_PER_ITERATION: Final = 32
@@ -45,53 +47,35 @@ class HttpTimeouts:
     body: float = limits.HTTP_BODY_TIMEOUT_MS / 1_000
 
 
-def http_server(
-    app: Application,
-    timeouts: HttpTimeouts,
-    context: HttpContext,
-) -> "BoundedHttpServer":
-    """Create a server that is not listening yet.
+class BoundedHttpServer(DrainingTcpServer, HTTPServerConnectionDelegate):
+    """Authenticates requests, and limits their time and size, and the connections per address."""
 
-    The server adds a connection to `open_requests` when a request starts, and `app` removes it when
-    the response has been sent.
-    """
-    server = BoundedHttpServer(
-        app,
-        max_body_size=_TORNADO_BYTES_MAX,
-        max_header_size=limits.HTTP_HEADER_BYTES_MAX,
-        max_buffer_size=2 * limits.REQUEST_BYTES_MAX,
-        idle_connection_timeout=timeouts.idle,
-        body_timeout=timeouts.body,
-        decompress_request=False,
-    )
-    server.context = context
-    server.open_requests = context.open_requests
-    server.authenticator = context.authenticator
-    return server
-
-
-class BoundedHttpServer(DrainingTcpServer, HTTPServer):
-    """Authenticates requests, and limits body size and connections per address."""
-
-    context: HttpContext
-    open_requests: set[HTTPConnection]
-    authenticator: Authenticator
-
-    def initialize(self, *args: object, **settings: object) -> None:
+    def __init__(self, app: Application, timeouts: HttpTimeouts, context: HttpContext) -> None:
+        super().__init__(max_buffer_size=2 * limits.REQUEST_BYTES_MAX)
+        self._app, self._timeouts, self._context = app, timeouts, context
+        # Tornado's own timeouts would each cost a task and a timer for every request.
+        self._parameters = HTTP1ConnectionParameters(
+            max_header_size=limits.HTTP_HEADER_BYTES_MAX, max_body_size=_TORNADO_BYTES_MAX
+        )
         self.connections_per_address: Counter[str] = Counter()
+        self._clients: dict[object, ClientConnection] = {}
         self._newest_request: dict[object, HTTPConnection] = {}
         self._quota = IterationQuota(2 * _STARTS_PER_ITERATION)
         self._pacer = Pacer(_STARTS_PER_ITERATION)
         self._closing: set[asyncio.Future[None]] = set()
-        super().initialize(*args, **settings)  # type: ignore[arg-type]  # passed on as it came
 
     def disable_keep_alive(self) -> None:
-        self.conn_params.no_keep_alive = True
+        self._parameters.no_keep_alive = True
+
+    async def close_all_connections(self) -> None:
+        while self._clients:
+            await cast(HTTP1ServerConnection, next(iter(self._clients))).close()
 
     def handle_stream(self, stream: IOStream, address: tuple[str, int]) -> None:
-        host, memory = address[0], self.context.service.client_memory
+        host, memory = address[0], self._context.service.client_memory
+        log = partial(self._context.authenticator.log_rejection, "http", host=host)
         if error := memory.connection_error(host, self.connections_per_address[host]):
-            self.authenticator.log_rejection("http", error.message, host)
+            log(error.message)
             closing = asyncio.ensure_future(
                 close_with_message(stream, problems.closing_response(error))
             )
@@ -100,71 +84,39 @@ class BoundedHttpServer(DrainingTcpServer, HTTPServer):
             return
         self.connections_per_address[host] += 1
         memory.connections += 1
-        super().handle_stream(stream, address)  # pyright: ignore[reportUnknownMemberType]
+        client = ClientConnection(stream, host, memory)
+        client.close_after(min(self._timeouts.idle, limits.HTTP_FIRST_REQUEST_TIMEOUT_MS / 1_000))
+        checked = cast(IOStream, CheckedStream(stream, log, self._pace))
+        connection = HTTP1ServerConnection(checked, self._parameters, client)
+        self._clients[connection] = client
+        connection.start_serving(self)
 
     def on_close(self, server_conn: object) -> None:
-        """Clean up after a closed connection.
-
-        This is not a close callback, because a stream has only one and Tornado uses it.
-        """
-        super().on_close(server_conn)
-        # The response is never flushed if the client disconnected in the middle of it.
-        request = self._newest_request.pop(server_conn, None)
-        if request is not None:
-            self.open_requests.discard(request)
-            self._release_buffers(request)
-        self._release_slot(cast(_ServerConnection, server_conn).context.address[0])
+        """Clean up after a connection that was closed, or that became a WebSocket."""
+        self._context.open_requests.discard(self._newest_request.pop(server_conn))
+        client = self._clients.pop(server_conn)
+        client.release()
+        self._context.service.client_memory.connections -= 1
+        self.connections_per_address[client.remote_ip] -= 1
+        if not self.connections_per_address[client.remote_ip]:
+            del self.connections_per_address[client.remote_ip]
 
     async def _pace(self) -> None:
         if not self._quota.take():
             await self._pacer.wait()
 
-    def _release_buffers(self, request: HTTPConnection) -> None:
-        for buffer in self.context.buffers.pop(request, ()):
-            buffer.close()
-
-    def _release_slot(self, host: str) -> None:
-        self.connections_per_address[host] -= 1
-        self.context.service.client_memory.connections -= 1
-        if not self.connections_per_address[host]:
-            del self.connections_per_address[host]
-
     def start_request(
         self, server_conn: object, request_conn: HTTPConnection
     ) -> HTTPMessageDelegate:
-        inner = super().start_request(server_conn, request_conn)
-
-        def on_start() -> None:
-            self._newest_request[server_conn] = request_conn
-            self.open_requests.add(request_conn)
-            memory, close = self.context.service.client_memory, connection.stream.close
-            self.context.buffers[request_conn] = HttpBuffers(
-                Buffer(memory, close), Buffer(memory, close)
-            )
-
-        connection = cast(_ServerConnection, server_conn)
-        host = connection.context.address[0]
-        is_first = server_conn not in self._newest_request
-        if not is_first:  # The previous response has been sent.
-            self._release_buffers(self._newest_request[server_conn])
-        check_next_request(
-            connection.stream,
-            partial(self.authenticator.log_rejection, "http", host=host),
-            self._pace,
-            limits.HTTP_FIRST_REQUEST_TIMEOUT_MS / 1_000 if is_first else None,
-        )
-        return _BoundedBody(inner, request_conn, self, on_start, host)
-
-
-class _Context(Protocol):
-    address: tuple[str, int]
-
-
-class _ServerConnection(Protocol):
-    """The connection object that Tornado passes to `start_request` and `on_close`."""
-
-    context: _Context
-    stream: IOStream
+        client = self._clients[server_conn]
+        if previous := self._newest_request.get(server_conn):  # Its response has been sent.
+            self._context.open_requests.discard(previous)
+            client.input.resize(0)
+            client.output.resize(0)
+            client.close_after(self._timeouts.idle)
+        self._newest_request[server_conn] = request_conn
+        inner = self._app.start_request(server_conn, request_conn)
+        return _BoundedBody(inner, request_conn, self._context, client)
 
 
 class _BoundedBody(HTTPMessageDelegate):
@@ -177,18 +129,14 @@ class _BoundedBody(HTTPMessageDelegate):
         self,
         inner: HTTPMessageDelegate,
         connection: HTTPConnection,
-        server: BoundedHttpServer,
-        on_start: Callable[[], None],
-        client: str,
+        context: HttpContext,
+        client: ClientConnection,
     ) -> None:
-        self._on_start = on_start
-        self._authenticator = server.authenticator
-        self._server = server
+        self._context = context
         self._has_key = False
         self._client = client
         self._inner = inner
         self._connection = connection
-        self._open_requests = server.open_requests
         self._bytes = self._expected_bytes = 0
         self._is_head = False
         self._is_rejected = False
@@ -196,7 +144,8 @@ class _BoundedBody(HTTPMessageDelegate):
     def headers_received(
         self, start_line: RequestStartLine | ResponseStartLine, headers: HTTPHeaders
     ) -> Awaitable[None] | None:
-        self._on_start()
+        self._context.open_requests.add(self._connection)
+        self._client.close_after(self._context.answer_seconds)
         request = cast(RequestStartLine, start_line)
         self._is_head = request.method == "HEAD"
         self._has_key = IDEMPOTENCY_KEY in headers
@@ -215,15 +164,14 @@ class _BoundedBody(HTTPMessageDelegate):
 
     def _admit(self, path: str, headers: HTTPHeaders) -> bool:
         """Return whether the request may proceed; if not, send the error response."""
+        authenticator, host = self._context.authenticator, self._client.remote_ip
         try:
-            self._authenticator.reject_foreign_page(path, headers, self._client)
+            authenticator.reject_foreign_page(path, headers, host)
         except Forbidden as error:
             self._reject(error)
             return False
         try:
-            self._authenticator.authenticate_request(
-                path, headers.get("Authorization"), self._client
-            )
+            authenticator.authenticate_request(path, headers.get("Authorization"), host)
         except Forbidden as error:
             self._reject(error, 401)
             return False
@@ -237,12 +185,11 @@ class _BoundedBody(HTTPMessageDelegate):
     def finish(self) -> None:
         if self._is_rejected:
             self._connection.finish()
-            self._open_requests.discard(self._connection)
         else:
+            self._client.close_after(inf)  # A call has a deadline of its own.
             self._inner.finish()
 
     def on_connection_close(self) -> None:
-        self._open_requests.discard(self._connection)
         if not self._is_rejected:
             self._inner.on_connection_close()
 
@@ -259,18 +206,14 @@ class _BoundedBody(HTTPMessageDelegate):
             return
         self._expected_bytes = max(self._expected_bytes, size)
         try:
-            self._buffer.reserve(REQUEST_COPIES * self._expected_bytes)
+            self._client.input.reserve(REQUEST_COPIES * self._expected_bytes)
         except RateLimited as rejection:
             self._discard(truthful(rejection, may_have_happened=self._has_key))
-
-    @property
-    def _buffer(self) -> Buffer:
-        return self._server.context.buffers[self._connection].request
 
     def _discard(self, error: RaftqError) -> None:
         self._inner.on_connection_close()
         self._inner = HTTPMessageDelegate()  # Free what has arrived of the body.
-        self._buffer.resize(0)
+        self._client.input.resize(0)
         self._reject(error)
 
     def _reject(self, error: RaftqError, as_status: int | None = None) -> None:
@@ -278,3 +221,6 @@ class _BoundedBody(HTTPMessageDelegate):
         self._is_rejected = True
         start, headers, body = problems.answer(error, as_status)
         self._connection.write_headers(start, headers, None if self._is_head else body)
+
+
+http_server = BoundedHttpServer

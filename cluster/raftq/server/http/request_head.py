@@ -5,7 +5,6 @@ never sends one, and would hang without an explanation. If the line comes too la
 the connection without a response.
 """
 
-import asyncio
 import re
 from collections.abc import Awaitable, Callable
 from typing import Final
@@ -25,47 +24,46 @@ _NOT_HTTP: Final = (
 _TLS_HANDSHAKE: Final = b"\x16"
 
 
-def check_next_request(
-    stream: IOStream,
-    log: Callable[[str], None],
-    pace: Callable[[], Awaitable[None]],
-    first_seconds: float | None = None,
-) -> None:
-    """Wrap Tornado's next read of a request line and headers, because a stream cannot peek.
+class CheckedStream:
+    """Wraps a stream to check each request line and its headers, because a stream cannot peek.
 
     Args:
-        log: Called with the reason if the request is rejected.
-        pace: Awaited before the request is parsed.
-        first_seconds: The time limit for the headers of a connection's first request, whose
-            protocol is checked too. It is None for later requests.
+        log: Called with the reason if a request is rejected.
+        pace: Awaited before a request is parsed.
     """
-    read = stream.read_until_regex
 
-    async def read_first(regex: bytes, seconds: float) -> bytes:
-        timeout = asyncio.get_running_loop().call_later(seconds, stream.close)
-        try:
-            return await read(_NOT_HTTP + b"|" + regex)
-        finally:
-            timeout.cancel()
+    def __init__(
+        self, stream: IOStream, log: Callable[[str], None], pace: Callable[[], Awaitable[None]]
+    ) -> None:
+        self._stream, self._log, self._pace = stream, log, pace
+        self._is_first = True
+        # Every request uses these, and `__getattr__` is slow.
+        self.read_bytes, self.write = stream.read_bytes, stream.write
+        self.closed, self.set_close_callback = stream.closed, stream.set_close_callback
+        stream.set_nodelay(True)
 
-    async def read_head(regex: bytes, max_bytes: int) -> bytes:
-        del vars(stream)["read_until_regex"]
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._stream, name)
+
+    def set_nodelay(self, value: bool) -> None:
+        """Keep the option on. Tornado would switch it on and off for every response."""
+
+    async def read_until_regex(self, regex: bytes, max_bytes: int) -> bytes:
+        is_first, self._is_first = self._is_first, False
         # Unlike `max_bytes`, this ends the read at the limit without closing the stream.
         regex += b"|(?<=(?s:.){%d})" % (max_bytes + 1)
-        head = await (read(regex) if first_seconds is None else read_first(regex, first_seconds))
-        if first_seconds is not None and re.match(_NOT_HTTP, head):
+        head = await self._stream.read_until_regex(_NOT_HTTP + b"|" + regex if is_first else regex)
+        if is_first and re.match(_NOT_HTTP, head):
             error, status = _protocol_error(head), None
         elif len(head) > max_bytes:
             error, status = _size_error(head, max_bytes)
         else:
-            await pace()
+            await self._pace()
             return head
-        log(error.message)
+        self._log(error.message)
         response = problems.closing_response(error, status, has_body=not head.startswith(b"HEAD "))
-        await close_with_message(stream, response)
+        await close_with_message(self._stream, response)
         raise StreamClosedError
-
-    vars(stream)["read_until_regex"] = read_head
 
 
 def _size_error(head: bytes, max_bytes: int) -> tuple[RaftqError, int | None]:
