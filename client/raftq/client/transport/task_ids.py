@@ -1,7 +1,6 @@
 """Generation of task ids, and tracking of the ids that have not been sent yet."""
 
 import os
-from array import array
 from collections.abc import Callable, Collection, Sequence
 from random import Random, SystemRandom
 from typing import ClassVar, Final
@@ -10,21 +9,12 @@ from raftq.client.transport.forks import after_fork, notice_fork
 from raftq.common.uuid7 import Uuid7
 from raftq.protocol.placement import in_group
 
-_BLOCK_BYTES: Final = 4_096
-_LARGE_BITS: Final = 1_024
-"""A request for more bits than this gets its own system call."""
-_WORD: Final = "I"
-_WORD_BITS: Final = 8 * array(_WORD).itemsize
-
 
 class TaskIds:
     """Generates increasing UUIDv7 ids, by default from the system's randomness. Thread-safe."""
 
     def __init__(self, wall_ms: Callable[[], int], random: Random | None = None) -> None:
-        if random is None or isinstance(random, SystemRandom):
-            self._next = Uuid7(wall_ms, RandomBits())
-        else:
-            self._next = Uuid7(wall_ms, random.getrandbits)
+        self._next = Uuid7(wall_ms, (random or SystemRandom()).getrandbits)
 
     def new(self) -> bytes:
         notice_fork()
@@ -37,53 +27,6 @@ class TaskIds:
         made = self._next.many(count)
         _record_unsent(made)
         return made
-
-
-class _Process:
-    """Counts the forks that led to this process."""
-
-    forks = 0
-
-
-def _on_fork() -> None:
-    _Process.forks += 1
-    clear_unsent()
-
-
-after_fork(_on_fork)
-
-
-class RandomBits:
-    """Returns random integers from the operating system, which it reads in blocks.
-
-    A system call per id would cost more than all other work on the id. The class is thread-safe and
-    reentrant, for example from a signal handler: no word of a block is used twice. A forked process
-    reads a new block, so that two processes never generate the same id.
-    """
-
-    def __init__(self) -> None:
-        self._words = iter(array(_WORD))
-        self._forks = _Process.forks
-
-    def __call__(self, bits: int) -> int:
-        if bits == _WORD_BITS:
-            return self._word()
-        if bits > _LARGE_BITS:
-            return int.from_bytes(os.urandom((bits + 7) // 8), "big") >> -bits % 8
-        value = 0
-        missing = bits
-        while missing > 0:
-            value = value << _WORD_BITS | self._word()
-            missing -= _WORD_BITS
-        return value >> -missing
-
-    def _word(self) -> int:
-        word = next(self._words, None) if self._forks == _Process.forks else None
-        while word is None:
-            self._words = iter(array(_WORD, os.urandom(_BLOCK_BYTES)))
-            self._forks = _Process.forks
-            word = next(self._words, None)  # Another thread may have used up this block.
-        return word
 
 
 _GENERATION: Final = 50_000
@@ -143,3 +86,4 @@ def clear_unsent() -> None:
 
 
 os.register_at_fork(before=clear_unsent)  # Parent and child could both send an existing id.
+after_fork(clear_unsent)
