@@ -88,6 +88,42 @@ async def test_an_idle_http_connection_is_closed() -> None:
 
 
 @in_virtual_time
+async def test_each_phase_of_a_connection_has_its_own_timeout() -> None:
+    async with serving(HttpTimeouts(idle=30, body=5)) as bench:
+        reader, writer = await bench.connect(bench.http_port)
+        head = b"GET /livez HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\n"
+        for _ in range(3):
+            writer.write(head)
+            await asyncio.sleep(3)
+            writer.write(b" ")
+            assert b" 200 " in await within(SOON, reader.readuntil(b"}"))
+            await asyncio.sleep(15)
+        writer.write(head)
+        assert await within(8, reader.read()) == b""
+
+
+@in_virtual_time
+async def test_a_silent_new_connection_is_closed_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "HTTP_FIRST_REQUEST_TIMEOUT_MS", 3_000)
+    async with serving() as bench:
+        reader, _ = await bench.connect(bench.http_port)
+        assert await within(SOON, reader.read()) == b""
+
+
+@asynchronous
+async def test_an_idle_connection_holds_nothing_of_its_last_request() -> None:
+    async with serving() as bench:
+        reader, writer = await bench.connect(bench.http_port)
+        bench.replica.apply([Enqueue("q", [NewTask(UUID(int=1).bytes, bytes(30_000))])])
+        head = b"POST /v1/queues/q/leases HTTP/1.1\r\nHost: x\r\nContent-Length: 30000\r\n\r\n"
+        for body, status in ((b'{"worker":"w"}', b" 200 OK"), (b"malformed", b" 400 Bad")):
+            writer.write(head + body.ljust(30_000))
+            await within(SOON, reader.readuntil(status))
+            await until(lambda: not bench.server.is_busy)
+            assert bench.server.service.client_memory.buffered_bytes == 0
+
+
+@in_virtual_time
 async def test_a_long_poll_outlasts_every_timeout_of_http() -> None:
     async with serving(HttpTimeouts(idle=3, body=3)) as bench:
         body = b'{"worker":"w","wait_ms":7000}'
@@ -108,7 +144,6 @@ async def test_a_poll_ends_when_its_http_client_disconnects() -> None:
         writer.close()
         await until(lambda: bench.server.service.waiters.waiting == 0)
         await until(lambda: bench.server.service.calls_running == 0)
-        # The handler counts the request one event-loop iteration after its call has ended.
         await until(lambda: b'code="client_gone"' in bench.server.metrics.page())
 
 

@@ -65,7 +65,7 @@ async def node(payload_bytes=1):
         yield bench, memory, lease.token
     await until(lambda: asyncio.all_tasks() == {asyncio.current_task()})
     await until(lambda: memory.connections == memory.call_bytes == memory.buffered_bytes == 0)
-    assert not memory.large_buffers and not bench.server.http.context.buffers
+    assert not memory.large_buffers and not bench.server.http.connections_per_address
 
 
 async def hold(bench, memory, holder):

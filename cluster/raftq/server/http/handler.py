@@ -152,14 +152,15 @@ class Handler(RequestHandler):
         if name in grant.audited:
             answer = asyncio.ensure_future(answer)
             answer.add_done_callback(partial(service.audit.on_answer, grant.name, self.host, call))
-        self._running = asyncio.current_task()
+        task = self._running = asyncio.current_task()
         try:
             reply = await answer
             if isinstance(reply, TaskStatus) and reply.lag_ms is not None:
                 self.set_header(_APPLIED_INDEX, str(reply.applied_index))
             return reply
         except asyncio.CancelledError:
-            if self.is_client_gone:
+            if self.is_client_gone and task is not None:
+                task.uncancel()
                 self.count("client_gone")
                 raise Finish from None
             raise

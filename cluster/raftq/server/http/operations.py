@@ -92,7 +92,7 @@ class OperationHandler(Handler):
     ) -> None:
         super().initialize(context)
         self._endpoints = endpoints or {}
-        self.op = next(endpoint.operation.name for endpoint in self._endpoints.values())
+        self.op = next(iter(self._endpoints.values())).operation.name
 
     def prepare(self) -> Awaitable[None] | None:
         endpoint = self._endpoints.get(self.method)
@@ -109,11 +109,12 @@ class OperationHandler(Handler):
 
     async def get(self, *texts: str) -> None:
         endpoint = self._endpoints[self.method]
+        values = endpoint.path_values(texts)
         if "id" in endpoint.names:
-            other_groups.check_task(self.context.replica.machine, endpoint.path_values(texts)[0])
+            other_groups.check_task(self.context.replica.machine, values[0])
         elif "token" in endpoint.names:
-            other_groups.check_lease(self.context.replica.machine, endpoint.path_values(texts)[0])
-        self.reply(await endpoint.answer(self, texts), endpoint.status)
+            other_groups.check_lease(self.context.replica.machine, values[0])
+        self.reply(await endpoint.answer(self, values), endpoint.status)
 
     post = put = patch = delete = get
 
@@ -169,9 +170,8 @@ class Endpoint:
             kind = {field.name: field.type for field in structs.fields(kind)}[self.route.part]
         return form_of(_item_of(kind) or kind).kind
 
-    async def answer(self, handler: Handler, texts: Sequence[str]) -> Struct:
-        """Execute a request, whose path parameters are `texts`, and return the response body."""
-        values = self.path_values(texts)
+    async def answer(self, handler: Handler, values: list[Any]) -> Struct:
+        """Execute a request, whose path parameters are `values`, and return the response body."""
         call, timeout_ms = self.call(handler, values)
         return self._render(await execute_masked(handler, call, timeout_ms), values)
 
@@ -279,8 +279,8 @@ class LeaseEndpoint(Endpoint):
     def answer_kind(self) -> type[Struct]:
         return LEASES_ANSWER
 
-    async def answer(self, handler: Handler, texts: Sequence[str]) -> Struct:
-        reply = await handler.execute(*self.call(handler, self.path_values(texts)))
+    async def answer(self, handler: Handler, values: list[Any]) -> Struct:
+        reply = await handler.execute(*self.call(handler, values))
         assert isinstance(reply, Leased)
         return await leases_answer(reply)
 
@@ -327,8 +327,7 @@ class BulkActionEndpoint(Endpoint):
     def _body_of(self, item: Any) -> _Body:
         return PurgeBody if self.names else SweepBody, _no_fields
 
-    async def answer(self, handler: Handler, texts: Sequence[str]) -> Struct:
-        values = self.path_values(texts)
+    async def answer(self, handler: Handler, values: list[Any]) -> Struct:
         body: PurgeBody | SweepBody = self.decode(handler)
         if isinstance(body, PurgeBody):
             action, to_queue = SweepAction.CANCEL, None
@@ -402,8 +401,7 @@ class RetryEndpoint(Endpoint):
     def _body_of(self, item: Any) -> _Body:
         return RetryBody, _no_fields
 
-    async def answer(self, handler: Handler, texts: Sequence[str]) -> Struct:
-        values = self.path_values(texts)
+    async def answer(self, handler: Handler, values: list[Any]) -> Struct:
         if len(handler.request.body) > self._BODY_BYTES_MAX:
             raise PayloadTooLarge(f"the body of a retry may have {self._BODY_BYTES_MAX} bytes")
         body: RetryBody = self.decode(handler)
@@ -431,8 +429,7 @@ class CancelEndpoint(Endpoint):
     def _body_of(self, item: Any) -> _Body:
         return CancelBody, _no_fields
 
-    async def answer(self, handler: Handler, texts: Sequence[str]) -> Struct:
-        values = self.path_values(texts)
+    async def answer(self, handler: Handler, values: list[Any]) -> Struct:
         body: CancelBody = self.decode(handler)
         call = RequestCancel(values[0], body.grace_ms) if body.grace_ms else Cancel(values)
         reply = await handler.execute(call, body.timeout_ms)
@@ -468,8 +465,8 @@ class SignalEndpoint(Endpoint):
 class StepsEndpoint(Endpoint):
     """Reads a reply with steps and signals, whose values can take seconds to decode in total."""
 
-    async def answer(self, handler: Handler, texts: Sequence[str]) -> Struct:
-        reply = await handler.execute(*self.call(handler, self.path_values(texts)))
+    async def answer(self, handler: Handler, values: list[Any]) -> Struct:
+        reply = await handler.execute(*self.call(handler, values))
         if isinstance(reply, TaskReport) and reply.steps is None:
             return to_json(reply)
         return await asyncio.get_running_loop().run_in_executor(CONVERTER, to_json, reply)
@@ -491,8 +488,8 @@ class QueueEndpoint(Endpoint):
     def answer_kind(self) -> type[Struct]:
         return _QUEUE_DEMAND_ANSWER
 
-    async def answer(self, handler: Handler, texts: Sequence[str]) -> Struct:
-        call, timeout_ms = self.call(handler, self.path_values(texts))
+    async def answer(self, handler: Handler, values: list[Any]) -> Struct:
+        call, timeout_ms = self.call(handler, values)
         deadline = deadline_in(timeout_ms)
         status = await handler.execute(call, timeout_ms)
         assert isinstance(status, QueueStatus)
