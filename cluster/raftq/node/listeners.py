@@ -21,7 +21,7 @@ from raftq.server.history.metrics import HistoryMetrics
 from raftq.server.history.upkeep import Upkeep
 from raftq.server.http.application import application
 from raftq.server.http.handler import HttpContext
-from raftq.server.http.listener import HttpTimeouts, http_server
+from raftq.server.http.listener import BoundedHttpServer, HttpTimeouts
 from raftq.server.monitoring.metrics import Metrics
 from raftq.server.native.connection import NativeTimeouts
 from raftq.server.native.listener import NativeServer
@@ -107,7 +107,7 @@ class Server:
             authenticator,
         )
         self._page = Page(replica, self.service, cluster_status)
-        self.http = http_server(
+        self.http = BoundedHttpServer(
             application(context, routes(self._page)),
             http_timeouts,
             context,

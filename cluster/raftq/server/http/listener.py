@@ -221,6 +221,3 @@ class _BoundedBody(HTTPMessageDelegate):
         self._is_rejected = True
         start, headers, body = problems.answer(error, as_status)
         self._connection.write_headers(start, headers, None if self._is_head else body)
-
-
-http_server = BoundedHttpServer
