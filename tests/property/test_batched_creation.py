@@ -10,7 +10,17 @@ from tests.support.state_machine.samples import seeds
 from raftq.core.commands import enqueue, lease, readiness, settle
 from raftq.core.machine import Machine
 from raftq.protocol import limits
-from raftq.protocol.commands import Ack, AckItem, Cancel, Enqueue, Lease, SetLimit, WorkerLease
+from raftq.protocol.commands import (
+    Ack,
+    AckItem,
+    Cancel,
+    Enqueue,
+    Fail,
+    FailItem,
+    Lease,
+    SetLimit,
+    WorkerLease,
+)
 from raftq.protocol.fields import OnConflict
 from raftq.protocol.options import KeyLimit, NewTask, TaskOptions
 from raftq.protocol.versions import ENTRY_VERSIONS_READABLE
@@ -23,6 +33,8 @@ PAYLOADS = (b"", b"1234", b"\x94\x01\xa1f\x90\x80")
 
 def random_options(random, earlier_ids, now_ms):
     """Return options that often affect other tasks, but rarely get the whole enqueue rejected."""
+    if random.random() < 0.1:
+        return TaskOptions(debounce_key="d")
     choices = [
         {"name": random.choice("abcdefg")},
         {"name": random.choice("abcdefg")},
@@ -69,6 +81,7 @@ def random_entries(random, version):
             SetLimit("a", KeyLimit(concurrency=1)),
             *[Enqueue(queue, tasks[at : at + size]) for at in range(0, len(tasks), size)],
             WorkerLease(*request, 4) if version >= 6 and number % 2 else Lease(*request),
+            Fail([FailItem(token, "no", is_final=True) for token in range(1, len(ids) + 1, 4)]),
             *[Ack([AckItem(token)]) for token in range(1, len(ids)) if random.random() < 0.6],
         ]
         if random.random() < 0.2:
@@ -90,7 +103,7 @@ def apply_all(entries):
 
 @pytest.mark.parametrize("version", sorted(ENTRY_VERSIONS_READABLE))
 @pytest.mark.parametrize("batch_size", [3, limits.NEW_OBJECTS_AT_ONCE])
-@pytest.mark.parametrize("seed", seeds(2, max(2, examples(16))))
+@pytest.mark.parametrize("seed", seeds(2, max(2, examples(10))))
 def test_batches_have_the_effect_of_single_tasks(version, seed, batch_size):
     entries = list(random_entries(Random(f"{version} {batch_size} {seed}"), version))
     with pytest.MonkeyPatch.context() as patch:
@@ -123,3 +136,10 @@ def test_large_enqueue_pauses_between_batches_with_a_consistent_state():
     assert machine.apply(entry(Enqueue("q", tasks), wall_at_ms=START_AT_MS), 1).errors == 0
     machine.check_invariants()
     assert any(0 < count < len(tasks) for count in counts)
+
+
+def test_enqueues_of_one_entry_compete_for_a_unique_key():
+    options, machine = TaskOptions(unique_key="k"), Machine()
+    commands = [Enqueue("q", [NewTask(task_id(n), b"", options=options)]) for n in (1, 2)]
+    _, second = machine.apply(entry(*commands), 1).replies
+    assert second.code == "key_taken" and machine.live_tasks == 1

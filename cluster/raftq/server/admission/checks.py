@@ -21,7 +21,6 @@ from raftq.protocol.commands import (
     EnqueueParts,
     KeyedSignal,
     KeyedSignalWithStart,
-    RecordStep,
     SetQueue,
     SetSchedule,
     Settlement,
@@ -29,7 +28,6 @@ from raftq.protocol.commands import (
     SignalWithStart,
     StepCommand,
     Sweep,
-    TimedStep,
     follow_ups_of,
     new_tasks,
 )
@@ -56,8 +54,6 @@ from raftq.protocol.values import SetResult, SetValue
 from raftq.protocol.versions import (
     ENTRY_VERSION,
     ENTRY_VERSION_6,
-    ENTRY_VERSION_8,
-    ENTRY_VERSION_10,
     ENTRY_VERSION_WITH_TOPICS,
 )
 from raftq.server.schedules import first_tick
@@ -105,10 +101,6 @@ def admit(
         Conflict, NotReady: Some nodes are too old to apply the command.
     """
     version = machine.entry_version
-    if type(command) is RecordStep and version >= ENTRY_VERSION_8 and not command.follow_ups:
-        return command
-    if type(command) is TimedStep and version >= ENTRY_VERSION_10 and not command.follow_ups:
-        return command
     if version < ENTRY_VERSION:
         command = _for_version(command, version)
     if isinstance(command, _NeverDebounced) and _has_debounce(command):
