@@ -489,3 +489,15 @@ def test_object_in_an_untyped_argument_of_an_invalid_call_is_validated_once(
     with pytest.raises(InvalidArguments) as raised:
         ship._arguments.decode([encode(item), encode(copies)], {})
     assert raised.value.argument == invalid and Checked.validated == [count]
+
+
+def test_valid_calls_do_not_make_similar_ones_valid() -> None:
+    @App().task
+    def scale(value: int, *, by: int, **labels: int) -> None: ...
+
+    for number in range(100):
+        scale._payload((1,), {"by": 2, f"label{number}": 3}, {})
+    assert len(scale._arguments._valid_shapes) < 100
+    for keyword, takes in [("by", 1), ("value", None)] * 2:
+        with pytest.raises(InvalidArguments):
+            scale._payload((1,), {keyword: 2, "label0": 3}, {}, takes=takes)

@@ -3,7 +3,7 @@
 from collections import deque
 from dataclasses import dataclass, field
 from decimal import Decimal
-from itertools import count
+from itertools import combinations, count
 from pathlib import Path
 from typing import (
     Annotated,
@@ -618,3 +618,25 @@ def test_the_hooks_of_the_serializer_take_precedence_for_a_model_in_a_union():
     task = task_of(User | Cat, serializer)
     stored = task.encode_result(User(id=3))
     assert (json_value(stored), task.decode_result(stored)) == (3, User(id=3))
+
+
+@pytest.mark.parametrize("through", [argument, result])
+@pytest.mark.parametrize("alias", [None, "other", AliasPath("outer", "inner")])
+def test_one_class_is_read_with_every_combination_of_set_fields(through, alias):
+    class Options(BaseModel, populate_by_name=True):
+        first: int = Field(1, validation_alias=alias)
+        second: int = 2
+        nested: Change = Change()
+
+    fields = {"first": 5, "second": 2, "nested": Change(name="a")}
+    for size in range(len(fields) + 1):
+        for given in combinations(fields.items(), size):
+            value = Options(**dict(given))
+            assert described(through(Options, value)) == described(value)
+
+
+def test_a_field_is_read_from_its_serialization_alias():
+    class Renamed(BaseModel):
+        amount: int = Field(1, serialization_alias="total")
+
+    assert json_argument(Renamed, {"total": 5}) == Renamed(amount=5)

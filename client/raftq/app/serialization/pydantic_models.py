@@ -148,9 +148,7 @@ def _marked_fields(slot: Slot, kind: Any, value: Any, dumped: Any, form: ModelFo
     for field, below in slot.fields(kind):
         if field.key not in dumped:
             continue
-        if below.may_have_records:
-            part = field_of(value, field.name)
-            entries[field.key] = _marked(below, part, dumped[field.key], form)
+        entries[field.key] = _marked(below, field_of(value, field.name), dumped[field.key], form)
         is_unset = given is not None and field.name not in given
         if form.has_validation_keys and field.is_renamed:
             moved.append((field, entries.pop(field.key), is_unset))

@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 from tests.support.asyncs import asynchronous, turns, until
@@ -84,3 +85,16 @@ async def test_calls_of_one_loop_iteration_are_batched() -> None:
     gathering.call(lambda: None)
     await turns()
     assert batches == [3, 1]
+
+
+def test_deferred_calls_share_a_timer_unless_one_is_due_sooner() -> None:
+    loop, called = Mock(), list[float]()
+    bridge = LoopBridge(loop)
+    for seconds in (60, 30, 0.2, 0.5):
+        bridge.call_within(seconds, seconds, partial(called.append, seconds))
+    del bridge.deferred[30]
+    for timer in loop.call_later.call_args_list:
+        timer.args[1]()
+    assert called == [60, 0.2, 0.5]
+    bridge.call_within(0.7, "later", lambda: None)
+    assert [timer.args[0] for timer in loop.call_later.call_args_list] == [1, 0.2, 0.7]

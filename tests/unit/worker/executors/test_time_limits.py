@@ -351,3 +351,10 @@ async def test_thread_that_waits_for_the_cluster_is_interrupted() -> None:
         with pytest.raises(asyncio.CancelledError):
             await within(10, waiting)
         assert await within(10, result(executor, tasks.echo_in_thread, 1)) == 1
+
+
+@asynchronous
+async def test_shared_timer_does_not_retain_a_finished_attempt() -> None:
+    async with executing("async") as executor:
+        await executor.run(*call(tasks.echo, 1, timeout_ms=60_000))
+        assert isinstance(executor, LoopExecutor) and not executor._worker_loop.deferred
