@@ -42,7 +42,7 @@ _LIFE_CYCLES: Final = {
     "life cycles, batches of 100": ("life-cycle-batched", "rate"),
     "life cycles, single calls": ("life-cycle", "rate"),
 }
-_GROUP_EFFICIENCY: Final = ("groups-throughput", "4 groups: relative to linear")
+_PLANNED_UTILIZATION: Final = 0.7
 _PLANNED_RATE: Final = 100_000
 _ROWS: Final = {
     "standard": {"enqueues, batches of 100": ("enqueue-batched", "rate"), **_LIFE_CYCLES},
@@ -82,7 +82,10 @@ _ROWS: Final = {
             "groups-throughput",
             "2 groups: relative to linear",
         ),
-        "4 throttled groups, relative to linear": _GROUP_EFFICIENCY,
+        "4 throttled groups, relative to linear": (
+            "groups-throughput",
+            "4 groups: relative to linear",
+        ),
         "nodes' CPU for a light load in 4 groups, relative to 1": (
             "groups-batching",
             "4 groups: CPU per task, nodes, relative to 1 group",
@@ -142,17 +145,20 @@ def _machine(records: Mapping[str, BenchRecord]) -> str:
 
 
 def _plan(records: Mapping[str, BenchRecord]) -> str:
-    efficiency = _find(records.get("groups"), *_GROUP_EFFICIENCY)
-
     def row(label: str) -> list[object]:
         rate = _find(records.get("standard"), *_LIFE_CYCLES[label])
-        if rate is None or efficiency is None:
-            return [label, rate and f"{short(rate.value)}/s", None, None]
-        per_group = rate.value * min(efficiency.value, 1)
+        if rate is None:
+            return [label, None, None, None]
+        per_group = rate.value * _PLANNED_UTILIZATION
         groups = math.ceil(_PLANNED_RATE / per_group)
         return [label, f"{short(rate.value)}/s", f"{round(per_group, -2):,.0f}/s", groups]
 
-    head = ["Load", "One group, measured", "Each of several", f"Groups for {_PLANNED_RATE:,}/s"]
+    head = [
+        "Load",
+        "One group, measured",
+        f"At {_PLANNED_UTILIZATION:.0%}",
+        f"Groups for {_PLANNED_RATE:,}/s",
+    ]
     return markdown(head, [row(label) for label in _LIFE_CYCLES])
 
 

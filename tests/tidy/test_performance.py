@@ -25,7 +25,7 @@ from tests.tidy.performance import (
     with_tables,
 )
 
-from raftq.selftest.bench.results import BenchRecord, Figure, Pick
+from raftq.selftest.bench.results import BenchRecord
 
 
 def record(rate: float = 40_000.0) -> BenchRecord:
@@ -57,14 +57,8 @@ def test_the_sizing_page_plans_with_rates_that_the_benchmarks_page_shows() -> No
     assert rates and all(rate in PAGE.read_text() for rate in rates)
 
 
-@pytest.mark.parametrize(("efficiency", "plan"), [(0.75, "30,000/s | 4"), (1.3, "40,000/s | 3")])
-def test_the_plan_scales_as_measured_and_at_most_linearly(efficiency: float, plan: str) -> None:
-    what = "4 groups: relative to linear"
-    groups = BenchRecord(
-        {}, {}, [Figure("groups-throughput", what, "x", Pick.MEDIAN, [efficiency])]
-    )
-    text = page(SIZING.read_text(), {"standard": record(), "groups": groups})
-    assert f"| 40,000/s | {plan} |" in text
+def test_the_plan_leaves_headroom_and_rounds_the_groups_up() -> None:
+    assert "| 40,000/s | 28,000/s | 4 |" in page(SIZING.read_text(), {"standard": record()})
 
 
 def test_a_figure_is_shown_with_its_range_or_as_not_measured() -> None:
