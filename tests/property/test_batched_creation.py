@@ -4,10 +4,10 @@ from random import Random
 
 import pytest
 from tests.support.examples import examples
-from tests.support.state_machine.machines import START_AT_MS, effects_of, entry, task_id
+from tests.support.state_machine.machines import START_AT_MS, Driver, effects_of, entry, task_id
 from tests.support.state_machine.samples import seeds
 
-from raftq.core.commands import enqueue, lease, readiness, settle
+from raftq.core.commands import enqueue, execute, lease, readiness, settle
 from raftq.core.machine import Machine
 from raftq.protocol import limits
 from raftq.protocol.commands import (
@@ -21,8 +21,10 @@ from raftq.protocol.commands import (
     SetLimit,
     WorkerLease,
 )
-from raftq.protocol.fields import OnConflict
+from raftq.protocol.fields import OnConflict, TaskState
 from raftq.protocol.options import KeyLimit, NewTask, TaskOptions
+from raftq.protocol.recall import RecalledTask, RecallTasks
+from raftq.protocol.replies import Settled
 from raftq.protocol.versions import ENTRY_VERSIONS_READABLE
 from raftq.protocol.wire.entries import encode_entry
 
@@ -143,3 +145,26 @@ def test_enqueues_of_one_entry_compete_for_a_unique_key():
     commands = [Enqueue("q", [NewTask(task_id(n), b"", options=options)]) for n in (1, 2)]
     _, second = machine.apply(entry(*commands), 1).replies
     assert second.code == "key_taken" and machine.live_tasks == 1
+
+
+def test_batched_lease_skips_a_recalled_call_whose_position_was_inherited():
+    driver, options = Driver(), TaskOptions(debounce_key="d")
+    for number in (1, 2):
+        driver.one(Enqueue("q", [NewTask(task_id(number), b"", options=options)]))
+    driver.one(Enqueue("q", [NewTask(task_id(3), b"")]))
+    driver.forget()
+    assert driver.machine.task(task_id(1)) is None
+    driver.one(RecallTasks(evicted=[RecalledTask(task_id(1), 1, "q", TaskState.CANCELLED)]))
+    leases = driver.one(Lease(["q"], 2, 500, "w", "r")).leases
+    assert [each.task_id for each in leases] == [task_id(2), task_id(3)]
+
+
+@pytest.mark.parametrize(("options", "state"), [(None, "blocked"), (TaskOptions(), "ready")])
+def test_only_an_enqueue_with_options_continues_pending_notifications(monkeypatch, options, state):
+    driver = Driver()
+    child = NewTask(task_id(2), b"", options=TaskOptions(depends_on=[task_id(1)]))
+    driver.apply(Enqueue("q", [NewTask(task_id(1), b""), child]), Lease(["q"], 1, 500, "w", "r"))
+    # A real ack leaves notifications pending only when its entry can make no more of them.
+    monkeypatch.setattr(execute, "_settled", lambda table, items: Settled(items, table.index))
+    driver.apply(Ack([AckItem(1)]), Enqueue("q", [NewTask(task_id(3), b"", options=options)]))
+    assert driver.machine.task(child.id).state == state

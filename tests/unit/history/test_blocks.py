@@ -427,3 +427,14 @@ if __name__ == "__main__":
         with TemporaryDirectory() as name:
             print(f"seed {number}", flush=True)
             compare(number, Path(name))
+
+
+@pytest.mark.parametrize("key", ["a\\b", "it's", "a\nb", "two words", "a=17", "İß", "a\0b", "(17)"])
+def test_an_unusual_key_is_found_in_a_block_as_in_a_row(recording, open_store, key):
+    recording.finish(range(1, 11), options=TaskOptions(fair_key=key))
+    store = open_store().catch_up(recording)
+    assert block_count(store) == 1 and len(store.numbers(more=TaskFilter(fair_key=key))) == 10
+    texts = [key, f'"{key}"', f"fair_key={key}", key[-2:]]
+    in_block = [store.numbers(text=text) for text in texts]
+    blocks.unpack(store.db, task_id(1))
+    assert in_block == [store.numbers(text=text) for text in texts]

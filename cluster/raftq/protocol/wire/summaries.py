@@ -3,10 +3,7 @@
 from typing import TypeAlias
 
 from raftq.protocol import limits
-from raftq.protocol.wire.envelope import (
-    call_of,
-    describe_call,
-)
+from raftq.protocol.wire.envelope import call_of, describe_call
 
 CallSummary: TypeAlias = tuple[str, str | None, str]
 """The text of a call, the id that Celery or Dramatiq gave it, and its `Extras.names`."""
