@@ -53,6 +53,16 @@ is_done = True
 thread.join()
 client.close()
 """
+IDS = """
+import os
+from raftq.client.transport.task_ids import TaskIds
+
+ids = TaskIds(lambda: 1)
+ids.new()
+if os.fork():
+    os.wait()
+print(ids.new().hex())
+"""
 
 
 def run(program: str) -> str:
@@ -74,3 +84,8 @@ def test_forked_child_is_rejected_and_does_not_disturb_the_parent() -> None:
 @pytest.mark.slow
 def test_forked_child_can_create_tasks_regardless_of_the_parents_threads() -> None:
     assert run(BUSY) == ""
+
+
+def test_parent_and_child_generate_different_ids_in_the_same_millisecond() -> None:
+    in_child, in_parent = run(IDS).split()
+    assert in_child != in_parent

@@ -13,6 +13,7 @@ from tests.unit.worker.fake_queue import FakeQueue
 from tests.unit.worker.test_app_worker import SETTINGS, working
 
 from raftq.worker import App
+from raftq.worker.supervision.recycling import Recycling
 
 KINDS = pytest.mark.parametrize("kind", ["thread", "async"])
 
@@ -131,3 +132,20 @@ async def test_base_exception_of_a_validator_does_not_stop_the_worker() -> None:
     async with working(queue, app, structs.replace(SETTINGS, concurrency=1)):
         await until(lambda: queue.done and queue.failed)
     assert list(queue.done) == [valid] and "Abort" in queue.failed[invalid]
+
+
+@asynchronous
+async def test_attempts_that_end_together_start_no_task_beyond_the_process_limit() -> None:
+    app = App()
+
+    @app.task
+    async def count(number: int) -> None: ...
+
+    queue = FakeQueue([count._payload((number,), {}, {}) for number in range(16)])
+    settings = structs.replace(SETTINGS, concurrency=8, prefetch=8, process_tasks_max=10)
+    async with working(queue, app, settings) as (_, runtime):
+        recycling = Recycling(settings, runtime.worker, lambda: None)
+        recycling.start()
+        recycling.allow()
+        await until(lambda: recycling.has_retired)
+    assert (len(queue.done), len(queue.requeued)) == (10, 6)

@@ -434,6 +434,11 @@ class Worker:
         held.task = task = self._loop.create_task(self._handle(held), context=context)
         self._running[task] = held
         task.add_done_callback(self._on_handler_done, context=context)
+        # Count it now, so that a process at its limit retires before the next free slot is filled.
+        if not (self._upgrades.tasks and self._upgrades.is_waiting(held.run)):
+            self.runs_total += 1
+            if self._on_activity is not None:
+                self._on_activity()
 
     def _on_handler_done(self, task: "asyncio.Task[None]") -> None:
         held = self._running.pop(task)
@@ -462,9 +467,6 @@ class Worker:
         try:
             if self._upgrades.tasks:
                 self._upgrades.check(run)
-            self.runs_total += 1
-            if self._on_activity is not None:
-                self._on_activity()
             # A task that waited for long may have been cancelled since the last extension.
             is_old = self._loop.time() - held.received_at > PREFETCH_HOLD_SECONDS
             if is_old or self._leases.needs_confirmation(held):
