@@ -60,7 +60,7 @@ class ReplicaListener(Protocol):
     @property
     def has_waiters(self) -> bool:
         """Whether a client waits for this node to apply entries. Otherwise a follower applies them
-        in batches, up to 20 ms late, and the leader may delay background acks."""
+        in batches, up to 100 ms late, and the leader may delay background acks."""
         ...
 
     def on_schedules_due(self) -> None:
@@ -134,8 +134,8 @@ class Replica(Protocol):
         """
         ...
 
-    def send_delayed_acks(self) -> None:
-        """Stop delaying background acks, because a client has started to wait without a barrier."""
+    def end_delays(self) -> None:
+        """Send delayed acks and apply a pending batch, because a client has started to wait."""
         ...
 
     async def read_barrier(self, deadline: float) -> None:

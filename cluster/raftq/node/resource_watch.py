@@ -119,7 +119,8 @@ _MAPPED_SHORT_PERCENT: Final = 92
 _HISTORY_BYTES: Final = 40 * limits.MIB
 _UNTOUCHED_BYTES: Final = 24 * limits.MIB
 """The modules of an idle node that a snapshot does not copy."""
-_CHILDREN_CHECK_SECONDS: Final = 1.0
+_SLOW_CHECK_SECONDS: Final = 1.0
+"""How often the limit and the child processes are read."""
 _PRIVATE_KIB: Final = re.compile(rb"^Private_Dirty: +(\d+) kB", re.MULTILINE)
 _PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 
@@ -173,26 +174,28 @@ class NodeMemory:
         self._proc = system / "proc"
         self._statm = self._proc / "self/statm"
         self._limit_files = _cgroup_limit_files(system)
-        self._children_bytes = 0
-        self._check_children_at = -1.0
+        self._allowed = self._children_bytes = 0
+        self._slow_check_at = -1.0
 
     def used_and_allowed(self) -> Iterator[tuple[int, int]]:
         """Yield (used, limit) for each limit on address space, data segment and resident memory."""
         if not self._statm.exists():
             return
         address_space, resident, of_files, _, _, data, *_ = (
-            int(pages) * _PAGE_BYTES for pages in self._statm.read_text().split()
+            int(pages) * _PAGE_BYTES for pages in self._statm.read_bytes().split()
         )
         for used, kind in ((address_space, resource.RLIMIT_AS), (data, resource.RLIMIT_DATA)):
             soft, _ = resource.getrlimit(kind)  # Each process has these limits to itself.
             if soft != resource.RLIM_INFINITY:
                 yield self._used_of_ulimit(used, soft), soft
-        texts = [path.read_text().strip() for path in self._limit_files]
-        physical = os.sysconf("SC_PHYS_PAGES") * _PAGE_BYTES
-        allowed = min([physical, *(int(text) for text in texts if text.isdecimal())])
-        short_at = allowed * limits.MEMORY_SHORT_PERCENT // 100
-        if (now := self._clock()) >= self._check_children_at:
-            self._check_children_at = now + _CHILDREN_CHECK_SECONDS
+        is_due = (now := self._clock()) >= self._slow_check_at
+        if is_due:
+            self._slow_check_at = now + _SLOW_CHECK_SECONDS
+            texts = [path.read_text().strip() for path in self._limit_files]
+            physical = os.sysconf("SC_PHYS_PAGES") * _PAGE_BYTES
+            self._allowed = min([physical, *(int(text) for text in texts if text.isdecimal())])
+        short_at = self._allowed * limits.MEMORY_SHORT_PERCENT // 100
+        if is_due:
             self._children_bytes = self._measure_children(short_at - resident)
         expected_bytes = 0
         if self._state is not None:
@@ -201,7 +204,7 @@ class NodeMemory:
             if 2 * resident + _HISTORY_BYTES > short_at:
                 copied_bytes -= self._free_heap_and_pools()[1]
             expected_bytes = _HISTORY_BYTES + max(copied_bytes, 0)
-        yield resident + max(self._children_bytes, expected_bytes), allowed
+        yield resident + max(self._children_bytes, expected_bytes), self._allowed
 
     def _used_of_ulimit(self, mapped_bytes: int, allowed: int) -> int:
         """Return how much of a limit on mapped memory counts as used.

@@ -162,7 +162,6 @@ class Queries:
         else:
             ends_at = self._loop.time() + call.wait_ms / 1_000
             self.results.watch(call.task_id, index, ends_at, answer, end)
-            replica.send_delayed_acks()
         return answer
 
     async def result(

@@ -29,7 +29,6 @@ def test_entries_are_committed_and_applied_without_coordination(tmp_path, monkey
 
 
 def test_a_follower_applies_in_batches_unless_a_reader_needs_it(tmp_path, monkeypatch):
-    monkeypatch.setattr(raft_replica, "_APPLY_BATCH_SECONDS", 1_000)
     monkeypatch.setattr(raft_replica, "_APPLY_BATCH_ENTRIES", 1_000)
 
     async def body(group):

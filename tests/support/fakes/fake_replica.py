@@ -85,7 +85,7 @@ class FakeReplica:
             lag_ms=0 if self._is_leader else self.lag_ms,
         )
 
-    def send_delayed_acks(self):
+    def end_delays(self):
         """This replica delays nothing."""
 
     def propose(

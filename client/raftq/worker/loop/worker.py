@@ -60,7 +60,6 @@ from raftq.protocol.placement import token_group
 from raftq.protocol.replies import LeasedTask, SettledTask
 from raftq.worker.loop.batch_polls import BatchQueue, poll_batches
 from raftq.worker.loop.feed_sender import FeedSender
-from raftq.worker.loop.outcome_wait import QUICK_SECONDS, OutcomeWait
 from raftq.worker.loop.prefetch import PREFETCH_HOLD_SECONDS, PrefetchBuffer, PrefetchEstimator
 from raftq.worker.loop.slots import AttemptLease, LeasePoller, Share, SlotLender, Slots
 from raftq.worker.loop.stop_state import StopState
@@ -213,7 +212,6 @@ class Worker:
         self._deferred_failures: list[FailItem] = []
         """Failures of attempts that cannot be stopped. They are recorded last, at shutdown."""
         self._is_requeueing = False
-        self._outcome_wait = OutcomeWait()
         self._settlements = Settlements(client, self._on_settled, leases=self._leases)
         self._feeds = FeedSender(client, self._leases, self._on_feed_fenced)
         self._upgrades = UpgradeWaits(machine_seconds)
@@ -340,8 +338,6 @@ class Worker:
         self._slots.answered(share, len(new))
         if (suspect := self._isolation.add(leases)) is None:
             self._buffer(new)
-            if new and self._outcome_wait.is_worthwhile and len(self._running) == 1:
-                await self._outcome_wait.wait()
             return
         *others, held = new
         self._buffer(others)
@@ -445,7 +441,6 @@ class Worker:
         if held.run.is_cancelled and not held.is_settling and task.cancelled():  # It never started.
             self._settle(held, RequeueItem(held.token))
         now = self._loop.time()
-        self._outcome_wait.is_worthwhile = now - held.started_at < QUICK_SECONDS
         if held.run._group is not None:
             self._batch_items -= 1
         elif self._prefetched.estimator is not None:
@@ -533,7 +528,6 @@ class Worker:
         # Under a backlog, acks share their entries with leases anyway.
         may_wait = self._acks_in_background and held.run._combines_waits and not self._waiting
         self._settlements.add(outcome, may_wait=may_wait)
-        self._outcome_wait.end()
 
     def _report_log(self, run: Run) -> None:
         if log := run.log.decode(errors="ignore"):  # Its first character may be cut.

@@ -47,7 +47,6 @@ from raftq.consensus.replica.readiness import Readiness
 from raftq.consensus.replica.snapshot_policy import snapshot_is_due
 from raftq.consensus.replica.timers import (
     CoalescedCall,
-    DelayableCall,
     Timer,
     due_seconds,
     schedule_is_due,
@@ -68,9 +67,8 @@ from raftq.protocol.replies import Reply
 _log = logging.getLogger(__name__)
 
 _POLL_SECONDS: Final = 0.02
-_APPLY_BATCH_SECONDS: Final = 0.02
-_APPLY_BATCH_ENTRIES: Final = 4
-"""Larger batches save no more CPU, and delay the next append: 32 nearly doubled the p99."""
+_APPLY_BATCH_ENTRIES: Final = 8
+"""Larger batches save little more CPU, and delay the next append: 32 nearly doubled the p99."""
 _COMMIT_UPDATE_SECONDS: Final = 0.01
 """How long after its last entry a leader expects another one to carry the commit index."""
 
@@ -89,7 +87,7 @@ class RaftReplica:
         self._disk = disk
         self._now = environment.clock
         self._writing = CoalescedCall(self._loop, partial(self._run, self._on_proposals))
-        self._committing = DelayableCall(self._loop, partial(self._run, self._commit_and_apply))
+        self._committing = CoalescedCall(self._loop, partial(self._run, self._commit_and_apply))
         self._coordination = CoalescedCall(self._loop, self._coordinate)
 
         # The components depend on each other in cycles. The lambdas and `join` calls close those.
@@ -347,7 +345,6 @@ class RaftReplica:
         self.resolution.stop()
         self._readers_may_continue.set()
         self._timer.cancel()
-        self._committing.cancel_delayed()
         self.proposer.lose_leadership()
 
     # ------------------------------------------------------------ contract.Replica
@@ -384,8 +381,10 @@ class RaftReplica:
             raise self.leadership.not_leader()
         return self.proposer.submit(command, deadline, idempotency_key)
 
-    def send_delayed_acks(self) -> None:
+    def end_delays(self) -> None:
         self._ack_delay.end()
+        if self.engine.applied_index < self.engine.commit_index:
+            self._committing.schedule()
 
     def _is_next_entry_awaited(self) -> bool:
         return self.elector.has_readers or self._proposals_are_paused or not self.is_between_entries
@@ -422,7 +421,8 @@ class RaftReplica:
         return self.engine.is_between_entries
 
     async def between_entries(self) -> None:
-        self._committing.run_if_delayed()  # A reader must not wait for the next batch.
+        if self.engine.applied_index < self.engine.commit_index:
+            self._committing.run_unless_scheduled()  # A reader must not wait for the next batch.
         while self._is_running and not self.engine.is_between_entries:
             self._readers_may_continue.clear()
             await self._readers_may_continue.wait()
@@ -605,14 +605,13 @@ class RaftReplica:
     def _follow_commit_index(self) -> None:
         """Apply committed entries on a follower: at once if that matters, or else in a batch.
 
-        A batch is cheaper than its entries one by one, and leaves the CPU to the next append.
+        A batch is cheaper than its entries one by one, and leaves the CPU to the next append. The
+        periodic tick applies a batch that stays incomplete.
         """
         if behind := self.engine.commit_index - self.engine.applied_index:
             listener = self._listener
             if behind >= _APPLY_BATCH_ENTRIES or listener is None or listener.has_waiters:
                 self._committing.schedule()
-            else:
-                self._committing.schedule_within(_APPLY_BATCH_SECONDS)
         self._readiness.tick()
 
     def _commit_and_apply(self) -> None:

@@ -46,29 +46,6 @@ class CoalescedCall:
         self._callback()
 
 
-class DelayableCall(CoalescedCall):
-    """A coalesced call that can also wait for a while, so that its work is done in a batch."""
-
-    _timer: asyncio.TimerHandle | None = None
-
-    def schedule_within(self, seconds: float) -> None:
-        """Call the callback after a delay, unless a delayed call is pending already."""
-        if self._timer is None:
-            self._timer = self._loop.call_later(seconds, self._on_time)
-
-    def run_if_delayed(self) -> None:
-        if self._timer is not None:
-            self.run_unless_scheduled()
-
-    def cancel_delayed(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-
-    def _on_time(self) -> None:
-        self._timer = None
-        self.run_unless_scheduled()
-
-
 class Timer:
     """A one-shot timer whose deadline can only move earlier."""
 

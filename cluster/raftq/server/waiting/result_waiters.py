@@ -138,6 +138,7 @@ class ResultWaiters:
                 retry_after_ms=limits.RETRY_AFTER_MS,
             )
         self.waiting += 1
+        self._replica.end_delays()
         if self._check_timer is None:
             self._check_timer = self._loop.call_later(
                 _CHECK_INTERVAL_SECONDS, self._run_periodic_check
