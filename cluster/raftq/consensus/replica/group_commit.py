@@ -3,8 +3,8 @@
 fsync runs on a background thread. The event loop never calls it, so a hanging disk cannot silence
 a node. While the disk is fast, the loop waits up to 2 ms for a small fsync instead of for a
 callback, because that wake-up is 20% of the cost of replicating one entry. A disk that turns slow
-thus blocks the loop for 2 ms, once. For every other fsync, the loop waits only until the thread has
-started, and at most `_START_SECONDS`.
+thus blocks the loop for 2 ms, up to four times. For every other fsync, the loop waits only until
+the thread has started, and at most `_START_SECONDS`.
 """
 
 import asyncio
@@ -24,8 +24,10 @@ SPACE_RETRY_SECONDS: Final = 0.2
 _START_SECONDS: Final = 0.001
 _QUICK_SECONDS: Final = 0.002
 _QUICK_SYNCS_MIN: Final = 10
-"""The fast fsyncs in a row after which the loop may block. Their duration includes the thread
-handoff, so an overloaded loop never qualifies."""
+"""The fast fsyncs after which the loop may block. Their duration includes the thread handoff, so an
+overloaded loop never qualifies."""
+_SLOW_SYNC_WEIGHT: Final = 3
+"""How many fast fsyncs a slow one cancels. Even a fast disk is slow now and then."""
 
 
 class BackgroundRunner(Protocol):
@@ -106,7 +108,8 @@ class GroupCommit:
 
     def _finish(self, job: SyncJob) -> None:
         is_quick = self._clock() - self._started_at <= _QUICK_SECONDS
-        self._quick_syncs = self._quick_syncs + 1 if is_quick else 0
+        score = self._quick_syncs + (1 if is_quick else -_SLOW_SYNC_WEIGHT)
+        self._quick_syncs = max(0, min(score, 2 * _QUICK_SYNCS_MIN))
         try:
             self._journal.finish_sync(job)  # This may write, and so fail.
             self._on_durable()
