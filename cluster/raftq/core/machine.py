@@ -384,11 +384,13 @@ class Machine:
     def ack_may_wait(self, token: int) -> bool:
         """Return whether a brief delay of an ack can neither hold up a task nor lose the lease."""
         task = self._table.by_token.get(token)
-        if task is None or task.lease is None or task.durable is not None:
+        if task is None or task.lease is None:
             return False
         if task.lease.deadline_ms - self.lease_now_ms < limits.DELAYED_ACK_LEASE_MS_MIN:
             return False
         if task.extras and (task.extras.options.order_key or task.extras.options.limit_key):
+            return False
+        if self.feeds.position_of(task.sequence):  # Its readers may be between two polls.
             return False
         has_successors = task.children or self.is_awaited(task.id)
         return not has_successors and self.queue_settings(task.queue).concurrency is None

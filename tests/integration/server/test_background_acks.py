@@ -13,6 +13,7 @@ from raftq.client import AsyncClient
 from raftq.client.consuming.leases import Settlements
 from raftq.consensus.leader import ack_delay
 from raftq.protocol.commands import AckItem, BackgroundAck, EnqueuePart, SuspendItem
+from raftq.protocol.feeds import FeedBatch, FeedEntry, pack_entries
 from raftq.protocol.options import NewTask
 from raftq.selftest.simulation.harness.cluster import SimCluster, SimPlan, simulating
 from raftq.selftest.simulation.harness.node import NATIVE_PORT, NodeSettings
@@ -123,6 +124,12 @@ async def with_waiting_parent(busy):
     return lease
 
 
+async def with_feed(busy):
+    lease = await busy.lease()
+    await busy.client.emit([FeedBatch(lease.token, 0, pack_entries([FeedEntry("a", b"1")]))])
+    return lease
+
+
 async def in_limited_queue(busy):
     await busy.client.set_queue("q", concurrency=1)
     return await busy.lease()
@@ -137,6 +144,7 @@ URGENT = {
     "order key": lambda busy: busy.lease(order_key="k"),
     "limit key": lambda busy: busy.lease(limit_key="k"),
     "lease about to expire": lambda busy: busy.lease(lease=2),
+    "feed": with_feed,
     "child": with_child,
     "waiting parent": with_waiting_parent,
     "limited queue": in_limited_queue,

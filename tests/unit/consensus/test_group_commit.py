@@ -96,8 +96,7 @@ def test_loop_blocks_only_for_small_syncs_on_a_consistently_fast_disk() -> None:
         assert not await sync(size=100_000)
         assert await sync()
         disk.sync_seconds = 0.5
-        assert await sync()  # The first slow fsync cannot be predicted.
-        assert not await sync()
+        assert [await sync() for _ in range(20)] == [True] * 4 + [False] * 16
         disk.sync_seconds = 0.0
         assert [await sync() for _ in range(11)] == [False] * 10 + [True]
 

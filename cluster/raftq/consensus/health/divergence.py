@@ -251,12 +251,13 @@ class DivergenceDetector:
         self.compare_generations()
         if self.is_outdated or self.is_marked:
             return None
+        voters = members.voters
         newest: dict[str, tuple[int, int, int]] = {}
         for index, hashes in self._reported_hashes(cluster_id, applied_index, members):
             own_hash = self._history.at(index)
             if own_hash is None:
                 continue
-            divergence = _outvoted(index, own_hash, hashes, members.voters)
+            divergence = _outvoted(index, own_hash, hashes, voters)
             if divergence is not None:
                 # The peers need this hash to report why this node has stopped.
                 self._report(cluster_id, applied_index, [index])
@@ -264,7 +265,7 @@ class DivergenceDetector:
             newest |= {name: (index, own_hash, peer_hash) for name, peer_hash in hashes.items()}
         for name, compared in newest.items():
             self._record_comparison(name, *compared)
-        self._resolve_mismatches(applied_index, members.voters)
+        self._resolve_mismatches(applied_index, voters)
         self._update_suspension(now)
         if is_report_due:
             self._report_at = now + REPORT_SECONDS
