@@ -36,6 +36,8 @@ from raftq.protocol.values import ValuesCall
 from raftq.protocol.wire import codec
 
 _WITH_NEW_TASKS: Final = calls_with(Admission.NEW_TASKS)
+_REQUESTS_PER_WRITE_MAX: Final = 64
+"""The node can work on these while the rest of a long event-loop iteration produces more."""
 _WATCH_SECONDS: Final = 0.5
 _SLOW_REPLY_SECONDS: Final = 0.25
 """Quicker replies are not progress, or a stream of them would keep a stuck call from its retry."""
@@ -150,6 +152,8 @@ class Connection(asyncio.Protocol):
                 future.add_done_callback(self._grace_periods.pop)
             if type(call) in _WAITING_READS and wait_ms_of(call):
                 future.add_done_callback(partial(self._on_long_poll_done, self._last_id))
+            if len(self._outbox) >= _REQUESTS_PER_WRITE_MAX:
+                self._flush()
         else:
             self._add_to_batch(type(call), raw[:at], raw[at + 1 :], timeout_ms, future)
         return future
