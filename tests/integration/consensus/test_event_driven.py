@@ -3,6 +3,7 @@
 import asyncio
 import threading
 
+import pytest
 from tests.support.real_nodes.replicas import run_group, until
 
 from raftq.consensus.replica import group_commit, raft_replica
@@ -28,7 +29,8 @@ def test_entries_are_committed_and_applied_without_coordination(tmp_path, monkey
     run_group(tmp_path, body)
 
 
-def test_a_follower_applies_in_batches_unless_a_reader_needs_it(tmp_path, monkeypatch):
+@pytest.mark.parametrize("is_waiting", [False, True])
+def test_a_follower_applies_in_batches_unless_a_reader_needs_it(tmp_path, monkeypatch, is_waiting):
     monkeypatch.setattr(raft_replica, "_APPLY_BATCH_ENTRIES", 1_000)
 
     async def body(group):
@@ -45,7 +47,11 @@ def test_a_follower_applies_in_batches_unless_a_reader_needs_it(tmp_path, monkey
         await until(lambda: watched.running.applied_index >= committed, "the watched follower")
         await until(lambda: lazy.running.engine.commit_index >= committed, "the commit index")
         assert lazy.running.applied_index < committed
-        await lazy.running.between_entries()
+        if is_waiting:
+            lazy.running.end_delays()
+            await asyncio.sleep(0)
+        else:
+            await lazy.running.between_entries()
         assert lazy.running.applied_index >= committed
 
     run_group(tmp_path, body)

@@ -366,3 +366,15 @@ def test_replies_pass_through_a_small_buffer():
         assert tracemalloc.get_traced_memory()[1] < 200 * limits.KIB
     finally:
         tracemalloc.stop()
+
+
+def test_a_burst_of_requests_starts_to_leave_before_the_iteration_ends() -> None:
+    async def body(node: FakeNode, connection: Connection) -> None:
+        writes, write = [], connection._transport.write
+        connection._transport.write = lambda data: (writes.append(data), write(data))
+        replies = [connection.call(QueueCall(f"q{number}"), 5_000) for number in range(100)]
+        assert len(writes) == 1
+        assert len(await asyncio.gather(*replies)) == 100
+        assert len([data for data in writes if data]) == 2
+
+    connected(body)
