@@ -33,7 +33,7 @@ RUNS: Final = {
     "backlog": "--case backlog --rounds 1",
     "history": "--case history --case history-cost --seconds 1 --rounds 1",
     "feeds": "--case feeds --tasks 300",
-    "groups": "--case groups-throughput --case groups-batching --rounds 2",
+    "groups": "--case groups-batching --rounds 2",
     "curves": " ".join(f"--case {chart.name}" for chart in CHARTS) + " --seconds 1 --rounds 1",
 }
 """The arguments of `raftq bench` for each saved run."""
@@ -78,14 +78,6 @@ _ROWS: Final = {
         "p50 of an enqueue, relative to idle": ("feeds", "enqueue, relative to idle"),
     },
     "groups": {
-        "2 throttled groups, relative to linear": (
-            "groups-throughput",
-            "2 groups: relative to linear",
-        ),
-        "4 throttled groups, relative to linear": (
-            "groups-throughput",
-            "4 groups: relative to linear",
-        ),
         "nodes' CPU for a light load in 4 groups, relative to 1": (
             "groups-batching",
             "4 groups: CPU per task, nodes, relative to 1 group",
