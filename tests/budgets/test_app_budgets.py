@@ -16,8 +16,8 @@ from raftq.local_cluster import LocalCluster
 from raftq.worker.loop.app_worker import AppWorker
 from raftq.worker.loop.settings import WorkerSettings, plan_queues
 
-ENQUEUE_CALLS_MAX = {"plain": 90, "options and a model": 198}
-ROUND_TRIP_CALLS_MAX = {"plain": 385, "options and a model": 575}
+ENQUEUE_CALLS_MAX = {"plain": 90, "options and a model": 139}
+ROUND_TRIP_CALLS_MAX = {"plain": 374, "options and a model": 456}
 ARGUMENT = "x" * 256
 
 

@@ -22,7 +22,7 @@ def test_entries_are_committed_and_applied_without_coordination(tmp_path, monkey
         leader = (await group.leader()).running
         for each in group.running:
             monkeypatch.setattr(each, "_tick", lambda: None)
-        for number in range(1, 4):
+        for number in range(1, 12):
             await leader.propose(enqueue(number), asyncio.get_running_loop().time() + 10)
         await until(lambda: all(x.machine.live_tasks >= 3 for x in group.running), "followers")
 

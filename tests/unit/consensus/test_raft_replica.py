@@ -195,20 +195,23 @@ async def test_replica_without_a_leader_rejects_requests(tmp_path):
 
 
 @in_virtual_time
-async def test_follower_applies_four_entries_at_once_and_fewer_when_they_are_read(tmp_path):
+async def test_follower_applies_eight_entries_at_once_and_fewer_when_read_or_idle(tmp_path):
     async with following(tmp_path) as replica:
-        for count, unapplied in ((4, 0), (3, 3)):
+        for count, unapplied in ((8, 0), (7, 7)):
             replicate(replica, count)
             await turns()
             assert replica.log.last_index - replica.applied_index == unapplied
         await replica.between_entries()
+        assert replica.applied_index == replica.log.last_index
+        replicate(replica, 1)
+        await asyncio.sleep(0.11)
         assert replica.applied_index == replica.log.last_index
 
 
 @in_virtual_time
 async def test_entry_of_an_unknown_type_stops_and_silences_the_node(tmp_path, caplog):
     async with following(tmp_path) as replica:
-        replicate(replica, 4, kind=99)
+        replicate(replica, 8, kind=99)
         await turns()
         assert isinstance(replica.failed.result(), StorageError)
         view = replica.view()

@@ -435,8 +435,9 @@ class _GroupSettlements:
 
     @property
     def senders(self) -> list[asyncio.Task[None]]:
-        batchers = self._acks, self._fails, self._requeues, self._suspends, self._ends
-        return [each.sender for each in (*batchers, *self._background) if each.sender is not None]
+        batchers: list[_Batcher[Any]] = [self._acks, *self._background]
+        batchers += [self._fails, self._requeues, self._suspends, self._ends]
+        return [each.sender for each in batchers if each.sender is not None]
 
 
 class _Batcher(Generic[Item]):

@@ -59,6 +59,7 @@ def _latency(axes: "Axes", points: Sequence[Point]) -> None:
         ylabel="latency (ms)",
         yscale="log",
     )
+    axes.locator_params("x", nbins=5)
     axes.legend()
 
 
