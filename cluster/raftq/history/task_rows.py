@@ -100,6 +100,6 @@ def insert(db: sqlite3.Connection, kinds: Sequence[int], tasks: Sequence[StoredT
         if column[0] is not None or column.count(None) < len(column)
     }
     db.executemany(
-        f"INSERT OR IGNORE INTO tasks (kind, {', '.join(used)}) VALUES (?{', ?' * len(used)})",
+        f"INSERT OR IGNORE INTO tasks (kind, {', '.join(used)}) VALUES ({'?, ' * len(used)}?)",
         zip(kinds, *used.values(), strict=True),
     )

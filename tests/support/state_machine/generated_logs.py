@@ -51,6 +51,7 @@ from raftq.protocol.history import Erase
 from raftq.protocol.options import KeyLimit, NewTask, Rate, TaskFilter, TaskOptions
 from raftq.protocol.recall import RecalledTask, RecallTasks
 from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL
+from raftq.protocol.topics import Bind, Unbind
 from raftq.protocol.versions import ENTRY_VERSION
 from raftq.protocol.wire.entries import EntryIdempotencyKey, encode_entry
 
@@ -176,7 +177,12 @@ def _draw(rng, strategies):
 
 
 def _prepared(command, machine):
-    """Precede a `WidenWait` with a wait that overtakes signals, which rarely happens by chance."""
+    """Precede an `Unbind` or a `WidenWait` with what it needs, which rarely happens by chance."""
+    if isinstance(command, Unbind):
+        return [
+            Bind(command.queue, command.pattern, options=TaskOptions(name=command.name)),
+            command,
+        ]
     task = isinstance(command, WidenWait) and machine._table.by_token.get(command.token)
     if not task:
         return [command]

@@ -264,7 +264,7 @@ class _Preparation:
         kept = len(data)
         for _, below, path, target, _, default in located:
             part = _get(entries, path)
-            if len(target) > 1:
+            if len(target) != 1:
                 data = _put(data, target, self.value(below, part, may_omit))
             elif not (may_omit and default == part):
                 data[target[0]] = self.value(below, part, may_omit)
@@ -384,7 +384,7 @@ def _restore_unset(slot: Slot, value: Any, node: Any) -> None:
         _restore_unset(root, getattr(value, "root", None), node)
     elif kind is not None and isinstance(node, MarkedMap):
         for name, below, path, _, is_unset, _ in _locate(slot, kind, node)[1]:
-            if is_unset and is_pydantic_model(type(value)):
+            if is_unset and is_pydantic_model(value.__class__):
                 value.model_fields_set.discard(name)
             if below.may_have_records:
                 _restore_unset(below, field_of(value, name), _get(node, path))

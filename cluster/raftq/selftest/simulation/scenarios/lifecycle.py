@@ -126,7 +126,7 @@ async def _cancel_a_task(cluster: SimCluster, context: ClientContext) -> None:
 
 
 async def open_waits(cluster: SimCluster) -> None:
-    """A listener receives each keyed signal once, and the sleep beside it keeps its deadline."""
+    """A listener receives each keyed signal once, and the sleep next to it keeps its deadline."""
     await run_with_restarts(cluster, [partial(_listen_while_sleeping, cluster)] * 3)
 
 
@@ -155,3 +155,6 @@ async def _listen_while_sleeping(cluster: SimCluster, context: ClientContext) ->
     is_kept = 0 < (listed.wait_until_ms or 0) <= listed.steps[0].at_ms + 600_000
     cluster.expect(is_kept, "timer-restarted", str(listed))
     await client.cancel(task.id)
+    await client.enqueue(queue, b"")
+    (acked,) = await client._ack_in_background([AckItem((await lease_one(context, queue)).token)])
+    cluster.expect(not acked.error_code, "background-ack", str(acked))
