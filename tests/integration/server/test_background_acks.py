@@ -203,6 +203,21 @@ def test_a_waiting_caller_is_not_delayed(play, is_on_follower, waits_first):
     play(program)
 
 
+def test_a_new_waiter_ends_the_delay_before_the_next_tick(play):
+    async def program(busy):
+        lease, replica = await busy.lease(), busy.leader.replica
+        busy.ack(lease)
+        assert await busy.is_delayed(lease)
+        result = asyncio.create_task(busy.client.result(lease.uuid, wait=10))
+        while not replica.elector.has_waiters():
+            await asyncio.sleep(1e-5)
+        await asyncio.sleep(1e-4)
+        assert not replica.proposer.has_waiting
+        await result
+
+    play(program)
+
+
 def test_a_scheduled_task_is_not_delayed(play):
     async def program(busy):
         lease = await busy.lease()
