@@ -11,7 +11,7 @@ from tests.peers.measuring import Setup
 from raftq.selftest.bench import machine
 
 
-@pytest.mark.skipif(not machine.is_supported(), reason="it reads /proc")
+@pytest.mark.only_if(machine.is_supported(), reason="it reads /proc")
 def test_costs_include_child_processes(monkeypatch, tmp_path):
     setup = Setup("raftq", "", "unused.invalid:1", None, str(tmp_path), 1.0)
     monkeypatch.setenv("PEER", msgspec.json.encode(setup).decode())
