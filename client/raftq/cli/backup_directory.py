@@ -20,7 +20,7 @@ from raftq.cli import output
 from raftq.cli.backup_download import OutOfSpace
 from raftq.common.directories import sync_directory
 from raftq.protocol.errors import StorageError
-from raftq.storage.backups import BackupMeta, decode_backup_meta, read_backup_records
+from raftq.storage.backups import BACKUP, BackupMeta
 from raftq.storage.files import RealFiles
 
 _NAME_FORMAT: Final = "%Y-%m-%dT%H%M%SZ"
@@ -36,8 +36,8 @@ class SavedBackup(NamedTuple):
     @classmethod
     def read(cls, path: Path) -> "SavedBackup":
         try:
-            first = {x: next(read_backup_records(RealFiles(), x)) for x in _group_files(path)}
-            return cls(path, [decode_backup_meta(file, record) for file, record in first.items()])
+            first = {x: next(BACKUP.read(RealFiles(), x)) for x in _group_files(path)}
+            return cls(path, [BACKUP.decode_meta(file, record) for file, record in first.items()])
         except (OSError, StorageError):
             return cls(path, [])
 
@@ -70,8 +70,7 @@ class SavedBackup(NamedTuple):
         """Return whether every record of every Raft group's file can be read without an error."""
         with suppress(OSError, StorageError):
             for file in _group_files(self.path):
-                for _ in read_backup_records(RealFiles(), file):
-                    pass
+                BACKUP.verify(RealFiles(), file)
             return True
         return False
 

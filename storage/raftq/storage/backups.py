@@ -13,16 +13,9 @@ import msgspec
 
 from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.versions import BACKUP_FORMAT_VERSION, BACKUP_FORMATS_READABLE
-from raftq.storage.chunk_index import ChunkIndex, LoadedChain
 from raftq.storage.files import Files, write_large
-from raftq.storage.record import BACKUP_HEADER, Record
-from raftq.storage.record_chain import (
-    ChainFormat,
-    Chunk,
-    decode_description,
-    encode_chain,
-    read_chain,
-)
+from raftq.storage.record import BACKUP_HEADER
+from raftq.storage.record_chain import ChainFormat, Chunk, ChunkIndex, LoadedChain
 
 
 class BackupMeta(msgspec.Struct, frozen=True):
@@ -52,7 +45,7 @@ def _damaged(path: Path, offset: int, what: str) -> CorruptRecord:
     )
 
 
-_FORMAT: Final = ChainFormat("backup", BACKUP_HEADER, BACKUP_FORMATS_READABLE, _damaged)
+BACKUP: Final = ChainFormat("backup", BACKUP_HEADER, BACKUP_FORMATS_READABLE, BackupMeta, _damaged)
 
 
 def encode_backup(
@@ -60,7 +53,7 @@ def encode_backup(
 ) -> Iterator[bytes]:
     """Yield the bytes of a backup in pieces of about 1 MiB. `version` is the format of the
     chunks."""
-    return encode_chain(_FORMAT, version, meta.index, meta.term, meta, chunks)
+    return BACKUP.encode(version, meta.index, meta.term, meta, chunks)
 
 
 def write_backup(
@@ -77,8 +70,7 @@ def write_backup(
         CorruptRecord: The verification failed.
     """
     temporary = write_large(files, path, encode_backup(meta, chunks, version))
-    for _ in read_backup_records(files, temporary):
-        pass
+    BACKUP.verify(files, temporary)
     files.rename(temporary, path)
     files.sync_directory(path.parent)
 
@@ -91,13 +83,4 @@ def is_backup(files: Files, path: Path) -> bool:
 
 def read_backup(files: Files, path: Path) -> LoadedChain[BackupMeta]:
     """Open a backup. It and its chunks raise CorruptRecord or UnsupportedFormat if unreadable."""
-    return ChunkIndex(_FORMAT, files, path).load(BackupMeta)
-
-
-def read_backup_records(files: Files, path: Path) -> Iterator[Record]:
-    """Yield and verify the records of a backup, starting with its metadata."""
-    return read_chain(_FORMAT, files, path)
-
-
-def decode_backup_meta(path: Path, record: Record) -> BackupMeta:
-    return decode_description(_FORMAT, path, record, BackupMeta)
+    return ChunkIndex(BACKUP, files, path).load()

@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 import msgspec
 
 from raftq.protocol.errors import CorruptRecord, StorageError
-from raftq.storage.backups import decode_backup_meta, is_backup, read_backup_records
+from raftq.storage.backups import BACKUP, is_backup
 from raftq.storage.data_dir import (
     IDENTITY_NAME,
     JOURNAL_NAME,
@@ -31,7 +31,7 @@ from raftq.storage.segment import (
     scan_segment,
     segment_sequence,
 )
-from raftq.storage.snapshots import decode_meta, read_records
+from raftq.storage.snapshots import SNAPSHOT
 from raftq.storage.vote import copy_path, newest_vote_file, read_vote
 
 _SNAPSHOT_SUFFIX: Final = ".snapshot"
@@ -163,13 +163,11 @@ def _vote_details(files: Files, path: Path) -> Details:
 
 def _chain_details(files: Files, path: Path, kind: str) -> tuple[Details, int]:
     """Verify a snapshot or a backup; return its details with chunk counts, and the file's size."""
-    records = read_backup_records(files, path) if kind == "backup" else read_records(files, path)
+    file_format = BACKUP if kind == "backup" else SNAPSHOT
+    records = file_format.read(files, path)
     last = next(records)  # The metadata record precedes the chunks.
-    details: Details
-    if kind == "backup":
-        details = msgspec.structs.asdict(decode_backup_meta(path, last))
-    else:
-        details = msgspec.structs.asdict(decode_meta(path, last))
+    details: Details = msgspec.structs.asdict(file_format.decode_meta(path, last))
+    if kind == "snapshot":
         del details["last_command"], details["previous_command"], details["configuration"]
     chunks, chunk_bytes = 0, 0
     for last in records:

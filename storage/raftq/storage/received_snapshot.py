@@ -12,11 +12,10 @@ gigabytes at the end would block the event loop for seconds.
 import errno
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from raftq.protocol import limits
 from raftq.protocol.errors import CorruptRecord
-from raftq.storage.chunk_index import ChunkPositions
 from raftq.storage.files import (
     SYNC_INTERVAL_BYTES,
     Files,
@@ -25,7 +24,7 @@ from raftq.storage.files import (
     check_journal_reserve,
 )
 from raftq.storage.record import crc32c
-from raftq.storage.record_chain import ChainFormat, IncomingChain
+from raftq.storage.record_chain import ChainFormat, ChunkPositions, IncomingChain
 from raftq.storage.sync_job import sync_failed
 
 _SUFFIX: Final = ".1.tmp"
@@ -42,7 +41,7 @@ class ReceivedSnapshot:
     the file has been discarded.
     """
 
-    def __init__(self, kind: ChainFormat, files: Files, current: Path) -> None:
+    def __init__(self, kind: ChainFormat[Any], files: Files, current: Path) -> None:
         self._kind = kind
         self._files = files
         self.path: Final = current.with_name(current.name + _SUFFIX)

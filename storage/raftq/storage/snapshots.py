@@ -4,7 +4,7 @@
 name. A reader that holds a snapshot open can continue to read it after it has been replaced.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, TypeAlias
 
@@ -12,20 +12,12 @@ import msgspec
 
 from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.versions import SNAPSHOT_FORMAT_VERSION, SNAPSHOT_FORMATS_READABLE
-from raftq.storage.chunk_index import ChunkIndex, ChunkPositions, LoadedChain
 from raftq.storage.files import Files, ReadableFile, write_large
 from raftq.storage.received_snapshot import ReceivedSnapshot
-from raftq.storage.record import FILE_HEADER, Record, corrupt
-from raftq.storage.record_chain import (
-    ChainFormat,
-    Chunk,
-    decode_description,
-    encode_chain,
-    read_chain,
-)
+from raftq.storage.record import FILE_HEADER, corrupt
+from raftq.storage.record_chain import ChainFormat, Chunk, ChunkIndex, ChunkPositions, LoadedChain
 from raftq.storage.sync_job import sync_failed
 
-_FORMAT: Final = ChainFormat("snapshot", FILE_HEADER, SNAPSHOT_FORMATS_READABLE, corrupt)
 SNAPSHOT_NAME: Final = "current.snapshot"
 _ASIDE: Final = "previous.snapshot"
 """The snapshot's temporary name while `_make_name_durable` runs."""
@@ -51,6 +43,9 @@ class SnapshotMeta(msgspec.Struct, array_like=True, frozen=True):
     """The node whose state began this generation, by which a retried resolution is recognized."""
 
 
+SNAPSHOT: Final = ChainFormat(
+    "snapshot", FILE_HEADER, SNAPSHOT_FORMATS_READABLE, SnapshotMeta, corrupt
+)
 OpenSnapshot: TypeAlias = LoadedChain[SnapshotMeta]
 
 
@@ -65,7 +60,7 @@ class SnapshotStore:
         self._files = files
         self._directory = directory
         self.current: Final = directory / SNAPSHOT_NAME
-        self.received: Final = ReceivedSnapshot(_FORMAT, files, self.current)
+        self.received: Final = ReceivedSnapshot(SNAPSHOT, files, self.current)
         self._adopted: ChunkPositions | None = None
         """The keyed chunks of a received snapshot, until it is loaded."""
         try:
@@ -97,9 +92,9 @@ class SnapshotStore:
 
         If it raises OSError or CorruptRecord, the current snapshot is unchanged.
         """
-        parts = encode_chain(_FORMAT, version, meta.last_index, meta.last_term, meta, chunks)
+        parts = SNAPSHOT.encode(version, meta.last_index, meta.last_term, meta, chunks)
         temporary = write_large(self._files, self.current, parts)
-        self._verify(temporary)
+        SNAPSHOT.verify(self._files, temporary)
         if self._is_newer(meta):
             self._files.remove(temporary)
         else:
@@ -127,10 +122,6 @@ class SnapshotStore:
         self._adopted = self.received.positions
         return True
 
-    def _verify(self, path: Path) -> None:
-        for _ in read_records(self._files, path):
-            pass
-
     def _make_current(self, path: Path) -> None:
         # The previous snapshot is not kept, because the log is truncated as soon as this one is
         # durable. Until then, a crash leaves one of the two under this name.
@@ -150,7 +141,7 @@ class SnapshotStore:
         verified."""
         if self.current.name not in self._files.names(self._directory):
             return None
-        return decode_meta(self.current, next(read_records(self._files, self.current)))
+        return SNAPSHOT.decode_meta(self.current, next(SNAPSHOT.read(self._files, self.current)))
 
     def load(self) -> OpenSnapshot | None:
         """Open the current snapshot, or return None if there is none.
@@ -185,13 +176,4 @@ def read_snapshot(files: Files, directory: Path) -> OpenSnapshot | None:
 def _load(files: Files, path: Path, verified: ChunkPositions | None = None) -> OpenSnapshot | None:
     if path.name not in files.names(path.parent):
         return None
-    return ChunkIndex(_FORMAT, files, path).load(SnapshotMeta, verified)
-
-
-def decode_meta(path: Path, record: Record) -> SnapshotMeta:
-    return decode_description(_FORMAT, path, record, SnapshotMeta)
-
-
-def read_records(files: Files, path: Path) -> Iterator[Record]:
-    """Yield the metadata record and each chunk, verifying the whole file."""
-    return read_chain(_FORMAT, files, path)
+    return ChunkIndex(SNAPSHOT, files, path).load(verified)

@@ -23,8 +23,8 @@ from raftq.consensus.state_machine.replicated_state import ReplicatedState
 from raftq.core.machine import Machine
 from raftq.protocol import limits
 from raftq.protocol.errors import CorruptRecord
-from raftq.storage.chunk_index import ChunkIndex
 from raftq.storage.journal import JournalEntry
+from raftq.storage.record_chain import ChunkIndex
 from raftq.storage.snapshots import SnapshotMeta, SnapshotStore
 
 _log = logging.getLogger(__name__)
