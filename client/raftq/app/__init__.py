@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from raftq.app.application.app import App
     from raftq.app.application.declarations import shared_task
-    from raftq.app.application.saved_schedules import SavedSchedule
+    from raftq.app.application.schedules import SavedSchedule
     from raftq.app.context import Context, current
     from raftq.app.durable.waits import ReceivedSignal
     from raftq.app.errors import (
@@ -85,7 +85,7 @@ __all__ = [
 _EXPORTS = {
     "raftq.app.application.app": "App",
     "raftq.app.application.declarations": "shared_task",
-    "raftq.app.application.saved_schedules": "SavedSchedule",
+    "raftq.app.application.schedules": "SavedSchedule",
     "raftq.app.errors": (
         "ArgumentChangedWarning CancelRequested DoNotRetry InvalidArguments InvalidTask NotRunning "
         "ResultTimeout "

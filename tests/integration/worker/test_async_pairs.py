@@ -15,7 +15,7 @@ from tests.tidy.public_api import PUBLIC_MODULES, ROOT, lookup
 
 from raftq import App, Context, Draft, Flow, Job, Jobs, Task, TaskState, UnknownTask, current
 from raftq import testing as helpers
-from raftq.app.application.declared_schedules import ScheduleDecorator
+from raftq.app.application.schedules import ScheduleDecorator
 from raftq.app.application.topics import Topic
 
 TIMEOUT = "60s"

@@ -11,7 +11,7 @@ from enum import Enum, auto
 from tests.support.real_nodes.feeds import batch
 
 from raftq import App, AsyncClient, BatchTask, Chain, Client, Draft, Flow, Group, Job, Jobs, Task
-from raftq.app.application.declared_schedules import ScheduleDecorator
+from raftq.app.application.schedules import ScheduleDecorator
 from raftq.app.application.topics import Topic
 from raftq.protocol.commands import (
     AckItem,

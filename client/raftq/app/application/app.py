@@ -10,14 +10,12 @@ from types import MappingProxyType
 from typing import Any, Final, Self, TypeVar, Unpack, cast, overload
 
 from raftq._aliases import released_names
-from raftq.app.application import saved_schedules
+from raftq.app.application import schedules
 from raftq.app.application.builtin_tasks import join, when_failed
 from raftq.app.application.declarations import Declarations, shared
-from raftq.app.application.declared_schedules import DeclaredSchedule, ScheduleDecorator, timing
 from raftq.app.application.discovery import TaskModules
 from raftq.app.application.registry import is_interactive_redefinition
-from raftq.app.application.saved_schedules import SavedSchedule
-from raftq.app.application.schedules import sync_schedules
+from raftq.app.application.schedules import DeclaredSchedule, SavedSchedule, ScheduleDecorator
 from raftq.app.application.topics import Topic, sync_bindings
 from raftq.app.codecs.client import with_codecs
 from raftq.app.codecs.encryption import Encrypt
@@ -46,14 +44,17 @@ from raftq.client.arguments.ids import AnyId, task_uuid
 from raftq.client.arguments.iterables import in_order, listed, strings
 from raftq.client.arguments.rates import BackoffText, backoff_of
 from raftq.client.arguments.task_options import TaskKeywords
-from raftq.client.arguments.times import Duration, seconds
+from raftq.client.arguments.times import Duration, milliseconds, seconds
 from raftq.client.async_client import AsyncClient
 from raftq.client.blocking_client import Client
 from raftq.client.methods.settings import MissedName, OverlapName
 from raftq.client.transport.credentials import default_addresses, first_ca, url_credentials
 from raftq.client.transport.urls import parse_url
+from raftq.protocol.cron_syntax import portable_cron
 from raftq.protocol.errors import InvalidRequest
-from raftq.protocol.options import Backoff
+from raftq.protocol.fields import MissedRuns, Overlap
+from raftq.protocol.options import Backoff, Schedule
+from raftq.protocol.vocabulary import one_of
 
 R = TypeVar("R")
 DEFAULT_BACKOFF: Final = Backoff()
@@ -266,9 +267,20 @@ class App(Declarations):
         """
         timezone = either("timezone", str(timezone), "tz", tz, "UTC")
         missed = either("missed", missed, "catch_up", catch_up, "one")
-        when = timing(cron, every, timezone, missed, overlap, jitter)
+        if (cron is None) == (every is None):
+            raise InvalidTask(
+                "a schedule needs either cron='0 9 * * 1-5' or every='5m', but not both"
+            )
+        try:
+            missed = one_of(MissedRuns, missed, "choice of missed")
+            overlap = one_of(Overlap, overlap, "choice of overlap")
+        except InvalidRequest as error:
+            raise InvalidTask(f"a schedule: {error}") from None
+        every_ms = None if every is None else milliseconds(every)
+        cron = None if cron is None else portable_cron(cron)  # The leader may be an older node.
+        timing = Schedule("", b"", cron, timezone, every_ms, missed, overlap, milliseconds(jitter))
         args = tuple(in_order("args", args))
-        return ScheduleDecorator(self, name, when, args, kwargs, paused)
+        return ScheduleDecorator(self, name, timing, args, kwargs, paused)
 
     def _add_schedule(self, declared: DeclaredSchedule) -> None:
         """Register a schedule. `schedule` is the decorator form."""
@@ -288,35 +300,36 @@ class App(Declarations):
             Conflict: A schedule that was saved at run time has one of the names.
         """
         declared = list(self.schedules.values())
-        return self._access.run(lambda client: sync_schedules(client, declared))
+        return self._access.run(lambda client: schedules.sync_schedules(client, declared))
 
     async def async_schedules(self) -> list[str]:
         """Async version of `sync_schedules`."""
-        return await sync_schedules(await self._access.client(), list(self.schedules.values()))
+        client = await self._access.client()
+        return await schedules.sync_schedules(client, list(self.schedules.values()))
 
     def saved_schedule(self, name: str) -> SavedSchedule | None:
         """Return a saved schedule or None. Raise `Conflict` for one that this App did not save."""
-        return self._access.run(lambda client: saved_schedules.read(client, self, name))
+        return self._access.run(lambda client: schedules.read_saved(client, self, name))
 
     async def asaved_schedule(self, name: str) -> SavedSchedule | None:
         """Async version of `saved_schedule`."""
-        return await saved_schedules.read(await self._access.client(), self, name)
+        return await schedules.read_saved(await self._access.client(), self, name)
 
     def saved_schedules(self, prefix: str = "") -> list[SavedSchedule]:
         """Return this App's saved schedules whose names start with `prefix`, sorted by name."""
-        return self._access.run(lambda client: saved_schedules.read_all(client, self, prefix))
+        return self._access.run(lambda client: schedules.read_all_saved(client, self, prefix))
 
     async def asaved_schedules(self, prefix: str = "") -> list[SavedSchedule]:
         """Async version of `saved_schedules`."""
-        return await saved_schedules.read_all(await self._access.client(), self, prefix)
+        return await schedules.read_all_saved(await self._access.client(), self, prefix)
 
     def delete_schedule(self, name: str) -> bool:
         """Delete a `saved_schedule`, but not its tasks, and return whether it existed."""
-        return self._access.run(lambda client: saved_schedules.delete(client, self, name))
+        return self._access.run(lambda client: schedules.delete_saved(client, self, name))
 
     async def adelete_schedule(self, name: str) -> bool:
         """Async version of `delete_schedule`."""
-        return await saved_schedules.delete(await self._access.client(), self, name)
+        return await schedules.delete_saved(await self._access.client(), self, name)
 
     # ------------------------------------------------------------ topics
 

@@ -1,5 +1,6 @@
-"""Registers an App's schedules with the cluster, without taking over those of other services.
+"""The schedules that an App declares, or saves at run time, for example one for each customer.
 
+Declared schedules are registered with the cluster without taking over those of other services.
 Registration is idempotent, and a paused schedule stays paused. A schedule that is no longer
 declared stays in the cluster until it is deleted, because an older worker may still need it.
 
@@ -9,25 +10,248 @@ name of a schedule is taken for another queue, it is stored as a stand-in named 
 
 import asyncio
 import logging
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Callable, Container, Coroutine, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from hashlib import blake2b
-from typing import Final
+from typing import Any, Final, ParamSpec, Protocol, TypeVar
 
 from msgspec import structs
 
-from raftq.app.application.declared_schedules import DeclaredSchedule
-from raftq.app.application.saved_schedules import store
+from raftq.app.codecs.payloads import decode_payload, is_stored_as
+from raftq.app.errors import InvalidTask
+from raftq.app.serialization import envelope
+from raftq.app.tasks.arguments import CallArguments
+from raftq.app.tasks.functions import without_staticmethod
+from raftq.app.tasks.task import Enqueueable, Task, TaskOwner, check_headers
+from raftq.client.arguments.error_messages import checked_name
+from raftq.client.arguments.task_options import read_option
 from raftq.client.async_client import AsyncClient
-from raftq.protocol.errors import Conflict, Forbidden, InvalidRequest
+from raftq.protocol.errors import Conflict, Forbidden, InvalidRequest, UnknownSchedule
 from raftq.protocol.options import Schedule
+from raftq.protocol.replies import ScheduleStatus
 from raftq.protocol.wire.envelope import call_of
-from raftq.protocol.wire.scheduled_calls import UNDECLARED, declared_name, is_saved
+from raftq.protocol.wire.scheduled_calls import (
+    UNDECLARED,
+    declared_name,
+    is_saved,
+    schedule_headers,
+)
 
+P = ParamSpec("P")
+T = TypeVar("T", bound=Task[..., Any])
+_SINGLE_CALL_OPTIONS: Final = {"id", "delay", "not_before", "expires_at", "depends_on"}
 _log = logging.getLogger(__name__)
 _NAME_CHARACTERS_MAX: Final = 128
 _RECHECK_SECONDS: Final = 0.5
 """Two services that start together can both find a name free, and the later write wins. Each
 therefore checks its new schedules again after this time."""
+
+
+@dataclass(eq=False)
+class DeclaredSchedule:
+    name: str
+    _source: Enqueueable[..., Any]
+    _timing: Schedule
+    _call: CallArguments
+    is_named: bool = False
+    """Whether the name is explicit, so that it identifies the schedule on any queue."""
+
+    def __post_init__(self) -> None:
+        checked_name("the name of a schedule", self.name)
+        if self._source._policy.debouncing is not None:
+            raise InvalidRequest(
+                "a debounced task cannot be scheduled; schedule another task that enqueues it"
+            )
+        if options := sorted(_SINGLE_CALL_OPTIONS & self._source._overrides.keys()):
+            raise InvalidRequest(f"{options[0]} applies to one call, so a schedule cannot have it")
+        self.task = self._source._task
+
+    def __repr__(self) -> str:
+        return f"<schedule {self.name!r} of {self.task!r}>"
+
+    def definition(self, stored_name: str | None = None) -> Schedule:
+        """Return what the cluster stores under `stored_name`, by default the declared name."""
+        return self._definition(schedule_headers(stored_name or self.name, self.name))
+
+    def _definition(self, headers: Mapping[str, str]) -> Schedule:
+        """Return the schedule as the cluster stores it: its timing, encoded call and options."""
+        policy, overrides, call = self._source._policy, self._source._overrides, self._call
+        headers = {**read_option("headers", overrides.get("headers", {}), dict), **headers}
+        check_headers(headers)
+        self.task._check_keys(policy)
+        # None keeps the task's declared time limit, and 0 removes it.
+        timeout_ms = (policy.timeout_ms or 0) if "timeout" in overrides else None
+        payload = self.task._payload(
+            call.args, call.kwargs, headers, timeout_ms, has_backoff="backoff" in overrides
+        )
+        return structs.replace(
+            self._timing,
+            queue=policy.queue,
+            payload=payload,
+            priority=policy.priority,
+            attempts_max=policy.attempts_max,
+            options=self._source._wire_options(call, chained=None),
+        )
+
+
+class _ScheduleOwner(TaskOwner, Protocol):
+    _schedules: dict[str, DeclaredSchedule]
+
+    def _add_schedule(self, declared: DeclaredSchedule) -> None: ...
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class ScheduleDecorator:
+    """What `App.schedule` returns. Decorate a task with it, or call `save` at run time."""
+
+    _app: _ScheduleOwner
+    _name: str | None
+    _timing: Schedule
+    _args: Sequence[object]
+    _kwargs: Mapping[str, object]
+    _paused: bool | None
+
+    def __call__(self, task: T, /) -> T:
+        task = without_staticmethod(task)
+        _check_task(task, Task, "write @app.schedule(…) above @app.task")
+        if self._paused is not None:
+            raise InvalidTask("only a saved schedule takes paused=; use `raftq schedule pause`")
+        name, call = self._name or task.name, CallArguments(self._args, dict(self._kwargs))
+        try:
+            task._arguments.named(call)
+            declared = DeclaredSchedule(name, task, self._timing, call, bool(self._name))
+        except InvalidRequest as error:
+            raise InvalidTask(f"the schedule of task {task.name!r}: {error}") from None
+        self._app._add_schedule(declared)
+        return task
+
+    def save(self, task: Enqueueable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> bool:
+        """Create or replace the schedule in the cluster now, and return whether it changed.
+
+        A replaced schedule keeps its next tick unless its timing has changed.
+
+        Example:
+            >>> app.schedule("0 9 * * *", name="sum-17").save(add, 17, y=1)
+            True
+
+        Args:
+            task: A task, or `task.options(…)`. The other arguments are passed to it on every tick.
+
+        Raises:
+            InvalidArguments: The arguments do not match the function or cannot be encoded.
+            InvalidRequest: The schedule is invalid or has no `name`, or the cluster has too many.
+            Conflict: A declared schedule, or that of another program, has the name.
+        """
+        return self._app._access.run(self._saving(task, args, kwargs))
+
+    async def asave(self, task: Enqueueable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> bool:
+        """Async version of `save`."""
+        return await self._saving(task, args, kwargs)(await self._app._access.client())
+
+    def _saving(
+        self, task: Enqueueable[..., Any], args: Sequence[object], kwargs: Mapping[str, object]
+    ) -> Callable[[AsyncClient], Coroutine[Any, Any, bool]]:
+        """Encode the call on the caller's thread, and return the function that stores it."""
+        name, usage = self._name, "write app.schedule(…, name='…').save(task, *args, **kwargs)"
+        _check_task(task, Enqueueable, usage)
+        if name is None or self._args or self._kwargs:
+            raise InvalidRequest(f"a saved schedule needs name=, and no args= or kwargs=: {usage}")
+        if name in self._app._schedules:
+            raise Conflict(f"schedule {name!r} is declared with @app.schedule; use another name")
+        schedule = DeclaredSchedule(name, task, self._timing, CallArguments(args, kwargs))
+        wanted = schedule._definition(schedule_headers(name, UNDECLARED))
+        return lambda client: _save(client, self._app, name, wanted, self._paused)
+
+
+def _check_task(given: object, kind: type, usage: str) -> None:
+    if not isinstance(given, kind):
+        raise InvalidTask(f"only a task can be scheduled: {usage}")
+
+
+class SavedSchedule:
+    """A schedule from `app.schedule(…).save(…)`, as it was when the App read it."""
+
+    def __init__(self, app: TaskOwner, status: ScheduleStatus) -> None:
+        stored, next_ms = status.schedule, status.next_at_ms
+        self._app: Final = app
+        self.name: Final = status.name
+        self.cron: Final = stored.cron
+        self.every: Final = timedelta(milliseconds=stored.every_ms) if stored.every_ms else None
+        self.timezone: Final = stored.timezone
+        self.paused: Final = stored.paused
+        self.next_at: Final = datetime.fromtimestamp(next_ms / 1_000, UTC) if next_ms else None
+        """The next tick, or None while the schedule is paused."""
+        self.status: Final = status
+        """The remaining options and the counts of ticks, as `Client.schedule` returns them."""
+
+    def __repr__(self) -> str:
+        return f"<saved schedule {self.name!r}>"
+
+    def arguments(self) -> Mapping[str, Any]:
+        """Decode the arguments by parameter name, or raise the error that a worker would have."""
+        packed = envelope.unpack(decode_payload(self._app._codecs, self.status.schedule.payload))
+        call = self._app._resolve_task(packed)._read(packed)
+        return call.task._arguments.named(CallArguments(call.args, call.kwargs))
+
+
+async def _store(
+    client: AsyncClient, app: TaskOwner, name: str, wanted: Schedule, existing: Schedule | None
+) -> bool:
+    """Store a declared or saved schedule, and return whether it changed."""
+    if existing is not None:
+        has_same_call = is_stored_as(app._codecs, wanted.payload, existing.payload)
+        if has_same_call and structs.replace(existing, payload=wanted.payload) == wanted:
+            return False
+    try:
+        return await client.put_schedule(name, wanted)
+    except InvalidRequest as error:
+        raise InvalidRequest(f"schedule {name!r}: {error.message}") from None
+
+
+async def _save(
+    client: AsyncClient, app: TaskOwner, name: str, wanted: Schedule, paused: bool | None
+) -> bool:
+    saved = await read_saved(client, app, name)
+    if paused is None:
+        paused = saved is not None and saved.paused
+    wanted = structs.replace(wanted, paused=paused)
+    return await _store(client, app, name, wanted, saved.status.schedule if saved else None)
+
+
+async def read_saved(client: AsyncClient, app: TaskOwner, name: str) -> SavedSchedule | None:
+    try:
+        status = await client.schedule(checked_name("the name of a schedule", name))
+    except UnknownSchedule:
+        return None
+    if not _is_saved_by(app, status):
+        raise Conflict(
+            f"schedule {name!r} on queue {status.schedule.queue} was declared in code or created "
+            f"by another program; use another name, or run `raftq schedule delete {name}`"
+        )
+    return SavedSchedule(app, status)
+
+
+async def read_all_saved(client: AsyncClient, app: TaskOwner, prefix: str) -> list[SavedSchedule]:
+    matching = [status for status in await client.schedules() if status.name.startswith(prefix)]
+    return [SavedSchedule(app, status) for status in matching if _is_saved_by(app, status)]
+
+
+async def delete_saved(client: AsyncClient, app: TaskOwner, name: str) -> bool:
+    return await read_saved(client, app, name) is not None and await client.delete_schedule(name)
+
+
+def _is_saved_by(app: TaskOwner, status: ScheduleStatus) -> bool:
+    """Return whether this App has saved the schedule at run time.
+
+    An App has no name, so the task or the queue identifies it. A release may change one, not both.
+    """
+    stored = status.schedule
+    if not is_saved(status.name, stored.payload):
+        return False
+    call = envelope.unpack(stored.payload)
+    task_name = f"{call.extras.module}.{call.name}" if call.extras.module else call.name
+    return task_name in app.tasks or any(task.queue == stored.queue for task in app.tasks.values())
 
 
 async def sync_schedules(client: AsyncClient, declared: Sequence[DeclaredSchedule]) -> list[str]:
@@ -132,7 +356,7 @@ class _Registration:
         _check_not_saved(name, existing)
         is_paused = is_paused if existing is None else existing.paused
         wanted = structs.replace(declared.definition(name), paused=is_paused)
-        if not await store(self._client, declared.task.app, name, wanted, existing):
+        if not await _store(self._client, declared.task.app, name, wanted, existing):
             return False
         if existing is not None:
             _warn_if_replaced(declared, name, existing)
