@@ -12,9 +12,7 @@ from typing import Any, Final, Self, TypeVar, Unpack, cast, overload
 from raftq._aliases import released_names
 from raftq.app.application import schedules
 from raftq.app.application.builtin_tasks import join, when_failed
-from raftq.app.application.declarations import Declarations, shared
-from raftq.app.application.discovery import TaskModules
-from raftq.app.application.registry import is_interactive_redefinition
+from raftq.app.application.declarations import Declarations, is_interactive_redefinition, shared
 from raftq.app.application.schedules import DeclaredSchedule, SavedSchedule, ScheduleDecorator
 from raftq.app.application.topics import Topic, sync_bindings
 from raftq.app.codecs.client import with_codecs
@@ -154,7 +152,8 @@ class App(Declarations):
         self.backoff: Final = None if backoff is None else backoff_of(backoff)
         self._schedules: dict[str, DeclaredSchedule] = {}
         self.schedules: Final[Mapping[str, DeclaredSchedule]] = MappingProxyType(self._schedules)
-        self._discovery_rules: Final[list[TaskModules]] = []
+        self._discovery_rules: Final[list[tuple[Sequence[str] | None, str]]] = []
+        """The arguments of each call of `autodiscover`. None selects Django's installed apps."""
         self._builtin_tasks: Final[Mapping[str, Task[..., Any]]] = {
             JOIN: SyncTask(self, join, {"name": JOIN}, self.serializer),
             WHEN_FAILED: SyncTask(self, when_failed, {"name": WHEN_FAILED}, MsgpackSerializer()),
@@ -181,9 +180,8 @@ class App(Declarations):
             packages: The package names. Defaults to Django's installed apps.
             module: The name of the module in each package. Defaults to "tasks".
         """
-        self._discovery_rules.append(
-            TaskModules(None if packages is None else tuple(strings("packages", packages)), module)
-        )
+        names = None if packages is None else tuple(strings("packages", packages))
+        self._discovery_rules.append((names, module))
 
     def _read(self, payload: bytes, queue: str | None = None) -> Invocation:
         """Decode a payload that was leased from `queue`.

@@ -1,9 +1,10 @@
-"""Load an App from a `module:name` string."""
+"""Load an App from a `module:name` string, and find its task modules, such as `tasks.py`."""
 
 import importlib
 import sys
 import traceback
 from collections.abc import Iterable
+from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
 
@@ -33,12 +34,31 @@ def load_app(target: str) -> App:
     for module in included:
         _import(module)
     try:
-        discovered = [module for rule in app._discovery_rules for module in rule.modules()]
+        discovered = list(_task_modules(app))
     except Exception as error:
         raise AppNotFound(_import_error_message(target, error)) from None
     for module in discovered:
         _import(module)
     return app
+
+
+def _task_modules(app: App) -> Iterable[str]:
+    """Import the packages of `autodiscover`, and yield the names of the task modules that exist."""
+    for packages, module in app._discovery_rules:
+        for package in _installed_apps() if packages is None else packages:
+            importlib.import_module(package)
+            name = f"{package}.{module}"
+            if find_spec(name) is not None:
+                yield name
+
+
+def _installed_apps() -> list[str]:
+    import django
+    from django.apps import apps
+
+    if not apps.ready:
+        django.setup()
+    return [config.name for config in apps.get_app_configs()]
 
 
 def _find(target: str) -> App:
