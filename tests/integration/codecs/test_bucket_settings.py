@@ -6,7 +6,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from raftq.app.codecs import buckets
+from raftq.app.codecs import offloading
 from raftq.codecs import StoreUnavailable
 
 pytestmark = pytest.mark.slow
@@ -35,7 +35,7 @@ def server(monkeypatch):
 def read(server, **options):
     options |= {"access_key_id": "static", "secret_access_key": "dummy"}
     options["endpoint"] = f"http://127.0.0.1:{server.server_port}"
-    return buckets.BucketStore("s3://bucket/tasks", options).get("task/object")
+    return offloading.BucketStore("s3://bucket/tasks", options).get("task/object")
 
 
 @pytest.mark.parametrize(("status", "code"), [(400, "ExpiredToken"), (403, "AccessDenied")])
@@ -48,7 +48,9 @@ def test_an_error_has_the_reason_but_no_credentials(server, status, code):
 
 
 def test_an_error_omits_the_signature_in_a_url():
-    assert "hidden" not in buckets._reason("Error performing GET http://store/a?sig=hidden in 1s")
+    assert "hidden" not in offloading._reason(
+        "Error performing GET http://store/a?sig=hidden in 1s"
+    )
 
 
 def test_client_options_override_the_variables_of_their_store(server, monkeypatch):
@@ -69,7 +71,7 @@ def test_retries_are_limited_by_time_and_not_by_their_number(server):
 
 
 def test_a_forked_process_calls_its_own_credential_provider(server, monkeypatch):
-    monkeypatch.setattr(buckets._Process, "has_forked_obstore", True)
+    monkeypatch.setattr(offloading._Process, "has_forked_obstore", True)
     monkeypatch.setattr(buckets, "_HELPERS_IDLE_MAX", 0)
     ids = ["provided"]
 

@@ -1,6 +1,6 @@
 """The requests to an object store. This is the only module that imports obstore.
 
-When it is run as a program, it makes the requests that arrive on stdin; see `buckets`.
+When it is run as a program, it makes the requests that arrive on stdin; see `BucketStore`.
 """
 
 import os

@@ -7,8 +7,13 @@ from typing import Final, Self
 
 from raftq.app.codecs import threads
 from raftq.app.codecs.encryption import OVERHEAD_BYTES, Encrypt, Key, key_id_of
-from raftq.app.codecs.offloading import VALUE_BYTES_MAX, Offload, Reference
-from raftq.app.codecs.stores import MemoryStore, OffloadStore
+from raftq.app.codecs.offloading import (
+    VALUE_BYTES_MAX,
+    MemoryStore,
+    Offload,
+    OffloadStore,
+    Reference,
+)
 from raftq.app.errors import UndecodableValue
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest
