@@ -10,7 +10,6 @@ field and a value that a validator transforms a second time have lost data.
 """
 
 import dataclasses
-import math
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from datetime import date, time, timedelta
@@ -161,7 +160,7 @@ def lost_data(
     """
     if given is read or given is msgspec.UNSET or are_equal(given, read):
         return None
-    if read is None and isinstance(given, float) and math.isnan(given):
+    if read is None and isinstance(given, float) and isnan(given):
         return None  # pydantic stores NaN as JSON does, and both mean that there is no number.
     if read is MISSING or read is None or hasattr(given, "get_secret_value"):
         return ValueChange("", given, read)

@@ -20,12 +20,7 @@ from raftq.app.serialization.records import is_record, stored_fields
 from raftq.app.serialization.round_trip import ValueChange, is_kept, lost_data
 from raftq.app.serialization.secrets import SecretMask
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
-from raftq.app.serialization.stored_results import (
-    decode_tagged,
-    encode_kept,
-    hints_as_tags,
-    log_change,
-)
+from raftq.app.serialization.stored_results import decode_kept, encode_kept, log_change
 from raftq.app.serialization.typed_values import value_type, with_class_tags
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest, PayloadTooLarge
@@ -42,7 +37,6 @@ class ValueType:
     """Encodes and decodes the values of one annotation. None is stored as no bytes."""
 
     def __init__(self, serializer: Serializer, annotation: Any) -> None:
-        self._serializer = serializer
         self._typed = value_type(serializer, Any if annotation is object else annotation)
         self._is_secret = self._typed.is_secret
 
@@ -80,8 +74,7 @@ class ValueType:
         try:
             if kind != "step" and exact_text(plain) is not None:
                 return self._typed.decode_json(plain)
-            tagged = hints_as_tags(self._serializer, plain)
-            return decode_tagged(self._serializer, self._typed.decode, tagged)
+            return decode_kept(self._typed, plain)
         except Exception as error:
             if kind != "step":  # The CLI and HTTP send JSON, in which bytes and keys are strings.
                 with suppress(Exception):
@@ -166,8 +159,7 @@ def _lost_in_signal(serializer: Serializer, value: object, stored: bytes) -> Val
     """Return what a record would lose if it were received as its own class, such as a secret."""
     if is_record(type(value)):
         with suppress(Exception):  # The receiver may use another type.
-            decode = value_type(serializer, type(value)).decode
-            read = decode_tagged(serializer, decode, hints_as_tags(serializer, stored))
+            read = decode_kept(value_type(serializer, type(value)), stored)
             return lost_data(value, read, serializer.encode)
     return None
 

@@ -28,7 +28,6 @@ from msgspec import Raw
 from raftq.app.errors import InvalidArguments
 from raftq.app.serialization.round_trip import EXACT, MISSING, ValueChange, changed, is_kept
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
-from raftq.app.serialization.slots import ClassMismatch
 from raftq.app.serialization.standard_types import dump_standard, stored_class
 from raftq.app.serialization.type_tags import with_types
 from raftq.app.serialization.typed_values import TypedValues, value_type
@@ -95,7 +94,7 @@ def encode_kept(
             hinted = encode_with_hints(form, serializer.encode)
         if len(hinted) > bytes_max:
             return stored, change
-        read = decode_tagged(serializer, typed.decode, hints_as_tags(serializer, hinted))
+        read = decode_kept(typed, hinted)
         return hinted, changed(value, read, typed.is_open)
     except Exception:  # For example, a constructor failed. The plain form is known to be readable.
         return stored, change
@@ -108,21 +107,9 @@ def hints_as_tags(serializer: Serializer, stored: bytes) -> bytes:
     return serializer.encode(with_types(decode_with_hints(stored), serializer.encode))
 
 
-def decode_tagged(
-    serializer: Serializer, decode: Callable[[bytes], object], stored: bytes
-) -> object:
-    """Decode by an annotation, without the type tags if the annotation does not accept them."""
-    try:
-        return decode(stored)
-    except ClassMismatch:
-        raise
-    except Exception:
-        if decode is (decode_any := serializer.decoder(Any)):
-            raise  # The value can contain objects, whose validators must not run again.
-        plain = serializer.encode(decode_any(stored))
-        if plain == stored:
-            raise
-        return decode(plain)
+def decode_kept(typed: TypedValues, stored: bytes) -> object:
+    """Decode the bytes that `encode_kept` returned."""
+    return typed.decode_tagged(hints_as_tags(typed.serializer, stored))
 
 
 def log_change(event: str, task: str, change: ValueChange) -> None:

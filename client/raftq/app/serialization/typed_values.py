@@ -32,7 +32,7 @@ from raftq.app.serialization.serializer import (
     is_native,
     json_decoder,
 )
-from raftq.app.serialization.slots import Slot, class_of
+from raftq.app.serialization.slots import ClassMismatch, Slot, class_of
 from raftq.protocol.wire.json_numbers import parse_exact
 from raftq.protocol.wire.marks import (
     MEMBER_PREFIX,
@@ -81,6 +81,20 @@ class TypedValues:
     def from_json(self) -> Callable[[object], object]:
         """Converts a JSON value and raises the same errors as `decode`."""
         return json_decoder(self.serializer, self.annotation)
+
+    def decode_tagged(self, stored: bytes) -> object:
+        """Decode a value, without its type tags if the annotation does not accept them."""
+        try:
+            return self.decode(stored)
+        except ClassMismatch:
+            raise
+        except Exception:
+            if self.decode is (decode_any := self.serializer.decoder(Any)):
+                raise  # The value can contain objects, whose validators must not run again.
+            plain = self.serializer.encode(decode_any(stored))
+            if plain == stored:
+                raise
+            return self.decode(plain)
 
     def decode_json(self, stored: bytes) -> object:
         """Decode a value whose sender did not know the annotation, and may have sent JSON."""

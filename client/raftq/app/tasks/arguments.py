@@ -28,12 +28,7 @@ from raftq.app.serialization.annotations import is_untyped, shown, signature_of
 from raftq.app.serialization.round_trip import KEPT, MISSING, changed, lost_data
 from raftq.app.serialization.secrets import is_secret
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
-from raftq.app.serialization.stored_results import (
-    decode_tagged,
-    encode_kept,
-    hints_as_tags,
-    log_change,
-)
+from raftq.app.serialization.stored_results import decode_kept, encode_kept, log_change
 from raftq.app.serialization.typed_values import TypedValues, value_type, with_class_tags
 from raftq.app.tasks.options import CALL_OPTIONS, documented_name
 from raftq.client.arguments.error_messages import translate_option_name
@@ -233,8 +228,7 @@ class Arguments:
         if stored is None:
             return None
         try:
-            tagged = hints_as_tags(self._serializer, stored)
-            return decode_tagged(self._serializer, self._result.typed.decode, tagged)
+            return decode_kept(self._result.typed, stored)
         except Exception as error:
             # A worker in another language can only send JSON, in which bytes and keys are strings.
             if self._serializer.name == MSGPACK:
@@ -335,7 +329,7 @@ class Arguments:
         try:
             if is_json:
                 return parameter.typed.decode_json(stored)
-            return decode_tagged(self._serializer, parameter.typed.decode, stored)
+            return parameter.typed.decode_tagged(stored)
         except Exception as error:
             raise self._invalid(
                 name or parameter.name, f"is not {parameter.expected(error)}"
