@@ -21,7 +21,7 @@ from raftq.app.serialization.secrets import is_secret
 from raftq.app.serialization.serializer import Serializer, is_unreadable
 from raftq.app.serialization.stored_results import log_once
 from raftq.app.tasks.arguments import Arguments, CallArguments, Parameter
-from raftq.app.tasks.keys import AmbiguousArguments, parameters_in
+from raftq.app.tasks.options import AmbiguousArguments, parameters_in
 
 _VARIADIC: Final = {inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD}
 _ADVICE: Final = "a decorator may shift positional arguments, so pass them by keyword"

@@ -41,15 +41,16 @@ from raftq.app.tasks.decorated_arguments import arguments_of
 from raftq.app.tasks.drafts import KEYS, Draft, DraftBatch, Outgoing, around_sending, keys_of
 from raftq.app.tasks.flows import FlowProducer, Signature, not_a_workflow
 from raftq.app.tasks.functions import check_function, check_not_method, without_staticmethod
-from raftq.app.tasks.keys import Debouncing, default_key
 from raftq.app.tasks.options import (
     CALL_OPTIONS,
     CallOptions,
     Chained,
+    Debouncing,
     DeclarationOptions,
     ExecutionKind,
     Policy,
     checked_options,
+    default_key,
     limit_of,
     patterns_of,
 )
