@@ -1,17 +1,19 @@
 """Jobs: the handles with which a program inspects, cancels and waits for enqueued tasks."""
 
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+import asyncio
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 from uuid import UUID
+from weakref import WeakSet
 
 from msgspec import structs
 
 from raftq._aliases import released_names
 from raftq.app.codecs.pipeline import Codecs, escaped
 from raftq.app.errors.failed_task import failure_of
-from raftq.app.jobs.bulk import cancel_all, gather_in_batches, ids_of_flow
 from raftq.app.jobs.connections import Connections
 from raftq.app.jobs.feeds import JobFeed
 from raftq.app.jobs.run_control import waiting_for
@@ -25,8 +27,10 @@ from raftq.client.arguments.iterables import listed
 from raftq.client.arguments.times import Duration
 from raftq.client.async_client import AsyncClient
 from raftq.client.direct_calls import Inline
+from raftq.client.transport.forks import after_fork
 from raftq.common.paths import expand_home
-from raftq.protocol.errors import ForgottenTask, UnknownTask
+from raftq.protocol import limits
+from raftq.protocol.errors import Conflict, ForgottenTask, UnknownTask
 from raftq.protocol.fields import FINISHED_STATES, TaskState
 from raftq.protocol.replies import TaskStatus, Why
 from raftq.protocol.steps import ChildOutcome, StepList
@@ -48,6 +52,9 @@ _EQUIVALENTS: Final = {
     "task_id": "job.id",
 }
 """Maps the result attributes of Celery and others to their raftq equivalents."""
+_CONCURRENT_REQUESTS: Final = 100
+_in_flight: Final = WeakSet[object]()
+after_fork(_in_flight.clear)
 
 
 class JobOwner(Protocol):
@@ -272,7 +279,7 @@ class Job(JobFeed, Generic[R_co]):
 
     async def _cancel(self, client: AsyncClient, grace: Duration | None) -> TaskState:
         others = [task_id for task_id in self._flow_ids if task_id != self.id]
-        await cancel_all(client, others, grace)
+        await _cancel_all(client, others, grace)
         return await client.cancel(self.id, grace=grace)
 
     def flow(self) -> "Jobs[Any]":
@@ -287,7 +294,7 @@ class Job(JobFeed, Generic[R_co]):
         return await self._flow(await self._access.client())
 
     async def _flow(self, client: AsyncClient) -> "Jobs[Any]":
-        ids = self._flow_ids or await ids_of_flow(client, self.id)
+        ids = self._flow_ids or await _ids_of_flow(client, self.id)
         return Jobs(self if task_id == self.id else self._app.job(task_id) for task_id in ids)
 
     def confirm(self) -> TaskState:
@@ -502,7 +509,7 @@ class Jobs(list[Job[R]]):
             await self._cancel(await self[0]._access.client(), grace)
 
     async def _cancel(self, client: AsyncClient, grace: Duration | None) -> None:
-        await cancel_all(client, [id for job in self for id in job._flow_ids or [job.id]], grace)
+        await _cancel_all(client, [id for job in self for id in job._flow_ids or [job.id]], grace)
 
 
 def gather(access: Connections, jobs: Iterable[Job[R]], timeout: Duration | None) -> list[R]:
@@ -517,3 +524,58 @@ async def agather(access: Connections, jobs: Iterable[Job[R]], timeout: Duration
     async for job in Completing(access, wanted, timeout):
         await job.aresult()
     return [await job.aresult() for job in wanted]
+
+
+async def _ids_of_flow(client: AsyncClient, end: UUID) -> list[UUID]:
+    """Return the ids of a task and all its known ancestors, in the order of their enqueue."""
+    known = {end: await client.task(end)}
+    wanted = _parents(known[end])
+    while wanted and len(known) < limits.TASKS_PER_ENQUEUE_MAX:
+        statuses = await gather_in_batches(_known_status(client, task_id) for task_id in wanted)
+        ancestors = [status for status in statuses if status is not None]
+        known |= {ancestor.uuid: ancestor for ancestor in ancestors}
+        parents = [parent for ancestor in ancestors for parent in _parents(ancestor)]
+        wanted = [parent for parent in dict.fromkeys(parents) if parent not in known]
+    return sorted(known, key=lambda task_id: known[task_id].sequence)
+
+
+async def _cancel_all(
+    client: AsyncClient, ids: Sequence[UUID], grace: Duration | None = None
+) -> None:
+    """Cancel unfinished tasks in reverse order, so that no child starts when its parent is
+    cancelled."""
+
+    async def cancel(task_id: UUID) -> None:
+        with suppress(Conflict, UnknownTask):
+            await client.cancel(task_id, grace=grace)
+
+    await gather_in_batches(cancel(task_id) for task_id in reversed(ids))
+
+
+def _parents(status: TaskStatus) -> list[UUID]:
+    options = status.options
+    return [] if options is None else [UUID(bytes=parent) for parent in options.depends_on]
+
+
+async def _known_status(client: AsyncClient, id: UUID) -> TaskStatus | None:
+    with suppress(UnknownTask):
+        return await client.task(id)
+    return None
+
+
+async def gather_in_batches(calls: Iterable[Coroutine[Any, Any, R]]) -> list[R]:
+    """Await the calls that a generator creates, and return their results in order.
+
+    A request's timeout includes its wait behind other requests, so the whole process shares one
+    concurrency limit. Each caller may always send one request, so that the requests to a Raft group
+    that is down cannot block those to other groups.
+    """
+    waiting = iter(calls)
+    results: list[R] = []
+    while batch := list(islice(waiting, max(_CONCURRENT_REQUESTS - len(_in_flight), 1))):
+        tasks = [asyncio.create_task(call) for call in batch]
+        for task in tasks:
+            _in_flight.add(task)
+            task.add_done_callback(_in_flight.discard)
+        results += await asyncio.gather(*tasks)
+    return results
