@@ -43,9 +43,8 @@ from raftq.django.interface import (
     task_finished,
     task_started,
 )
-from raftq.django.json_values import JsonValueSerializer, plain_json
+from raftq.django.json_values import JsonValueSerializer, plain_json, with_secret_parameters
 from raftq.django.results import CallRecord, add_error, task_at, task_result
-from raftq.django.secret_arguments import with_secret_parameters
 from raftq.django.transactions import CHECK_QUEUE_PREFIX, DjangoHook
 from raftq.protocol.errors import InvalidRequest, QueueFull, RequestError
 from raftq.protocol.wire.envelope import HIDDEN
