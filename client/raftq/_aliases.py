@@ -17,6 +17,7 @@ C = TypeVar("C", bound=type)
 MOVED_MODULES = {
     "raftq.app.running": "raftq.app",
     "raftq.app.running.emitting": "raftq.app.context.emitting",
+    "raftq.app.serialization.step_values": "raftq.app.serialization.stored_results",
     "raftq.app.tasks.batch_item": "raftq.app.tasks.task",
     "raftq.app.tasks.context": "raftq.app.context",
     "raftq.app.tasks.durable_waits": "raftq.app.durable.waits",

@@ -3,7 +3,7 @@
 from raftq import App
 from raftq.app.serialization.secrets import NO_SECRETS
 from raftq.app.serialization.serializer import MsgpackSerializer
-from raftq.app.serialization.step_values import ValueType, encode_signal, signal_type
+from raftq.app.serialization.stored_results import ValueType, encode_signal, signal_type
 from raftq.protocol.wire.envelope import call_payload
 
 

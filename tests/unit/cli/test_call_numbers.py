@@ -10,7 +10,7 @@ import pytest
 from tests.support.values.value_routes import task_of
 
 from raftq.app.serialization.serializer import MsgpackSerializer
-from raftq.app.serialization.step_values import signal_type
+from raftq.app.serialization.stored_results import signal_type
 from raftq.cli.call_arguments import as_annotated, json_or_text, with_line
 from raftq.cli.commands.task import _signal_data
 from raftq.cli.json_lines import Line

@@ -15,7 +15,7 @@ from raftq.app.durable.journal import StepJournal
 from raftq.app.durable.operation import DurableOperation, running_step
 from raftq.app.errors import InvalidStep, NotRunning
 from raftq.app.jobs.run_control import current_run
-from raftq.app.serialization.step_values import encode_item
+from raftq.app.serialization.stored_results import encode_item
 from raftq.client.interrupts import acquire_within
 from raftq.client.transport.forks import after_fork
 from raftq.common.asyncio_internals import running_loop

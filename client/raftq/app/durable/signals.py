@@ -17,7 +17,7 @@ from raftq.app.durable.notes import Malformed, Note
 from raftq.app.durable.recorder import StepRecorder
 from raftq.app.durable.replay import Replay
 from raftq.app.errors import UnreadableResult
-from raftq.app.serialization.step_values import ValueType
+from raftq.app.serialization.stored_results import ValueType
 from raftq.protocol.commands import WaitItem
 from raftq.protocol.steps import FailedStep, RecordedStep, StepKind, UnreadSignal
 

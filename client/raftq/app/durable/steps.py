@@ -16,7 +16,7 @@ from raftq.app.durable.rules import Boundary
 from raftq.app.durable.step_calls import Call
 from raftq.app.durable.waits import suspend
 from raftq.app.errors import InvalidStep, TimeLimitExceeded
-from raftq.app.serialization.step_values import step_type
+from raftq.app.serialization.stored_results import step_type
 from raftq.app.tasks.retry_rules import Exceptions, RetryRules, pause_ms, terms
 from raftq.client.arguments.rates import BackoffText, backoff_of
 from raftq.client.arguments.task_options import above_zero, read_option

@@ -32,7 +32,7 @@ from raftq.app.durable.state import Stop
 from raftq.app.durable.turns import Turn
 from raftq.app.errors import CancelRequested, CodecError, InvalidStep, WaitTimeout
 from raftq.app.jobs.job import Job
-from raftq.app.serialization.step_values import described_type, signal_type
+from raftq.app.serialization.stored_results import described_type, signal_type
 from raftq.client.arguments.times import Duration, in_words, milliseconds, timestamp_ms
 from raftq.protocol import limits
 from raftq.protocol.commands import (

@@ -25,7 +25,7 @@ from raftq.app.jobs.connections import Connections
 from raftq.app.jobs.run_control import waiting_for
 from raftq.app.jobs.waiting import time_left, wait_seconds
 from raftq.app.serialization.serializer import Serializer
-from raftq.app.serialization.step_values import item_decoder
+from raftq.app.serialization.stored_results import item_decoder
 from raftq.client.arguments.times import Duration
 from raftq.client.async_client import AsyncClient
 from raftq.client.transport.clock import monotonic

@@ -20,8 +20,7 @@ from raftq.app.jobs.run_control import waiting_for
 from raftq.app.jobs.signal_keys import Sender, with_key
 from raftq.app.jobs.waiting import OutcomeWaiter, TaskOutcome
 from raftq.app.serialization.serializer import Serializer
-from raftq.app.serialization.step_values import encode_signal
-from raftq.app.serialization.stored_results import decode_untyped
+from raftq.app.serialization.stored_results import decode_untyped, encode_signal
 from raftq.client.arguments.ids import AnyId
 from raftq.client.arguments.iterables import listed
 from raftq.client.arguments.times import Duration

@@ -28,8 +28,7 @@ from raftq.app.replaying.replayer import Replayer, diverted
 from raftq.app.serialization import envelope
 from raftq.app.serialization.secrets import SecretMask
 from raftq.app.serialization.serializer import Serializer
-from raftq.app.serialization.step_values import encode_signal
-from raftq.app.serialization.stored_results import decode_untyped
+from raftq.app.serialization.stored_results import decode_untyped, encode_signal
 from raftq.app.tasks.arguments import CallArguments
 from raftq.app.tasks.task import Invocation
 from raftq.app.testing.memory_access import AppUnderTest

@@ -20,7 +20,7 @@ from raftq.app.jobs.job import Job, JobOwner
 from raftq.app.jobs.run_control import current_run
 from raftq.app.jobs.signal_keys import Sender, with_key
 from raftq.app.serialization import envelope
-from raftq.app.serialization.step_values import encode_signal
+from raftq.app.serialization.stored_results import encode_signal
 from raftq.client.async_client import AsyncClient
 from raftq.client.transport.task_ids import moved_to, take_unsent
 from raftq.protocol.commands import EnqueuePart
