@@ -1,11 +1,12 @@
 """Jobs: the handles with which a program inspects, cancels and waits for enqueued tasks."""
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeAlias, TypeVar
 from uuid import UUID
 from weakref import WeakSet
 
@@ -16,8 +17,7 @@ from raftq.app.codecs.pipeline import Codecs, escaped
 from raftq.app.errors.failed_task import failure_of
 from raftq.app.jobs.connections import Connections
 from raftq.app.jobs.feeds import JobFeed
-from raftq.app.jobs.run_control import waiting_for
-from raftq.app.jobs.signal_keys import Sender, with_key
+from raftq.app.jobs.run_control import current_run, waiting_for
 from raftq.app.jobs.waiting import OutcomeWaiter, TaskOutcome
 from raftq.app.serialization.serializer import Serializer
 from raftq.app.serialization.stored_results import decode_untyped, encode_signal
@@ -31,8 +31,10 @@ from raftq.common.paths import expand_home
 from raftq.protocol import limits
 from raftq.protocol.errors import Conflict, ForgottenTask, UnknownTask
 from raftq.protocol.fields import FINISHED_STATES, TaskState
+from raftq.protocol.idempotency import key_from_caller
 from raftq.protocol.replies import TaskStatus, Why
 from raftq.protocol.steps import ChildOutcome, StepList
+from raftq.protocol.upgrades import needs_newer_nodes
 from raftq.protocol.wire.encoded import PREFIX
 
 R = TypeVar("R")
@@ -54,6 +56,8 @@ _EQUIVALENTS: Final = {
 _CONCURRENT_REQUESTS: Final = 100
 _in_flight: Final = WeakSet[object]()
 after_fork(_in_flight.clear)
+Sender: TypeAlias = Callable[[AsyncClient], Coroutine[Any, Any, R]]
+_COUNTING: Final = threading.RLock()
 
 
 class JobOwner(Protocol):
@@ -578,3 +582,48 @@ async def gather_in_batches(calls: Iterable[Coroutine[Any, Any, R]]) -> list[R]:
             task.add_done_callback(_in_flight.discard)
         results += await asyncio.gather(*tasks)
     return results
+
+
+def with_key(
+    send: Callable[[AsyncClient, str | None], Coroutine[Any, Any, R]],
+    key: str | None,
+    codecs: Codecs,
+    *content: bytes,
+) -> Sender[R]:
+    """Bind an idempotency key to `send`, so that a signal from a step arrives once.
+
+    Inside a step, a missing `key` is derived from the step and from `content`, which is the
+    signal's target, name and value. Otherwise `key` is passed on unchanged.
+
+    The key stands for the step, the target, the name, the value, and the count of such signals in
+    this call of the function. A signal whose value changes between calls therefore arrives again.
+    Without the value, a call that skips a signal would lose the next one.
+    """
+    run = current_run.get()
+    step = None if run is None else run._running_step
+    if key is not None or run is None or step is None:
+        return lambda client: send(client, key)
+
+    digest = key_from_caller(run.idempotency_key.encode(), *content).id
+    step_state = step.sent_signals  # It holds a count for each digest, and caches "sequence".
+    if codecs.keys:  # A plain hash would confirm a guess of an encrypted value.
+        digest = codecs.keys[0].digest(digest)
+    with _COUNTING:  # Identical signals of one step are numbered, so that each of them arrives.
+        occurrence = step_state.get(digest, 0) + 1
+        step_state[digest] = occurrence
+
+    async def send_with_derived_key(client: AsyncClient) -> R:
+        # The task's sequence number separates its keys from those of a later task with this id.
+        is_id_reusable = run.task_id.version != 7  # Generated ids are UUIDv7.
+        if is_id_reusable and "sequence" not in step_state:
+            with suppress(UnknownTask):  # `client` is for another cluster than this task's.
+                step_state["sequence"] = (await client.task(run.task_id)).sequence
+        task_sequence = step_state.get("sequence", 0)
+        try:
+            return await send(client, f"{digest.hex()}:{task_sequence}:{occurrence}")
+        except Conflict as error:
+            if not needs_newer_nodes(error):
+                raise
+        return await send(client, None)  # Older nodes do not support keys on signals.
+
+    return send_with_derived_key

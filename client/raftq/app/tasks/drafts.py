@@ -16,9 +16,8 @@ from msgspec import Raw, msgpack, structs
 
 from raftq._aliases import released_names
 from raftq.app.jobs.connections import Connections
-from raftq.app.jobs.job import Job, JobOwner
+from raftq.app.jobs.job import Job, JobOwner, Sender, with_key
 from raftq.app.jobs.run_control import current_run
-from raftq.app.jobs.signal_keys import Sender, with_key
 from raftq.app.serialization import envelope
 from raftq.app.serialization.stored_results import encode_signal
 from raftq.client.async_client import AsyncClient
