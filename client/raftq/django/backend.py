@@ -14,10 +14,9 @@ from msgspec import ValidationError
 from raftq.client import AsyncClient, InvalidRequest, TaskStatus, UnknownTask
 from raftq.client.arguments.error_messages import checked_name
 from raftq.client.transport.urls import parse_url
-from raftq.django.app import DjangoApp
+from raftq.django.app import CallRecord, DjangoApp, new_result, task_result
 from raftq.django.interface import READY, BaseTaskBackend, TaskResultDoesNotExist, task_enqueued
 from raftq.django.json_values import plain_json
-from raftq.django.results import CallRecord, new_result, task_result
 from raftq.django.transactions import enqueue_with_commit
 
 _PRIORITY_STEPS: Final = (-99, -49, -9, 0, 1, 5, 10, 50, 100)
