@@ -16,8 +16,7 @@ from kombu.utils.json import dumps, loads
 from raftq.celery import eta
 from raftq.celery.options import TransportOptions, warn_ignored, warn_of_arguments
 from raftq.celery.per_process import PerProcess
-from raftq.celery.queues import MAILBOX_SUFFIX, DeclaredQueues
-from raftq.celery.routing import Router
+from raftq.celery.queues import MAILBOX_SUFFIX, DeclaredQueues, Router
 from raftq.client import AsyncClient, Binding, LeasedTask, TaskKeywords
 from raftq.client.consuming.cluster_url import ClusterUrl
 from raftq.client.consuming.consumer import Consumer

@@ -12,8 +12,7 @@ from kombu.transport import virtual
 from raftq.celery.channel import Channel
 from raftq.celery.options import TransportOptions, warn_of_connection_options
 from raftq.celery.per_process import PerProcess
-from raftq.celery.queues import DeclaredQueues
-from raftq.celery.routing import Router
+from raftq.celery.queues import DeclaredQueues, Router
 from raftq.client.consuming.cluster_url import ClusterUrl
 from raftq.client.consuming.outages import OUTAGE
 from raftq.client.consuming.presence import raftq_version
