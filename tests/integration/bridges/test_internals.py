@@ -24,7 +24,7 @@ django.setup()
 from django.core.cache import caches
 from django.db import connection, transaction
 from django.test import TestCase
-from raftq.django import django_internals as internals, interface, results
+from raftq.django import django_internals as internals, interface, app as django_app
 
 TestCase.setUpClass()
 with transaction.atomic():
@@ -38,7 +38,7 @@ internals.orm_context.set(context)
 internals.orm_threads[context] = ThreadPoolExecutor(1, "lent")
 assert asyncio.run(sync_to_async(threading.current_thread)()).name.startswith("lent")
 
-result = results.new_result(status=interface.SUCCESSFUL)
+result = django_app.new_result(status=interface.SUCCESSFUL)
 internals.set_return_value(result, 17)
 assert result.return_value == 17
 """

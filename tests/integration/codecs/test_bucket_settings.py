@@ -72,7 +72,7 @@ def test_retries_are_limited_by_time_and_not_by_their_number(server):
 
 def test_a_forked_process_calls_its_own_credential_provider(server, monkeypatch):
     monkeypatch.setattr(offloading._Process, "has_forked_obstore", True)
-    monkeypatch.setattr(buckets, "_HELPERS_IDLE_MAX", 0)
+    monkeypatch.setattr(offloading, "_HELPERS_IDLE_MAX", 0)
     ids = ["provided"]
 
     def provider():
