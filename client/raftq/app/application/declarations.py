@@ -11,13 +11,7 @@ from raftq.app.codecs.pipeline import NO_CODECS
 from raftq.app.errors import InvalidTask, UnknownTaskName
 from raftq.app.serialization.envelope import Envelope
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
-from raftq.app.tasks.batch import (
-    AsyncBatchTask,
-    Batching,
-    BatchTask,
-    SyncBatchTask,
-    check_own_queue,
-)
+from raftq.app.tasks.batch import AsyncBatchTask, Batching, BatchTask, SyncBatchTask
 from raftq.app.tasks.functions import without_staticmethod
 from raftq.app.tasks.options import TASK_OPTIONS, DeclarationOptions, checked_options
 from raftq.app.tasks.placement import HOME_ONLY, Placement
@@ -54,7 +48,7 @@ class Registry(Mapping[str, Task[..., Any]]):
         if is_batch or task.queue in self._batch_queues:
             for declared in self.values():
                 if not is_interactive_redefinition(declared, task):
-                    check_own_queue(task, declared)
+                    _check_own_queue(task, declared)
         if is_batch:
             self._batch_queues.add(task.queue)
         others = self._named.setdefault(task.name, [])
@@ -112,6 +106,15 @@ class Registry(Mapping[str, Task[..., Any]]):
 
     def __len__(self) -> int:
         return sum(map(len, self._named.values()))
+
+
+def _check_own_queue(task: Task[..., Any], other: Task[..., Any]) -> None:
+    """Raise InvalidTask if one of two tasks is a batch task, and they share a queue."""
+    if task.queue == other.queue and any(isinstance(x, BatchTask) for x in (task, other)):
+        raise InvalidTask(
+            f"tasks {other.name!r} and {task.name!r} both use queue {task.queue!r}, but a batch "
+            "task needs a queue of its own; give one of them another queue"
+        )
 
 
 def is_interactive_redefinition(old: Task[..., Any], new: Task[..., Any]) -> bool:

@@ -10,7 +10,7 @@ name of a schedule is taken for another queue, it is stored as a stand-in named 
 
 import asyncio
 import logging
-from collections.abc import Callable, Container, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from hashlib import blake2b
@@ -20,6 +20,7 @@ from msgspec import structs
 
 from raftq.app.codecs.payloads import decode_payload, is_stored_as
 from raftq.app.errors import InvalidTask
+from raftq.app.jobs.job import Sender
 from raftq.app.serialization import envelope
 from raftq.app.tasks.arguments import CallArguments
 from raftq.app.tasks.functions import without_staticmethod
@@ -151,7 +152,7 @@ class ScheduleDecorator:
 
     def _saving(
         self, task: Enqueueable[..., Any], args: Sequence[object], kwargs: Mapping[str, object]
-    ) -> Callable[[AsyncClient], Coroutine[Any, Any, bool]]:
+    ) -> Sender[bool]:
         """Encode the call on the caller's thread, and return the function that stores it."""
         name, usage = self._name, "write app.schedule(…, name='…').save(task, *args, **kwargs)"
         _check_task(task, Enqueueable, usage)
@@ -160,8 +161,17 @@ class ScheduleDecorator:
         if name in self._app._schedules:
             raise Conflict(f"schedule {name!r} is declared with @app.schedule; use another name")
         schedule = DeclaredSchedule(name, task, self._timing, CallArguments(args, kwargs))
-        wanted = schedule._definition(schedule_headers(name, UNDECLARED))
-        return lambda client: _save(client, self._app, name, wanted, self._paused)
+        definition = schedule._definition(schedule_headers(name, UNDECLARED))
+
+        async def store(client: AsyncClient) -> bool:
+            saved = await read_saved(client, self._app, name)
+            existing = saved.status.schedule if saved else None
+            was_paused = saved is not None and saved.paused
+            paused = was_paused if self._paused is None else self._paused
+            wanted = structs.replace(definition, paused=paused)
+            return await _store(client, self._app, name, wanted, existing)
+
+        return store
 
 
 def _check_task(given: object, kind: type, usage: str) -> None:
@@ -207,16 +217,6 @@ async def _store(
         return await client.put_schedule(name, wanted)
     except InvalidRequest as error:
         raise InvalidRequest(f"schedule {name!r}: {error.message}") from None
-
-
-async def _save(
-    client: AsyncClient, app: TaskOwner, name: str, wanted: Schedule, paused: bool | None
-) -> bool:
-    saved = await read_saved(client, app, name)
-    if paused is None:
-        paused = saved is not None and saved.paused
-    wanted = structs.replace(wanted, paused=paused)
-    return await _store(client, app, name, wanted, saved.status.schedule if saved else None)
 
 
 async def read_saved(client: AsyncClient, app: TaskOwner, name: str) -> SavedSchedule | None:

@@ -1,4 +1,4 @@
-"""Results and progress as bytes that every released version can read.
+"""Results, progress and other values as bytes that every released version can read.
 
 The work has already been done when a result is encoded, so a value that changes on the way is
 stored anyway and the change is logged.

@@ -302,15 +302,6 @@ def _without(annotation: Any, unwanted: type) -> Any:
     return cast(Any, Union)[kept] if kept else None
 
 
-def check_own_queue(task: Task[..., Any], other: Task[..., Any]) -> None:
-    """Raise InvalidTask if one of two tasks is a batch task, and they share a queue."""
-    if task.queue == other.queue and any(isinstance(x, BatchTask) for x in (task, other)):
-        raise InvalidTask(
-            f"tasks {other.name!r} and {task.name!r} both use queue {task.queue!r}, but a batch "
-            "task needs a queue of its own; give one of them another queue"
-        )
-
-
 def batch_queues(tasks: Mapping[str, Task[..., Any]]) -> dict[str, BatchTask[Any, Any]]:
     """Return the batch tasks by queue."""
     return {task.queue: task for task in tasks.values() if isinstance(task, BatchTask)}
