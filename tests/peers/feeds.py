@@ -23,7 +23,7 @@ def measure_round(directory, scale):
         tempfile.TemporaryDirectory(prefix="raftq-nodes-", dir=directory) as data,
         opened_cluster(Path(data), scale) as bench,
     ):
-        figures = {sample.what: sample.value for sample in many_feeds(bench, "feeds")}
+        figures = {sample.what: sample.value for sample in many_feeds(bench)}
     yield "raftq", figures["items"], figures["emit to reader, p99"]
     with running_postgres(directory, fsync=True) as url:
         arguments = (f"{url}/peer", scale.tasks, ITEMS_PER_SECOND, scale.seconds)

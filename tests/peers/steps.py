@@ -25,7 +25,7 @@ def measure_round(directory, scale):
         opened_cluster(Path(data), scale) as bench,
     ):
         steps = steps_per_task(bench)
-        for sample in concurrent_steps(bench, "steps"):
+        for sample in concurrent_steps(bench):
             if sample.unit == PER_SECOND:
                 yield "raftq", sample.what.rpartition(" ")[2], sample.value
     with running_postgres(directory, fsync=True) as url:

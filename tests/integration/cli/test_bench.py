@@ -460,7 +460,7 @@ def test_worker_that_does_not_drain_its_backlog_fails_the_measurement(
 ) -> None:
     monkeypatch.setattr("raftq.selftest.bench.framework._TURN_SECONDS", 0.0)
     with pytest.raises(RuntimeError, match="end of its backlog"):
-        worker_backlog(bench, "worker-backlog")
+        list(worker_backlog(bench))
 
 
 @pytest.mark.extended

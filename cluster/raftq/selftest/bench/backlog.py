@@ -2,6 +2,7 @@
 
 import shutil
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -30,17 +31,16 @@ _SNAPSHOT_PAYLOAD_BYTES: Final = 131_072
 _SNAPSHOT_BURSTS_MAX: Final = 20
 
 
-def backlog(bench: BenchCluster, case: str) -> list[Sample]:
+def backlog(bench: BenchCluster) -> Iterator[Sample]:
     queue = bench.new_queue()
-    filled = Sample(case, "fill", PER_SECOND, fill(bench, queue, bench.scale.tasks))
-    full = [filled, *_resource_usage(bench, case), *_restart(bench, case)]
+    yield Sample("fill", PER_SECOND, fill(bench, queue, bench.scale.tasks))
+    yield from _resource_usage(bench)
+    yield _restart(bench)
     waiting = bench.scale.tasks - free_capacity(bench, queue)
-    return [
-        *full,
-        *_snapshot_stall(bench, case),
-        *(_rebuild(bench, case) if len(bench.cluster.nodes) > 1 else []),
-        *_drain(bench, case, queue, waiting),
-    ]
+    yield _snapshot_stall(bench)
+    if len(bench.cluster.nodes) > 1:
+        yield from _rebuild(bench)
+    yield from _drain(bench, queue, waiting)
 
 
 def fill(bench: BenchCluster, queue: str, tasks: int) -> float:
@@ -51,16 +51,14 @@ def fill(bench: BenchCluster, queue: str, tasks: int) -> float:
     return bench.perform(load).rate
 
 
-def _resource_usage(bench: BenchCluster, case: str) -> list[Sample]:
+def _resource_usage(bench: BenchCluster) -> Iterator[Sample]:
     settle(bench)
     nodes = bench.running()
     current, peaks = zip(*(machine.memory_bytes(process) for _, process in nodes), strict=True)
     disk = max(machine.disk_bytes(node.directory) for node, _ in nodes)
-    return [
-        Sample(case, "memory of a node", "MB", max(current) / MB),
-        Sample(case, "memory of a node, at most so far", "MB", max(peaks) / MB),
-        Sample(case, "disk of a node", "MB", disk / MB),
-    ]
+    yield Sample("memory of a node", "MB", max(current) / MB)
+    yield Sample("memory of a node, at most so far", "MB", max(peaks) / MB)
+    yield Sample("disk of a node", "MB", disk / MB)
 
 
 def settle(bench: BenchCluster) -> None:
@@ -84,7 +82,7 @@ def free_capacity(bench: BenchCluster, queue: str) -> int:
     return 0
 
 
-def _snapshot_stall(bench: BenchCluster, case: str) -> list[Sample]:
+def _snapshot_stall(bench: BenchCluster) -> Sample:
     """Measure the longest event-loop stall while every node snapshots and compacts its log."""
     before = {node.id: _snapshot_made_at(node.directory) for node in bench.cluster.nodes}
     with probing(bench.cluster) as probe:
@@ -98,7 +96,7 @@ def _snapshot_stall(bench: BenchCluster, case: str) -> list[Sample]:
             raise RuntimeError("the nodes wrote no snapshot, so there is no stall to measure")
         settle(bench)
     longest = max(probe.longest_ms.values())
-    return [Sample(case, "longest stall, snapshot and compaction", "ms", longest)]
+    return Sample("longest stall, snapshot and compaction", "ms", longest)
 
 
 def _bursts_max(bench: BenchCluster) -> int:
@@ -118,13 +116,13 @@ def _snapshot_made_at(directory: Path) -> int:
     return max(times_ns, default=0)
 
 
-def _restart(bench: BenchCluster, case: str) -> list[Sample]:
+def _restart(bench: BenchCluster) -> Sample:
     node = _follower(bench)
     node.kill()
-    return [Sample(case, "restart until ready", "s", _seconds_until_ready(node))]
+    return Sample("restart until ready", "s", _seconds_until_ready(node))
 
 
-def _rebuild(bench: BenchCluster, case: str) -> list[Sample]:
+def _rebuild(bench: BenchCluster) -> Iterator[Sample]:
     """Restart a follower with an empty data directory, so that it must receive everything."""
     node = _follower(bench)
     node.kill()
@@ -133,11 +131,9 @@ def _rebuild(bench: BenchCluster, case: str) -> list[Sample]:
         seconds = _seconds_until_ready(node)
         settle(bench)
     serving_ms = max(stall_ms for id_, stall_ms in probe.longest_ms.items() if id_ != node.id)
-    return [
-        Sample(case, "rebuild from empty until ready", "s", seconds),
-        Sample(case, "longest stall, catch-up", "ms", serving_ms),
-        Sample(case, "longest stall, node that catches up", "ms", probe.longest_ms[node.id]),
-    ]
+    yield Sample("rebuild from empty until ready", "s", seconds)
+    yield Sample("longest stall, catch-up", "ms", serving_ms)
+    yield Sample("longest stall, node that catches up", "ms", probe.longest_ms[node.id])
 
 
 def _follower(bench: BenchCluster) -> NodeProcess:
@@ -156,7 +152,7 @@ def _seconds_until_ready(node: NodeProcess) -> float:
     return time.monotonic() - began_at
 
 
-def _drain(bench: BenchCluster, case: str, queue: str, waiting: int) -> list[Sample]:
+def _drain(bench: BenchCluster, queue: str, waiting: int) -> Iterator[Sample]:
     batch = max(min(_DRAIN_BATCH, _BATCH_BYTES_MAX // max(bench.scale.payload_bytes, 1)), 1)
     load = bench.load("consume", queue, callers=2, batch=batch, seconds=0.0)
     done = bench.perform(*consumers(load))
@@ -164,8 +160,6 @@ def _drain(bench: BenchCluster, case: str, queue: str, waiting: int) -> list[Sam
         raise RuntimeError(f"{waiting} tasks were waiting, {done.tasks} were acked")
     settle(bench)
     disk = max(machine.disk_bytes(node.directory) for node, _ in bench.running())
-    return [
-        Sample(case, "drain", PER_SECOND, done.rate),
-        *done.cpu.samples(case, done.tasks),
-        Sample(case, "disk of a node, drained", "MB", disk / MB),
-    ]
+    yield Sample("drain", PER_SECOND, done.rate)
+    yield from done.cpu.samples(done.tasks)
+    yield Sample("disk of a node, drained", "MB", disk / MB)

@@ -5,7 +5,7 @@ import os
 import socket
 import subprocess
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from multiprocessing.connection import wait
@@ -104,14 +104,12 @@ class Cpu:
     def nodes(self) -> float:
         return self.leader + sum(self.followers)
 
-    def samples(self, case: str, tasks: int) -> list[Sample]:
+    def samples(self, tasks: int) -> Iterator[Sample]:
         used = {"leader": self.leader, "all nodes": self.nodes, "clients": self.clients}
         if self.followers:
             used["follower"] = sum(self.followers) / len(self.followers)
-        return [
-            Sample(case, f"CPU, {role}", "µs/task", seconds / max(tasks, 1) * 1e6)
-            for role, seconds in used.items()
-        ]
+        for role, seconds in used.items():
+            yield Sample.cpu_per_task(f"CPU, {role}", seconds, tasks)
 
 
 @dataclass(frozen=True, slots=True)

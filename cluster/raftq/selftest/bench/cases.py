@@ -1,7 +1,7 @@
 """The cases of `raftq bench`, by name."""
 
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -32,7 +32,7 @@ class Case:
 
     name: str
     text: str
-    measure: Callable[[BenchCluster, str], list[Sample]]
+    measure: Callable[[BenchCluster], Iterator[Sample]]
     is_long: bool = False
     disrupts_leader: bool = False
     is_framework: bool = False

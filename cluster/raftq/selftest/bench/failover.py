@@ -4,7 +4,7 @@ import asyncio
 import signal
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -26,7 +26,7 @@ _LEASE: Final = "600s"
 """Longer than any round, so a second delivery can only come from a retry, not from expiry."""
 
 
-def failovers(bench: BenchCluster, case: str, *, fault: signal.Signals) -> list[Sample]:
+def failovers(bench: BenchCluster, *, fault: signal.Signals) -> Iterator[Sample]:
     """Kill or pause the leader repeatedly. Each outage is a sample of both median and worst."""
 
     def heal(leader: NodeProcess) -> None:
@@ -36,10 +36,10 @@ def failovers(bench: BenchCluster, case: str, *, fault: signal.Signals) -> list[
             leader.kill()  # It is already dead; this cleans up its child processes.
             leader.start()
 
-    rounds = range(bench.scale.disturbances)
-    gaps_ms = [measure_gap(bench, lambda leader: leader.send(fault), heal) for _ in rounds]
-    picks = {"gap, median": Pick.MEDIAN, "gap, worst": Pick.WORST}
-    return [Sample(case, what, "ms", gap, pick) for what, pick in picks.items() for gap in gaps_ms]
+    for _ in range(bench.scale.disturbances):
+        gap_ms = measure_gap(bench, lambda leader: leader.send(fault), heal)
+        yield Sample("gap, median", "ms", gap_ms)
+        yield Sample("gap, worst", "ms", gap_ms, Pick.WORST)
 
 
 @dataclass(slots=True)

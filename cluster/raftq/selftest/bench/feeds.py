@@ -1,6 +1,7 @@
 """The cases of long-lived tasks: many feeds with their readers, and one task that loops."""
 
 import time
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 from uuid import UUID
@@ -22,7 +23,7 @@ _TRUE, _FALSE = b"\xc3", b"\xc2"
 """The two values in MessagePack."""
 
 
-def many_feeds(bench: BenchCluster, case: str) -> list[Sample]:
+def many_feeds(bench: BenchCluster) -> Iterator[Sample]:
     """Let 500 tasks emit 50 items a second each, and read every feed from one other process.
 
     The run fails if an item is lost, repeated or out of order. A worker that cannot keep up emits
@@ -39,21 +40,19 @@ def many_feeds(bench: BenchCluster, case: str) -> list[Sample]:
     items, loaded_probe = performance.outcomes  # `items.tasks` counts the items that were read.
     seconds = max(items.ended_at - items.began_at, bench.scale.seconds)
     offered = streams * ITEMS_PER_SECOND * bench.scale.seconds
-    return [
-        Sample(case, "items", PER_SECOND, items.tasks / seconds),
-        Sample(case, RATE_TO_OFFERED, "%", 100 * items.tasks / offered),
-        Sample(case, "emit to reader, p50", "ms", items.p50_ms),
-        Sample(case, "emit to reader, p99", "ms", items.p99_ms),
-        Sample(case, "CPU of the leader", "%", 100 * performance.cpu.leader / seconds),
-        Sample(case, "CPU of the worker", "%", 100 * worker_seconds / seconds),
-        Sample(case, "CPU of the readers", "%", 100 * items.cpu_seconds / seconds),
-        Sample(case, "enqueue, p50, idle", "ms", idle_probe.p50_ms),
-        Sample(case, "enqueue, p50, with the feeds", "ms", loaded_probe.p50_ms),
-        Sample(case, "enqueue, relative to idle", "x", loaded_probe.p50_ms / idle_probe.p50_ms),
-    ]
+    yield Sample("items", PER_SECOND, items.tasks / seconds)
+    yield Sample(RATE_TO_OFFERED, "%", 100 * items.tasks / offered)
+    yield Sample("emit to reader, p50", "ms", items.p50_ms)
+    yield Sample("emit to reader, p99", "ms", items.p99_ms)
+    yield Sample("CPU of the leader", "%", 100 * performance.cpu.leader / seconds)
+    yield Sample("CPU of the worker", "%", 100 * worker_seconds / seconds)
+    yield Sample("CPU of the readers", "%", 100 * items.cpu_seconds / seconds)
+    yield Sample("enqueue, p50, idle", "ms", idle_probe.p50_ms)
+    yield Sample("enqueue, p50, with the feeds", "ms", loaded_probe.p50_ms)
+    yield Sample("enqueue, relative to idle", "x", loaded_probe.p50_ms / idle_probe.p50_ms)
 
 
-def endless_task(bench: BenchCluster, case: str) -> list[Sample]:
+def endless_task(bench: BenchCluster) -> Iterator[Sample]:
     """Measure the nodes' memory after each 10,000 calls of `again` by one task.
 
     The nodes' bounded buffers fill during the first 100,000 rounds, so only later growth is a leak.
@@ -72,13 +71,11 @@ def endless_task(bench: BenchCluster, case: str) -> list[Sample]:
     def growth_mb(start: int, end: int) -> float:
         return max(memory[end][node] - used for node, used in memory[start].items()) / machine.MB
 
-    return [
-        Sample(case, "rounds", PER_SECOND, _PERIODS * rounds_per_period / seconds),
-        Sample(case, "memory of a node", "MB", max(memory[-1].values()) / machine.MB),
-        Sample(case, "added memory of a node, first period", "MB", growth_mb(0, 1)),
-        Sample(case, "added memory of a node, all periods", "MB", growth_mb(0, -1)),
-        Sample(case, "added memory of a node, last period", "MB", growth_mb(-2, -1)),
-    ]
+    yield Sample("rounds", PER_SECOND, _PERIODS * rounds_per_period / seconds)
+    yield Sample("memory of a node", "MB", max(memory[-1].values()) / machine.MB)
+    yield Sample("added memory of a node, first period", "MB", growth_mb(0, 1))
+    yield Sample("added memory of a node, all periods", "MB", growth_mb(0, -1))
+    yield Sample("added memory of a node, last period", "MB", growth_mb(-2, -1))
 
 
 def _wait_for_pause(client: Client, task_id: UUID, round_number: int) -> None:

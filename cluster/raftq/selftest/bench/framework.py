@@ -26,40 +26,35 @@ _CALLERS: Final = 32
 _TURN_SECONDS: Final = 300.0
 
 
-def worker_backlog(bench: BenchCluster, case: str) -> list[Sample]:
-    return [sample for queue in TASKS for sample in _drain(bench, case, queue)]
+def worker_backlog(bench: BenchCluster) -> Iterator[Sample]:
+    for queue in TASKS:
+        yield from _drain(bench, queue)
 
 
-def worker_end_to_end(bench: BenchCluster, case: str) -> list[Sample]:
+def worker_end_to_end(bench: BenchCluster) -> Iterator[Sample]:
     load = bench.load("round-trips", nothing.queue, module=_APP, callers=_CALLERS_WAITING)
     with _worker(bench, nothing.queue) as worker:
         before = machine.cpu_seconds(worker)
         done = bench.perform(load)
         used = machine.cpu_seconds(worker) - before
     (outcome,) = done.outcomes
-    return [
-        Sample(case, "rate", PER_SECOND, done.rate),
-        Sample(case, "p50", "ms", outcome.p50_ms),
-        Sample(case, "p99", "ms", outcome.p99_ms),
-        Sample(case, "CPU of the worker", "µs/task", _micros(used, done.tasks)),
-        *done.cpu.samples(case, done.tasks),
-    ]
+    yield Sample("rate", PER_SECOND, done.rate)
+    yield Sample("p50", "ms", outcome.p50_ms)
+    yield Sample("p99", "ms", outcome.p99_ms)
+    yield Sample.cpu_per_task("CPU of the worker", used, done.tasks)
+    yield from done.cpu.samples(done.tasks)
 
 
-def blocking_enqueue(bench: BenchCluster, case: str) -> list[Sample]:
+def blocking_enqueue(bench: BenchCluster) -> Iterator[Sample]:
     roles = {"blocking": "enqueue-blocking", "async": "enqueue"}
     rates: dict[str, float] = {}
-    samples: list[Sample] = []
     for name, role in roles.items():
         done = bench.perform(bench.load(role, nothing.queue, module=_APP, callers=_CALLERS))
         rates[name] = done.rate
-        client = _micros(done.cpu.clients, done.tasks)
-        samples += [
-            Sample(case, f"rate, {name}", PER_SECOND, done.rate),
-            Sample(case, f"CPU of the client, {name}", "µs/task", client),
-        ]
+        yield Sample(f"rate, {name}", PER_SECOND, done.rate)
+        yield Sample.cpu_per_task(f"CPU of the client, {name}", done.cpu.clients, done.tasks)
     ratio = rates["async"] / max(rates["blocking"], 1e-9)
-    return [*samples, Sample(case, "async rate to blocking rate", "x", ratio)]
+    yield Sample("async rate to blocking rate", "x", ratio)
 
 
 def worker_count(
@@ -91,7 +86,7 @@ def worker_count(
         )
 
 
-def _drain(bench: BenchCluster, case: str, queue: str) -> list[Sample]:
+def _drain(bench: BenchCluster, queue: str) -> Iterator[Sample]:
     tasks = max(int(bench.scale.seconds * _BACKLOG_A_SECOND), 1)
     with bench.client() as client:
         client.pause(queue)
@@ -104,11 +99,9 @@ def _drain(bench: BenchCluster, case: str, queue: str) -> list[Sample]:
             seconds = time.monotonic() - began_at
             own = machine.cpu_seconds(worker) - own
             used = sum(bench.cpu_of_nodes().values()) - sum(nodes.values())
-    return [
-        Sample(case, f"rate, {queue} tasks", PER_SECOND, tasks / seconds),
-        Sample(case, f"CPU of the worker, {queue} tasks", "µs/task", _micros(own, tasks)),
-        Sample(case, f"CPU of all nodes, {queue} tasks", "µs/task", _micros(used, tasks)),
-    ]
+    yield Sample(f"rate, {queue} tasks", PER_SECOND, tasks / seconds)
+    yield Sample.cpu_per_task(f"CPU of the worker, {queue} tasks", own, tasks)
+    yield Sample.cpu_per_task(f"CPU of all nodes, {queue} tasks", used, tasks)
 
 
 def _wait_done(client: Client, queue: str, tasks: int) -> None:
@@ -125,7 +118,3 @@ def _worker(bench: BenchCluster, queue: str) -> AbstractContextManager[int]:
     return bench.worker(
         _APP, queue, limit, concurrency=_CONCURRENCY, threads=_THREADS, prefetch=_PREFETCH
     )
-
-
-def _micros(seconds: float, tasks: int) -> float:
-    return seconds / max(tasks, 1) * 1e6

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
 from statistics import mean
@@ -52,7 +52,7 @@ class _Usage:
         return sum(map(sum, self.cpu_by_node))
 
 
-def throttled_throughput(bench: BenchCluster, case: str) -> list[Sample]:
+def throttled_throughput(bench: BenchCluster) -> Iterator[Sample]:
     """Saturate groups of throttled nodes with the same number of callers."""
     seconds = bench.scale.seconds
     bench.scale = replace(bench.scale, settings={**_THROTTLED_SETTINGS, **bench.scale.settings})
@@ -75,25 +75,21 @@ def throttled_throughput(bench: BenchCluster, case: str) -> list[Sample]:
         return usage
 
     usages = _with_each_count(bench, measure)
-    samples: list[Sample] = []
     for count, usage in usages.items():
         rate, label = usage.tasks / usage.seconds, _label(count)
-        samples.append(Sample(case, f"{label}: life cycles", PER_SECOND, rate))
+        yield Sample(f"{label}: life cycles", PER_SECOND, rate)
         if count > 1:
             linear = count * usages[1].tasks / usages[1].seconds
-            samples.append(Sample(case, f"{label}: {RATE_TO_LINEAR}", "x", rate / linear))
+            yield Sample(f"{label}: {RATE_TO_LINEAR}", "x", rate / linear)
         busiest = mean(map(max, usage.cpu_by_node)) / usage.seconds
         waiting = usage.callers_waiting / usage.seconds
-        samples += [
-            Sample(case, f"{label}: CPU of a group's busiest node", "%", 100 * busiest),
-            *_load_samples(case, label, usage),
-            Sample(case, f"{label}: callers waiting for a CPU", "%", 100 * waiting),
-            Sample(case, f"{label}: elections", "", usage.elections, Pick.WORST),
-        ]
-    return samples
+        yield Sample(f"{label}: CPU of a group's busiest node", "%", 100 * busiest)
+        yield from _load_samples(label, usage)
+        yield Sample(f"{label}: callers waiting for a CPU", "%", 100 * waiting)
+        yield Sample(f"{label}: elections", "", usage.elections, Pick.WORST)
 
 
-def equal_load_per_group(bench: BenchCluster, case: str) -> list[Sample]:
+def equal_load_per_group(bench: BenchCluster) -> Iterator[Sample]:
     async def measure(groups: list[BenchCluster], load: SpreadLoad) -> dict[str, _Usage]:
         usage_by_load: dict[str, _Usage] = {}
         for name, arrivals in _LOADS_PER_GROUP.items():
@@ -102,16 +98,14 @@ def equal_load_per_group(bench: BenchCluster, case: str) -> list[Sample]:
         return usage_by_load
 
     usages = _with_each_count(bench, measure)
-    samples: list[Sample] = []
     for name in _LOADS_PER_GROUP:
         usage_by_count = {count: usage[name] for count, usage in usages.items()}
-        samples += _cost_samples(case, f"{name}, ", usage_by_count)
-    return samples
+        yield from _cost_samples(f"{name}, ", usage_by_count)
 
 
-def equal_total_load(bench: BenchCluster, case: str) -> list[Sample]:
+def equal_total_load(bench: BenchCluster) -> Iterator[Sample]:
     usages = _with_each_count(bench, lambda groups, load: _paced(groups, load, _TOTAL_LOAD))
-    return _cost_samples(case, "", usages)
+    yield from _cost_samples("", usages)
 
 
 async def _paced(groups: list[BenchCluster], load: SpreadLoad, arrivals: Arrivals) -> _Usage:
@@ -187,30 +181,26 @@ async def _metered(groups: list[BenchCluster], load: SpreadLoad) -> AsyncGenerat
     usage.elections = after.elections - before.elections
 
 
-def _cost_samples(case: str, prefix: str, usages: dict[int, _Usage]) -> list[Sample]:
+def _cost_samples(prefix: str, usages: dict[int, _Usage]) -> Iterator[Sample]:
     costs = {
         count: {"nodes": each.nodes_cpu / each.tasks, "callers": each.callers_cpu / each.tasks}
         for count, each in usages.items()
     }
-    samples: list[Sample] = []
     for count, usage in usages.items():
         label = prefix + _label(count)
         for role, seconds in costs[count].items():
-            samples.append(Sample(case, f"{label}: CPU per task, {role}", "µs", seconds * 1e6))
+            yield Sample(f"{label}: CPU per task, {role}", "µs", seconds * 1e6)
             if count > 1:
                 what = f"{label}: CPU per task, {role}, relative to 1 group"
-                samples.append(Sample(case, what, "x", seconds / costs[1][role]))
-        samples += _load_samples(case, label, usage)
-    return samples
+                yield Sample(what, "x", seconds / costs[1][role])
+        yield from _load_samples(label, usage)
 
 
-def _load_samples(case: str, label: str, usage: _Usage) -> list[Sample]:
-    """Return the figures that show what bound a run."""
-    return [
-        Sample(case, f"{label}: CPU of all nodes", "cores", usage.nodes_cpu / usage.seconds),
-        Sample(case, f"{label}: CPU of the callers", "cores", usage.callers_cpu / usage.seconds),
-        Sample(case, f"{label}: log entries", "/1,000 tasks", 1_000 * usage.entries / usage.tasks),
-    ]
+def _load_samples(label: str, usage: _Usage) -> Iterator[Sample]:
+    """Yield the figures that show the bottleneck of a run."""
+    yield Sample(f"{label}: CPU of all nodes", "cores", usage.nodes_cpu / usage.seconds)
+    yield Sample(f"{label}: CPU of the callers", "cores", usage.callers_cpu / usage.seconds)
+    yield Sample(f"{label}: log entries", "/1,000 tasks", 1_000 * usage.entries / usage.tasks)
 
 
 def _label(count: int) -> str:

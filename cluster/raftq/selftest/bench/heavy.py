@@ -3,7 +3,7 @@
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeAlias
 
@@ -26,22 +26,19 @@ _LEASE_SECONDS: Final = 5.0
 _Act: TypeAlias = Callable[[AsyncClient, int], Coroutine[Any, Any, object]]
 
 
-def heavy_calls(bench: BenchCluster, case: str) -> list[Sample]:
+def heavy_calls(bench: BenchCluster) -> Iterator[Sample]:
     """Send each expensive request while another client enqueues ten times per second."""
     tasks = min(bench.scale.tasks, _TASKS)
-    samples: list[Sample] = []
     for what, act in ACTS.items():
         with probing(bench.cluster) as probe, _calling(bench) as waits:
             term = _term(bench)
             asyncio.run(_do(bench, act, tasks))
         stall, wait = max(probe.longest_ms.values()), max(waits, default=0.0)
-        samples += [
-            Sample(case, f"{what}: stall", "ms", stall, Pick.WORST),
-            Sample(case, f"{what}: wait of another caller", "ms", wait, Pick.WORST),
-            Sample(case, f"{what}: elections", "", float(_term(bench) - term), Pick.WORST),
-        ]
+        yield Sample(f"{what}: stall", "ms", stall, Pick.WORST)
+        yield Sample(f"{what}: wait of another caller", "ms", wait, Pick.WORST)
+        yield Sample(f"{what}: elections", "", float(_term(bench) - term), Pick.WORST)
     memory = max(machine.memory_bytes(process)[1] for _, process in bench.running())
-    return [*samples, Sample(case, "memory of a node, at most", "MB", memory / MB, Pick.WORST)]
+    yield Sample("memory of a node, at most", "MB", memory / MB, Pick.WORST)
 
 
 async def _do(bench: BenchCluster, act: _Act, tasks: int) -> None:

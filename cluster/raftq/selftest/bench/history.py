@@ -1,7 +1,7 @@
 """The cases of the history: its size and speed when it is large, and what recording costs."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -27,7 +27,7 @@ _EVICTION_SECONDS: Final = 15.0
 _SECONDS_MAX: Final = 3_600.0
 
 
-def large_history(bench: BenchCluster, case: str) -> list[Sample]:
+def large_history(bench: BenchCluster) -> Iterator[Sample]:
     """Finish many tasks with results, and then read and search them."""
     cluster, tasks = bench.cluster, bench.scale.tasks
     cluster.stop()
@@ -61,29 +61,27 @@ def large_history(bench: BenchCluster, case: str) -> list[Sample]:
             _timed_ms(lambda: _first_matches(client, text=f"Customer{wanted}@ receipt"))
             for _ in range(3)
         ]
-    return [
-        Sample(case, "memory of a node with its history process", "MB", memory / machine.MB),
-        Sample(case, "the same, right after the load", "MB", peak / machine.MB),
-        Sample(case, "disk of a node's history", "MB", disk / machine.MB),
-        Sample(case, "read a result by id, p50", "ms", percentile(reads, 50)),
-        Sample(case, "read a result by id, p99", "ms", percentile(reads, 99)),
-        Sample(case, "search by name, state and time, slowest", "ms", max(filtered)),
-        Sample(case, f"search by text in {tasks - wanted + 1:,} tasks", "ms", median(text)),
-    ]
+    yield Sample("memory of a node with its history process", "MB", memory / machine.MB)
+    yield Sample("the same, right after the load", "MB", peak / machine.MB)
+    yield Sample("disk of a node's history", "MB", disk / machine.MB)
+    yield Sample("read a result by id, p50", "ms", percentile(reads, 50))
+    yield Sample("read a result by id, p99", "ms", percentile(reads, 99))
+    yield Sample("search by name, state and time, slowest", "ms", max(filtered))
+    yield Sample(f"search by text in {tasks - wanted + 1:,} tasks", "ms", median(text))
 
 
-def history_cost(bench: BenchCluster, case: str) -> list[Sample]:
+def history_cost(bench: BenchCluster) -> Iterator[Sample]:
     """Alternate between this cluster and one whose history is switched off."""
     scale = replace(bench.scale, settings={**bench.scale.settings, "history-days": "0"})
     with opened_cluster(bench.cluster.directory / "without", scale) as without:
-        rates = [(_batched_rate(bench), _batched_rate(without)) for _ in range(_PAIRS)]
-        latencies = [(_enqueue_ms(bench), _enqueue_ms(without)) for _ in range(_PAIRS)]
-    return [
-        *(Sample(case, "life cycles in batches", PER_SECOND, each[0]) for each in rates),
-        *(Sample(case, RATE_TO_NO_HISTORY, "x", a / b) for a, b in rates),
-        *(Sample(case, "single enqueue, p50", "ms", each[0]) for each in latencies),
-        *(Sample(case, "its time, relative to no history", "x", a / b) for a, b in latencies),
-    ]
+        for _ in range(_PAIRS):
+            rate = _batched_rate(bench)
+            yield Sample("life cycles in batches", PER_SECOND, rate)
+            yield Sample(RATE_TO_NO_HISTORY, "x", rate / _batched_rate(without))
+        for _ in range(_PAIRS):
+            p50_ms = _enqueue_ms(bench)
+            yield Sample("single enqueue, p50", "ms", p50_ms)
+            yield Sample("its time, relative to no history", "x", p50_ms / _enqueue_ms(without))
 
 
 def _calls(bench: BenchCluster, role: str) -> LoadSpec:

@@ -39,7 +39,7 @@ class BenchRequest:
 def measured(request: BenchRequest) -> BenchRecord:
     cases, charts = _chosen(request)
     machine = describe_machine(request.directory)
-    samples: list[Sample] = []
+    samples: list[tuple[str, Sample]] = []
     points: dict[str, list[list[Point]]] = {chart.name: [] for chart in charts}
     plan: list[tuple[int, Case | Chart]] = []
     for number in range(request.rounds):
@@ -51,7 +51,7 @@ def measured(request: BenchRequest) -> BenchRecord:
             advance(f"round {number + 1}, {each.name}")
             with _temporary_cluster(request, each.name) as bench:
                 if isinstance(each, Case):
-                    samples += each.measure(bench, each.name)
+                    samples += [(each.name, sample) for sample in each.measure(bench)]
                 else:
                     points[each.name].append(list(each.measure(bench)))
     settings = {**asdict(request.scale), "rounds": request.rounds}

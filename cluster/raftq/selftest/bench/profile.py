@@ -54,7 +54,7 @@ def profile_case(
         for node, pid in sorted(bench.running(), key=lambda each: each[0] is not leader):
             attach("leader" if node is leader else "follower", pid)
         bench.on_process_ready = attach
-        case.measure(bench, case.name)
+        list(case.measure(bench))
     stacks_directory.mkdir(parents=True, exist_ok=True)
     for role, counts in stacks.items():
         lines = (f"{stack} {count}\n" for stack, count in counts.most_common())

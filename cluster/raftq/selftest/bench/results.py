@@ -27,11 +27,14 @@ class Pick(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    case: str
     what: str
     unit: str
     value: float
     pick: Pick = Pick.MEDIAN
+
+    @classmethod
+    def cpu_per_task(cls, what: str, seconds: float, tasks: int) -> "Sample":
+        return cls(what, "µs/task", seconds / max(tasks, 1) * 1e6)
 
 
 @dataclass(slots=True)
@@ -55,10 +58,10 @@ class Figure:
         return self.unit == PER_SECOND or self.what.endswith(_RELATIVE_RATES)
 
 
-def gather(samples: Iterable[Sample]) -> list[Figure]:
+def gather(samples: Iterable[tuple[str, Sample]]) -> list[Figure]:
     figures: dict[tuple[str, str, str, Pick], Figure] = {}
-    for sample in samples:
-        key = (sample.case, sample.what, sample.unit, sample.pick)
+    for case, sample in samples:
+        key = (case, sample.what, sample.unit, sample.pick)
         figures.setdefault(key, Figure(*key, [])).values.append(sample.value)
     return list(figures.values())
 

@@ -1,7 +1,7 @@
 """The cases of durable steps: their latency, their throughput, and many sleeping tasks."""
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Final
 
@@ -24,32 +24,27 @@ _FILL_BATCH: Final = 1_000
 _TIMEOUT_SECONDS: Final = 900.0
 
 
-def single_steps(bench: BenchCluster, case: str) -> list[Sample]:
+def single_steps(bench: BenchCluster) -> Iterator[Sample]:
     """Alternate between a step and an enqueue of the same size, in one running task."""
     pairs = _count(bench, _PAIRS_PER_SECOND_OF_RUN)
     kinds = {"async": steps_app.alternate, "sync": steps_app.alternate_in_a_thread}
-    samples: list[Sample] = []
     with bench.client() as client, _worker(bench):
         for kind, task in kinds.items():
             step_ms, enqueue_ms = _call(client, task, pairs, "x" * bench.scale.payload_bytes)
-            samples += [
-                Sample(case, f"step, p50, {kind}", "ms", step_ms),
-                Sample(case, f"enqueue, p50, {kind}", "ms", enqueue_ms),
-                Sample(case, f"step relative to enqueue, {kind}", "x", step_ms / enqueue_ms),
-            ]
-    return samples
+            yield Sample(f"step, p50, {kind}", "ms", step_ms)
+            yield Sample(f"enqueue, p50, {kind}", "ms", enqueue_ms)
+            yield Sample(f"step relative to enqueue, {kind}", "x", step_ms / enqueue_ms)
 
 
 def steps_per_task(bench: BenchCluster) -> int:
     return _count(bench, _STEPS_PER_SECOND_OF_RUN)
 
 
-def concurrent_steps(bench: BenchCluster, case: str) -> list[Sample]:
+def concurrent_steps(bench: BenchCluster) -> Iterator[Sample]:
     """Time 100 tasks with sequential steps, from their enqueue until all are done."""
     steps, text = steps_per_task(bench), "x" * bench.scale.payload_bytes
     total = CONCURRENT_TASKS * steps
     kinds = {"async": steps_app.many_steps, "sync": steps_app.many_steps_in_a_thread}
-    samples: list[Sample] = []
     with bench.client() as client, _worker(bench) as worker:
         for kind, task in kinds.items():
             _run_all(client, [task.draft(1, text) for _ in range(CONCURRENT_TASKS)])  # A warm-up.
@@ -58,15 +53,12 @@ def concurrent_steps(bench: BenchCluster, case: str) -> list[Sample]:
             seconds = _run_all(client, drafts)
             own = machine.cpu_seconds(worker) - own
             nodes = sum(bench.cpu_of_nodes().values()) - nodes
-            samples += [
-                Sample(case, f"steps, {kind}", PER_SECOND, total / seconds),
-                Sample(case, f"CPU of the worker, {kind}", "µs/step", own / total * 1e6),
-                Sample(case, f"CPU of all nodes, {kind}", "µs/step", nodes / total * 1e6),
-            ]
-    return samples
+            yield Sample(f"steps, {kind}", PER_SECOND, total / seconds)
+            yield Sample(f"CPU of the worker, {kind}", "µs/step", own / total * 1e6)
+            yield Sample(f"CPU of all nodes, {kind}", "µs/step", nodes / total * 1e6)
 
 
-def sleeping_tasks(bench: BenchCluster, case: str) -> list[Sample]:
+def sleeping_tasks(bench: BenchCluster) -> Iterator[Sample]:
     """Let many tasks fall asleep, watch the idle nodes, and measure how late the tasks wake."""
     tasks, idle_seconds = min(bench.scale.tasks, _SLEEPERS_MAX), bench.scale.seconds
     sleeper = steps_app.sleeper
@@ -87,13 +79,11 @@ def sleeping_tasks(bench: BenchCluster, case: str) -> list[Sample]:
         time.sleep(first_at + tasks / _WAKES_PER_SECOND - time.time())
         _wait(client, _is_drained)
         median_ms, worst_ms = _call(client, steps_app.take_lateness)
-    return [
-        Sample(case, "added memory of a node", "MB", added / machine.MB),
-        Sample(case, "CPU of the busiest idle node, before", "%", idle_before),
-        Sample(case, "CPU of the busiest idle node, with the sleepers", "%", idle),
-        Sample(case, "lateness, p50", "ms", median_ms),
-        Sample(case, "lateness, worst", "ms", worst_ms, Pick.WORST),
-    ]
+    yield Sample("added memory of a node", "MB", added / machine.MB)
+    yield Sample("CPU of the busiest idle node, before", "%", idle_before)
+    yield Sample("CPU of the busiest idle node, with the sleepers", "%", idle)
+    yield Sample("lateness, p50", "ms", median_ms)
+    yield Sample("lateness, worst", "ms", worst_ms, Pick.WORST)
 
 
 def _count(bench: BenchCluster, per_second: int) -> int:

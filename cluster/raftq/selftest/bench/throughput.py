@@ -1,6 +1,7 @@
 """Cases with plain load: maximum rate, fixed rate and idle."""
 
 import time
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
@@ -12,24 +13,22 @@ from raftq.selftest.bench.results import PER_SECOND, Sample
 CONSUMERS: Final = 4
 
 
-def enqueues(bench: BenchCluster, case: str, *, callers: int, batch: int) -> list[Sample]:
+def enqueues(bench: BenchCluster, *, callers: int, batch: int) -> Iterator[Sample]:
     done = bench.perform(bench.load("enqueue", callers=callers, batch=batch))
     (outcome,) = done.outcomes
-    return [
-        Sample(case, "rate", PER_SECOND, done.rate),
-        Sample(case, "p50", "ms", outcome.p50_ms),
-        Sample(case, "p99", "ms", outcome.p99_ms),
-        *done.cpu.samples(case, done.tasks),
-    ]
+    yield Sample("rate", PER_SECOND, done.rate)
+    yield Sample("p50", "ms", outcome.p50_ms)
+    yield Sample("p99", "ms", outcome.p99_ms)
+    yield from done.cpu.samples(done.tasks)
 
 
-def life_cycles(bench: BenchCluster, case: str, *, callers: int, batch: int) -> list[Sample]:
+def life_cycles(bench: BenchCluster, *, callers: int, batch: int) -> Iterator[Sample]:
     """Run one producer and four consumers until every task is acked."""
     producer = bench.load("enqueue", callers=callers, batch=batch)
     done = bench.perform(producer, *consumers(producer))
     tasks = acked_tasks(done)
-    rate = Sample(case, "rate", PER_SECOND, tasks / done.seconds)
-    return [rate, *done.cpu.samples(case, tasks)]
+    yield Sample("rate", PER_SECOND, tasks / done.seconds)
+    yield from done.cpu.samples(tasks)
 
 
 def acked_tasks(done: Performance) -> int:
@@ -53,7 +52,7 @@ _SETTLE_SECONDS: Final = 2.0
 """Time for the nodes to connect and finish starting up."""
 
 
-def paced(bench: BenchCluster, case: str) -> list[Sample]:
+def paced(bench: BenchCluster) -> Iterator[Sample]:
     queue = bench.new_queue()
     seconds = 2 * bench.scale.seconds  # The 99th percentile needs enough calls.
     tasks = int(_RATE * seconds)
@@ -64,27 +63,24 @@ def paced(bench: BenchCluster, case: str) -> list[Sample]:
     sent, received = done.outcomes
     if received.tasks != sent.tasks:
         raise RuntimeError(f"{sent.tasks} tasks were accepted, {received.tasks} delivered")
-    return [
-        Sample(case, "enqueue, p50", "ms", sent.p50_ms),
-        Sample(case, "enqueue, p99", "ms", sent.p99_ms),
-        Sample(case, "enqueue to delivery, p50", "ms", received.p50_ms),
-        Sample(case, "enqueue to delivery, p99", "ms", received.p99_ms),
-        Sample(case, "CPU of all nodes", "cores", done.cpu.nodes / done.seconds),
-        *done.cpu.samples(case, sent.tasks),
-    ]
+    yield Sample("enqueue, p50", "ms", sent.p50_ms)
+    yield Sample("enqueue, p99", "ms", sent.p99_ms)
+    yield Sample("enqueue to delivery, p50", "ms", received.p50_ms)
+    yield Sample("enqueue to delivery, p99", "ms", received.p99_ms)
+    yield Sample("CPU of all nodes", "cores", done.cpu.nodes / done.seconds)
+    yield from done.cpu.samples(sent.tasks)
 
 
-def idle(bench: BenchCluster, case: str) -> list[Sample]:
+def idle(bench: BenchCluster) -> Iterator[Sample]:
     leader = bench.cluster.wait_leader()
     time.sleep(_SETTLE_SECONDS)
     began_at = time.monotonic()
     before = bench.cpu_of_nodes()
     time.sleep(bench.scale.seconds)
     seconds = time.monotonic() - began_at
-    samples: list[Sample] = []
     for node, process in bench.running():
         role = "leader" if node is leader else "follower"
         share = (machine.family_cpu_seconds(process) - before[node.id]) / seconds
-        samples.append(Sample(case, f"CPU of the {role}", "% of a core", 100 * share))
+        yield Sample(f"CPU of the {role}", "% of a core", 100 * share)
     memory = max(bench.memory_of_nodes().values())
-    return [*samples, Sample(case, "memory of a node", "MB", memory / machine.MB)]
+    yield Sample("memory of a node", "MB", memory / machine.MB)

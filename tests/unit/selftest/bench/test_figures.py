@@ -17,7 +17,7 @@ from raftq.selftest.bench.results import (
 
 
 def test_a_figure_is_the_median_of_its_rounds() -> None:
-    (figure,) = gather(Sample("case", "rate", "/s", value) for value in (1.0, 50.0, 2.0))
+    (figure,) = gather(("case", Sample("rate", "/s", value)) for value in (1.0, 50.0, 2.0))
     assert (figure.value, figure.values) == (2.0, [1.0, 50.0, 2.0])
 
 
@@ -27,8 +27,8 @@ def test_worst_is_the_longest_time_or_the_lowest_rate(unit: str, worst: float) -
 
 
 def test_figures_keep_their_order_and_are_not_mixed() -> None:
-    samples = [Sample(case, "rate", "/s", 1.0) for case in ("b", "a", "b")]
-    samples.append(Sample("a", "p50", "ms", 2.0))
+    samples = [(case, Sample("rate", "/s", 1.0)) for case in ("b", "a", "b")]
+    samples.append(("a", Sample("p50", "ms", 2.0)))
     figures = gather(samples)
     assert [(each.case, each.what, len(each.values)) for each in figures] == [
         ("b", "rate", 2),
@@ -107,5 +107,5 @@ def test_differences_in_machine_and_settings_are_reported() -> None:
     ],
 )
 def test_a_higher_ratio_is_better_only_for_throughput(what: str, unit: str, verdict: str) -> None:
-    old, new = (BenchRecord({}, {}, gather([Sample("case", what, unit, x)])) for x in (0.5, 0.9))
+    old, new = (BenchRecord({}, {}, gather([("case", Sample(what, unit, x))])) for x in (0.5, 0.9))
     assert [change.verdict for change in changes(new, old)] == [verdict]

@@ -2,6 +2,7 @@
 
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -19,9 +20,9 @@ def order(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Replace cases, charts and clusters with fakes that record the order of measurement."""
     found: list[str] = []
 
-    def sample(_: BenchCluster, name: str) -> list[Sample]:
+    def sample(name: str, _: BenchCluster) -> Iterator[Sample]:
         found.append(name)
-        return [Sample(name, "rate", "/s", float(len(found)))]
+        yield Sample("rate", "/s", float(len(found)))
 
     def points(_: BenchCluster) -> Iterator[Point]:
         found.append("chart")
@@ -33,9 +34,9 @@ def order(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         yield BenchCluster(LocalCluster(directory / "cluster"), scale)
 
     cases = [
-        Case("short", "", sample),
-        Case("long", "", sample, is_long=True),
-        Case("app", "", sample, is_framework=True),
+        Case("short", "", partial(sample, "short")),
+        Case("long", "", partial(sample, "long"), is_long=True),
+        Case("app", "", partial(sample, "app"), is_framework=True),
     ]
     monkeypatch.setattr("raftq.selftest.bench.measure.CASES", cases)
     monkeypatch.setattr("raftq.selftest.bench.measure.CHARTS", [Chart("chart", "", points)])
