@@ -18,12 +18,13 @@ from raftq.protocol.commands import (
     Fail,
     FailItem,
     Lease,
+    RecalledTask,
+    RecallTasks,
     SetLimit,
     WorkerLease,
 )
 from raftq.protocol.fields import OnConflict, TaskState
 from raftq.protocol.options import KeyLimit, NewTask, TaskOptions
-from raftq.protocol.recall import RecalledTask, RecallTasks
 from raftq.protocol.replies import Settled
 from raftq.protocol.versions import ENTRY_VERSIONS_READABLE
 from raftq.protocol.wire.entries import encode_entry

@@ -35,14 +35,15 @@ from raftq.protocol.commands import (
     ChosenSweep,
     Command,
     DeleteQueue,
+    EvictOutcomes,
     FoundCluster,
+    RecallTasks,
     RequeueItem,
     SetTimeBack,
     StepTime,
     WorkerLease,
 )
 from raftq.protocol.feeds import Emit
-from raftq.protocol.recall import EvictOutcomes, RecallTasks
 from raftq.protocol.replies import SettledTask
 from raftq.protocol.wire.entries import Entry, decode_entry
 

@@ -9,6 +9,7 @@ from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.feeds import Emit
 from raftq.protocol.fields import (
+    AttemptsMaxOrDefault,
     ClusterId,
     Count,
     DelayMs,
@@ -50,8 +51,9 @@ from raftq.protocol.options import (
     Quota,
     Schedule,
     TaskFilter,
+    TaskOptions,
 )
-from raftq.protocol.recall import EvictOutcomes, RecallTasks
+from raftq.protocol.replies import Attempt, TaskStatus
 from raftq.protocol.steps import (
     FailedStep,
     MaskedRepr,
@@ -67,6 +69,7 @@ from raftq.protocol.steps import (
 from raftq.protocol.topics import Bind, Publish, Unbind
 from raftq.protocol.values import AddToValue, DeleteValues, ReleaseResults, SetResult, SetValue
 
+_SETTLEMENT_BOUNDS: Final = Meta(min_length=1, max_length=limits.SETTLEMENTS_PER_CALL_MAX)
 PrefetchCount: TypeAlias = Annotated[int, Meta(ge=0, le=limits.LEASES_PER_CALL_MAX)]
 StepDurations: TypeAlias = Annotated[
     list[StepDuration], Meta(max_length=limits.STEP_FAILURES_MAX + 1)
@@ -177,7 +180,7 @@ class ChosenLease(Struct, array_like=True, frozen=True, tag=100, forbid_unknown_
 class Ack(Struct, array_like=True, frozen=True, tag=3, forbid_unknown_fields=True):
     """Record tasks as done. As in all settlements, each item succeeds or fails independently."""
 
-    items: Annotated[list[AckItem], Meta(min_length=1, max_length=limits.SETTLEMENTS_PER_CALL_MAX)]
+    items: Annotated[list[AckItem], _SETTLEMENT_BOUNDS]
 
 
 class BackgroundAck(Ack, tag=79, frozen=True):
@@ -187,19 +190,15 @@ class BackgroundAck(Ack, tag=79, frozen=True):
 class Fail(Struct, array_like=True, frozen=True, tag=4, forbid_unknown_fields=True):
     """Record failed attempts."""
 
-    items: Annotated[list[FailItem], Meta(min_length=1, max_length=limits.SETTLEMENTS_PER_CALL_MAX)]
+    items: Annotated[list[FailItem], _SETTLEMENT_BOUNDS]
 
 
 class Requeue(Struct, array_like=True, frozen=True, tag=5, forbid_unknown_fields=True):
-    items: Annotated[
-        list[RequeueItem], Meta(min_length=1, max_length=limits.SETTLEMENTS_PER_CALL_MAX)
-    ]
+    items: Annotated[list[RequeueItem], _SETTLEMENT_BOUNDS]
 
 
 class Extend(Struct, array_like=True, frozen=True, tag=6, forbid_unknown_fields=True):
-    items: Annotated[
-        list[ExtendItem], Meta(min_length=1, max_length=limits.SETTLEMENTS_PER_CALL_MAX)
-    ]
+    items: Annotated[list[ExtendItem], _SETTLEMENT_BOUNDS]
 
 
 class Checkpoint(Struct, array_like=True, frozen=True, tag=51, forbid_unknown_fields=True):
@@ -268,9 +267,7 @@ class SuspendItem(Struct, array_like=True, frozen=True, gc=False, forbid_unknown
 class Suspend(Struct, array_like=True, frozen=True, tag=52, forbid_unknown_fields=True):
     """Suspend tasks. An item that exceeds a limit is rejected, and its lease continues."""
 
-    items: Annotated[
-        list[SuspendItem], Meta(min_length=1, max_length=limits.SETTLEMENTS_PER_CALL_MAX)
-    ]
+    items: Annotated[list[SuspendItem], _SETTLEMENT_BOUNDS]
 
 
 class WaitItem(SuspendItem, MaskedRepr, frozen=True):
@@ -288,7 +285,7 @@ class WaitItem(SuspendItem, MaskedRepr, frozen=True):
 class StartWaits(Struct, array_like=True, frozen=True, tag=67, forbid_unknown_fields=True):
     """A `Suspend` for `WaitItem`s (entry version 8)."""
 
-    items: Annotated[list[WaitItem], Meta(min_length=1, max_length=limits.SETTLEMENTS_PER_CALL_MAX)]
+    items: Annotated[list[WaitItem], _SETTLEMENT_BOUNDS]
 
 
 class AgainItem(Struct, array_like=True, frozen=True, tag=1, forbid_unknown_fields=True):
@@ -358,7 +355,7 @@ RunEnd: TypeAlias = AgainItem | CancelledItem | ClosingWaitItem | AnyWaitItem
 class EndRuns(Struct, array_like=True, frozen=True, tag=92, forbid_unknown_fields=True):
     """End leases as entry versions 10 and 11 allow. A rejected item's lease continues."""
 
-    items: Annotated[list[RunEnd], Meta(min_length=1, max_length=limits.SETTLEMENTS_PER_CALL_MAX)]
+    items: Annotated[list[RunEnd], _SETTLEMENT_BOUNDS]
 
 
 class SignalWithStart(EnqueueParts, tag=93, frozen=True):
@@ -555,6 +552,54 @@ class StepTime(Struct, array_like=True, frozen=True, tag=40, forbid_unknown_fiel
     to_ms: Timestamp
     expected_ms: Timestamp = 0
     """The size of a further step that the nodes are holding back."""
+
+
+class RecalledTask(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """The fields of a finished task's `TaskStatus` from which the task can be rebuilt."""
+
+    id: TaskId
+    sequence: Index
+    queue: QueueName
+    state: TaskState
+    result: bytes | None = None
+    name: str | None = None
+    is_call: bool = False
+    priority: Priority = limits.PRIORITY_DEFAULT
+    attempts_max: AttemptsMaxOrDefault = 0
+    failures: Count = 0
+    crashes: Count = 0
+    token: Index | None = None
+    enqueued_at_ms: Index = 0
+    not_before_at_ms: Index = 0
+    finished_at_ms: Index | None = None
+    history: list[Attempt] = []
+    progress: bytes | None = None
+    options: TaskOptions | None = None
+    replaced_by: TaskId | None = None
+    feed_position: Count = 0
+
+    @classmethod
+    def of(cls, status: TaskStatus) -> "RecalledTask":
+        return cls(*[getattr(status, name) for name in cls.__struct_fields__])
+
+
+class RecallTasks(Struct, array_like=True, frozen=True, tag=70, forbid_unknown_fields=True):
+    """Keep tasks in memory for `limits.RECALL_MS`, so that a command can use them (version 9).
+
+    Only the leader proposes it, to bring finished tasks back from the history into memory.
+    """
+
+    stored: Annotated[list[TaskId], Meta(max_length=limits.PARENTS_PER_CALL_MAX)] = []
+    """Tasks that may still be in memory. The others among them are ignored."""
+    evicted: list[RecalledTask] = []
+    """Tasks that the leader has read from the history."""
+
+
+class EvictOutcomes(Struct, array_like=True, frozen=True, tag=69, forbid_unknown_fields=True):
+    """Evict the oldest outcomes, as if `limits.RESULTS_KEPT_MAX` were 0 (version 11).
+
+    Only the leader proposes it, while its memory is short.
+    """
 
 
 WAITING: Final = (TaskState.SCHEDULED, TaskState.BLOCKED, TaskState.READY)

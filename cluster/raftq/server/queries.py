@@ -40,7 +40,7 @@ from raftq.protocol.errors import (
 )
 from raftq.protocol.fields import Consistency, TaskId, TaskState
 from raftq.protocol.groups import GroupsCall
-from raftq.protocol.operations import calls_with
+from raftq.protocol.operations import Execution, calls_with
 from raftq.protocol.replies import (
     LimitStatus,
     NameList,
@@ -61,7 +61,6 @@ from raftq.protocol.replies import (
 )
 from raftq.protocol.steps import StepList, StepsCall
 from raftq.protocol.topics import Binding, BindingList, BindingsCall
-from raftq.protocol.treatment import Execution
 from raftq.protocol.values import ValueList, ValuesCall
 from raftq.protocol.wire import codec
 from raftq.server.history.in_memory import text_test

@@ -22,12 +22,11 @@ from raftq.protocol.feeds import Emit, FeedCursor, FeedHead, FeedPart, FeedParts
 from raftq.protocol.fields import Consistency
 from raftq.protocol.groups import GroupsCall, GroupTable, SpreadQueue
 from raftq.protocol.idempotency import IdempotencyKey
-from raftq.protocol.operations import OPERATIONS, TASK_ID_FIELD
+from raftq.protocol.operations import OPERATIONS, TASK_ID_FIELD, Scoping
 from raftq.protocol.options import TaskOptions
 from raftq.protocol.replies import Reason, Reply, TaskStatus, WorkerStatus
 from raftq.protocol.stacks import ReportStacks
 from raftq.protocol.steps import StepList
-from raftq.protocol.treatment import Scoping
 from raftq.server.history.lookups import NO_SUCH_TASK
 from raftq.server.service import Service
 

@@ -70,10 +70,15 @@ from raftq.protocol.history import (
     TaskFindings,
 )
 from raftq.protocol.idempotency import IdempotencyKey, IdempotencyKeySource, new_idempotency_key
-from raftq.protocol.operations import CHANGES_NOTHING, NEEDS_IDEMPOTENCY_KEY, calls_with
+from raftq.protocol.operations import (
+    CHANGES_NOTHING,
+    NEEDS_IDEMPOTENCY_KEY,
+    Admission,
+    Execution,
+    calls_with,
+)
 from raftq.protocol.replies import ClusterStatus, Done, Leased, Reply, Settled, TaskStatus
 from raftq.protocol.stacks import ReportStacks
-from raftq.protocol.treatment import Admission, Execution
 from raftq.protocol.upgrades import naming_nodes_behind
 from raftq.protocol.values import ValuesCall
 from raftq.server.access.audit import Audit

@@ -18,8 +18,7 @@ from tests.support.real_nodes.memory_fills import (
 )
 
 from raftq.client import AsyncClient
-from raftq.protocol.operations import OPERATIONS
-from raftq.protocol.treatment import Logged
+from raftq.protocol.operations import OPERATIONS, Logged
 
 pytestmark = [
     pytest.mark.fresh_processes,

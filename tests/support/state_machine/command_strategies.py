@@ -34,6 +34,7 @@ from raftq.protocol.commands import (
     Enqueue,
     EnqueuePart,
     EnqueueParts,
+    EvictOutcomes,
     Extend,
     ExtendItem,
     Fail,
@@ -47,6 +48,8 @@ from raftq.protocol.commands import (
     KeyedSignalWithStart,
     Lease,
     OpenWait,
+    RecalledTask,
+    RecallTasks,
     RecordFailures,
     RecordStep,
     ReplayLease,
@@ -107,7 +110,6 @@ from raftq.protocol.options import (
     TaskOptions,
 )
 from raftq.protocol.placement import in_group
-from raftq.protocol.recall import EvictOutcomes, RecalledTask, RecallTasks
 from raftq.protocol.steps import FailedStep
 from raftq.protocol.topics import Bind, Publish, Unbind
 from raftq.protocol.values import AddToValue, DeleteValues, ReleaseResults, SetResult, SetValue

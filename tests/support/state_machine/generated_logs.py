@@ -30,6 +30,8 @@ from raftq.protocol.commands import (
     Enqueue,
     Lease,
     OpenWait,
+    RecalledTask,
+    RecallTasks,
     ReplayLease,
     RequestCancel,
     SetLimit,
@@ -49,7 +51,6 @@ from raftq.protocol.fields import SweepAction
 from raftq.protocol.groups import RetireGroup
 from raftq.protocol.history import Erase
 from raftq.protocol.options import KeyLimit, NewTask, Rate, TaskFilter, TaskOptions
-from raftq.protocol.recall import RecalledTask, RecallTasks
 from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL
 from raftq.protocol.topics import Bind, Unbind
 from raftq.protocol.versions import ENTRY_VERSION

@@ -31,6 +31,7 @@ from raftq.protocol.commands import (
     Enqueue,
     EnqueuePart,
     EnqueueParts,
+    EvictOutcomes,
     Extend,
     ExtendItem,
     Fail,
@@ -44,6 +45,7 @@ from raftq.protocol.commands import (
     KeyedSignalWithStart,
     Lease,
     OpenWait,
+    RecallTasks,
     RecordFailures,
     RecordStep,
     ReplayLease,
@@ -92,7 +94,6 @@ from raftq.protocol.options import (
     TaskFilter,
     TaskOptions,
 )
-from raftq.protocol.recall import EvictOutcomes, RecallTasks
 from raftq.protocol.replies import CommandReply, Done
 from raftq.protocol.steps import FailedStep, Recorded, RecordedStep, StepKind
 from raftq.protocol.topics import Bind, Publish, Unbind

@@ -43,6 +43,7 @@ from raftq.protocol.commands import (
     Enqueue,
     EnqueuePart,
     EnqueueParts,
+    EvictOutcomes,
     Extend,
     Fail,
     FireSchedule,
@@ -55,7 +56,6 @@ from raftq.protocol.commands import (
     SetSchedule,
     Sweep,
 )
-from raftq.protocol.recall import EvictOutcomes
 from raftq.protocol.replies import (
     CommandReply,
     Done,

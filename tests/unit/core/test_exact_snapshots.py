@@ -7,10 +7,19 @@ from tests.support.state_machine.state_fields import StateComparison
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits
-from raftq.protocol.commands import Ack, AckItem, Cancel, Enqueue, Lease, Suspend, SuspendItem
+from raftq.protocol.commands import (
+    Ack,
+    AckItem,
+    Cancel,
+    Enqueue,
+    Lease,
+    RecalledTask,
+    RecallTasks,
+    Suspend,
+    SuspendItem,
+)
 from raftq.protocol.history import Erase
 from raftq.protocol.options import NewTask, TaskOptions
-from raftq.protocol.recall import RecalledTask, RecallTasks
 from raftq.protocol.versions import ENTRY_VERSION
 
 JOB = task_id(1)

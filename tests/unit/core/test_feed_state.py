@@ -12,13 +12,14 @@ from raftq.protocol.commands import (
     AckItem,
     AgainItem,
     EndRuns,
+    RecalledTask,
+    RecallTasks,
     ReplayLease,
     Requeue,
     RequeueItem,
 )
 from raftq.protocol.feeds import Emit, FeedBatch, FeedEntry, pack_entries
 from raftq.protocol.history import Erase
-from raftq.protocol.recall import RecalledTask, RecallTasks
 
 
 @pytest.fixture

@@ -5,11 +5,19 @@ from tests.support.state_machine.machines import Driver, task_id
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits
-from raftq.protocol.commands import Ack, AckItem, Cancel, DeleteQueue, Enqueue, StepTime
+from raftq.protocol.commands import (
+    Ack,
+    AckItem,
+    Cancel,
+    DeleteQueue,
+    Enqueue,
+    RecalledTask,
+    RecallTasks,
+    StepTime,
+)
 from raftq.protocol.fields import TaskState
 from raftq.protocol.history import Erase
 from raftq.protocol.options import NewTask, TaskOptions
-from raftq.protocol.recall import RecalledTask, RecallTasks
 from raftq.protocol.replies import ACKED, Done
 
 PARENT = task_id(1)

@@ -13,9 +13,8 @@ from raftq.protocol.commands import Ack, Checkpoint, EndRuns, Sweep, follow_ups_
 from raftq.protocol.errors import CommitTimeout, Conflict, ErrorReason, LeaseLost
 from raftq.protocol.fields import SweepAction
 from raftq.protocol.groups import TAKES_NO_TASKS
-from raftq.protocol.operations import calls_with
+from raftq.protocol.operations import Work, calls_with
 from raftq.protocol.replies import Settled, SettledTask
-from raftq.protocol.treatment import Work
 
 TRUST_SECONDS: Final = 3.0
 """How long after the start of a read a client assumes that the listed groups are not retired."""

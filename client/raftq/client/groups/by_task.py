@@ -33,11 +33,10 @@ from raftq.protocol.errors import (
 from raftq.protocol.fields import Consistency
 from raftq.protocol.groups import GroupsCall, GroupState
 from raftq.protocol.history import Erase, ReportAttempts
-from raftq.protocol.operations import OPERATIONS, TASK_ID_FIELD, calls_with
+from raftq.protocol.operations import OPERATIONS, TASK_ID_FIELD, Routing, calls_with
 from raftq.protocol.options import NewTask
 from raftq.protocol.placement import HOME, home_option, spread_group, token_group
 from raftq.protocol.replies import Done, Enqueued, Settled, SettledTask, TaskStatus
-from raftq.protocol.treatment import Routing
 
 T = TypeVar("T")
 Handler = Callable[[Directory, Any, float], Awaitable[object]]

@@ -10,9 +10,8 @@ from raftq.client.groups.directory import Directory
 from raftq.client.transport.fail_fast import full_timeout, may_fail_fast
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import GroupSweep, Sweep
-from raftq.protocol.operations import calls_with
+from raftq.protocol.operations import Routing, calls_with
 from raftq.protocol.replies import Done, Enqueued, Swept
-from raftq.protocol.treatment import Routing
 
 _ACROSS_GROUPS: Final[Mapping[type, by_task.Handler]] = {
     **history.HANDLERS,

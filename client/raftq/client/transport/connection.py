@@ -22,9 +22,8 @@ from raftq.protocol import limits
 from raftq.protocol.calls import GIVE_UP, Call, GiveUp, may_wait
 from raftq.protocol.errors import ConnectionLost, InternalError, NoLeader, RateLimited
 from raftq.protocol.idempotency import IdempotencyKey
-from raftq.protocol.operations import CHANGES_NOTHING, METHOD_OF, REPLY_OF, calls_with
+from raftq.protocol.operations import CHANGES_NOTHING, METHOD_OF, REPLY_OF, Admission, calls_with
 from raftq.protocol.replies import HelloReply
-from raftq.protocol.treatment import Admission
 from raftq.protocol.wire import codec
 
 ATTEMPT_SECONDS: Final = 0.75

@@ -22,8 +22,7 @@ from raftq.protocol.errors import (
     UnavailableError,
 )
 from raftq.protocol.fields import Consistency
-from raftq.protocol.operations import calls_with
-from raftq.protocol.treatment import Execution, Work
+from raftq.protocol.operations import Execution, Work, calls_with
 
 DOWN_AFTER_SECONDS: Final = 3.0
 """How long calls must have failed before a group without a leader is down. With the default

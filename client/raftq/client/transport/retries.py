@@ -55,10 +55,9 @@ from raftq.protocol.errors import (
 from raftq.protocol.feeds import FeedRead
 from raftq.protocol.fields import Consistency, TaskState
 from raftq.protocol.idempotency import IdempotencyKey, IdempotencyKeySource, new_idempotency_key
-from raftq.protocol.operations import CHANGES_NOTHING, NEEDS_IDEMPOTENCY_KEY, calls_with
+from raftq.protocol.operations import CHANGES_NOTHING, NEEDS_IDEMPOTENCY_KEY, Admission, calls_with
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import Enqueued, EnqueuedTask, Settled
-from raftq.protocol.treatment import Admission
 from raftq.protocol.values import ValuesCall
 
 _PAUSE_SECONDS: Final = 0.01

@@ -44,6 +44,7 @@ from raftq.protocol.commands import (
     EndWait,
     Enqueue,
     EnqueueParts,
+    EvictOutcomes,
     Extend,
     Fail,
     FireSchedule,
@@ -51,6 +52,7 @@ from raftq.protocol.commands import (
     KeyedSignal,
     KeyedSignalWithStart,
     Lease,
+    RecallTasks,
     RecordFailures,
     RequestCancel,
     Requeue,
@@ -71,7 +73,6 @@ from raftq.protocol.errors import OutcomeUnknown, RateLimited
 from raftq.protocol.feeds import Emit
 from raftq.protocol.groups import JoinGroup, PreferLeader, PutGroup, RetireGroup, SpreadQueue
 from raftq.protocol.history import Erase, ReportAttempts, RetryTask
-from raftq.protocol.recall import EvictOutcomes, RecallTasks
 from raftq.protocol.replies import Done, Founded, Rejected, Settled, SettledTask
 from raftq.protocol.steps import Recorded, WaitEnded
 from raftq.protocol.topics import Bind, Publish, Unbind

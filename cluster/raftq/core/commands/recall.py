@@ -23,9 +23,9 @@ from raftq.core.tasks.task import (
 )
 from raftq.core.tasks.tombstones import ID_BYTES
 from raftq.protocol import limits
+from raftq.protocol.commands import RecalledTask, RecallTasks
 from raftq.protocol.fields import TERMINAL_STATES
 from raftq.protocol.options import DEBOUNCE_PREFIX
-from raftq.protocol.recall import RecalledTask, RecallTasks
 from raftq.protocol.replies import Done
 
 

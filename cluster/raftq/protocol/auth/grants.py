@@ -13,9 +13,8 @@ from typing import Final
 
 from raftq.protocol.errors import Forbidden, InvalidRequest
 from raftq.protocol.fields import NAME_PATTERN
-from raftq.protocol.operations import OPERATIONS
-from raftq.protocol.treatment import Auditing, Roles, Scoping
-from raftq.protocol.treatment import Role as Role
+from raftq.protocol.operations import OPERATIONS, Auditing, Roles, Scoping
+from raftq.protocol.operations import Role as Role
 from raftq.protocol.vocabulary import one_of
 
 _TIMESTAMP_FORMAT: Final = "%Y%m%dT%H%M%SZ"

@@ -46,11 +46,10 @@ from raftq.protocol.errors import (
 from raftq.protocol.feeds import Emit
 from raftq.protocol.fields import TERMINAL_STATES
 from raftq.protocol.groups import SpreadQueue
-from raftq.protocol.operations import LOGGED, OPEN_WAITS, calls_with
+from raftq.protocol.operations import LOGGED, OPEN_WAITS, Admission, VersionGate, calls_with
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.replies import Enqueued, EnqueuedTask
 from raftq.protocol.topics import Bind, Binding, Copy, Publish, Published, copy_for, matches
-from raftq.protocol.treatment import Admission, VersionGate
 from raftq.protocol.values import SetResult, SetValue
 from raftq.protocol.versions import ENTRY_VERSION, Since
 from raftq.server.schedules.ticks import first_tick

@@ -13,8 +13,7 @@ from typing import Final
 from raftq.protocol import limits
 from raftq.protocol.calls import Call, LeaseCall
 from raftq.protocol.errors import CommitTimeout, RaftqError, RateLimited
-from raftq.protocol.operations import calls_with
-from raftq.protocol.treatment import Admission, Work
+from raftq.protocol.operations import Admission, Work, calls_with
 
 REQUEST_COPIES: Final = 3
 """A request is held as it was received, decoded, and encoded for the log."""

@@ -27,6 +27,8 @@ from raftq.protocol.commands import (
     EndWait,
     Enqueue,
     KeyedSignal,
+    RecalledTask,
+    RecallTasks,
     RecordStep,
     RequestCancel,
     Signal,
@@ -51,11 +53,9 @@ from raftq.protocol.errors import (
 from raftq.protocol.fields import TaskState
 from raftq.protocol.history import Erase, RetryTask
 from raftq.protocol.idempotency import IdempotencyKey, key_from_caller
-from raftq.protocol.operations import TASK_ID_FIELD, calls_with
-from raftq.protocol.recall import RecalledTask, RecallTasks
+from raftq.protocol.operations import TASK_ID_FIELD, Routing, calls_with
 from raftq.protocol.replies import Reply, Settled, SettledTask, TaskStatus
 from raftq.protocol.topics import Publish
-from raftq.protocol.treatment import Routing
 from raftq.protocol.versions import Since
 from raftq.server.admission.checks import NEEDS_ALL_NODES, ClientCommand
 from raftq.server.history.lookups import Lookups

@@ -21,9 +21,8 @@ from typing import Final, Literal, NamedTuple
 from raftq.consensus.contract import Replica
 from raftq.core.tasks.task import LEASED, READY, TaskRecord, has_progressed
 from raftq.protocol import limits
-from raftq.protocol.commands import WAITING, Requeue, RequeueItem
+from raftq.protocol.commands import WAITING, EvictOutcomes, Requeue, RequeueItem
 from raftq.protocol.errors import RaftqError
-from raftq.protocol.recall import EvictOutcomes
 from raftq.protocol.versions import Since
 from raftq.server.history.local import History
 

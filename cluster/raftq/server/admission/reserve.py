@@ -45,9 +45,8 @@ from raftq.protocol.errors import DiskFull, QueueFull, RateLimited, UnavailableE
 from raftq.protocol.feeds import Emit
 from raftq.protocol.fields import SweepAction
 from raftq.protocol.history import RetryTask
-from raftq.protocol.operations import LOGGED
+from raftq.protocol.operations import LOGGED, Admission
 from raftq.protocol.topics import Bind, Binding
-from raftq.protocol.treatment import Admission
 from raftq.protocol.values import AddToValue, SetValue
 from raftq.protocol.wire import codec
 from raftq.server.admission.checks import ClientCommand, is_awaited_signal

@@ -28,6 +28,8 @@ from raftq.protocol.commands import (
     FireSchedule,
     GroupSetQueue,
     Lease,
+    RecalledTask,
+    RecallTasks,
     RecordFailures,
     RecordStep,
     ReplayLease,
@@ -78,7 +80,6 @@ from raftq.protocol.options import (
     TaskFilter,
     TaskOptions,
 )
-from raftq.protocol.recall import RecalledTask, RecallTasks
 from raftq.protocol.replies import Done, Leased, Rejected
 from raftq.protocol.steps import FailedStep
 from raftq.protocol.topics import Bind, Publish

@@ -7,8 +7,8 @@ from tests.support.state_machine.model import records
 from tests.support.state_machine.model.world import FOR_GOOD, SlowTask, World
 
 from raftq.protocol import limits
+from raftq.protocol.commands import RecallTasks
 from raftq.protocol.options import NewTask
-from raftq.protocol.recall import RecallTasks
 from raftq.protocol.replies import Done
 
 
