@@ -14,10 +14,9 @@ from msgspec import Struct, structs
 
 from raftq.core.commands import debounce, quotas, readiness, task_end
 from raftq.core.commands.enqueue_plan import PlannedTask, needs_plan, plan
-from raftq.core.commands.time_forward import note_start
+from raftq.core.commands.time_steps import note_start
 from raftq.core.queues.ready_queue import ReadyQueue
-from raftq.core.state.effects import Created, Event
-from raftq.core.state.history_events import Linked
+from raftq.core.state.effects import Created, Event, Linked
 from raftq.core.state.state_hash import fold_new_object, fold_tasks
 from raftq.core.state.table import Table
 from raftq.core.state.unique_keys import Holder

@@ -15,7 +15,6 @@ from raftq.core.commands import (
     lease,
     lifecycle,
     recall,
-    records,
     schedules,
     settings,
     settle,
@@ -25,8 +24,7 @@ from raftq.core.commands import (
     values,
     waits,
 )
-from raftq.core.commands.time_back import set_time_back
-from raftq.core.commands.time_forward import step_time
+from raftq.core.commands.time_steps import set_time_back, step_time
 from raftq.core.state.effects import Applied, AppliedReply, Created, Granted
 from raftq.core.state.table import Table
 from raftq.protocol import limits
@@ -242,9 +240,9 @@ def execute(table: Table, command: Command) -> AppliedReply:
         case Unbind():
             return topics.unbind(table, command)
         case ReportAttempts():
-            return records.report_attempts(table, command)
+            return control.report_attempts(table, command)
         case Erase():
-            return records.erase(table, command)
+            return control.erase(table, command)
         case ChosenLease():
             return lease.lease(table, command.lease, command.sequences)
         case EvictOutcomes():
@@ -252,7 +250,7 @@ def execute(table: Table, command: Command) -> AppliedReply:
         case RecallTasks():
             return recall.recall_tasks(table, command)
         case RetryTask():
-            return records.retry_task(table, command)
+            return control.retry_task(table, command)
         case ReleaseResults():
             return values.release_results(table, command)
         case SetResult():

@@ -6,8 +6,8 @@ from typing import Final
 
 from google_crc32c import value as crc32c
 
+from raftq.core.state.effects import FeedEnded
 from raftq.core.state.feeds import Feed, note_size_bytes, value_size_bytes
-from raftq.core.state.history_events import FeedEnded
 from raftq.core.state.table import Table
 from raftq.core.tasks.task import CANCELLED, LEASED, TaskRecord
 from raftq.protocol import limits

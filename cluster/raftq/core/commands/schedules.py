@@ -5,7 +5,7 @@ from google_crc32c import value as crc32c
 from raftq.core.commands import task_end
 from raftq.core.commands.enqueue import enqueue_parts
 from raftq.core.commands.enqueue_plan import rejection_of
-from raftq.core.state.history_events import Ticked
+from raftq.core.state.effects import Ticked
 from raftq.core.state.schedules import ScheduleEntry
 from raftq.core.state.table import Table
 from raftq.protocol import limits

@@ -8,7 +8,7 @@ from google_crc32c import value as crc32c
 
 from raftq.core.commands import feeds, readiness, timeline
 from raftq.core.queues.ready_queue import ReadyQueue
-from raftq.core.state.history_events import AttemptEnded, StepsDropped, Timed
+from raftq.core.state.effects import AttemptEnded, StepsDropped, Timed
 from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Durable
 from raftq.core.tasks.packed_outcomes import OUTCOMES_PER_BLOCK
@@ -129,10 +129,15 @@ def _cancel_permanently(table: Table, task: TaskRecord, extras: TaskExtras) -> N
     release_keys(table, task, table.queues[task.queue])
 
 
+def reacquire_unique_key(table: Table, task: TaskRecord) -> bool:
+    if task.extras is None or (key := task.extras.options.unique_key) is None:
+        return True
+    return table.unique_keys.reacquire(key, task.sequence, task.id)
+
+
 def _resume(table: Table, task: TaskRecord, extras: TaskExtras) -> None:
     """Bring back a resumable task, unless another task has taken its unique key."""
-    key = extras.options.unique_key
-    if key is not None and not table.unique_keys.reacquire(key, task.sequence, task.id):
+    if not reacquire_unique_key(table, task):
         _cancel_permanently(table, task, extras)
         return
     table.remove_resumable(task)

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Sequence
 
-from raftq.core.state.history_events import Started, Timed
+from raftq.core.state.effects import Started, Timed
 from raftq.core.state.table import Table
 from raftq.core.tasks.task import TaskRecord, due_since_ms
 from raftq.protocol.steps import StepDuration, Wait

@@ -4,7 +4,7 @@ import re
 
 from google_crc32c import value as crc32c
 
-from raftq.core.state.history_events import ResultsRemoved, ResultWritten
+from raftq.core.state.effects import ResultsRemoved, ResultWritten
 from raftq.core.state.table import Table
 from raftq.core.state.values import KeptValue
 from raftq.protocol import limits

@@ -13,14 +13,12 @@ import msgspec
 from msgspec import Meta, Struct
 
 from raftq.core.queues.ready_queue import LinePart
-from raftq.core.snapshots.durable_rows import DurableRow
-from raftq.core.snapshots.task_rows import DumpTimestamp, TaskRow, TaskSequence
+from raftq.core.snapshots.task_rows import DumpTimestamp, DurableRow, TaskRow, TaskSequence
 from raftq.core.state.feeds import Feed
 from raftq.core.state.groups import Groups
 from raftq.core.state.limit_keys import LimitRow
 from raftq.core.state.schedules import ScheduleRow
-from raftq.core.state.stored_responses import NEVER_MS, ResponseRow
-from raftq.core.state.used_keys import UsedKeysRow
+from raftq.core.state.stored_responses import NEVER_MS, ResponseRow, UsedKeysRow
 from raftq.core.state.values import KeptValue
 from raftq.core.tasks.durable import Durable
 from raftq.core.tasks.id_table import SEQUENCE_MAX

@@ -11,8 +11,7 @@ from typing import Final, TypeVar
 
 from raftq.core.queues.token_bucket import Bucket
 from raftq.core.snapshots import chunks
-from raftq.core.snapshots.durable_rows import as_stored, durable_row
-from raftq.core.snapshots.task_rows import row_of, size_of
+from raftq.core.snapshots.task_rows import as_stored, durable_row, row_of, size_of
 from raftq.core.state.groups import Groups
 from raftq.core.state.table import Table
 from raftq.core.tasks.packed_rows import ROW_BYTES, pack

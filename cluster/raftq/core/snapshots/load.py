@@ -7,7 +7,7 @@ from typing import Final, TypeAlias
 from raftq.core.queues.ready_queue import LinePart
 from raftq.core.queues.token_bucket import Bucket
 from raftq.core.snapshots import chunks
-from raftq.core.snapshots.durable_rows import durable_of
+from raftq.core.snapshots.task_rows import durable_of
 from raftq.core.state.table import Table
 from raftq.core.state.unique_keys import Holder
 from raftq.core.tasks.durable import shared

@@ -24,11 +24,10 @@ from raftq.core.queues.timers import KeyedTimers, LeaseTimers, StartTimers, Time
 from raftq.core.queues.token_bucket import Bucket
 from raftq.core.state.bindings import Bindings
 from raftq.core.state.debounced_calls import DebouncedCalls
-from raftq.core.state.effects import Event
+from raftq.core.state.effects import Event, Finished, HistoryEvent
 from raftq.core.state.feeds import Feeds
 from raftq.core.state.fixed_starts import FixedStarts
 from raftq.core.state.groups import Groups
-from raftq.core.state.history_events import Finished, HistoryEvent
 from raftq.core.state.limit_keys import LimitKeys
 from raftq.core.state.order_keys import OrderKeys
 from raftq.core.state.refined_states import QueueCounts, is_retrying, is_waiting, needed_code

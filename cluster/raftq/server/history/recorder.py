@@ -12,7 +12,7 @@ from raftq.consensus.background.pausable import pause
 from raftq.consensus.contract import Replica
 from raftq.core.machine import Machine
 from raftq.core.queries.statuses import pending_waits
-from raftq.core.state import history_events as events
+from raftq.core.state import effects
 from raftq.core.state.effects import Applied
 from raftq.core.tasks.durable import Durable
 from raftq.core.tasks.task import TaskRecord, due_since_ms, is_final
@@ -153,7 +153,7 @@ class _EntryReader:
         self._members: dict[int, list[int]] = {}
         self._timelines: dict[int, messages.TimelineEvents] = {}
         self._durable: dict[int, Durable] = {}
-        self._feeds: dict[int, events.FeedEnded] = {}
+        self._feeds: dict[int, effects.FeedEnded] = {}
         self._causes: dict[int, TaskRecord] = {}
         self._work = 0
 
@@ -184,15 +184,15 @@ class _EntryReader:
             self._work = 0
             pause()
 
-    def _add_event(self, event: events.HistoryEvent) -> None:
+    def _add_event(self, event: effects.HistoryEvent) -> None:
         is_recorded, add = self._machine.is_recorded, self._changes.append
         match event:
-            case events.Timed() if is_recorded(event.task.queue):
+            case effects.Timed() if is_recorded(event.task.queue):
                 self._add_to_timeline(event.task, event.event)
-            case events.AttemptEnded(task, queue, token, attempt, due_at_ms) if is_recorded(queue):
+            case effects.AttemptEnded(task, queue, token, attempt, due_at_ms) if is_recorded(queue):
                 failed = (task.id, task.label.name, queue, token, due_at_ms, attempt)
                 add(messages.FailedAttempt(*failed, task.sequence))
-            case events.Linked(task, parents) if is_recorded(task.queue):
+            case effects.Linked(task, parents) if is_recorded(task.queue):
                 queues = set(filter(is_recorded, {parent.queue for parent in parents}))
                 parents = [parent for parent in parents if parent.queue in queues]
                 for parent in parents:
@@ -200,17 +200,17 @@ class _EntryReader:
                         self._add_member(parent, [])
                 self._add_member(task, [parent.sequence for parent in parents])
                 self._count_work(len(parents))
-            case events.Started(task, step, children) if is_recorded(task.queue):
+            case effects.Started(task, step, children) if is_recorded(task.queue):
                 self._add_children(task, step, [x for x in children if is_recorded(x.queue)])
-            case events.Ticked(schedule, tick_at_ms, task) if is_recorded(task.queue):
+            case effects.Ticked(schedule, tick_at_ms, task) if is_recorded(task.queue):
                 add(messages.Tick(task.sequence, task.id, task.queue, schedule, tick_at_ms))
-            case events.StepsDropped(task, durable):
+            case effects.StepsDropped(task, durable):
                 self._durable[task.sequence] = durable
-            case events.FeedEnded(task):
+            case effects.FeedEnded(task):
                 self._feeds[task.sequence] = event
-            case events.ResultWritten(kept):
+            case effects.ResultWritten(kept):
                 add(messages.Result(kept.key, kept.value, kept.ends_at_ms))
-            case events.ResultsRemoved(keys):
+            case effects.ResultsRemoved(keys):
                 self._changes += [messages.Result(key, None) for key in keys]
             case ReportAttempts(items=items):
                 add(messages.Reports([report for report in items if is_recorded(report.queue)]))

@@ -8,7 +8,7 @@ from raftq.consensus.replica.message_router import MessageRouter
 from raftq.consensus.syncobj.engine import Engine
 from raftq.core.commands import execute as execute_module
 from raftq.core.commands import settle as settle_module
-from raftq.core.commands.time_back import set_time_back
+from raftq.core.commands.time_steps import set_time_back
 from raftq.core.state.table import Table
 from raftq.core.tasks.task import TaskRecord
 from raftq.protocol.commands import SetTimeBack

@@ -3,8 +3,8 @@
 from msgspec.structs import replace
 
 from raftq.core.commands import feeds, lifecycle, open_waits, recall, task_end
+from raftq.core.state.effects import ResultWritten
 from raftq.core.state.feeds import Feeds
-from raftq.core.state.history_events import ResultWritten
 from raftq.core.state.signal_keys import SignalKeys
 from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Durable

@@ -17,8 +17,7 @@ from raftq.core.commands import lease as lease_module
 from raftq.core.commands import settle as settle_module
 from raftq.core.machine import Machine
 from raftq.core.state.effects import Applied
-from raftq.core.state.stored_responses import LeaseRequests, StoredResponses
-from raftq.core.state.used_keys import UsedKeys
+from raftq.core.state.stored_responses import LeaseRequests, StoredResponses, UsedKeys
 from raftq.core.tasks.names import Names
 from raftq.core.tasks.task import READY
 from raftq.protocol.calls import Call, LeaseCall
