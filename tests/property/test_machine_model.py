@@ -201,7 +201,7 @@ class Comparison(RuleBasedStateMachine):
         for key in "uvw":
             kept = machine.values.get(key, machine.wall_now_ms)
             assert (kept and kept.value) == topics.value_of(model.world, key)
-        assert machine.schedule_list() == model.schedule_list()
+        assert machine.schedules.statuses() == model.schedule_list().schedules
 
     @invariant()
     def what_is_due_next_is_known(self) -> None:

@@ -56,7 +56,6 @@ from raftq.protocol.replies import (
     QueueList,
     QueueStatus,
     Rejected,
-    ScheduleList,
     Settings,
     TaskPage,
     TaskPayload,
@@ -549,13 +548,6 @@ class Machine:
 
     def group_table(self) -> GroupTable:
         return group_table(self._table)
-
-    def schedule_list(self, name: str | None = None) -> ScheduleList:
-        return ScheduleList(self._table.schedules.statuses(name))
-
-    def next_schedule_at_ms(self) -> int | None:
-        """Return the earliest tick of a schedule, in wall time."""
-        return self._table.schedules.next_at_ms()
 
     def queues(self) -> list[QueueName]:
         """Return the names of the queues that are not deleted, oldest first."""

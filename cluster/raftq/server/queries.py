@@ -305,7 +305,7 @@ def _settings(machine: Machine, after: str | None) -> Settings:
 
 
 def _schedules(machine: Machine, name: str | None, after: str | None) -> ScheduleList:
-    schedules = machine.schedule_list(name).schedules
+    schedules = machine.schedules.statuses(name)
     if name is not None and not schedules:
         raise UnknownSchedule(f"there is no schedule {name}")
     remaining = [status for status in schedules if after is None or status.name > after]

@@ -195,7 +195,7 @@ class _ScopeCheck:
 
     def _schedule(self, name: str) -> str:
         self.may_be_outdated = True
-        schedules = self._machine.schedule_list(name).schedules
+        schedules = self._machine.schedules.statuses(name)
         if not any(self._is_foreign(status.schedule.queue) for status in schedules):
             return name
         stand_in = secrets.token_hex(16)

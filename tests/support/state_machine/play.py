@@ -86,7 +86,7 @@ class Play:
             max((lease.token for _, lease in self.starts), default=0),
             {
                 each.name: (each.revision, each.next_at_ms or 0)
-                for each in self.machine.schedule_list().schedules
+                for each in self.machine.schedules.statuses()
             },
             named,
         )

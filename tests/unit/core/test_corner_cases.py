@@ -246,7 +246,7 @@ def test_schedule_keeps_its_previous_task_if_the_next_is_rejected() -> None:
     play, tick = replacing(TaskOptions(unique_key="k", unique_ms=60_000))
     assert isinstance(play.one(tick), Done)
     assert play.state(task_id(0)) is TaskState.READY and play.machine.task(task_id(1)) is None
-    (status,) = play.machine.schedule_list().schedules
+    (status,) = play.machine.schedules.statuses()
     assert (status.runs, status.skipped) == (1, 1)
 
 
@@ -260,7 +260,7 @@ def test_schedule_replaces_its_previous_task_that_has_the_same_unique_key(
     play.apply(tick)
     assert play.state(task_id(0)) is TaskState.CANCELLED
     assert play.state(task_id(1)) is TaskState.READY
-    (status,) = play.machine.schedule_list().schedules
+    (status,) = play.machine.schedules.statuses()
     assert (status.runs, status.skipped) == (2, 0)
 
 

@@ -253,4 +253,4 @@ def test_payloads_of_schedules_count_for_the_size_of_a_chunk() -> None:
     machine.apply(codec.encode(Entry(ENTRY_VERSION, 0, 0, commands)), 1)
     chunks = list(machine.dump())
     assert max(map(len, chunks)) < 512 * limits.KIB
-    assert Machine.load(chunks).schedule_list() == machine.schedule_list()
+    assert Machine.load(chunks).schedules.statuses() == machine.schedules.statuses()

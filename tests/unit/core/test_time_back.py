@@ -138,7 +138,7 @@ def test_schedule_continues_with_its_next_tick_unless_that_fired_early(ticks, pu
     driver.pass_wall_ms(DAY_MS)
     driver.apply(*fire_commands(driver.machine.schedules.get("s"), "c", driver.wall_at_ms))
     set_back(driver)
-    assert driver.machine.next_schedule_at_ms() == first_ms + put_off_ms
+    assert driver.machine.schedules.next_at_ms() == first_ms + put_off_ms
 
 
 _COMMANDS = st.lists(st.one_of(*some.KINDS.values()), min_size=10, max_size=25)

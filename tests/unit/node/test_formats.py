@@ -171,7 +171,7 @@ def test_the_newest_fixture_has_a_task_in_every_state_and_place() -> None:
     assert {"not_before", "parents", "order_key", "limit_key", "paused", "leased"} <= reasons
     assert machine.was_forgotten(task_id(51))
     assert machine.settings().quota.tasks_max and len(machine.settings().limits) == 2
-    assert len(machine.schedule_list().schedules) == 2
+    assert len(machine.schedules.statuses()) == 2
 
 
 def test_a_backup_is_written_again_bit_for_bit(old: Old) -> None:

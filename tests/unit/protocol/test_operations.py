@@ -210,7 +210,7 @@ def machine_stub():
     machine.existing_task.return_value = machine.record_of.return_value = None
     machine.bindings.by_key = machine.schedules = {}
     machine.queue_of_task.return_value = machine.queue_of_lease.return_value = "q"
-    machine.schedule_list().schedules = [MagicMock(**{"schedule.queue": "q"})]
+    machine.schedules.statuses.return_value = [MagicMock(**{"schedule.queue": "q"})]
     machine.unwatched.return_value = [bytes(16)]
     return machine
 

@@ -301,7 +301,7 @@ async def test_follow_ups_pass_when_everything_is_full(monkeypatch: pytest.Monke
 async def test_the_leader_computes_the_first_tick_by_the_clusters_time() -> None:
     bench = Bench()
     await bench.execute(SetSchedule("s", HOURLY))
-    (status,) = bench.replica.machine.schedule_list("s").schedules
+    (status,) = bench.replica.machine.schedules.statuses("s")
     assert status.next_at_ms is not None
     assert 0 < status.next_at_ms - bench.replica.wall_ms <= limits.HOUR_MS
 
@@ -310,7 +310,7 @@ async def test_the_leader_computes_the_first_tick_by_the_clusters_time() -> None
 async def test_a_cron_expression_is_stored_in_a_form_that_older_leaders_evaluate() -> None:
     bench = Bench()
     await bench.execute(SetSchedule("s", Schedule("q", b"p", cron="0 9 * * sat-sun")))
-    (status,) = bench.replica.machine.schedule_list("s").schedules
+    (status,) = bench.replica.machine.schedules.statuses("s")
     assert status.schedule.cron == "0 9 * * sat-7"
 
 
@@ -318,7 +318,7 @@ async def test_a_cron_expression_is_stored_in_a_form_that_older_leaders_evaluate
 async def test_a_first_tick_sent_by_a_client_is_ignored() -> None:
     bench = Bench()
     await bench.execute(SetSchedule("s", HOURLY, 1))
-    (status,) = bench.replica.machine.schedule_list("s").schedules
+    (status,) = bench.replica.machine.schedules.statuses("s")
     assert status.next_at_ms is not None and status.next_at_ms > bench.replica.wall_ms
 
 
@@ -338,7 +338,7 @@ def test_a_schedule_that_never_ticks_is_rejected_before_it_is_proposed(schedule:
         bench = Bench()
         with pytest.raises(InvalidRequest):
             await bench.execute(SetSchedule("s", schedule))
-        assert bench.replica.machine.schedule_list().schedules == []
+        assert bench.replica.machine.schedules.statuses() == []
 
     body()
 

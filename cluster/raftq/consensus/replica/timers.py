@@ -98,7 +98,7 @@ def time_is_due(machine: Machine, clock: LeaderClock) -> bool:
 
 def schedule_is_due(machine: Machine, clock: LeaderClock) -> bool:
     """Return whether a schedule's tick is due. That needs a command, not just an empty entry."""
-    next_at_ms = machine.next_schedule_at_ms()
+    next_at_ms = machine.schedules.next_at_ms()
     return next_at_ms is not None and next_at_ms <= clock.wall_ms
 
 
@@ -110,7 +110,7 @@ def due_seconds(machine: Machine, clock: LeaderClock) -> float:
     lease_due_ms = machine.next_lease_deadline_ms()
     lease_now_ms = machine.lease_now_ms + clock.pending_lease_ms
     in_ms = inf if lease_due_ms is None else lease_due_ms - lease_now_ms
-    times_ms = [machine.next_wall_due_at_ms(_EVICTION_SLACK_MS), machine.next_schedule_at_ms()]
+    times_ms = [machine.next_wall_due_at_ms(_EVICTION_SLACK_MS), machine.schedules.next_at_ms()]
     if times_ms != [None, None]:
         in_ms = min(in_ms, min(at_ms for at_ms in times_ms if at_ms is not None) - clock.wall_ms)
     return in_ms / 1_000

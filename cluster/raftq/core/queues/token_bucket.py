@@ -4,11 +4,13 @@ The level is measured in units of 1/`per_ms` of a token, and `count` units are a
 millisecond, so refilling needs no division and loses nothing to rounding.
 """
 
+from msgspec import Struct
+
 from raftq.protocol.options import Rate
 
 
-class Bucket:
-    """The tokens of a rate that are currently available.
+class Bucket(Struct, array_like=True, gc=False, eq=False, forbid_unknown_fields=True):
+    """The tokens of a rate that are currently available. Snapshots store its fields in order.
 
     The capacity is `burst` tokens plus just under one millisecond of refill. Without that margin, a
     token taken at the next whole millisecond would lose the fraction that accrued since it became
@@ -21,11 +23,8 @@ class Bucket:
         at_ms: The time of that level. Only `set_back` decreases it.
     """
 
-    __slots__ = ("at_ms", "level")
-
-    def __init__(self, level: int, at_ms: int) -> None:
-        self.level = level
-        self.at_ms = at_ms
+    level: int
+    at_ms: int
 
     @classmethod
     def full(cls, rate: Rate, now_ms: int) -> "Bucket":

@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from raftq.core.queues.ready_queue import LinePart
+from raftq.core.queues.token_bucket import Bucket
 from raftq.core.snapshots.task_rows import DumpTimestamp, DurableRow, TaskRow, TaskSequence
 from raftq.core.state.feeds import Feed
 from raftq.core.state.groups import Groups
@@ -39,7 +40,7 @@ class HeadChunk(Struct, array_like=True, frozen=True, tag=0):
     last_sequence: Annotated[int, Meta(ge=0, le=SEQUENCE_MAX)]
     last_token: int
     quota: Quota = Quota()
-    quota_bucket: tuple[int, int] | None = None
+    quota_bucket: Bucket | None = None
 
 
 class VersionedHeadChunk(HeadChunk, array_like=True, frozen=True, tag=17):
@@ -58,8 +59,8 @@ class QueueChunk(Struct, array_like=True, frozen=True, tag=1):
     enqueued: int
     counts: dict[str, int]
     settings: QueueSettings = QueueSettings()
-    bucket: tuple[int, int] | None = None
-    enqueue_bucket: tuple[int, int] | None = None
+    bucket: Bucket | None = None
+    enqueue_bucket: Bucket | None = None
 
 
 class TasksChunk(Struct, array_like=True, frozen=True, tag=2):

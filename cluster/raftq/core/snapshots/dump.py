@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final, TypeVar
 
-from raftq.core.queues.token_bucket import Bucket
 from raftq.core.snapshots import chunks
 from raftq.core.snapshots.task_rows import as_stored, durable_row, row_of, size_of
 from raftq.core.state.groups import Groups
@@ -53,7 +52,7 @@ def _dump_state(table: Table) -> Iterator[chunks.Chunk]:
     yield _head_of(table)
     for queue in table.queues.values():
         counts = {each.value: count for each, count in queue.counts.items()}
-        buckets = (_bucket_row(queue.bucket), _bucket_row(queue.enqueue_bucket))
+        buckets = (queue.bucket, queue.enqueue_bucket)
         kind = chunks.DeletedQueueChunk if queue.is_deleted else chunks.QueueChunk
         yield kind(queue.name, queue.enqueued, counts, queue.settings, *buckets)
     if table.queue_deletions:
@@ -83,7 +82,7 @@ def _head_of(table: Table) -> chunks.HeadChunk:
         table.last_sequence,
         table.last_token,
         table.quota,
-        _bucket_row(table.quota_bucket),
+        table.quota_bucket,
     )
     if table.entry_version < Since.IDEMPOTENCY:
         return chunks.HeadChunk(*fields)
@@ -218,10 +217,6 @@ def _sized(items: Iterable[Item], size_bytes: Callable[[Item], int]) -> Iterator
             rows, size = [], 0
     if rows:
         yield rows
-
-
-def _bucket_row(bucket: Bucket | None) -> tuple[int, int] | None:
-    return None if bucket is None else (bucket.level, bucket.at_ms)
 
 
 def _parts(items: Iterable[Item]) -> Iterator[list[Item]]:

@@ -5,7 +5,6 @@ from collections.abc import Iterable
 from typing import Final, TypeAlias
 
 from raftq.core.queues.ready_queue import LinePart
-from raftq.core.queues.token_bucket import Bucket
 from raftq.core.snapshots import chunks
 from raftq.core.snapshots.task_rows import durable_of
 from raftq.core.state.table import Table
@@ -304,7 +303,7 @@ def _load_head(table: Table, head: chunks.HeadChunk) -> None:
     table.last_sequence = head.last_sequence
     table.last_token = head.last_token
     table.quota = head.quota
-    table.quota_bucket = _bucket(head.quota_bucket)
+    table.quota_bucket = head.quota_bucket
     if isinstance(head, chunks.VersionedHeadChunk):
         table.entry_version = head.entry_version
         table.stored_responses.lost_until_ms = head.answers_lost_until_ms
@@ -319,12 +318,8 @@ def _load_queue(table: Table, chunk: chunks.QueueChunk) -> None:
     queue.enqueued = chunk.enqueued
     queue.counts.update({TaskState(name): n for name, n in chunk.counts.items()})
     queue.set(chunk.settings)
-    queue.bucket = _bucket(chunk.bucket)
-    queue.enqueue_bucket = _bucket(chunk.enqueue_bucket)
-
-
-def _bucket(row: tuple[int, int] | None) -> Bucket | None:
-    return None if row is None else Bucket(*row)
+    queue.bucket = chunk.bucket
+    queue.enqueue_bucket = chunk.enqueue_bucket
 
 
 def _load_line(table: Table, name: str, part: LinePart) -> None:

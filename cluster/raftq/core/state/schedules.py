@@ -150,6 +150,7 @@ class Schedules:
             self._timers.discard_obsolete()
 
     def next_at_ms(self) -> int | None:
+        """Return the earliest tick of a schedule, in wall time."""
         return self._timers.next_ms()
 
     def due(self, now_ms: int, count_max: int | None = None) -> list[ScheduleEntry]:

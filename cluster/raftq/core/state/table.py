@@ -49,7 +49,6 @@ from raftq.core.tasks.task import (
     TRANSITIONS,
     Blocked,
     Label,
-    TaskExtras,
     TaskRecord,
     cancellation_of,
     has_relatives_to_notify,
@@ -68,18 +67,15 @@ from raftq.protocol.versions import ENTRY_VERSIONS_READABLE, Since
 
 
 def _wait_due(task: TaskRecord) -> tuple[int, int] | None:
-    at_ms = 0 if task.extras is None or task.state not in WAITING else due_at_ms(task.extras)
-    return (at_ms, task.sequence) if at_ms else None
+    if task.extras is None or task.state not in WAITING:
+        return None
+    deadlines = [each for each in (task.extras.expires_at_ms, task.extras.confirm_by_ms) if each]
+    return (min(deadlines), task.sequence) if deadlines else None
 
 
 def _grace_due(task: TaskRecord) -> tuple[int, int] | None:
     request = cancellation_of(task)
     return (request.by_ms, task.sequence) if request is not None and request.by_ms else None
-
-
-def due_at_ms(extras: TaskExtras) -> int:
-    deadlines = [each for each in (extras.expires_at_ms, extras.confirm_by_ms) if each]
-    return min(deadlines, default=0)
 
 
 # Slots make enqueuing, leasing and finishing single tasks 3% faster.
@@ -326,10 +322,8 @@ class Table:
     def put_ready(self, task: TaskRecord, *, at_front: bool) -> None:
         queue = self.change(task, READY)
         push = queue.push_front if at_front else queue.push_back
-        if task.extras is not None and (fair_key := task.extras.options.fair_key):
-            push(line_number_of(task), task.priority, fair_key=fair_key)
-        else:
-            push(line_number_of(task), task.priority)
+        fair_key = "" if task.extras is None else task.extras.options.fair_key or ""
+        push(line_number_of(task), task.priority, fair_key=fair_key)
         if task.durable is not None and task.durable.is_resuming:
             queue.resuming.push(resuming_number(task))
         self.became_ready[queue.name] = None

@@ -131,21 +131,15 @@ def _equal_runs(numbers: Sequence[int]) -> Iterator[tuple[int, slice]]:
 class Rows:
     """The rows of waiting tasks, by sequence number.
 
-    `rows_per_chunk` must be a power of two. The caller keeps `queue_names` and `labels` up to date.
+    `ROWS_PER_CHUNK` must be a power of two. The caller keeps `queue_names` and `labels` up to date.
     """
 
-    def __init__(
-        self,
-        queue_names: Sequence[str],
-        labels: Mapping[int, Label],
-        rows_per_chunk: int,
-        sparse_rows: int,
-    ) -> None:
+    def __init__(self, queue_names: Sequence[str], labels: Mapping[int, Label]) -> None:
         self._labels = labels
         self._queue_names = queue_names
-        self._shift = rows_per_chunk.bit_length() - 1
-        self._mask = rows_per_chunk - 1
-        self._sparse_rows = sparse_rows
+        self._shift = ROWS_PER_CHUNK.bit_length() - 1
+        self._mask = ROWS_PER_CHUNK - 1
+        self._sparse_rows = SPARSE_ROWS
         self._chunks: dict[int, bytearray] = {}
         self._used: dict[int, int] = {}
         self._newest = -1

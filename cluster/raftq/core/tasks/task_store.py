@@ -40,9 +40,7 @@ class TaskStore:
 
     def __init__(self, queue_names: Sequence[str]) -> None:
         self.names = Names()
-        self.rows = packed_rows.Rows(
-            queue_names, self.names.labels, packed_rows.ROWS_PER_CHUNK, packed_rows.SPARSE_ROWS
-        )
+        self.rows = packed_rows.Rows(queue_names, self.names.labels)
         self.objects: dict[int, TaskRecord] = {}
         self.by_token: dict[int, TaskRecord] = {}
         """Objects by their newest fencing token. Commands update it."""

@@ -24,7 +24,7 @@ def check_ticks(machines: Mapping[str, Machine], newest: str | None) -> Iterator
     if newest is None:
         return
     machine = machines[newest]
-    for status in machine.schedule_list().schedules:
+    for status in machine.schedules.statuses():
         schedule = status.schedule
         is_checked = schedule.missed is MissedRuns.ALL and schedule.overlap is Overlap.ALLOW
         if is_checked and schedule.every_ms is not None:
@@ -34,7 +34,7 @@ def check_ticks(machines: Mapping[str, Machine], newest: str | None) -> Iterator
 
 def runs_in(machine: Machine, queue: str) -> int:
     """Return how many tasks of a queue were enqueued by schedules."""
-    found = machine.schedule_list().schedules
+    found = machine.schedules.statuses()
     return sum(status.runs for status in found if status.schedule.queue == queue)
 
 

@@ -61,7 +61,7 @@ class Firing:
 
     def overdue_ms(self) -> int:
         """Return how long the oldest due tick has been waiting, or 0 if none is due."""
-        next_at_ms = self._replica.machine.next_schedule_at_ms()
+        next_at_ms = self._replica.machine.schedules.next_at_ms()
         if next_at_ms is None or not self._replica.is_leader:
             return 0
         return max(self._replica.wall_ms - next_at_ms, 0)

@@ -412,7 +412,7 @@ class MemoryBroker:
         delays += filter(None, (self._linger_left_ms(call) for _, call in self._lingering()))
         if (lease_ms := machine.next_lease_deadline_ms()) is not None:
             delays.append(lease_ms - machine.lease_now_ms)
-        for wall_ms in (machine.next_wall_due_at_ms(), machine.next_schedule_at_ms()):
+        for wall_ms in (machine.next_wall_due_at_ms(), machine.schedules.next_at_ms()):
             if wall_ms is not None:
                 delays.append(wall_ms - now_ms)
         return max(min(delays), 1)

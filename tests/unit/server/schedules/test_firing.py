@@ -44,7 +44,7 @@ class Bench:
             await turns(1)
 
     def status(self, name: str = "a") -> ScheduleStatus:
-        (found,) = self.replica.machine.schedule_list(name).schedules
+        (found,) = self.replica.machine.schedules.statuses(name)
         return found
 
     def fired(self) -> list[FireSchedule]:
@@ -323,7 +323,7 @@ def test_each_tick_is_processed_once_despite_duplicate_and_late_proposals(
             replica.apply(commands)
     for commands in chance.sample(proposed, len(proposed)):
         replica.apply(commands)
-    (status,) = replica.machine.schedule_list("a").schedules
+    (status,) = replica.machine.schedules.statuses("a")
     assert status.next_at_ms is not None
     assert status.runs + status.skipped == (status.next_at_ms - begin_ms) // every_ms
     assert replica.machine.queue("q").enqueued == status.runs

@@ -60,7 +60,7 @@ async def _update_schedules(context: ClientContext) -> None:
 async def _until_about_a_tick(cluster: SimCluster, leader: SimNode) -> None:
     """Sleep until about the next tick, when it is being proposed or written."""
     replica = leader.replica
-    next_at_ms = None if replica is None else replica.machine.next_schedule_at_ms()
+    next_at_ms = None if replica is None else replica.machine.schedules.next_at_ms()
     if replica is None or next_at_ms is None:
         await asyncio.sleep(0.2)
         return
