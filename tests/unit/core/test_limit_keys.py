@@ -80,7 +80,7 @@ class Owner:
 
     def pass_time(self, ms: int) -> None:
         self.now_ms += ms
-        while (key := self.keys.due(self.now_ms)) is not None:
+        while (key := self.keys.wakes.pop_due(self.now_ms)) is not None:
             self._make_ready(self.keys.unpark(key, self.now_ms))
 
     def set(self, limit: KeyLimit) -> None:
@@ -264,7 +264,7 @@ def test_keys_wake_by_due_time_and_then_alphabetically() -> None:
         keys.take(key, 0)
         keys.park(key, "q", 5, 1, 0)
     assert keys.wakes.next_ms() == 10
-    while (due := keys.due(30)) is not None:
+    while (due := keys.wakes.pop_due(30)) is not None:
         woken.append(due)
         assert keys.unpark(due, 30) == [1]
     assert list(woken) == ["b", "c", "a"] and keys.wakes.next_ms() is None
@@ -310,8 +310,8 @@ def test_short_lived_keys_leak_no_memory() -> None:
         keys.release(key)
         keys.set(key, NO_LIMIT, 0)
     assert len(keys.statuses()) == 2 and len(keys.wakes.heap) <= 1_100
-    assert [keys.due(1_000), keys.due(86_400_000)] == ["early", "late"]
-    assert keys.due(2**60) is None and not keys.wakes.heap
+    assert [keys.wakes.pop_due(1_000), keys.wakes.pop_due(86_400_000)] == ["early", "late"]
+    assert keys.wakes.pop_due(2**60) is None and not keys.wakes.heap
 
 
 def test_releasing_more_leases_than_were_taken_fails_an_assertion() -> None:

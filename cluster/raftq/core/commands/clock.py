@@ -100,7 +100,7 @@ def _start(table: Table, sequence: int) -> None:
 
 def _free_limits(table: Table) -> None:
     """Wake the tasks and queues that waited for a rate token, and release expired unique keys."""
-    while (key := table.limit_keys.due(table.wall_now_ms)) is not None:
+    while (key := table.limit_keys.wakes.pop_due(table.wall_now_ms)) is not None:
         table.unpark(table.limit_keys.unpark(key, table.wall_now_ms))
         table.may_pause()
     while (name := table.queue_timers.pop_due(table.wall_now_ms)) is not None:

@@ -10,8 +10,8 @@ nothing at that moment. The caller restores it in the two other cases, by making
 ready:
 
 - The key starts to admit tasks because a lease ended (`release`, then `unpark`), a token became
-  available (`due`, then `unpark`), or the limit changed (`set`, then `unpark_free`). A timer is
-  armed whenever tasks are parked and there is no token.
+  available (`wakes.pop_due`, then `unpark`), or the limit changed (`set`, then `unpark_free`). A
+  timer is armed whenever tasks are parked and there is no token.
 - A ready task of the key leaves its line, because it is leased (`take`) or for any other reason.
   The caller then calls `unpark_next`.
 """
@@ -81,7 +81,8 @@ class LimitKeys:
     def __init__(self) -> None:
         self._keys: dict[str, _KeyState] = {}
         self.wakes = KeyedTimers()
-        """When the keys whose parked tasks wait for a token get their next one."""
+        """When the keys whose parked tasks wait for a token get their next one. Call `unpark` for
+        each key that is due."""
         self._limit_count = 0
 
     def admits(self, key: str, now_ms: int, *, needs_token: bool = True) -> bool:
@@ -137,18 +138,15 @@ class LimitKeys:
             del state.parked[queue]
             self._clean_up(key, state)
 
-    def unpark(self, key: str, now_ms: int) -> list[int]:
-        """Unpark the first task of each queue, in order of their names, if the key admits any."""
-        return self._unpark(key, 1, now_ms)
-
     def unpark_free(self, key: str, now_ms: int) -> list[int]:
         """Remove and return, from each queue, as many parked tasks as the key admits now.
 
         The limit per queue is `PARKED_PER_COMMAND_MAX`. The rest are unparked as these are leased.
         """
-        return self._unpark(key, limits.PARKED_PER_COMMAND_MAX, now_ms)
+        return self.unpark(key, now_ms, limits.PARKED_PER_COMMAND_MAX)
 
-    def _unpark(self, key: str, at_most: int, now_ms: int) -> list[int]:
+    def unpark(self, key: str, now_ms: int, at_most: int = 1) -> list[int]:
+        """Unpark the first tasks of each queue, in order of their names, if the key admits any."""
         state = self._keys.get(key)
         if state is None or not state.parked:
             return []
@@ -188,10 +186,6 @@ class LimitKeys:
                 state.bucket.set_back(by_ms)
             if wake_ms := self.wakes.get(key):
                 self.wakes.set(key, (wake_ms - by_ms) or None)
-
-    def due(self, now_ms: int) -> str | None:
-        """Return a key whose timer is due, or None. Call `unpark` afterwards."""
-        return self.wakes.pop_due(now_ms)
 
     def set(self, key: str, limit: KeyLimit, now_ms: int) -> bool:
         """Set a limit, or remove it with `NO_LIMIT`, and return whether it changed.

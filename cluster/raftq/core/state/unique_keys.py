@@ -28,9 +28,6 @@ class UniqueKeys:
         self.ends: list[tuple[int, str]] = []
         """A heap of (expiry, key). It may hold obsolete entries, but not at the front."""
 
-    def __len__(self) -> int:
-        return len(self._holders)
-
     def get(self, key: str) -> Holder | None:
         return self._holders.get(key)
 
