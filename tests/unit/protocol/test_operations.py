@@ -208,7 +208,8 @@ def machine_stub():
     machine.has_signal_key.return_value = False
     machine.has_queue.return_value = machine.lease_has_ended.return_value = False
     machine.existing_task.return_value = machine.record_of.return_value = None
-    machine.bindings.by_key = machine.schedules = {}
+    machine.bindings.by_key = {}
+    machine.schedules.get.return_value = None
     machine.queue_of_task.return_value = machine.queue_of_lease.return_value = "q"
     machine.schedules.statuses.return_value = [MagicMock(**{"schedule.queue": "q"})]
     machine.unwatched.return_value = [bytes(16)]
