@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 from collections.abc import Generator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from random import SystemRandom
@@ -47,17 +47,20 @@ class NodeProcess:
     @property
     def native(self) -> str:
         """The `host:port` address of the native protocol."""
-        return f"127.0.0.1:{self._cluster.ports[self.id][0]}"
+        return self._address(0)
 
     @property
     def http(self) -> str:
         """The `host:port` address of the HTTP API and the dashboard."""
-        return f"127.0.0.1:{self._cluster.ports[self.id][1]}"
+        return self._address(1)
 
     @property
     def peer(self) -> str:
         """The `host:port` address to which the other nodes connect."""
-        return f"127.0.0.1:{self._cluster.ports[self.id][2]}"
+        return self._address(2)
+
+    def _address(self, port_index: int) -> str:
+        return f"127.0.0.1:{self._cluster.ports[self.id][port_index]}"
 
     @property
     def is_running(self) -> bool:
@@ -144,15 +147,16 @@ class NodeProcess:
 
         Proxy settings in the environment are ignored.
         """
-        connection = HTTPConnection(self.http, timeout=1.0)
-        try:
-            connection.request("GET", path)
+        return self._get(HTTPConnection(self.http, timeout=1.0), path)
+
+    def _get(
+        self, connection: HTTPConnection, path: str, **headers: str
+    ) -> tuple[int, bytes] | None:
+        with closing(connection), suppress(OSError, HTTPException):
+            connection.request("GET", path, headers=headers)
             response = connection.getresponse()
             return response.status, response.read()
-        except (OSError, HTTPException):
-            return None
-        finally:
-            connection.close()
+        return None
 
     def view(self) -> dict[str, object] | None:
         """Return this node's `GET /v1/cluster`, or None if it does not answer."""

@@ -99,7 +99,7 @@ def _chosen(
     options: SimpleNamespace, missing: dict[Need, str]
 ) -> tuple[list[Fault], dict[str, str]]:
     names: Sequence[str] = options.fault or (SHORT if options.short else list(FAULTS))
-    faults = [FAULTS[name] if name in FAULTS else PLANTED_VIOLATIONS[name].fault for name in names]
+    faults = [FAULTS[name] if name in FAULTS else PLANTED_VIOLATIONS[name] for name in names]
     left_out = {f.name: why for f in faults if (why := why_left_out(f, missing)) is not None}
     return [fault for fault in faults if fault.name not in left_out], left_out
 

@@ -40,7 +40,7 @@ def print_names() -> None:
         table.add_row(fault.name, fault.summary, ", ".join(sorted(fault.needs)))
     proofs = Table("planted violation", "what happens", "must be reported")
     for name, planted in PLANTED_VIOLATIONS.items():
-        proofs.add_row(name, planted.fault.summary, " or ".join(sorted(planted.rules)))
+        proofs.add_row(name, planted.summary, " or ".join(sorted(planted.rules)))
     for each in (table, proofs):
         _wide_console().print(each)
 

@@ -13,7 +13,6 @@ from raftq.protocol.replies import Leased
 from raftq.selftest.chaos.faults import Fault
 from raftq.selftest.chaos.harness.arena import Arena, Equipment
 from raftq.selftest.chaos.harness.written_history import now_ms
-from raftq.selftest.chaos.planted_violations import PLANTED_VIOLATIONS
 from raftq.selftest.checks import Bounds, Violation, check_all
 from raftq.selftest.history import History, Outcome, dump_history
 from raftq.selftest.observations import NodeHistory, dump_observations
@@ -110,8 +109,7 @@ def play(
         except (RuntimeError, OSError) as error:  # The harness failed, or a node is missing.
             arena.violations.append(Violation("broken-off", f"{type(error).__name__}: {error}"))
         history = arena.history()
-        if fault.name in PLANTED_VIOLATIONS:
-            PLANTED_VIOLATIONS[fault.name].tamper(history)
+        fault.tamper(history)
         bounds = Bounds(
             wall_error_ms=fault.wall_error_ms,
             healed_at_ms=arena.healed_at_ms,

@@ -1,6 +1,6 @@
 """The definition of a chaos fault, and whether this host supports it."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
@@ -8,6 +8,7 @@ from typing import Any, TypeAlias
 
 from raftq.selftest.chaos.harness.arena import Arena, Equipment, RoundPlan
 from raftq.selftest.chaos.harness.shim import compile_shim, compiler
+from raftq.selftest.history import History
 
 Act: TypeAlias = Callable[[Arena, int], None]
 
@@ -34,6 +35,10 @@ class Fault:
     """After healing, a command must be committed within this time."""
     wall_error_ms: float = 50.0
     """The tolerated error of wall time. Nodes report their clocks with each heartbeat."""
+    rules: Set[str] = frozenset()
+    """For a planted violation, at least one of these must be reported."""
+    tamper: Callable[[History], None] = lambda _history: None
+    """Edits the history before it is checked, to plant a violation."""
 
 
 class FaultList(list[Fault]):

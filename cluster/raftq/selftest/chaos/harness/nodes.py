@@ -9,7 +9,7 @@ import subprocess
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from http.client import HTTPException, HTTPSConnection
+from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Final
 
@@ -91,17 +91,8 @@ class ChaosNode(NodeProcess):
         if disk is not None:
             self.directory = disk.directory / "data"
 
-    @property
-    def native(self) -> str:
-        return f"{self.host}:{self._ports[0]}"
-
-    @property
-    def http(self) -> str:
-        return f"{self.host}:{self._ports[1]}"
-
-    @property
-    def peer(self) -> str:
-        return f"{self.host}:{self._ports[2]}"
+    def _address(self, port_index: int) -> str:
+        return f"{self.host}:{self._ports[port_index]}"
 
     def command(self) -> list[str]:
         prefix = [] if self._network is None else self._network.prefix(self.id)
@@ -113,15 +104,7 @@ class ChaosNode(NodeProcess):
             return super().get(path)
         tls = ssl.create_default_context(cafile=self.secrets.ca)
         connection = HTTPSConnection(self.http, timeout=1.0, context=tls)
-        try:
-            headers = {"Authorization": f"Bearer {self.secrets.token}"}
-            connection.request("GET", path, headers=headers)
-            answer = connection.getresponse()
-            return answer.status, answer.read()
-        except (OSError, HTTPException):
-            return None
-        finally:
-            connection.close()
+        return self._get(connection, path, Authorization=f"Bearer {self.secrets.token}")
 
     def environment(self) -> dict[str, str]:
         return {**super().environment(), **({} if self.shim is None else self.shim.environment)}
