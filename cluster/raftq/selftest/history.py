@@ -5,8 +5,11 @@ takes effect between `invoked_at_ms` and `ended_at_ms`. If its outcome is unknow
 effect at any time after its invocation, or never.
 """
 
+import os
+import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from enum import StrEnum
+from pathlib import Path
 from typing import Final, TypeVar
 
 import msgspec
@@ -126,4 +129,42 @@ def dump_history(history: Iterable[RecordedCall]) -> Iterator[bytes]:
 def load_history(lines: Iterable[bytes]) -> History:
     history = History()
     history.operations.extend(_decoder.decode(line) for line in lines if line.strip())
+    return history
+
+
+def now_ms() -> float:
+    return time.monotonic() * 1_000
+
+
+class WrittenHistory(History):
+    """A history that is written to a file, so that it survives a killed client.
+
+    Each call is written when it starts and again when it returns, and the last line for a call
+    wins. The kernel keeps what a killed process has written, so an interrupted call appears as
+    pending. All clients use the host's CLOCK_MONOTONIC.
+    """
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(now_ms)
+        flags = os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_APPEND
+        self._file = os.open(path, flags, 0o600)
+
+    def _on_change(self, operation: RecordedCall) -> None:
+        os.write(self._file, b"".join(dump_history([operation])))
+
+
+def read_histories(paths: Iterable[Path]) -> History:
+    """Merge the histories of several clients in order of invocation.
+
+    A truncated last line, from a client that died while writing it, is ignored.
+    """
+    operations: list[RecordedCall] = []
+    for path in paths:
+        lines = path.read_bytes().split(b"\n")[:-1]
+        latest = {each.number: each for each in load_history(lines)}
+        operations += latest.values()
+    operations.sort(key=lambda each: each.invoked_at_ms)
+    history = History(now_ms)
+    for number, operation in enumerate(operations):
+        history.operations.append(msgspec.structs.replace(operation, number=number))
     return history

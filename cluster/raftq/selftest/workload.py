@@ -11,15 +11,18 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from random import Random
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, TypeVar
 from uuid import UUID
 
+from raftq.client.arguments.times import Duration
+from raftq.client.async_client import AsyncClient
+from raftq.protocol.calls import Call
 from raftq.protocol.commands import AckItem, ExtendItem
 from raftq.protocol.errors import OutcomeUnknown, RaftqError
 from raftq.protocol.fields import Consistency
 from raftq.protocol.options import NewTask
-from raftq.protocol.replies import LeasedTask
-from raftq.selftest.recording_client import RecordingClient
+from raftq.protocol.replies import LeasedTask, Reply
+from raftq.selftest.history import History
 from raftq.worker import Run, Worker
 
 QUEUES: Final = ("mail", "thumbnails", "reports")
@@ -32,6 +35,7 @@ _LATE_REPEATS: Final = 0.2
 """The probability of retrying an old enqueue, whose tasks may have been evicted by then."""
 
 _ENQUEUES_KEPT: Final = 60
+R = TypeVar("R", bound=Reply)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +63,29 @@ class Load:
     large_results: float = 0.0
     """The fraction of acks with a large result, ten of which fill the result storage. If it is
     above 0, producers also retry old enqueues."""
+
+
+class RecordingClient(AsyncClient):
+    """The real client, with every call recorded.
+
+    It overrides the one method through which all calls of `AsyncClient` pass. Internal retries are
+    therefore part of a single operation, as they are for an application.
+    """
+
+    def __init__(
+        self, history: History, addresses: str | Sequence[str], *, name: str, **options: Any
+    ) -> None:
+        super().__init__(addresses, name=name, **options)
+        self._history = history
+        self._recorded_as = name
+        self.last_reply: Reply | None = None
+
+    async def _call(self, call: Call, kind: type[R], timeout: Duration | None) -> R:
+        reply = await self._history.record(
+            self._recorded_as, call, super()._call(call, kind, timeout)
+        )
+        self.last_reply = reply
+        return reply
 
 
 @dataclass(slots=True)

@@ -21,11 +21,10 @@ from raftq.selftest.chaos.faults import FAULTS, SHORT, Need
 from raftq.selftest.chaos.faults.fault import missing_equipment, why_left_out
 from raftq.selftest.chaos.harness.shim import Shim, Sync, compile_shim, compiler
 from raftq.selftest.chaos.harness.switch import LinkRule, Switch, mac_of
-from raftq.selftest.chaos.harness.written_history import WrittenHistory, read_histories
 from raftq.selftest.chaos.planted_violations import PLANTED_VIOLATIONS
 from raftq.selftest.chaos.rounds import figures_of
 from raftq.selftest.checks import Violation, check_all
-from raftq.selftest.history import History, Outcome
+from raftq.selftest.history import History, Outcome, WrittenHistory, read_histories
 
 # ---------------------------------------------------------------- records
 

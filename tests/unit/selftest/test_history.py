@@ -22,7 +22,7 @@ from raftq.selftest.observations import (
     dump_observations,
     load_observations,
 )
-from raftq.selftest.recording_client import RecordingClient
+from raftq.selftest.workload import RecordingClient
 
 
 @pytest.mark.parametrize(

@@ -2,19 +2,22 @@
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
-from contextlib import ExitStack, asynccontextmanager
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
+from random import Random
 from statistics import mean
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
-from raftq.client import Client, RaftqError
+from raftq.client import AckItem, AsyncClient, Client, RaftqError
 from raftq.protocol.errors import CommitTimeout
+from raftq.protocol.replies import SettledTask
 from raftq.selftest.bench import machine
 from raftq.selftest.bench.bench_cluster import BenchCluster, opened_cluster
+from raftq.selftest.bench.load import CALL_SECONDS, wait_until
 from raftq.selftest.bench.results import PER_SECOND, RATE_TO_LINEAR, Pick, Sample
-from raftq.selftest.bench.spread_load import QUEUE, Arrivals, SpreadLoad, spread_load
 from raftq.selftest.bench.throttle import CpuMeter, throttled
+from raftq.worker import Run, Worker
 
 T = TypeVar("T")
 
@@ -25,6 +28,21 @@ CALLERS: Final = 4_096
 """Enough to saturate four groups. With fewer, each group writes smaller log entries."""
 _THROTTLED_SETTINGS: Final = {"election-timeout-ms": "3000"}
 """A throttled leader takes 25 times as long for everything, and must not be voted out for it."""
+QUEUE: Final = "spread"
+PRODUCERS: Final = 8
+WORKERS: Final = 4
+_SLOTS: Final = 1_000
+
+
+@dataclass(frozen=True, slots=True)
+class Arrivals:
+    """A load that arrives at random times. In each arrival, `calls` calls begin together."""
+
+    per_second: float
+    calls: int = 1
+    tasks_per_call: int = 1
+
+
 # A group whose nodes have spare CPU time spends it on smaller log entries. These loads leave the
 # machine partly idle, because a busy one would batch more and so make four groups look cheap.
 _LOADS_PER_GROUP: Final = {
@@ -32,6 +50,112 @@ _LOADS_PER_GROUP: Final = {
     "batches": Arrivals(10, tasks_per_call=50),
 }
 _TOTAL_LOAD: Final = Arrivals(8, calls=64)
+
+
+class _CountingClient(AsyncClient):
+    """A worker's client, which reports each ack that a group has committed."""
+
+    on_acked: Callable[[], None]
+
+    async def ack_many(self, items: Sequence[AckItem], **options: Any) -> list[SettledTask]:
+        outcomes = await super().ack_many(items, **options)
+        for outcome in outcomes:
+            if not outcome.error_code:
+                self.on_acked()
+        return outcomes
+
+
+class SpreadLoad:
+    """Producers and workers of one spread queue, in one process, each with its own client.
+
+    Create it with `spread_load`.
+    """
+
+    def __init__(self, producers: list[AsyncClient], payload_bytes: int) -> None:
+        self.producers = producers
+        self.acked = 0
+        """The number of completed life cycles."""
+        self._payload = b"x" * payload_bytes
+        self._enqueued = 0
+        self._acks = asyncio.Semaphore(0)
+        self._is_closed_loop = False
+
+    def on_acked(self) -> None:
+        self.acked += 1
+        if self._is_closed_loop:
+            self._acks.release()
+
+    async def wait_acked(self, tasks: int) -> None:
+        await wait_until(lambda: self.acked >= tasks, "the workers to finish their tasks")
+
+    @asynccontextmanager
+    async def saturating(self, callers: int) -> AsyncGenerator[None]:
+        """Keep `callers` tasks unfinished: a caller enqueues its next task after an ack."""
+
+        async def caller(client: AsyncClient) -> None:
+            while self._is_closed_loop:
+                await self._enqueue(client, 1)
+                await self._acks.acquire()
+
+        async with asyncio.TaskGroup() as tasks:
+            self._is_closed_loop = True
+            for number in range(callers):
+                tasks.create_task(caller(self.producers[number % PRODUCERS]))
+            yield
+            self._is_closed_loop = False
+            for _ in range(callers):
+                self._acks.release()
+        await self.wait_acked(self._enqueued)
+
+    async def offer(self, arrivals: Arrivals, seconds: float) -> None:
+        """Enqueue without waiting for responses, and return when every task is acked."""
+        random, began_at = Random(0), time.monotonic()
+        count = max(round(arrivals.per_second * seconds), 1)
+        async with asyncio.TaskGroup() as calls:
+            for offset in sorted(random.uniform(0, seconds) for _ in range(count)):
+                await asyncio.sleep(began_at + offset - time.monotonic())
+                for client in random.choices(self.producers, k=arrivals.calls):
+                    calls.create_task(self._enqueue(client, arrivals.tasks_per_call))
+        await asyncio.sleep(began_at + seconds - time.monotonic())
+        await self.wait_acked(self._enqueued)
+
+    async def _enqueue(self, client: AsyncClient, tasks: int) -> None:
+        self._enqueued += tasks
+        await client.enqueue_spread(QUEUE, [self._payload] * tasks)
+
+
+@asynccontextmanager
+async def spread_load(
+    addresses: str, groups: int, payload_bytes: int
+) -> AsyncGenerator[SpreadLoad]:
+    """Start the workers, and yield once every client knows all `groups` groups."""
+    producers = [AsyncClient(addresses, timeout=CALL_SECONDS) for _ in range(PRODUCERS)]
+    consumers = [_CountingClient(addresses, timeout=CALL_SECONDS) for _ in range(WORKERS)]
+    load = SpreadLoad(producers, payload_bytes)
+    async with AsyncExitStack() as stack:
+        for client in (*producers, *consumers):
+            await stack.enter_async_context(client)
+        await asyncio.gather(*(_discover(client, groups) for client in (*producers, *consumers)))
+        running = await stack.enter_async_context(asyncio.TaskGroup())
+        for client in consumers:
+            client.on_acked = load.on_acked
+            worker = Worker(client, QUEUE, _do_nothing, concurrency=_SLOTS, spread=[QUEUE])
+            running.create_task(worker.run())
+            stack.callback(worker.stop)
+        yield load
+
+
+async def _do_nothing(_run: Run) -> None:
+    pass
+
+
+async def _discover(client: AsyncClient, groups: int) -> None:
+    def knows_all() -> bool:
+        client._directory.keep_fresh()
+        return len(client._directory.candidates([QUEUE])) == groups
+
+    await client.groups()
+    await wait_until(knows_all, "a client to reach all groups")
 
 
 @dataclass(slots=True)

@@ -12,9 +12,8 @@ from raftq.protocol.commands import Enqueue
 from raftq.protocol.replies import Leased
 from raftq.selftest.chaos.faults import Fault
 from raftq.selftest.chaos.harness.arena import Arena, Equipment
-from raftq.selftest.chaos.harness.written_history import now_ms
 from raftq.selftest.checks import Bounds, Violation, check_all
-from raftq.selftest.history import History, Outcome, dump_history
+from raftq.selftest.history import History, Outcome, dump_history, now_ms
 from raftq.selftest.observations import NodeHistory, dump_observations
 
 _LOSSES = frozenset({"lost", "torn-batch"})

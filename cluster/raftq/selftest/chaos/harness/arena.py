@@ -24,9 +24,8 @@ from raftq.selftest.chaos.harness.node_history import (
 from raftq.selftest.chaos.harness.nodes import ChaosCluster, ChaosNode, Secrets, new_secrets
 from raftq.selftest.chaos.harness.poller import NodePoller, poll_status
 from raftq.selftest.chaos.harness.shim import Shim
-from raftq.selftest.chaos.harness.written_history import now_ms, read_histories
 from raftq.selftest.checks import Violation
-from raftq.selftest.history import History
+from raftq.selftest.history import History, now_ms, read_histories
 from raftq.selftest.observations import ClusterObservations
 from raftq.selftest.workload import Load
 

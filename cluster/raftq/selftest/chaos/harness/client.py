@@ -17,9 +17,8 @@ import msgspec
 from raftq.client.transport.credentials import TOKEN_VARIABLE
 from raftq.common.interpreter import module_command
 from raftq.selftest.chaos.harness.nodes import Secrets
-from raftq.selftest.chaos.harness.written_history import WrittenHistory
-from raftq.selftest.recording_client import RecordingClient
-from raftq.selftest.workload import ClientContext, Load, programs_for
+from raftq.selftest.history import WrittenHistory
+from raftq.selftest.workload import ClientContext, Load, RecordingClient, programs_for
 
 
 class ClientSpec(msgspec.Struct, frozen=True):

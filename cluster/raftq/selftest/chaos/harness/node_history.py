@@ -13,7 +13,7 @@ from raftq.history.workflows import NEWEST
 from raftq.protocol.history import Gap
 from raftq.selftest.bench.machine import children_of
 from raftq.selftest.chaos.harness.nodes import ChaosNode
-from raftq.selftest.chaos.harness.written_history import now_ms
+from raftq.selftest.history import now_ms
 from raftq.selftest.observations import ClusterObservations, LogSeen, NodeHistory, RecordedOutcome
 from raftq.storage.data_dir import HISTORY_NAME, JOURNAL_NAME
 from raftq.storage.files import RealFiles

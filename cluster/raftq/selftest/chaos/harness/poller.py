@@ -7,8 +7,8 @@ from typing import Final
 import msgspec
 
 from raftq.selftest.chaos.harness.nodes import ChaosNode
-from raftq.selftest.chaos.harness.written_history import now_ms
 from raftq.selftest.checks import Violation
+from raftq.selftest.history import now_ms
 from raftq.selftest.observations import ClusterObservations, LeaderSeen, NodeSeen, NodeStarted
 
 _PAUSE_SECONDS: Final = 0.1

@@ -16,7 +16,7 @@ from typing import Final
 from raftq.protocol.limits import MIB
 from raftq.selftest.chaos.workers.proxies import Proxies
 from raftq.selftest.chaos.workers.tasks import BROKEN
-from raftq.selftest.chaos.workers.tasks.fatal import FATAL
+from raftq.selftest.chaos.workers.tasks.misbehaving import FATAL
 from raftq.selftest.chaos.workers.worker import (
     CAN_RELOAD,
     CHILD_PROCESS,

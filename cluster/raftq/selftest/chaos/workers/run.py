@@ -23,7 +23,7 @@ from raftq.selftest.chaos.workers.proxies import Proxies
 from raftq.selftest.chaos.workers.stories import STORIES, Stories
 from raftq.selftest.chaos.workers.task_checks import TaskChecker, TrackedTask
 from raftq.selftest.chaos.workers.tasks.attempt_log import LogReader
-from raftq.selftest.chaos.workers.tasks.fatal import FATAL
+from raftq.selftest.chaos.workers.tasks.misbehaving import FATAL
 from raftq.selftest.chaos.workers.tasks.registry import TASKS, ChaosTask, app
 from raftq.selftest.chaos.workers.tasks.well_behaved import MEET, QUICK
 from raftq.selftest.chaos.workers.worker import SLOTS, WorkerCommand, find_processes

@@ -5,10 +5,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftq.selftest.history import History
-from raftq.selftest.recording_client import RecordingClient
 from raftq.selftest.simulation.environment.event_loop import SimClock, SimProcess, new_process
 from raftq.selftest.simulation.environment.network import HostNetwork, SimNetwork
-from raftq.selftest.workload import ClientContext, Program
+from raftq.selftest.workload import ClientContext, Program, RecordingClient
 
 
 @dataclass(eq=False)

@@ -5,7 +5,7 @@ import os
 import signal
 import sys
 
-from raftq.selftest.chaos.workers.tasks import durable, fatal, misbehaving, well_behaved
+from raftq.selftest.chaos.workers.tasks import durable, misbehaving, well_behaved
 from raftq.selftest.chaos.workers.tasks.attempt_log import DIRECTORY_VARIABLE, worker_directory
 from raftq.selftest.chaos.workers.tasks.registry import TASKS, app
 
@@ -15,7 +15,7 @@ BROKEN = "broken"
 """While a file with this name is in a worker's directory, its children cannot import the App."""
 
 # These are imported to register their tasks.
-del misbehaving, well_behaved, fatal, durable
+del misbehaving, well_behaved, durable
 
 if DIRECTORY_VARIABLE in os.environ:
     if any("raftq.worker." in argument for argument in sys.orig_argv):

@@ -1,4 +1,4 @@
-"""Tasks that misbehave in their own slot. No other task may be affected.
+"""Tasks that misbehave. Except for those in `FATAL`, they may affect no task outside their slot.
 
 They also wait for other tasks, raise unusual exceptions, return large results or start processes.
 """
@@ -17,12 +17,37 @@ from concurrent.futures import ProcessPoolExecutor
 from typing import Any, Final
 
 from raftq.protocol import limits
-from raftq.selftest.chaos.workers.tasks.fatal import hang
 from raftq.selftest.chaos.workers.tasks.registry import AT_LIMIT, app, chaos_task
 from raftq.selftest.chaos.workers.tasks.well_behaved import QUICK
 from raftq.worker import current
 
 _LINES: Final = 200
+FATAL: Final = ("end-worker", "hang", "block")
+"""Tasks that break the whole worker process. No worker can prevent that, so they are faults."""
+
+_LOST: Final = "lease ran out"
+
+
+@chaos_task("end-worker", ["thread"], dies_of=_LOST, crashes_max=1)
+def end_worker(_text: str) -> None:
+    os._exit(3)
+
+
+@chaos_task("hang", ["thread"], dies_of=AT_LIMIT)
+def hang(_text: str) -> None:
+    """Ignore every interruption, so that only killing the process helps."""
+    while True:
+        try:
+            time.sleep(60)
+        except BaseException:
+            continue
+
+
+@chaos_task("block", ["async"], dies_of=AT_LIMIT)
+async def block(_text: str) -> None:
+    """Block the event loop that all async tasks share."""
+    while True:
+        time.sleep(0.01)
 
 
 @chaos_task("log", dies_of=AT_LIMIT)
