@@ -1,4 +1,4 @@
-"""Adapter that patches `logging` in the processes of `raftq worker`. `log_routing` has the rules.
+"""Adapter that patches `logging` in the processes of `raftq worker`. `logs.py` has the rules.
 
 `logging` has no hook for a change of configuration, and none that sees every finished record. A
 handler on the root logger would miss loggers that do not propagate, and `dictConfig` would remove

@@ -7,8 +7,7 @@ from typing import Annotated, cast
 
 import typer
 
-from raftq.app.execution.log_routing import LogRouting
-from raftq.app.execution.logs import Level, Style
+from raftq.app.execution.logs import Level, LogRouting, Style
 from raftq.cli import output
 from raftq.cli.options import option
 from raftq.client.arguments.sizes import size_bytes

@@ -15,7 +15,7 @@ from typing import Final, Protocol
 from uuid import UUID
 
 from raftq.app.execution.failures import after_time_limit, time_limit_text
-from raftq.app.execution.log_routing import restore_root_logger
+from raftq.app.execution.logs import restore_root_logger
 from raftq.app.execution.outcomes import RunCrashed, StillRunning
 from raftq.app.execution.run import Run
 from raftq.app.jobs.feed_buffer import FeedBuffer

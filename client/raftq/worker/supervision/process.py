@@ -23,7 +23,7 @@ from raftq.app.application.app import App
 from raftq.app.application.loading import load_app
 from raftq.app.application.schedules import left_over, sync_schedules
 from raftq.app.codecs.client import with_codecs
-from raftq.app.execution.log_routing import LogRouting
+from raftq.app.execution.logs import LogRouting
 from raftq.app.tasks.limits import declared_limits, sync_limits
 from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.keeper.handle import LeaseKeeper

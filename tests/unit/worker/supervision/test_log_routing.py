@@ -9,7 +9,7 @@ from tests.support.fork_server import Program
 PROGRAM = """
 import logging, logging.config, sys
 from uuid import UUID
-from raftq.app.execution.log_routing import LogRouting, restore_root_logger
+from raftq.app.execution.logs import LogRouting, restore_root_logger
 from raftq.app.serialization.secrets import SecretMask
 from raftq.app.context import Context, running_as
 

@@ -10,8 +10,7 @@ import pytest
 from tests.support.fakes.run_control import Control
 
 from raftq.app.context import Context, running_as
-from raftq.app.execution.log_routing import LogRouting
-from raftq.app.execution.logs import Style
+from raftq.app.execution.logs import LogRouting, Style
 
 CONTEXT = Context(UUID(int=1), "send", "mail", 2, 77, Control())
 
