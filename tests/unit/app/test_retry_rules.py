@@ -8,7 +8,7 @@ import pytest
 from raftq import TaskFailed, current
 from raftq.app.errors import InvalidTask, RunFailed
 from raftq.app.errors.remote_error import RemoteError
-from raftq.app.execution.failures import failed
+from raftq.app.execution.outcomes import failed
 from raftq.app.execution.run import Run, failure
 from raftq.protocol.fields import TaskState
 from raftq.worker import App, DoNotRetry, RetryLater

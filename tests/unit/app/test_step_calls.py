@@ -16,7 +16,7 @@ from raftq import App, StepTimeout, current
 from raftq.app.durable import step_calls
 from raftq.app.durable.step_calls import ATTEMPT_THREADS_MAX, acall, call
 from raftq.app.errors import LimitReached
-from raftq.app.execution.thread_interrupts import Limited, interrupt_run
+from raftq.app.execution.perform import Limited, interrupt_run
 from raftq.app.jobs.run_control import current_run
 
 DEADLINE = 20

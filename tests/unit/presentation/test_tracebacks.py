@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from tests.support.installed_programs import shop_billing, stored_error
 
 from raftq import App
-from raftq.app.execution.failures import time_limit_text
+from raftq.app.execution.outcomes import time_limit_text
 from raftq.presentation.error_groups import error_group, is_in_group
 from raftq.presentation.tracebacks import fold_to_fit, fold_traceback, frames_of
 from raftq.protocol import limits

@@ -24,8 +24,13 @@ from raftq.app.errors import (
     UnreadablePayload,
 )
 from raftq.app.errors.failed_task import FailedTask
-from raftq.app.execution.failures import failed, is_time_limit_failure
-from raftq.app.execution.outcomes import LeaseEnded, RequeueTask, RunStopped
+from raftq.app.execution.outcomes import (
+    LeaseEnded,
+    RequeueTask,
+    RunStopped,
+    failed,
+    is_time_limit_failure,
+)
 from raftq.app.execution.run import Run, default_retry_delay
 from raftq.app.jobs.job import gather_in_batches
 from raftq.app.jobs.run_control import RunControl

@@ -12,7 +12,7 @@ import traceback
 from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
 from typing import Any, Final, NamedTuple, cast
 
-from raftq.app.execution.thread_interrupts import Limited
+from raftq.app.execution.perform import Limited
 
 _RESUMABLE: Final = (CoroutineType, GeneratorType, AsyncGeneratorType)
 

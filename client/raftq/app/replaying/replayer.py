@@ -22,8 +22,8 @@ from raftq.app.errors.groups import leaves
 from raftq.app.errors.remote_error import headline
 from raftq.app.execution.app_attempts import with_results
 from raftq.app.execution.outcomes import Interrupted, RunStopped
+from raftq.app.execution.perform import interrupt_run
 from raftq.app.execution.run import Run
-from raftq.app.execution.thread_interrupts import interrupt_run
 from raftq.app.jobs.connections import current_diversion
 from raftq.app.replaying.findings import ReplayReport
 from raftq.app.replaying.records import Sandbox, TaskRecords, possible_endings

@@ -16,8 +16,7 @@ from raftq.app.execution.app_attempts import (
     read_call,
     resolve_prepared,
 )
-from raftq.app.execution.failures import failed
-from raftq.app.execution.outcomes import LeaseEnded, RequeueTask, RunStopped
+from raftq.app.execution.outcomes import LeaseEnded, RequeueTask, RunStopped, failed
 from raftq.app.execution.run import Run, success, with_retry_delay
 from raftq.app.execution.settlements import (
     failure_for_rejection,

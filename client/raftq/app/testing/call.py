@@ -19,11 +19,9 @@ from raftq.app.errors.groups import leaves
 from raftq.app.errors.remote_error import RemoteError
 from raftq.app.execution.app_attempts import limit_seconds, make_context
 from raftq.app.execution.bisection import Bisection
-from raftq.app.execution.failures import after_time_limit, failed
-from raftq.app.execution.outcomes import Interrupted, RunStopped
-from raftq.app.execution.perform import aperform, perform
+from raftq.app.execution.outcomes import Interrupted, RunStopped, after_time_limit, failed
+from raftq.app.execution.perform import Limited, aperform, interrupt_run, perform
 from raftq.app.execution.run import Run
-from raftq.app.execution.thread_interrupts import Limited, interrupt_run
 from raftq.app.jobs.feed_buffer import FeedBuffer
 from raftq.app.jobs.thread_contexts import isolated_context
 from raftq.app.serialization import envelope

@@ -27,9 +27,8 @@ from raftq.app.application.loading import AppNotFound, load_app
 from raftq.app.durable.step_calls import stop_timed_steps
 from raftq.app.errors import LimitReached
 from raftq.app.execution.app_attempts import limit_seconds, make_context
-from raftq.app.execution.failures import failed
 from raftq.app.execution.logs import LogRouting, restore_root_logger
-from raftq.app.execution.outcomes import Interrupted, RequeueTask, RunStopped
+from raftq.app.execution.outcomes import Interrupted, RequeueTask, RunStopped, failed
 from raftq.app.execution.perform import perform
 from raftq.app.execution.run import Run
 from raftq.app.execution.stacks import sample_attempts

@@ -19,12 +19,10 @@ from typing import Any, Final
 from raftq.app.context import current
 from raftq.app.errors import NotRunning
 from raftq.app.execution.app_attempts import limit_seconds, make_context
-from raftq.app.execution.failures import failed
-from raftq.app.execution.outcomes import Interrupted, RequeueTask, RunStopped
-from raftq.app.execution.perform import aperform, task_loops
+from raftq.app.execution.outcomes import Interrupted, RequeueTask, RunStopped, failed
+from raftq.app.execution.perform import Limited, aperform, interrupt_run, task_loops
 from raftq.app.execution.run import Run
 from raftq.app.execution.stacks import StackSample, TaskLoop, coroutine_traceback, sample_attempts
-from raftq.app.execution.thread_interrupts import Limited, interrupt_run
 from raftq.app.jobs.thread_contexts import AttributedThreads, isolated_context
 from raftq.app.tasks.task import Invocation
 from raftq.client.green_threads import keep_loop_to_this_greenlet

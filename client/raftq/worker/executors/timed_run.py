@@ -14,9 +14,8 @@ from functools import partial
 from typing import Final, Protocol
 from uuid import UUID
 
-from raftq.app.execution.failures import after_time_limit, time_limit_text
 from raftq.app.execution.logs import restore_root_logger
-from raftq.app.execution.outcomes import RunCrashed, StillRunning
+from raftq.app.execution.outcomes import RunCrashed, StillRunning, after_time_limit, time_limit_text
 from raftq.app.execution.run import Run
 from raftq.app.jobs.feed_buffer import FeedBuffer
 from raftq.common.started_programs import Program, log_stopped, wait_or_kill

@@ -22,8 +22,7 @@ from raftq.app.execution.app_attempts import (
     readable_reason,
     resolve_prepared,
 )
-from raftq.app.execution.failures import failed
-from raftq.app.execution.outcomes import ChildStartupFailed, RequeueTask, RunStopped
+from raftq.app.execution.outcomes import ChildStartupFailed, RequeueTask, RunStopped, failed
 from raftq.app.execution.run import Run
 from raftq.app.execution.settlements import call_failed_hooks
 from raftq.app.hooks import Hook
