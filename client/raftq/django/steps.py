@@ -12,7 +12,7 @@ from django.utils.encoding import force_str
 from msgspec import structs
 
 from raftq.app.durable.transaction_guard import AUTOCOMMIT, TransactionGuard
-from raftq.app.durable.transaction_rows import (
+from raftq.app.durable.transactions import (
     POSTGRESQL_LIMITS,
     PRUNE_BATCH_ROWS,
     Finish,
@@ -20,8 +20,8 @@ from raftq.app.durable.transaction_rows import (
     RowWrite,
     StepRow,
     cutoff_ms,
+    transactional_step,
 )
-from raftq.app.durable.transactions import transactional_step
 from raftq.app.errors import InvalidStep
 from raftq.client.arguments.times import Duration
 from raftq.django.django_internals import is_from_test_case

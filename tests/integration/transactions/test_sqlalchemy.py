@@ -854,7 +854,7 @@ def test_prune_deletes_only_old_rows(app, testing, engine, monkeypatch):
         for number in range(4):
             current().step(f"debit {number}", transactional(engine, debit))
 
-    monkeypatch.setattr("raftq.sqlalchemy.rows.PRUNE_BATCH_ROWS", 2)
+    monkeypatch.setattr("raftq.sqlalchemy.steps.PRUNE_BATCH_ROWS", 2)
     assert prune(engine) == 0
     run_out(testing, task.enqueue())
     with engine.begin() as db:

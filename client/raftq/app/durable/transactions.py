@@ -16,10 +16,11 @@ import inspect
 import logging
 import random
 import time
-from collections.abc import Callable, Coroutine
-from functools import partial
-from typing import Any, Final, NoReturn, TypeVar
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from typing import Any, Final, NoReturn, Protocol, TypeAlias, TypeVar
 from uuid import UUID, uuid4, uuid5
+
+from msgspec import Struct
 
 from raftq.app.durable import rules
 from raftq.app.durable.operation import DurableOperation
@@ -27,15 +28,8 @@ from raftq.app.durable.recorder import check_size
 from raftq.app.durable.state import Stop
 from raftq.app.durable.step_calls import Call
 from raftq.app.durable.steps import StepCall, StepRunner
-from raftq.app.durable.transaction_rows import (
-    ANY_SEQUENCE,
-    RowChanged,
-    RowWrite,
-    StepDatabase,
-    StepRow,
-    is_conflict,
-)
 from raftq.app.errors import CodecError, InvalidStep, UnreadableResult
+from raftq.client.arguments.times import Duration, milliseconds
 from raftq.client.async_client import now_ms
 from raftq.protocol.errors import RaftqError
 from raftq.protocol.fields import TaskState
@@ -43,6 +37,17 @@ from raftq.protocol.replies import TaskStatus
 
 T = TypeVar("T")
 _log: Final = logging.getLogger(__name__)
+ANY_SEQUENCE: Final = 0
+"""An operator sets this to let a later task with the same id use a row."""
+PRUNE_BATCH_ROWS: Final = 500
+POSTGRESQL_LIMITS: Final = (
+    "SELECT set_config('idle_in_transaction_session_timeout', '10s', true), "
+    "set_config('lock_timeout', '15s', true)"
+)
+"""Precedes each write of a row, and lasts until its commit. If a worker freezes in between, the
+server ends its transaction before the next worker stops waiting for the row."""
+_CONFLICT_STATES: Final = frozenset({"40001", "40P01", 1020, 1213})
+"""The SQLSTATEs of a serialization failure and of a deadlock, and their numbers in MariaDB."""
 CONFLICT_TRIES_MAX: Final = 10
 """How often the function runs before a serialization failure or a deadlock reaches the task."""
 _ROW_TRIES_MAX: Final = 4
@@ -53,6 +58,77 @@ _PAUSE_SECONDS: Final = 0.01
 _PAUSE_SECONDS_MAX: Final = 1.0
 _random: Final = random.SystemRandom()
 """Tasks may seed the global generator."""
+
+
+class StepRow(Struct, frozen=True):
+    """The row that a step keeps in the application's database. The fields are its columns."""
+
+    id: UUID
+    """The step's idempotency key."""
+    task_id: UUID
+    step: str
+    revision: UUID
+    """A random value that changes with every write."""
+    sequence: int
+    """With `enqueued_at_ms`, this distinguishes the tasks that have had one id."""
+    enqueued_at_ms: int
+    written_at_ms: int
+    arguments: str
+    """The task's version and the digest of the step's arguments, or an empty string."""
+    value: bytes | None
+    """The value, or None if the step has not committed. It may be encrypted, but not offloaded."""
+
+
+class RowWrite(Struct, frozen=True):
+    """A compare-and-swap of a row."""
+
+    row: StepRow
+    replaces: UUID | None
+    """The revision that the row must have, or None if it must not exist."""
+
+
+class RowChanged(RaftqError):
+    """Another run of a transactional step has written its row, so this one was rolled back."""
+
+    __module__ = "raftq.app.running.durable.transaction_rows"  # Stored errors contain this name.
+
+    def __init__(self, step: str) -> None:
+        super().__init__(f"another run of step {step!r} has written its row in the meantime")
+
+
+Finish: TypeAlias = Callable[[object], RowWrite]
+
+
+class StepDatabase(Protocol):
+    """Each method is one transaction. Either all are plain functions, or all are async."""
+
+    def read(self, row_id: UUID) -> StepRow | Awaitable[StepRow | None] | None: ...
+
+    def write(self, write: RowWrite) -> Awaitable[None] | None:
+        """Write a row, or raise RowChanged."""
+        ...
+
+    def run(
+        self, args: Sequence[object], kwargs: Mapping[str, object], finish: Finish
+    ) -> Awaitable[None] | None:
+        """Call the step's function, pass its value to `finish`, and write the resulting row."""
+        ...
+
+
+def is_conflict(error: BaseException) -> bool:
+    """Return whether a transaction failed only because of a concurrent one.
+
+    SQLAlchemy and Django wrap the database driver's exception, so the error code is in the cause.
+    """
+    driver_error = error.__cause__
+    codes = {getattr(driver_error, name, None) for name in ("sqlstate", "pgcode")}
+    if type(driver_error).__name__ == "OperationalError":  # MariaDB's drivers have numeric codes.
+        codes.update(code for code in getattr(driver_error, "args", ()) if type(code) is int)
+    return isinstance(error, RowChanged) or not codes.isdisjoint(_CONFLICT_STATES)
+
+
+def cutoff_ms(older_than: Duration) -> int:
+    return now_ms() - milliseconds(older_than)
 
 
 class TransactionInDoubt(RaftqError):
@@ -71,17 +147,17 @@ def transactional_step(
     """Return the object that `step` and `astep` accept in the place of `function`."""
     if not callable(function):
         raise InvalidStep(f"transactional needs a function, but got {type(function).__qualname__}")
-    return StepRunner(function, partial(_prepare, database))
 
+    def prepare(call: StepCall) -> tuple[rules.Perform, rules.Settle]:
+        if call.driver.turns is None and inspect.iscoroutinefunction(database.run):
+            raise InvalidStep(
+                f"the engine of step {call.name!r} is async: write `await run.astep(…)` in an "
+                "`async def` task"
+            )
+        transaction = _Transaction(database, call)
+        return transaction.perform, transaction.settle
 
-def _prepare(database: StepDatabase, call: StepCall) -> tuple[rules.Perform, rules.Settle]:
-    if call.driver.turns is None and inspect.iscoroutinefunction(database.run):
-        raise InvalidStep(
-            f"the engine of step {call.name!r} is async: write `await run.astep(…)` in an "
-            "`async def` task"
-        )
-    transaction = _Transaction(database, call)
-    return transaction.perform, transaction.settle
+    return StepRunner(function, prepare)
 
 
 class _Transaction:
