@@ -51,21 +51,16 @@ def raftq_app(raftq_app_path: "str | App", raftq_start: "datetime | None") -> Ge
             raftq_app.run_pending()
             assert job.result() == "sent"
     """
-    with _app(raftq_app_path).testing(raftq_start) as testing:
-        yield testing
-
-
-def _app(path: "str | App") -> "App":
     from raftq.app.application.loading import load_app
 
-    if not isinstance(path, str):
-        return path
-    if not path:
+    if raftq_app_path == "":
         raise pytest.UsageError(
             f"the fixture raftq_app does not know your App: set `{_OPTION} = MODULE:NAME` in the "
             "pytest settings, or override the fixture raftq_app_path"
         )
-    return load_app(path)
+    app = load_app(raftq_app_path) if isinstance(raftq_app_path, str) else raftq_app_path
+    with app.testing(raftq_start) as testing:
+        yield testing
 
 
 @pytest.fixture(scope="session")

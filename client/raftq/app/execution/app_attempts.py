@@ -63,8 +63,8 @@ _POLL_SECONDS: Final = 2.0
 class CallReader(Protocol):
     """The part of an App that decodes calls."""
 
-    @property
-    def _codecs(self) -> Codecs: ...
+    _codecs: Codecs
+
     def _resolve_task(self, packed: Envelope) -> Task[..., Any]: ...
     def _read_packed(self, packed: Envelope, queue: str | None = None) -> Invocation: ...
 

@@ -2,17 +2,17 @@
 
 import os
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from datetime import datetime, timedelta
 from importlib import import_module
 from typing import Any, Final, Protocol, TypeVar, cast
 from uuid import uuid4
 
 from raftq.app.codecs.client import with_codecs
 from raftq.app.codecs.pipeline import Codecs
+from raftq.app.execution.app_attempts import CallReader
 from raftq.app.hooks import Hook
 from raftq.app.jobs.connections import Connections
-from raftq.app.serialization.envelope import Envelope
-from raftq.app.tasks.task import Invocation, Task
+from raftq.app.tasks.task import Task
+from raftq.app.testing.clock import VirtualClock
 from raftq.client.async_client import AsyncClient
 from raftq.client.blocking_client import Client
 from raftq.protocol.errors import InvalidRequest
@@ -24,11 +24,10 @@ T = TypeVar("T")
 _MODULE: Final = "raftq.testing.memory.cluster"
 
 
-class AppUnderTest(Protocol):
+class AppUnderTest(CallReader, Protocol):
     """The part of an App that testing mode needs."""
 
     _access: Connections
-    _codecs: Codecs
 
     @property
     def tasks(self) -> Mapping[str, Task[..., Any]]: ...
@@ -39,22 +38,6 @@ class AppUnderTest(Protocol):
     def sync_schedules(self) -> list[str]: ...
     def sync_bindings(self) -> None: ...
     def _pause_ms(self, attempt: int) -> int | None: ...
-    def _resolve_task(self, packed: Envelope) -> Task[..., Any]: ...
-    def _read_packed(self, packed: Envelope, queue: str | None = None) -> Invocation: ...
-
-
-class MemoryClock(Protocol):
-    """The clock of an in-memory cluster. Only `Testing.advance` moves it."""
-
-    @property
-    def now(self) -> datetime:
-        """Wall time in UTC."""
-        ...
-
-    @property
-    def elapsed(self) -> timedelta:
-        """How far the clock has advanced since the test started."""
-        ...
 
 
 class LeaseSource(Protocol):
@@ -71,7 +54,7 @@ class MemoryCluster(LeaseSource, Protocol):
     """The interface of `raftq.testing.memory.cluster`."""
 
     @property
-    def clock(self) -> MemoryClock: ...
+    def clock(self) -> VirtualClock: ...
 
     @property
     def enqueued(self) -> Sequence[tuple[str, NewTask]]:

@@ -20,15 +20,9 @@ from raftq.app.serialization import envelope
 from raftq.app.tasks.batch import batch_queues
 from raftq.app.tasks.limits import declared_limits, sync_limits
 from raftq.app.tasks.task import AppView, Task
-from raftq.app.testing.attempt import InlineAttempt
-from raftq.app.testing.call import InlineCall, calls_of
-from raftq.app.testing.memory_access import (
-    AppUnderTest,
-    MemoryAccess,
-    MemoryClock,
-    MemoryCluster,
-    open_cluster,
-)
+from raftq.app.testing.call import InlineAttempt, InlineCall, calls_of
+from raftq.app.testing.clock import VirtualClock
+from raftq.app.testing.memory_access import AppUnderTest, MemoryAccess, open_cluster
 from raftq.app.testing.records import EnqueuedCall, RunRecord
 from raftq.client.arguments.error_messages import did_you_mean
 from raftq.client.arguments.times import Duration, milliseconds
@@ -95,7 +89,7 @@ class Testing:
         self._app: Final = app
         self.app: Final = cast(AppView, app)
         """The App under test."""
-        self._cluster: Final[MemoryCluster] = open_cluster(start_ms)
+        self._cluster: Final = open_cluster(start_ms)
         self._live_codecs: Final = app._codecs
         self._codecs: Final = app._codecs.in_memory()
         self._access = MemoryAccess(self._cluster, self._codecs)
@@ -185,7 +179,7 @@ class Testing:
     # ------------------------------------------------------------ time
 
     @property
-    def clock(self) -> MemoryClock:
+    def clock(self) -> VirtualClock:
         """The cluster's time: `clock.now` and `clock.elapsed`."""
         return self._cluster.clock
 

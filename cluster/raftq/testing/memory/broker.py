@@ -9,6 +9,7 @@ from typing import Final
 from msgspec import structs
 
 from raftq._aliases import released_names
+from raftq.app.testing.clock import VirtualClock
 from raftq.core.machine import Machine
 from raftq.core.state.effects import Applied
 from raftq.protocol import limits
@@ -77,7 +78,6 @@ from raftq.server.schedules.firing import fire_commands
 from raftq.server.waiting.lease_waiters import linger_ends_at_ms, linger_ms_of
 from raftq.server.waiting.result_waiters import is_finished
 from raftq.server.waiting.value_waiters import read_values
-from raftq.testing.memory.clock import VirtualClock
 
 NODE: Final = "memory"
 _CLUSTER_ID: Final = "memory"

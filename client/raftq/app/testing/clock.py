@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 
 class VirtualClock:
-    """The time of an in-memory broker. Use `MemoryBroker.advance` to move it."""
+    """The time of an in-memory cluster. `Testing.advance` or `MemoryBroker.advance` moves it."""
 
     def __init__(self, start_at_ms: int) -> None:
         self._start_at_ms = start_at_ms
