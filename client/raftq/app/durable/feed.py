@@ -25,7 +25,6 @@ from raftq.app.durable.replay import Replay, StepRecord
 from raftq.app.durable.state import RunState, Stop
 from raftq.app.errors import InvalidStep, NotRunning
 from raftq.app.jobs.feed_buffer import FeedBuffer
-from raftq.app.jobs.run_control import RunControl
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest, LeaseLost, PayloadTooLarge, RequestError
 from raftq.protocol.feeds import Emit, FeedEntry
@@ -48,17 +47,16 @@ class FeedWriter:
 
     def __init__(
         self,
-        control: RunControl,
-        token: int,
+        attempt: DurableAttempt,
         position: int,
         latest_bytes: Mapping[str, int],
         notes: Mapping[str, int],
     ) -> None:
-        self.buffer: Final = FeedBuffer(token, position)
+        self.buffer: Final = FeedBuffer(attempt.token, position)
         self.latest_bytes: Final = dict(latest_bytes)
         self.paced_until = 0.0
         """The `time.monotonic` time by which the rate limit allows all items so far."""
-        self._control: Final = control
+        self._control: Final = attempt.control
         self._latest_total_bytes = sum(latest_bytes.values())
         self._parts: Final[dict[int | str, tuple[str, int]]] = {}
         """The note of each part with items, by the number of a stretch or the name of a step."""
@@ -216,18 +214,16 @@ class RunFeed:
         self._replay_end, self.stretch = replay.last_called, replay.last_call
         if not position:
             return
-        control, token = self._attempt.control, self._attempt.token
         read = driver.send(lambda client: client.feed_head(self._attempt.task_id, ""))
         head = await self._state.unless_lease_is_lost(read)
-        self.writer = FeedWriter(control, token, position, head.latest_bytes, head.notes)
+        self.writer = FeedWriter(self._attempt, position, head.latest_bytes, head.notes)
         self.writer.discard_unrecorded(replay.ended_steps(), replay.last_call)
 
     def open(self) -> FeedWriter:
         """Start the feed of a task that has never emitted."""
         self._state.require_nodes_with(Emit, "emit")
-        attempt = self._attempt
         with _opening:  # The task's threads may emit their first items together.
-            self.writer = self.writer or FeedWriter(attempt.control, attempt.token, 0, {}, {})
+            self.writer = self.writer or FeedWriter(self._attempt, 0, {}, {})
         return self.writer
 
     def note_call(self, operation: DurableOperation) -> None:
@@ -245,7 +241,7 @@ class RunFeed:
             self._replay_end = None  # This was the last recorded call, so later items are new.
 
     def skip_records(self, open_operations: Iterable[DurableOperation]) -> None:
-        """End a replay early. Its held items and unrecorded calls are new, not repetitions."""
+        """End a replay early. Its held items and unrecorded calls then count as new."""
         self._replay_end, stretch = None, self.stretch
         for operation in list(open_operations):
             if operation.record is None and operation.outer is None and not operation.note.call:

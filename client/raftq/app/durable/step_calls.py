@@ -103,15 +103,13 @@ class ThreadedCall:
     """One call of a function in a thread of the pool, with its creator's context variables.
 
     Args:
-        is_stoppable: Whether the function is interrupted when the call is abandoned.
-        interrupt: Does that. The default suits a `work` that is the application's own function.
+        interrupt: Raises `StepInterrupted` in the function's thread once the call is abandoned. It
+            is retried while it returns False. If it is None, the call is not *stoppable*: a
+            function that has begun runs to its end.
     """
 
-    def __init__(
-        self, work: Call, is_stoppable: bool, interrupt: Interrupt = _interrupt_function
-    ) -> None:
+    def __init__(self, work: Call, interrupt: Interrupt | None) -> None:
         self._try_interrupt = interrupt
-        self._is_stoppable = is_stoppable
         self._call = work
         self._context = copy_context()
         self._value: object = None
@@ -149,8 +147,6 @@ class ThreadedCall:
         """Keep the function from starting. If it is stoppable, also interrupt it and end its
         subprocesses, without waiting for either."""
         self._is_abandoned = True
-        if not self._is_stoppable:
-            return
         programs = self._interrupt()
         if programs is None or programs:
             with suppress(RuntimeError):  # No thread can be started.
@@ -175,7 +171,7 @@ class ThreadedCall:
 
     def _enable_interrupts(self) -> None:
         """Register this thread as the one to interrupt, or raise if the call is abandoned."""
-        if self._is_stoppable:  # An interrupt must spare the subprocesses of earlier calls.
+        if self._try_interrupt:  # An interrupt must spare the subprocesses of earlier calls.
             earlier = started_programs.started_by_thread(threading.get_native_id(), 0)
             self._earlier_pids = [program.pid for program in earlier]
             _stoppable.add(self)
@@ -193,6 +189,8 @@ class ThreadedCall:
 
     def _interrupt(self) -> list[started_programs.Program] | None:
         """Return the subprocesses that were asked to exit, or None if this must be retried."""
+        if self._try_interrupt is None:
+            return []
         with self._lock:
             thread = self._thread
             if thread is None or thread.ident is None or thread.native_id is None:
@@ -243,7 +241,7 @@ def call(name: str, work: Call, timeout_seconds: float | None) -> object:
     if timeout_seconds is None:
         function, args, kwargs = work
         return function(*args, **kwargs)
-    threaded = ThreadedCall(work, is_stoppable=True)
+    threaded = ThreadedCall(work, _interrupt_function)
     finished = threading.Lock()
     finished.acquire()
     try:
@@ -269,9 +267,7 @@ async def acall(
             timeout.start()
             value: object = function(*args, **kwargs)
         else:
-            threaded = ThreadedCall(
-                work, is_stoppable=timeout_seconds is not None, interrupt=interrupt
-            )
+            threaded = ThreadedCall(work, None if timeout_seconds is None else interrupt)
             async with _attempt_slots():
                 timeout.start()  # The wait for a free slot does not count.
                 await _finished(threaded)
