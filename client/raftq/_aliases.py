@@ -29,7 +29,7 @@ MOVED_MODULES = {
     "raftq.cli.local_cluster": "raftq.local_cluster",
     "raftq.consensus.members.data_folders": "raftq.consensus.members.data_directories",
     "raftq.consensus.raft.engine": "raftq.consensus.syncobj.engine",
-    "raftq.consensus.raft.followers": "raftq.consensus.syncobj.followers",
+    "raftq.consensus.raft.followers": "raftq.consensus.syncobj.engine",
     "raftq.consensus.raft.pysyncobj_adapter": "raftq.consensus.syncobj.adapter",
     "raftq.consensus.raft.pysyncobj_messages": "raftq.consensus.syncobj.messages",
     "raftq.consensus.replica_parts": "raftq.consensus.replica.config",

@@ -7,6 +7,13 @@ changes and code versions are all disabled.
 
 PySyncObj swallows exceptions. An error that must stop the node is therefore stored in `failure` and
 raised by the next `tick`. No exception of the state machine reaches PySyncObj.
+
+The engine maps raftq's learners and voters on probation to PySyncObj's two kinds of nodes.
+A peer that receives the log but does not count towards a quorum is a read-only node for PySyncObj.
+That alone would shrink the cluster: with one of three voters on probation, PySyncObj would compute
+its majority from two. Each voter that does not count is therefore also represented by a *phantom
+voter*, a node that never connects and never responds. The majority then stays what the member list
+requires.
 """
 
 from collections.abc import Callable, Collection
@@ -22,7 +29,7 @@ from raftq.consensus.raft.entry_versions import ENTRY_COMMAND, NO_OP
 from raftq.consensus.raft.log_entries import LogEntry
 from raftq.consensus.raft.member_list import ENTRY_MEMBERS, MemberList
 from raftq.consensus.raft.progress import ProgressTracker
-from raftq.consensus.raft.quorum import Quorum
+from raftq.consensus.raft.quorum import Quorum, quorum_of_voters
 from raftq.consensus.raft.raft_log import RaftLog
 from raftq.consensus.state_machine.snapshotter import SnapshotState, Snapshotter
 from raftq.consensus.syncobj.adapter import (
@@ -32,14 +39,19 @@ from raftq.consensus.syncobj.adapter import (
     check_pysyncobj,
     install_hooks,
 )
-from raftq.consensus.syncobj.followers import Followers, is_phantom
-from raftq.consensus.syncobj.messages import append_entries, from_pysyncobj, to_pysyncobj
+from raftq.consensus.syncobj.messages import (
+    append_entries,
+    from_pysyncobj,
+    next_node_idx,
+    to_pysyncobj,
+)
 from raftq.protocol import limits
 from raftq.protocol.errors import StorageError
 from raftq.storage.journal import JournalEntry
 
 _NEVER_SECONDS: Final = 1e8
 """A timeout that is long enough to disable one of PySyncObj's timers."""
+_PHANTOM_SUFFIX: Final = " (not counted)"
 _SERIALIZER_STATES: Final[dict[SnapshotState, int]] = {
     "idle": SERIALIZER_STATE.NOT_SERIALIZING,
     "writing": SERIALIZER_STATE.SERIALIZING,
@@ -99,12 +111,17 @@ class Engine:
         self._snapshots = snapshots
         self._loaded_index = 0
         self._transport = EngineTransport(self)
-        self._followers = Followers(peers, self._transport, progress)
+        self._nodes: dict[str, Node] = {peer: MemberNode(peer) for peer in peers}
+        self._quorum = quorum_of_voters(peers)
+        self._progress = progress
+        self._has_resumed = False
+        """Whether a peer has become available since the last `replicate`."""
         self._outbox = outbox
 
         def on_state_changed(_old: int, _new: int) -> None:
             self.is_leader = self._raft.is_leader()
-            self._followers.reset_transfers()
+            for peer in self._nodes:  # Abandon the transfers of an earlier term.
+                self.reset_transfer(peer)
             on_state()
 
         conf = SyncObjConf(
@@ -128,10 +145,8 @@ class Engine:
             onStateChanged=on_state_changed,
         )
         install_hooks(log, snapshots)
-        nodes = [self._followers.node(peer) for peer in peers]
-        self._raft = self._followers.raft = DrivenSyncObj(
-            self, MemberNode(node), nodes, conf, self._transport
-        )
+        nodes = [self._node(peer) for peer in peers]
+        self._raft = DrivenSyncObj(self, MemberNode(node), nodes, conf, self._transport)
 
     # ------------------------------------------------------------ driving
 
@@ -148,7 +163,9 @@ class Engine:
         self._raft.doTick(0)
         if begins_snapshot:
             self.wants_snapshot = False
-        self._followers.send_to_resumed()
+        # Send to peers that have become available, without waiting for the next heartbeat.
+        if self._has_resumed:
+            self.replicate()
         self.check()
 
     def commit(self) -> None:
@@ -219,7 +236,7 @@ class Engine:
 
     def transfer_to(self, peer: str) -> None:
         """Ask a peer to start an election, unless it lacks part of the log."""
-        self._raft.transferLeadership(self._followers.node(peer), lambda _result, _reason: None)
+        self._raft.transferLeadership(self._node(peer), lambda _result, _reason: None)
 
     # ------------------------------------------------------------ state
 
@@ -262,11 +279,11 @@ class Engine:
 
     def deliver(self, peer: str, message: RaftMessage) -> None:
         if type(message) is AppendEntriesResponse:
-            if not self._followers.is_followed(peer):
+            if not self._is_followed(peer):
                 return
         elif type(message) is SnapshotPart and message.is_last:
             self._snapshots.cancel()
-        self._transport.report_message(self._followers.node(peer), to_pysyncobj(message))
+        self._transport.report_message(self._node(peer), to_pysyncobj(message))
         self.check()
 
     def may_receive(self) -> bool:
@@ -282,35 +299,9 @@ class Engine:
         nor answers.
         """
         self._transport.report_message(
-            self._followers.node(peer),
+            self._node(peer),
             {"type": "append_entries", "term": term, "commit_index": commit_index},
         )
-
-    def set_quorum(self, quorum: Quorum) -> None:
-        self._followers.set_quorum(quorum)
-
-    def set_sendable(self, peer: str, is_sendable: bool) -> None:
-        """Resume or suspend replication to a peer."""
-        self._followers.set_connected(peer, is_sendable)
-
-    def reset_transfer(self, peer: str) -> None:
-        """Restart any snapshot transfer to a peer, because the parts sent so far may be lost."""
-        self._followers.reset_transfer(peer)
-
-    def end_transfer(self, peer: str, next_index: int) -> None:
-        """End the snapshot transfer to a peer, and continue with the entry at `next_index`."""
-        self._followers.end_transfer(peer, next_index)
-
-    def replicate(self) -> None:
-        """As a leader, send each follower the entries that it lacks and the commit index."""
-        self._followers.send()
-
-    def set_next_index(self, peer: str, next_index: int) -> None:
-        self._followers.set_next_index(peer, next_index)
-
-    def record_contact(self, peer: str) -> None:
-        """Count a peer as alive in the leader's quorum check."""
-        self._followers.record_contact(peer)
 
     def campaign(self) -> None:
         """Start an election at the next tick, through a TimeoutNow from the current leader."""
@@ -328,11 +319,91 @@ class Engine:
             None, {"type": "request_vote", "term": term, "last_log_index": 0, "last_log_term": -1}
         )
 
+    # ------------------------------------------------------------ followers
+
+    def _node(self, peer: str) -> Node:
+        return self._nodes.get(peer) or self._nodes.setdefault(peer, MemberNode(peer))
+
+    def set_sendable(self, peer: str, is_sendable: bool) -> None:
+        """Resume or suspend replication to a peer."""
+        progress = self._progress[peer]
+        if is_sendable == progress.is_sendable:
+            return
+        progress.is_sendable = is_sendable
+        is_member = peer in self._quorum.others
+        if is_sendable:
+            self._has_resumed = True
+        elif is_member:
+            progress.resume_index = self._raft.next_index(self._node(peer))
+        self._report(peer, is_sendable)
+        if is_sendable and is_member and (index := progress.resume_index):
+            progress.resume_index = 0
+            self._report_next_index(peer, index, reset=True)
+
+    def replicate(self) -> None:
+        """Send each peer the entries that it lacks and the commit index, if this node leads."""
+        self._has_resumed = False
+        if self._raft.is_leader():
+            self._raft.send_entries()
+
+    def reset_transfer(self, peer: str) -> None:
+        """Restart any snapshot transfer to a peer, because the parts sent so far may be lost."""
+        self._raft.end_transmission(self._node(peer))
+        self._progress[peer].resume_index = 0
+
+    def end_transfer(self, peer: str, next_index: int) -> None:
+        """Close a peer's snapshot file, and replicate from `next_index`, now or after its pause."""
+        self.reset_transfer(peer)
+        if self._progress[peer].is_sendable:
+            self.set_next_index(peer, next_index)
+        else:
+            self._progress[peer].resume_index = next_index
+
+    def set_quorum(self, quorum: Quorum) -> None:
+        before = self._quorum
+        sendable = [peer for peer, progress in self._progress.items() if progress.is_sendable]
+        moved = sorted(p for p in sendable if _role(before, p) != _role(quorum, p))
+        for peer in moved:
+            self._report(peer, False)
+        self._quorum = quorum
+        counted = _counted_names(quorum)
+        self._raft.update_members([self._node(name) for name in counted])
+        if self._raft.is_leader():
+            for added in sorted(set(counted) - set(_counted_names(before))):
+                self.record_contact(added)
+        for peer in moved:
+            self._report(peer, True)
+
+    def _report(self, peer: str, connected: bool) -> None:
+        """Report a connection to PySyncObj, in the role that the peer has there."""
+        if peer in self._quorum.counted:
+            self._transport.report_connected(self._node(peer), connected)
+        elif peer in self._quorum.others:
+            self._transport.report_readonly(self._node(peer), connected)
+
+    def _is_followed(self, peer: str) -> bool:
+        """Return whether PySyncObj tracks a peer. An ack from any other would raise an error."""
+        is_readonly = peer in self._quorum.others and self._progress[peer].is_sendable
+        return is_readonly or peer in self._quorum.counted
+
+    def set_next_index(self, peer: str, next_index: int) -> None:
+        if self._is_followed(peer):
+            self._report_next_index(peer, next_index, reset=True)
+
+    def record_contact(self, peer: str) -> None:
+        """Count a peer as alive in the leader's quorum check."""
+        self._report_next_index(peer, 0, reset=False)
+
+    def _report_next_index(self, peer: str, next_index: int, *, reset: bool) -> None:
+        """Deliver a failed response, which counts as contact and never raises the match index."""
+        message = next_node_idx(next_index, success=False, reset=reset)
+        self._transport.report_message(self._node(peer), message)
+
     # ------------------------------------------------------------ callbacks from PySyncObj
 
     def send(self, peer: str, message: dict[str, object]) -> None:
         """Translate an outgoing message and pass it to the outbox."""
-        if is_phantom(peer):
+        if peer.endswith(_PHANTOM_SUFFIX):
             return
         match message["type"]:
             case "append_entries" if "prevLogIdx" in message:
@@ -411,3 +482,13 @@ class Engine:
                 "check the disk (space, health), then start the node again"
             )
         self.check()
+
+
+def _counted_names(quorum: Quorum) -> list[str]:
+    """Return the names of the other nodes from which PySyncObj computes its majority."""
+    return [*quorum.counted, *(voter + _PHANTOM_SUFFIX for voter in quorum.absent)]
+
+
+def _role(quorum: Quorum, peer: str) -> int:
+    """Return 2 for a voter that counts, 1 for a read-only node and 0 for an unknown peer."""
+    return 2 if peer in quorum.counted else int(peer in quorum.others)
