@@ -9,7 +9,7 @@ from tests.integration.consensus.test_members import add, enqueue, votes
 from tests.support.real_nodes.replicas import SHORT_TIMES, Member, free_ports, run_group, until
 
 from raftq.consensus.background.pausable import pause
-from raftq.consensus.members.handshake import Handshake
+from raftq.consensus.members.membership import Membership
 from raftq.consensus.peers.messages import Memory
 from raftq.consensus.syncobj.engine import Engine
 from raftq.node.status import cluster_status
@@ -52,11 +52,11 @@ def test_single_node_serves_with_a_longer_list_and_logs_how_to_add_the_rest(tmp_
 
 @pytest.mark.parametrize("is_released", [False, True])
 def test_rejected_empty_nodes_wait_until_they_are_added(tmp_path, monkeypatch, caplog, is_released):
-    def reject_silently(handshake, hello, check=Handshake.check_hello):
-        return (rejection := check(handshake, hello)) and replace(rejection, farewell=None)
+    def reject_silently(membership, hello, check=Membership.check_hello):
+        return (rejection := check(membership, hello)) and replace(rejection, farewell=None)
 
     if is_released:
-        monkeypatch.setattr(Handshake, "check_hello", reject_silently)
+        monkeypatch.setattr(Membership, "check_hello", reject_silently)
 
     async def body(group):
         first, second, third = await list_three(group)

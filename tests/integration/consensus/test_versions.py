@@ -9,7 +9,6 @@ from tests.support.real_nodes.replicas import Group, Member, run_group, until
 from tests.support.state_machine.machines import task_id
 
 from raftq.consensus.guards.message_guard import Guard
-from raftq.consensus.members.handshake import Handshake
 from raftq.consensus.members.membership import Membership
 from raftq.consensus.peers.messages import PeerHello
 from raftq.consensus.raft import entry_versions
@@ -172,16 +171,16 @@ def test_an_old_node_that_is_not_upgraded_stops_again_and_has_kept_nothing(
 def test_a_leader_writes_what_every_member_reads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    introduce = original(Handshake, "introduce")
+    introduce = original(Membership, "introduce")
     assert callable(introduce)
     olds = {"n3"}
 
-    def by_version(self: Handshake, peer: str) -> PeerHello:
+    def by_version(self: Membership, peer: str) -> PeerHello:
         hello = cast("PeerHello", introduce(self, peer))
         is_old = hello.sender in olds
         return structs.replace(hello, entry_version=BEFORE) if is_old else hello
 
-    monkeypatch.setattr(Handshake, "introduce", by_version)
+    monkeypatch.setattr(Membership, "introduce", by_version)
     version = Membership.entry_version.fget
     assert version is not None
 

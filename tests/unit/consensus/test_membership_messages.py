@@ -10,8 +10,7 @@ from raftq.consensus.guards.elector import Elector
 from raftq.consensus.guards.message_guard import Guard
 from raftq.consensus.guards.probation import Probation
 from raftq.consensus.members.data_directories import DataDirectories
-from raftq.consensus.members.handshake import Introduction
-from raftq.consensus.members.membership import Membership
+from raftq.consensus.members.membership import Introduction, Membership
 from raftq.consensus.peers.links import Links
 from raftq.consensus.peers.messages import (
     Memory,
@@ -95,7 +94,7 @@ def membership(
 def test_peer_that_connects_as_probation_ends_is_notified() -> None:
     sent: list[tuple[str, PeerMessage]] = []
     of_n3 = membership(sent)
-    hello = of_n3.handshake.introduce("n2")
+    hello = of_n3.introduce("n2")
     of_n3.on_message("n1", ProbationProven(5))
     assert hello.memory is Memory.LOST and sent == [("n1", ProbationEnded())]
     sent.clear()
@@ -115,9 +114,7 @@ def test_guest_with_an_outdated_list_is_notified_of_its_removal() -> None:
     of_n3 = membership(sent, ended.append)
     hello = PeerHello(1, "n4", "n3", "c1", "boot", {}, members_index=4)
     of_n3.follow()
-    assert of_n3.handshake.check_hello(hello) is None, (
-        "it may be the leader that brings the newer list"
-    )
+    assert of_n3.check_hello(hello) is None, "it may be the leader that brings the newer list"
     of_n3.meet("n4", hello)
     of_n3.follow()
     assert not sent and not ended

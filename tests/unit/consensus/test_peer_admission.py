@@ -9,8 +9,7 @@ from tests.unit.consensus.test_membership_messages import THREE, Disk, entry, ig
 
 from raftq.consensus.guards.probation import Probation
 from raftq.consensus.members.data_directories import DataDirectories
-from raftq.consensus.members.handshake import Introduction
-from raftq.consensus.members.membership import Membership
+from raftq.consensus.members.membership import Introduction, Membership
 from raftq.consensus.peers.messages import (
     Memory,
     NotMember,
@@ -74,7 +73,7 @@ class Node:
         self.peers = peers
 
     def check(self, **changes):
-        return self.membership.handshake.check_hello(hello(**changes))
+        return self.membership.check_hello(hello(**changes))
 
     def meet(self, **changes):
         self.linked.add("n2")
@@ -88,7 +87,7 @@ def node():
 
 def test_member_of_another_cluster_is_rejected_with_a_hello(node):
     assert node.check() is None and node.check(cluster_id=None) is None
-    assert node.check(cluster_id="c2").farewell == node.membership.handshake.introduce("n2")
+    assert node.check(cluster_id="c2").farewell == node.membership.introduce("n2")
 
 
 def test_stranger_is_notified_unless_it_is_new_or_has_a_newer_list(node):

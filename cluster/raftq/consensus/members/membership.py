@@ -3,6 +3,8 @@
 A new list reaches the engine, the elector and the guard in the middle of the log operation, so that
 nothing is ever counted against an older list. The links follow soon after, and a departing
 member stays connected until its removal is committed. `leader/member_changes.py` proposes changes.
+
+The list also determines the hello that two nodes exchange on a new link, and who is rejected.
 """
 
 import logging
@@ -15,9 +17,8 @@ from raftq.consensus.guards.elector import Elector
 from raftq.consensus.guards.message_guard import Guard
 from raftq.consensus.guards.probation import PeerProbations, Probation
 from raftq.consensus.members.data_directories import DataDirectories, is_listed
-from raftq.consensus.members.handshake import Handshake, Introduction
 from raftq.consensus.members.removal_notices import RemovalNotices
-from raftq.consensus.peers.links import Links
+from raftq.consensus.peers.links import Links, Rejection
 from raftq.consensus.peers.messages import (
     MembershipMessage,
     Memory,
@@ -35,7 +36,7 @@ from raftq.consensus.raft.quorum import Quorum, quorum_of
 from raftq.consensus.syncobj.engine import Engine
 from raftq.protocol import limits
 from raftq.protocol.errors import RemovedFromCluster
-from raftq.protocol.versions import ENTRY_VERSION, Since
+from raftq.protocol.versions import ENTRY_VERSION, PEER_PROTOCOL_VERSION, Since
 from raftq.storage.data_dir import DataDir
 
 _log: Final = logging.getLogger(__name__)
@@ -43,6 +44,17 @@ _log: Final = logging.getLogger(__name__)
 _ON_PROBATION: Final = (
     "it started with an empty data directory, and does not vote until it has caught up"
 )
+
+
+@dataclass(frozen=True, slots=True)
+class Introduction:
+    """This node's details for its hellos, and the configured addresses of all members."""
+
+    node: str
+    directory: str
+    boot_id: str
+    metadata: Mapping[str, str]
+    addresses: Mapping[str, str]
 
 
 @dataclass(eq=False, repr=False)
@@ -68,16 +80,8 @@ class Membership:
     def __post_init__(self) -> None:
         self.trust = PeerProbations()
         self._versions = VersionsRead()
-        self.handshake = Handshake(
-            self._me,
-            self.history,
-            self._store,
-            self.probation,
-            self._directories,
-            self._engine,
-            self._elector,
-            self._links,
-        )
+        self._linked: MemberList | None = None
+        """The members to which links are kept, or None before the first `follow`."""
         self._removal_notices = RemovalNotices(self._me.node)
         self._problems: dict[str, str] = {}
         """The problem that each member last reported."""
@@ -164,7 +168,7 @@ class Membership:
     def follow(self) -> bool:
         """Update the links to match the member list, and return whether they changed."""
         index, committed = self.history.at(self._engine.commit_index)
-        if committed is self.current and committed is self.handshake.linked and not self._guests:
+        if committed is self.current and committed is self._linked and not self._guests:
             return False  # The common case, which must be cheap.
         linked = committed
         if committed is not self.current:
@@ -172,14 +176,12 @@ class Membership:
         if self._guests:
             self._disconnect_guests(index, linked)
         self._disconnect_replaced(index, committed)
-        before, self.handshake.linked = self.handshake.linked, linked
+        before, self._linked = self._linked, linked
         if before is not None and linked.addresses == before.addresses:
             return False
         for peer in before.members if before is not None else ():
             if peer not in linked.members and self._store.cluster_id is not None:
-                self._send(
-                    peer, self.handshake.farewell(self._store.cluster_id, self.history.index)
-                )
+                self._send(peer, self._farewell(self._store.cluster_id, self.history.index))
         self._links.set_peers(
             {
                 peer: self._addresses(peer, member.address)
@@ -199,14 +201,14 @@ class Membership:
         for guest in overtaken:
             del self._guests[guest]
             if guest not in linked.members and self._store.cluster_id is not None:
-                self._send(guest, self.handshake.farewell(self._store.cluster_id, index))
+                self._send(guest, self._farewell(self._store.cluster_id, index))
                 self._links.end(guest)
 
     def _disconnect_replaced(self, index: int, committed: MemberList) -> None:
         """Notify and disconnect the data directories that have been replaced."""
         for peer in self._directories.replaced(index, committed):
             if self._links.is_linked(peer) and self._store.cluster_id is not None:
-                farewell = self.handshake.farewell(self._store.cluster_id, index, is_replaced=True)
+                farewell = self._farewell(self._store.cluster_id, index, is_replaced=True)
                 self._send(peer, farewell)
                 self._links.end(peer)
 
@@ -227,6 +229,99 @@ class Membership:
         configured = self._me.addresses.get(peer, "")
         return [parse_address(text) for text in dict.fromkeys((address, configured)) if text]
 
+    # ------------------------------------------------------------ the handshake
+
+    def introduce(self, peer: str) -> PeerHello:
+        return PeerHello(
+            PEER_PROTOCOL_VERSION,
+            self._me.node,
+            peer,
+            self._store.cluster_id,
+            self._me.boot_id,
+            dict(self._me.metadata),
+            self.history.index,
+            self.probation.memory,
+            ENTRY_VERSION,
+            self._me.directory,
+        )
+
+    def check_hello(self, hello: PeerHello) -> Rejection | None:
+        """Reject nodes of another cluster, non-members, and replaced data directories.
+
+        A sender with a newer member list is accepted even if this node's list omits it, because it
+        may be the leader that is about to send that list.
+
+        A node of another cluster and a fresh non-member still receive this node's hello. In every
+        release, the former then reports the conflict, and the latter starts its probation, which
+        keeps it from founding a second cluster.
+        """
+        ours, sender = self._store.cluster_id, hello.sender
+        members = self.current
+        if hello.cluster_id is not None and ours is not None and hello.cluster_id != ours:
+            return Rejection(
+                f"{sender} belongs to cluster {hello.cluster_id}, this node to {ours}: one of them "
+                "has a data directory of another cluster",
+                self.introduce(sender),
+            )
+        may_found = ours is not None and hello.memory is Memory.FRESH
+        farewell: PeerHello | NotMember | None = self.introduce(sender) if may_found else None
+        if self._linked is None:
+            return Rejection("", farewell)  # This node is still loading its snapshot.
+        is_ahead = hello.cluster_id is not None and hello.members_index > self.history.index
+        if self._links_to(sender):
+            is_member = is_ahead or is_listed(members, sender, hello.directory)
+            return None if is_member else self._check_directory(hello)
+        if is_ahead:
+            return None
+        committed = self.history.at(self._engine.commit_index)
+        if ours is not None and hello.cluster_id is not None and sender not in committed[1].members:
+            farewell = self._farewell(ours, committed[0])
+        return Rejection(
+            f"{sender} is not a member; the members are {', '.join(members.members)}: add it "
+            "with `raftq cluster add`, or check the cluster setting of both",
+            farewell,
+        )
+
+    def _check_directory(self, hello: PeerHello) -> Rejection | None:
+        """Validate a data directory that uses a member's id but is not the listed one."""
+        sender, ours = hello.sender, self._store.cluster_id
+        is_replaced = self.current.is_replaced(sender, hello.directory)
+        if hello.memory is not Memory.KEPT and not is_replaced:
+            is_there = self.talks_to(sender, self.current.members[sender].directory)
+            if not is_there or (self._engine.is_leader and not self._elector.is_responsive(sender)):
+                return None  # It may eventually replace the listed directory.
+            return Rejection(
+                f"a node with an empty data directory claims to be {sender}, which is running: "
+                "give it another id, or correct the addresses in its cluster setting"
+            )
+        index, committed = self.history.at(self._engine.commit_index)
+        farewell = None
+        is_final = hello.memory is Memory.KEPT or committed.is_replaced(sender, hello.directory)
+        if ours is not None and is_final and not is_listed(committed, sender, hello.directory):
+            farewell = self._farewell(ours, index, is_replaced=True)
+        return Rejection(
+            f"this data directory of {sender} was replaced by another one: make sure that only "
+            f"one process runs as {sender}",
+            farewell,
+        )
+
+    def _links_to(self, peer: str) -> bool:
+        """Return whether a link to a peer is kept, or will be."""
+        linked = self._linked or self.current
+        return peer in linked.members or peer in self.current.members
+
+    def talks_to(self, peer: str, directory: str) -> bool:
+        """Return whether a peer is connected with this data directory."""
+        return self._links.is_linked(peer) and self._directories.was_met(peer, directory)
+
+    def _farewell(
+        self, cluster_id: str, members_index: int, *, is_replaced: bool = False
+    ) -> NotMember:
+        """Return the notice for a non-member. Only a leader's notice suffices on its own."""
+        leads = self._engine.is_leader and self._engine.read_index is not None
+        term = self._engine.term if leads else 0
+        return NotMember(cluster_id, members_index, term, is_replaced)
+
     # ------------------------------------------------------------ messages from peers
 
     def on_rejected(self, peer: str) -> None:
@@ -246,7 +341,7 @@ class Membership:
         problem = self._problems.get(self._me.node)
         if problem and self._versions.accepts_problem_reports(peer):
             self._send(peer, ProblemReport(problem))
-        if not self.handshake.links_to(peer):
+        if not self._links_to(peer):
             self._guests[peer] = hello.members_index
             if len(self._guests) > limits.MEMBERS_MAX:  # No real cluster has more.
                 del self._guests[next(iter(self._guests))]

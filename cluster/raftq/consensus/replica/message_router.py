@@ -103,11 +103,11 @@ class MessageRouter:
     # ------------------------------------------------------------ from the links
 
     def hello_for(self, peer: str) -> PeerHello:
-        hello = self._membership.handshake.introduce(peer)
+        hello = self._membership.introduce(peer)
         return structs.replace(hello, generation=self._divergence.generation)
 
     def check_hello(self, hello: PeerHello) -> Rejection | None:
-        return self._membership.handshake.check_hello(hello)
+        return self._membership.check_hello(hello)
 
     def on_rejected(self, peer: str) -> None:
         self._membership.on_rejected(peer)

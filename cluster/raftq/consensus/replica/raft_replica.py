@@ -37,8 +37,7 @@ from raftq.consensus.leader.leadership import Leadership
 from raftq.consensus.leader.member_changes import MemberChanges
 from raftq.consensus.leader.proposer import Proposer
 from raftq.consensus.members.data_directories import DataDirectories
-from raftq.consensus.members.handshake import Introduction
-from raftq.consensus.members.membership import Membership
+from raftq.consensus.members.membership import Introduction, Membership
 from raftq.consensus.raft.member_list import MemberHistory, MemberList
 from raftq.consensus.raft.progress import ProgressTracker
 from raftq.consensus.raft.raft_log import RaftLog

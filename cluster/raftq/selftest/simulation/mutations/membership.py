@@ -6,10 +6,8 @@ from typing import cast
 from raftq.consensus.guards.probation import PeerProbations, Probation
 from raftq.consensus.leader.leadership import Leadership
 from raftq.consensus.leader.member_changes import MemberChanges
-from raftq.consensus.members import handshake as handshake_module
 from raftq.consensus.members import membership as membership_module
 from raftq.consensus.members.data_directories import DataDirectories
-from raftq.consensus.members.handshake import Handshake
 from raftq.consensus.members.membership import Membership
 from raftq.consensus.members.removal_notices import RemovalNotices
 from raftq.consensus.peers.messages import Memory, NotMember
@@ -89,7 +87,7 @@ def _probation() -> list[Patch]:
 def _farewell() -> list[Patch]:
     return [
         *returning(Membership, "_on_not_member", None),
-        *returning(Handshake, "check_hello", None),
+        *returning(Membership, "check_hello", None),
         *returning(Membership, "_disconnect_guests", None),
     ]
 
@@ -98,7 +96,6 @@ def _farewell() -> list[Patch]:
 def _any_directory() -> list[Patch]:
     return [
         *returning(membership_module, "is_listed", True),
-        *returning(handshake_module, "is_listed", True),
         *returning(DataDirectories, "others", ()),
         *returning(DataDirectories, "is_another", False),
     ]

@@ -208,7 +208,7 @@ async def replaced_on_probation(cluster: SimCluster) -> None:
             return False
         if waits_for_list:
             return leader.replica.members.members[old.node_id].directory == old.replica.directory_id
-        return leader.replica.membership.handshake.talks_to(old.node_id, old.replica.directory_id)
+        return leader.replica.membership.talks_to(old.node_id, old.replica.directory_id)
 
     await wait_until(cluster, is_known, 12.0, poll=0.001)
     suspended = old.process

@@ -199,8 +199,8 @@ class Operator:
         if node.replica is None or isinstance(node.failure, RemovedFromCluster):
             return False
         directory = node.replica.directory_id
-        handshakes = [each.membership.handshake for each in self._cluster.replicas]
-        is_linked = any(each.talks_to(node.node_id, directory) for each in handshakes)
+        memberships = [each.membership for each in self._cluster.replicas]
+        is_linked = any(each.talks_to(node.node_id, directory) for each in memberships)
         return is_linked or node.replica.engine.is_leader
 
     async def ask(self, what: str, request: LeaderRequest, seconds: float = 10.0) -> bool | None:
