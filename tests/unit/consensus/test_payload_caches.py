@@ -4,7 +4,7 @@ import pytest
 from tests.support.state_machine.machines import task_id
 
 from raftq.consensus.raft.log_entries import NewestCommands
-from raftq.consensus.state_machine.payload_caches import RecentPayloads
+from raftq.consensus.state_machine.payload_store import RecentPayloads
 from raftq.protocol import limits
 from raftq.protocol.options import NewTask
 

@@ -3,25 +3,33 @@
 The payload of a live task is always readable, even across a crash, because the log is compacted
 only after this store has switched to the new snapshot. A returned payload matches the checksum
 recorded at its enqueue, or the node stops.
+
+Two caches spare a short queue and a draining backlog most disk reads.
 """
 
 from array import array
 from bisect import bisect_right
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from typing import Final, Generic, TypeVar
 
 import msgspec
 from google_crc32c import value as crc32c
 
-from raftq.consensus.state_machine.payload_caches import Blocks, RecentPayloads
 from raftq.core.machine import Machine
 from raftq.core.snapshots.chunks import payload_rows
+from raftq.protocol import limits
 from raftq.protocol.commands import new_tasks
 from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.options import NewTask
 from raftq.protocol.topics import FAMILY_BYTES, Publish, family_of
 from raftq.protocol.wire.entries import decode_entry
 from raftq.storage.record_chain import Chunk, ChunkIndex, KeyedChunk
+
+Key = TypeVar("Key")
+_OVERHEAD_BYTES: Final = 120
+"""The approximate memory overhead of one cached payload."""
 
 
 class PayloadStore:
@@ -201,3 +209,60 @@ class EntryPayloads:
             is_shared = isinstance(command, Publish)
             for task in new_tasks(command):
                 yield family_of(task.id) if is_shared else task.id, task.payload
+
+
+class RecentPayloads:
+    """The payloads of the most recently enqueued unfinished tasks."""
+
+    def __init__(self) -> None:
+        self._payloads: dict[int, bytes] = {}
+        self._oldest = 0
+        """A lower bound on the cached sequences. Finding a dict's first key scans deleted slots."""
+        self._bytes = 0
+        self.get: Final = self._payloads.get
+
+    def add(self, first_sequence: int, tasks: Iterable[NewTask]) -> None:
+        """Add the payloads of consecutive tasks, and evict the oldest."""
+        payloads, size = self._payloads, self._bytes
+        if not payloads:
+            self._oldest = first_sequence
+        for sequence, task in enumerate(tasks, first_sequence):
+            payloads[sequence] = payload = task.payload
+            size += len(payload) + _OVERHEAD_BYTES
+        while size > limits.PAYLOAD_CACHE_BYTES // 2:
+            oldest = payloads.pop(self._oldest, None)
+            self._oldest += 1
+            if oldest is not None:
+                size -= len(oldest) + _OVERHEAD_BYTES
+        self._bytes = size
+
+    def drop(self, sequences: Iterable[int]) -> None:
+        payloads, size = self._payloads, self._bytes
+        for sequence in sequences:
+            payload = payloads.pop(sequence, None)
+            if payload is not None:
+                size -= len(payload) + _OVERHEAD_BYTES
+        self._bytes = size
+
+
+def _size_bytes(payloads: Mapping[Key, bytes]) -> int:
+    return sum(map(len, payloads.values())) + _OVERHEAD_BYTES * len(payloads)
+
+
+class Blocks(Generic[Key]):
+    """An LRU cache of the payloads of disk reads. It keeps the newest block of any size."""
+
+    def __init__(self) -> None:
+        self._blocks: OrderedDict[int, Mapping[Key, bytes]] = OrderedDict()
+        self._bytes = 0
+
+    def get(self, number: int, read: Callable[[int], Mapping[Key, bytes]]) -> Mapping[Key, bytes]:
+        """Return a block, and read it unless it is cached."""
+        if number in self._blocks:
+            self._blocks.move_to_end(number)
+            return self._blocks[number]
+        payloads = self._blocks[number] = read(number)
+        self._bytes += _size_bytes(payloads)
+        while self._bytes > limits.PAYLOAD_CACHE_BYTES // 4 and len(self._blocks) > 1:
+            self._bytes -= _size_bytes(self._blocks.popitem(last=False)[1])
+        return payloads
