@@ -52,7 +52,7 @@ class Backups:
         """
         loop = asyncio.get_running_loop()
         if consistency is Consistency.LINEARIZABLE:
-            await self._catch_up(deadline)
+            await self.service.catch_up(deadline)
         await self.replica.between_entries()
         if self._running is not None:
             raise RateLimited(
@@ -68,17 +68,6 @@ class Backups:
         self._running = Backup(meta, child, ends_at, self._on_end)
         _log.info("backup_started", extra={"index": meta.index, "state_hash": meta.state_hash})
         return self._running
-
-    async def _catch_up(self, deadline: float) -> None:
-        loop = asyncio.get_running_loop()
-        index = await self.service.acknowledged_index(deadline)
-        # Poll, because installing a snapshot from the leader triggers no callback.
-        while (applied := self.replica.applied_index) < index:
-            if loop.time() >= deadline:
-                raise NotReady(
-                    f"this node is catching up: it has applied entry {applied} of {index}"
-                )
-            await asyncio.sleep(_POLL_SECONDS)
 
     def _on_end(self) -> None:
         self._running = None
