@@ -11,14 +11,13 @@ from tests.support.asyncs import asynchronous
 from tests.support.fork_server import Program
 from tests.support.state_machine.machines import entry, task_id
 
-from raftq.consensus.state_machine.backup_child import BackupChild
 from raftq.consensus.state_machine.payload_store import dump_chunks
 from raftq.core.machine import Machine
 from raftq.core.tasks.payloads import PayloadsInMemory
 from raftq.protocol.commands import Enqueue
 from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.options import NewTask
-from raftq.server.backups import Backup, BackupFailed
+from raftq.server.backups import Backup, BackupChild, BackupFailed
 from raftq.storage.backups import BackupMeta, encode_backup
 
 META = BackupMeta(9, 1, "", "", "n1", 0, "1.0")

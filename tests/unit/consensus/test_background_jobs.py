@@ -14,10 +14,10 @@ from tests.unit.core.test_dump import varied
 from raftq.consensus.background.forked_child import DelayedChild, ForkedChild
 from raftq.consensus.background.long_reads import LongReads
 from raftq.consensus.background.pausable import pause
-from raftq.consensus.state_machine import backup_child
-from raftq.consensus.state_machine.backup_child import BackupChild
 from raftq.consensus.state_machine.payload_store import dump_chunks
 from raftq.core.machine import Machine
+from raftq.server import backups
+from raftq.server.backups import BackupChild
 from raftq.storage.backups import BackupMeta, encode_backup
 
 META = BackupMeta(9, 2, "0" * 16, "c1", "n1", 0, "1.0")
@@ -97,7 +97,7 @@ def test_backup_holds_the_state_as_of_its_start(pipe_ends):
 
 
 def test_killed_backup_has_failed(monkeypatch):
-    monkeypatch.setattr(backup_child, "dump_chunks", lambda _: signal.pause())
+    monkeypatch.setattr(backups, "dump_chunks", lambda _: signal.pause())
     child = BackupChild(Machine(), META)
     child.kill()
     assert not until_ended(child)

@@ -11,11 +11,11 @@ import msgspec
 from tests.support.real_nodes.replicas import Group, until
 
 from raftq.consensus.replica.raft_replica import RaftReplica
-from raftq.consensus.state_machine.backup_child import backup_meta
 from raftq.consensus.state_machine.payload_store import dump_chunks
 from raftq.core.machine import Machine
 from raftq.protocol import limits
 from raftq.protocol.replies import CommandReply
+from raftq.server.backups import backup_meta
 from raftq.storage.backups import write_backup
 from raftq.storage.files import RealFiles
 
