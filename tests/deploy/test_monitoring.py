@@ -17,7 +17,7 @@ from raftq import Client
 from raftq.local_cluster import LocalCluster
 from raftq.protocol import errors, limits
 from raftq.protocol.fields import TaskState
-from raftq.server.monitoring.history_metrics import _FINDINGS
+from raftq.server.monitoring.metrics import _FINDINGS
 
 PROMETHEUS = DEPLOY / "prometheus"
 REFERENCE = manual.Page("reference/metrics.md").text

@@ -24,7 +24,6 @@ from raftq.server.history.upkeep import Upkeep
 from raftq.server.http.application import application
 from raftq.server.http.handler import HttpContext
 from raftq.server.http.listener import BoundedHttpServer, HttpTimeouts
-from raftq.server.monitoring.history_metrics import HistoryMetrics
 from raftq.server.monitoring.metrics import Metrics
 from raftq.server.native.connection import NativeContext, NativeTimeouts
 from raftq.server.native.listener import NativeServer
@@ -68,9 +67,9 @@ class Server:
             lambda: [node.id for node in cluster_status().nodes if node.is_voter],
         )
         self._background: list[asyncio.Task[None]] = []
-        self.metrics = Metrics(replica, version, self.service.queries.workers)
-        of_history = HistoryMetrics(replica, self.service.history, self.service.problems)
-        self.metrics.add_collector(of_history, of_history.refresh)
+        self.metrics = Metrics(
+            replica, version, self.service.queries.workers, self.service.problems
+        )
         access = access or Access()
         authenticator = Authenticator(access, self.metrics.count_rejection)
         native_timeouts = native_timeouts or NativeTimeouts()

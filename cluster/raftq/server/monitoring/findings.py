@@ -3,6 +3,7 @@
 import asyncio
 import shlex
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 from uuid import UUID
 
@@ -44,33 +45,29 @@ _Failures = tuple[list[tuple[str, str, int, int]], list[list[ScheduleRun]]]
 _Slowdowns = list[tuple[str, str, Slowdown]]
 
 
+@dataclass(eq=False, repr=False)
 class TaskProblems:
     """Runs on the leader. `served` returns a test of whether a queue has a worker."""
 
-    def __init__(
-        self,
-        replica: Replica,
-        history: History,
-        served: Callable[[], Callable[[str], bool]],
-        stacks: ReportedStacks,
-    ) -> None:
-        self._replica = replica
-        self._history = history
-        self._served = served
-        self._stacks = stacks
-        self._reads: LongReads[list[TaskFinding]] = LongReads(replica)
+    replica: Replica
+    history: History
+    served: Callable[[], Callable[[str], bool]]
+    stacks: ReportedStacks
+
+    def __post_init__(self) -> None:
+        self._reads: LongReads[list[TaskFinding]] = LongReads(self.replica)
         self._last_search: tuple[_Slowdowns, str] = [], ""
         self._fresh_until = 0.0
         self._searching = asyncio.Lock()
 
     async def find(self, scope: list[str]) -> TaskFindings:
-        now_ms, failure = self._replica.wall_ms, ""
-        schedules = self._replica.machine.schedules
+        now_ms, failure = self.replica.wall_ms, ""
+        schedules = self.replica.machine.schedules
         names = [row.name for row in schedules.rows() if not row.schedule.paused]
         stored: _Failures = ([], [])
         try:
             request = GetFailures(now_ms - _WINDOW_MS, names)
-            stored = await self._history.ask(request, _Failures, _READ_SECONDS)
+            stored = await self.history.ask(request, _Failures, _READ_SECONDS)
         except HistoryUnavailable as error:
             failure = str(error)
         failure_counts, schedule_runs = stored
@@ -78,11 +75,11 @@ class TaskProblems:
 
         def gather(machine: Machine) -> list[TaskFinding]:
             kinds = (
-                long_attempts(self._stacks, machine, now_ms),
+                long_attempts(self.stacks, machine, now_ms),
                 _failing_tasks(failure_counts),
                 _slow_tasks(slowdowns, now_ms),
                 _failing_schedules(machine, dict(zip(names, schedule_runs, strict=False))),
-                _unserved_queues(machine, self._served(), now_ms),
+                _unserved_queues(machine, self.served(), now_ms),
                 _tasks_needing_code(machine),
             )
             findings: list[TaskFinding] = []
@@ -91,7 +88,7 @@ class TaskProblems:
                 findings += visible[:_FINDINGS_MAX]
             return findings
 
-        coverage = self._history.coverage(failure=failure, since_ms=now_ms - _WINDOW_MS)
+        coverage = self.history.coverage(failure=failure, since_ms=now_ms - _WINDOW_MS)
         if search_failure:
             notice = f"{coverage.notice} Slow tasks were not checked: {search_failure}.".strip()
             coverage = structs.replace(coverage, notice=notice, is_available=False)
@@ -108,9 +105,9 @@ class TaskProblems:
         clock = asyncio.get_running_loop().time
         async with self._searching:
             if (began_at := clock()) >= self._fresh_until:
-                request = GetSlowdowns(self._replica.wall_ms)
+                request = GetSlowdowns(self.replica.wall_ms)
                 try:
-                    found = await self._history.ask(request, _Slowdowns, _SLOWDOWNS_SECONDS)
+                    found = await self.history.ask(request, _Slowdowns, _SLOWDOWNS_SECONDS)
                     self._last_search = found, ""
                 except HistoryUnavailable as error:
                     self._last_search = [], str(error)

@@ -7,7 +7,7 @@ counts them once.
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
 from typing import Final
 
@@ -17,9 +17,12 @@ from prometheus_client.registry import Collector
 
 from raftq.consensus.background.long_reads import LongReads
 from raftq.consensus.contract import Replica
+from raftq.protocol.history import TaskFinding
 from raftq.protocol.replies import NameStatus
 from raftq.protocol.values import BACKUP_DEADLINE_KEY
+from raftq.server.history.local import History
 from raftq.server.monitoring.demand import demand, oldest_ready_age_ms, stalled_since_ms
+from raftq.server.monitoring.findings import TaskProblems, are_results_cut
 from raftq.server.monitoring.ranking import STATES, QueueCensus, interleave, largest
 from raftq.server.presence.workers import Workers
 
@@ -27,10 +30,22 @@ CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 _QUEUES_SHOWN_MAX: Final = 200
 _NAMES_SHOWN_MAX: Final = 200
 _SECONDS: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10)
+_FINDINGS: Final[dict[str, tuple[list[str], str]]] = {
+    "failing_task": (["name"], "1 if a quarter of a task's attempts, and at least five, fail."),
+    "slow_task": (["name"], "1 if a task's median run time has risen sharply, by a factor of 4."),
+    "failing_schedule": (["schedule"], "1 if the last run of a schedule did not succeed."),
+    "no_worker": ([], "1 if a queue has ready tasks and no worker."),
+}
 
 
 class Metrics:
-    def __init__(self, replica: Replica, version: str, workers: Workers | None = None) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        version: str,
+        workers: Workers | None = None,
+        problems: TaskProblems | None = None,
+    ) -> None:
         self._registry = CollectorRegistry()
         self._calls = Counter(
             "raftq_requests", "Requests completed.", ["op", "code"], registry=self._registry
@@ -63,8 +78,9 @@ class Metrics:
         self._timer_of = cache(self._durations.labels)
         self._replica = replica
         self._reads: LongReads[dict[str, int]] = LongReads(replica)
-        self._refreshes: list[Callable[[], Awaitable[None]]] = []
         self._workers = workers
+        self._problems = problems
+        self._findings: list[TaskFinding] = []
 
     def count_call(self, op: str, code: str, seconds: float) -> None:
         self._counter_of(op, code).inc()
@@ -93,11 +109,6 @@ class Metrics:
         counter = _CallbackCollector(lambda: [CounterMetricFamily(name, text, read())])
         self._registry.register(counter)
 
-    def add_collector(self, collector: Collector, refresh: Callable[[], Awaitable[None]]) -> None:
-        """Add metrics that `refresh` updates before each scrape."""
-        self._registry.register(collector)
-        self._refreshes.append(refresh)
-
     def page(self) -> bytes:
         """Return the metrics in Prometheus' text format."""
         census = self._new_census()
@@ -110,8 +121,9 @@ class Metrics:
 
         The numbers for autoscalers also cover `queues`, whether or not they are ranked or exist.
         """
-        for refresh in self._refreshes:
-            await refresh()
+        if self._problems is not None:
+            is_leader = self._replica.is_leader
+            self._findings = (await self._problems.find([])).findings if is_leader else []
         census = self._new_census()
         while census is not None and not census.step():
             await asyncio.sleep(0)
@@ -130,6 +142,8 @@ class Metrics:
         self, census: QueueCensus | None, queues: Sequence[str], stalls: dict[str, int]
     ) -> bytes:
         families = [*self._registry.collect(), *self._of_replica(census, queues, stalls)]
+        if self._problems is not None:
+            families += _of_history(self._problems.history, self._findings, self._replica.wall_ms)
         return generate_latest(_CallbackCollector(lambda: families))
 
     def _of_replica(
@@ -187,6 +201,38 @@ class _CallbackCollector(Collector):
 
     def collect(self) -> Iterable[Metric]:
         return self._read()
+
+
+def _of_history(history: History, findings: list[TaskFinding], now_ms: int) -> Iterable[Metric]:
+    """Yield the metrics of the history, and of the problems that the leader finds in it."""
+    for code, (labels, text) in _FINDINGS.items():
+        family = GaugeMetricFamily(f"raftq_{code}", text, labels=["queue", *labels])
+        for finding in findings:
+            if finding.code == code:
+                family.add_metric([finding.queue, finding.subject], 1)
+        yield family
+    link = history.link
+    gauges = {
+        "bytes": ("The size of this node's history.", history.status.size_bytes),
+        "lag_seconds": (
+            "How long records have waited to be written.",
+            0 if link is None else link.lag_seconds,
+        ),
+        "unavailable": (
+            "Whether the history is switched on and cannot be written.",
+            link is not None and bool(link.problem),
+        ),
+        "gaps": (
+            "Periods after the start of the history of which this node has no records.",
+            sum(bool(gap.from_ms) for gap in history.gaps()),
+        ),
+        "results_cut": (
+            "Whether the size limit removed a result before its TTL ended, in the last hour.",
+            are_results_cut(history, now_ms),
+        ),
+    }
+    for name, (text, value) in gauges.items():
+        yield GaugeMetricFamily(f"raftq_history_{name}", text, float(value))
 
 
 def _by_queue(census: QueueCensus | None) -> Iterable[Metric]:
