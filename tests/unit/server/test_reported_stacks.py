@@ -5,13 +5,13 @@ from tests.support.state_machine.machines import Driver, task_id
 
 from raftq.protocol.stacks import HANGING_MS, ReportStacks, SampledAttempt, SharedStack
 from raftq.server.monitoring.findings import long_attempts
-from raftq.server.presence import stacks
+from raftq.server.presence.workers import STACK_BYTES_MAX, ReportedStacks
 
 
 class Leader:
     def __init__(self):
         self.driver, self.now_ms = Driver(), 0
-        self.stacks = stacks.ReportedStacks(lambda: self.now_ms)
+        self.stacks = ReportedStacks(lambda: self.now_ms)
         self.driver.enqueue(1)
         (self.lease,) = self.driver.lease()
 
@@ -58,7 +58,7 @@ def test_a_report_counts_only_for_its_own_worker_and_queue(leader, wrong):
 
 def test_the_oldest_reports_are_evicted_at_the_size_limit(leader):
     leader.report()
-    count = stacks.BYTES_MAX // 8_000
+    count = STACK_BYTES_MAX // 8_000
     for _ in range(count):
         leader.report("other")
     assert leader.stack is not None

@@ -10,7 +10,7 @@ from raftq.history.messages import GetFailures
 from raftq.protocol.history import Coverage
 from raftq.server.history.link import HistoryUnavailable
 from raftq.server.monitoring import findings
-from raftq.server.presence.stacks import ReportedStacks
+from raftq.server.presence.workers import ReportedStacks
 
 
 class SlowHistory:

@@ -27,7 +27,7 @@ from raftq.server.history.answers import live_run
 from raftq.server.history.in_memory import is_in_scope
 from raftq.server.history.link import HistoryUnavailable
 from raftq.server.history.local import History, describe_gap
-from raftq.server.presence.stacks import ReportedStacks
+from raftq.server.presence.workers import ReportedStacks
 
 _WINDOW_MS: Final = 15 * limits.MINUTE_MS
 _FAILURES_MIN: Final = 5
