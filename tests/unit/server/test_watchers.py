@@ -9,7 +9,7 @@ from raftq.protocol.calls import WatchCall
 from raftq.protocol.commands import Ack, AckItem, SetQueue
 from raftq.protocol.errors import NotLeader, RateLimited
 from raftq.protocol.options import QueueChanges, Rate
-from raftq.server.waiting import watchers
+from raftq.server.waiting import lease_waiters
 
 
 def watch(bench, count=1, queues=("q",), wait=60.0, linger_ms=0):
@@ -54,7 +54,7 @@ async def test_a_waiting_lease_call_is_served_first():
 
 @in_virtual_time
 async def test_only_as_many_watchers_are_woken_as_the_tasks_can_occupy(monkeypatch):
-    monkeypatch.setattr(watchers, "_WAKE_NEXT_SECONDS", 60)
+    monkeypatch.setattr(lease_waiters, "_WAKE_NEXT_SECONDS", 60)
     bench = Bench()
     watching = [watch(bench, count=2) for _ in range(4)]
     bench.enqueue(count=3)
