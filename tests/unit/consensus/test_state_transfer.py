@@ -7,7 +7,7 @@ from unittest.mock import Mock, call
 import pytest
 from tests.support.asyncs import in_virtual_time, turns
 
-from raftq.consensus.health.state_transfer import StateTransfer
+from raftq.consensus.health.resolution import StateTransfer
 from raftq.consensus.peers.messages import StatePart, StateRequest
 
 

@@ -28,8 +28,7 @@ from raftq.consensus.guards.message_guard import Guard
 from raftq.consensus.guards.probation import Probation
 from raftq.consensus.health.divergence import DivergenceDetector, dispute_advice
 from raftq.consensus.health.node_health import NodeHealth
-from raftq.consensus.health.resolution import Resolution
-from raftq.consensus.health.state_transfer import StateTransfer
+from raftq.consensus.health.resolution import Resolution, StateTransfer
 from raftq.consensus.leader.ack_delay import AckDelay
 from raftq.consensus.leader.cluster_time import ClusterTime
 from raftq.consensus.leader.forwarding import Forwarder
