@@ -1,15 +1,17 @@
-"""The base class of all HTTP handlers."""
+"""The base class of all HTTP handlers, and the state that they share."""
 
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import cached_property, partial
+from math import inf
 from typing import Any, Final, TypeVar, cast
 
 import msgspec
 from tornado.http1connection import HTTP1Connection
 from tornado.httputil import HTTPConnection
+from tornado.iostream import IOStream, SSLIOStream
 from tornado.web import Finish, RequestHandler
 
 from raftq.consensus.contract import Replica
@@ -34,10 +36,9 @@ from raftq.protocol.placement import token_group
 from raftq.protocol.replies import Reply, TaskStatus
 from raftq.protocol.wire.codec import MALFORMED
 from raftq.server.access.authentication import Authenticator
-from raftq.server.admission.client_memory import truthful
+from raftq.server.admission.client_memory import Buffer, ClientMemory, truthful
 from raftq.server.backups import Backups
 from raftq.server.http import problems
-from raftq.server.http.connection import ClientConnection
 from raftq.server.http.parameters import decode_body, in_words, whole_number
 from raftq.server.monitoring.metrics import Metrics
 from raftq.server.scopes import execute_as
@@ -65,6 +66,50 @@ class HttpContext:
     """How long a client may take to send a body or to read a response."""
     backups: Backups
     authenticator: Authenticator
+
+
+class ClientConnection:
+    """The state that all requests of one HTTP connection share.
+
+    It is the `context` of Tornado's connection, through which handlers reach it.
+    """
+
+    def __init__(self, stream: IOStream, host: str, memory: ClientMemory) -> None:
+        self.stream: Final = stream
+        self.host: Final = host
+        self.scheme: Final = "https" if isinstance(stream, SSLIOStream) else "http"
+        self.input: Final = Buffer(memory, stream.close)
+        self.output: Final = Buffer(memory, stream.close)
+        self.is_first_request = True
+        self._loop = asyncio.get_running_loop()
+        self._deadline = inf
+        self._timer: asyncio.TimerHandle | None = None
+
+    def close_after(self, seconds: float) -> None:
+        """Set the deadline at which the connection is closed, replacing the previous one.
+
+        Each request does so three times, so a timer that is due earlier is kept and rearms itself.
+        """
+        self._deadline = self._loop.time() + seconds
+        if self._deadline < (self._timer.when() if self._timer else inf):
+            self._cancel_timer()
+            self._timer = self._loop.call_at(self._deadline, self._on_timer, self._deadline)
+
+    def _on_timer(self, due_at: float) -> None:
+        self._timer = None
+        if self._deadline <= due_at:
+            self.stream.close()
+        else:
+            self.close_after(self._deadline - self._loop.time())
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def release(self) -> None:
+        self._cancel_timer()
+        self.input.close()
+        self.output.close()
 
 
 def deadline_in(timeout_ms: int) -> float:

@@ -39,8 +39,7 @@ from raftq.server.admission.client_memory import REQUEST_COPIES, truthful
 from raftq.server.admission.pacer import IterationQuota, Pacer
 from raftq.server.closing import close_with_message
 from raftq.server.http import problems
-from raftq.server.http.connection import ClientConnection
-from raftq.server.http.handler import IDEMPOTENCY_KEY, HttpContext
+from raftq.server.http.handler import IDEMPOTENCY_KEY, ClientConnection, HttpContext
 from raftq.server.tornado_internals import DrainingTcpServer, HeadReadingStream, disable_keep_alive
 
 _STARTS_PER_ITERATION: Final = 32
