@@ -11,7 +11,7 @@ import pytest
 
 from raftq.client import AsyncClient
 from raftq.client.consuming.leases import Settlements
-from raftq.consensus.leader import ack_delay
+from raftq.consensus.leader import proposer
 from raftq.protocol.commands import AckItem, BackgroundAck, EnqueuePart, SuspendItem
 from raftq.protocol.feeds import FeedBatch, FeedEntry, pack_entries
 from raftq.protocol.options import NewTask
@@ -64,7 +64,7 @@ class BusyCluster:
 
 @pytest.fixture
 def play(monkeypatch):
-    monkeypatch.setattr(ack_delay, "DELAY_SECONDS", DELAY_SECONDS)
+    monkeypatch.setattr(proposer, "ACK_DELAY_SECONDS", DELAY_SECONDS)
     settings = NodeSettings(0.5, 0.1, snapshot_entries=1_000_000, segment_bytes=2**20)
     cluster = SimCluster("acks", SimPlan(settings=settings))
     finished = []

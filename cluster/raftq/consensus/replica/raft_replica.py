@@ -29,12 +29,11 @@ from raftq.consensus.guards.probation import Probation
 from raftq.consensus.health.divergence import DivergenceDetector, dispute_advice
 from raftq.consensus.health.node_health import NodeHealth
 from raftq.consensus.health.resolution import Resolution, StateTransfer
-from raftq.consensus.leader.ack_delay import AckDelay
 from raftq.consensus.leader.cluster_time import ClusterTime
 from raftq.consensus.leader.forwarding import Forwarder
 from raftq.consensus.leader.leadership import Leadership
 from raftq.consensus.leader.member_changes import MemberChanges
-from raftq.consensus.leader.proposer import Proposer
+from raftq.consensus.leader.proposer import AckDelay, Proposer
 from raftq.consensus.members.data_directories import DataDirectories
 from raftq.consensus.members.membership import Introduction, Membership
 from raftq.consensus.raft.member_list import MemberHistory, MemberList
