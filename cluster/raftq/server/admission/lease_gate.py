@@ -15,6 +15,7 @@ import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 from itertools import islice, takewhile
 from typing import Final, Literal, NamedTuple
 
@@ -43,25 +44,18 @@ class _Allowance(NamedTuple):
     chosen: list[int]
 
 
+@dataclass(eq=False, repr=False)
 class LeaseGate:
-    """Decides how many tasks of a queue the leader may lease.
+    """Decides how many tasks of a queue the leader may lease."""
 
-    Args:
-        memory_left: Returns the bytes that are free below a percentage of the memory limit.
-        on_ready: Serves the lease calls that wait on some queues.
-    """
+    _replica: Replica
+    _memory_left: Callable[[int], int]
+    """Returns the bytes that are free below a percentage of the memory limit."""
+    _on_ready: Callable[[Iterable[str]], None]
+    """Serves the lease calls that wait on some queues."""
+    _history: History | None
 
-    def __init__(
-        self,
-        replica: Replica,
-        memory_left: Callable[[int], int],
-        on_ready: Callable[[Iterable[str]], None],
-        history: History | None,
-    ) -> None:
-        self._replica = replica
-        self._memory_left = memory_left
-        self._on_ready = on_ready
-        self._history = history
+    def __post_init__(self) -> None:
         self.is_active = False
         self._windows: defaultdict[str, dict[int, str]] = defaultdict(dict)
         """By queue and sequence number, the kind of place that a task has taken."""
