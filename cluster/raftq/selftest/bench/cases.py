@@ -26,8 +26,6 @@ class Case:
     Attributes:
         is_long: Whether it runs only in the first round, unless it was selected by name.
         disrupts_leader: Whether it kills or freezes the leader, and so needs other nodes.
-        is_framework: Whether it runs an App. Such cases run only on request.
-        is_optional: Whether it runs only if it is selected by name.
     """
 
     name: str
@@ -35,11 +33,9 @@ class Case:
     measure: Callable[[BenchCluster], Iterator[Sample]]
     is_long: bool = False
     disrupts_leader: bool = False
-    is_framework: bool = False
-    is_optional: bool = False
 
 
-CASES: Final = (
+DEFAULT_CASES: Final = (
     Case(
         "enqueue-1",
         "enqueue, 1 caller, one task a call",
@@ -91,77 +87,72 @@ CASES: Final = (
         heavy_calls,
         is_long=True,
     ),
+)
+_OPTIONAL_CASES: Final = (
     Case(
         "history",
         "many finished tasks with results: memory, disk, reads and searches",
         large_history,
-        is_optional=True,
     ),
     Case(
         "history-cost",
         "batched life cycles and single enqueues, with and without a history",
         history_cost,
-        is_optional=True,
     ),
     Case(
         "step-1",
         "durable steps of one task, in turns with single enqueues",
         single_steps,
-        is_optional=True,
     ),
-    Case("steps-100", "durable steps of 100 concurrent tasks", concurrent_steps, is_optional=True),
+    Case("steps-100", "durable steps of 100 concurrent tasks", concurrent_steps),
     Case(
         "sleeping",
         "up to 100,000 sleeping tasks: memory, idle CPU and lateness",
         sleeping_tasks,
-        is_optional=True,
     ),
     Case(
         "feeds",
         "500 tasks emit 50 items a second each to readers: latency, CPU, and other enqueues",
         many_feeds,
-        is_optional=True,
     ),
     Case(
         "again",
         "one task calls `again` in 12 periods of 10,000 rounds: memory of the nodes",
         endless_task,
-        is_optional=True,
     ),
     Case(
         "groups-throughput",
         "life cycles in 1, 2 and 4 groups, with each node throttled to 4% of a core",
         throttled_throughput,
-        is_optional=True,
     ),
     Case(
         "groups-cpu",
         "CPU per task in 1, 2 and 4 groups, at an equal load per group",
         equal_load_per_group,
-        is_optional=True,
     ),
     Case(
         "groups-batching",
         "CPU per task in 1, 2 and 4 groups, at an equal total load that arrives in bursts",
         equal_total_load,
-        is_optional=True,
     ),
+)
+"""These run only if they are selected by name."""
+FRAMEWORK_CASES: Final = (
     Case(
         "worker-backlog",
         "one worker process drains tasks of an App that do nothing: first async, then sync ones",
         worker_backlog,
-        is_framework=True,
     ),
     Case(
         "worker-end-to-end",
         "one process enqueues such tasks and waits for their results, one worker process runs them",
         worker_end_to_end,
-        is_framework=True,
     ),
     Case(
         "blocking-enqueue",
         "enqueue of an App's task, 32 callers: in threads, then in one asynchronous program",
         blocking_enqueue,
-        is_framework=True,
     ),
 )
+"""These run an App, and only on request."""
+CASES: Final = (*DEFAULT_CASES, *_OPTIONAL_CASES, *FRAMEWORK_CASES)

@@ -14,7 +14,7 @@ from rich.progress import TimeElapsedColumn
 from raftq.cli import output
 from raftq.selftest.bench import machine
 from raftq.selftest.bench.bench_cluster import BenchCluster, Scale, opened_cluster
-from raftq.selftest.bench.cases import CASES, Case
+from raftq.selftest.bench.cases import CASES, DEFAULT_CASES, FRAMEWORK_CASES, Case
 from raftq.selftest.bench.machine import describe_machine
 from raftq.selftest.bench.profile import HotFunction, find_py_spy, profile_case
 from raftq.selftest.bench.results import BenchRecord, Point, Sample, gather
@@ -109,11 +109,11 @@ def _chosen(request: BenchRequest) -> tuple[list[Case], list[Chart]]:
 
 
 def _is_wanted(case: Case, request: BenchRequest) -> bool:
-    if request.is_framework and case.is_framework:
-        return True
-    if request.names or request.is_framework:
+    if request.is_framework:
+        return case in FRAMEWORK_CASES or case.name in request.names
+    if request.names:
         return case.name in request.names
-    return not (case.is_framework or case.is_optional)
+    return case in DEFAULT_CASES
 
 
 @contextmanager

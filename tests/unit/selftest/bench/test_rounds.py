@@ -36,9 +36,11 @@ def order(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     cases = [
         Case("short", "", partial(sample, "short")),
         Case("long", "", partial(sample, "long"), is_long=True),
-        Case("app", "", partial(sample, "app"), is_framework=True),
+        Case("app", "", partial(sample, "app")),
     ]
     monkeypatch.setattr("raftq.selftest.bench.measure.CASES", cases)
+    monkeypatch.setattr("raftq.selftest.bench.measure.DEFAULT_CASES", cases[:2])
+    monkeypatch.setattr("raftq.selftest.bench.measure.FRAMEWORK_CASES", cases[2:])
     monkeypatch.setattr("raftq.selftest.bench.measure.CHARTS", [Chart("chart", "", points)])
     monkeypatch.setattr("raftq.selftest.bench.measure.opened_cluster", no_stage)
     return found
