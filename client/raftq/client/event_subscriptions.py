@@ -6,13 +6,16 @@ a stream therefore asks another node to resume after the last position that it r
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import InitVar, dataclass, field
 from functools import partial
 from random import Random
-from typing import Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, cast
 from weakref import WeakValueDictionary
+
+import msgpack
+from msgspec import Struct
 
 from raftq.client.groups.directory import Directory
 from raftq.client.transport.clock import wait_at_most
@@ -20,10 +23,11 @@ from raftq.client.transport.connection import ATTEMPT_SECONDS
 from raftq.client.transport.credentials import ClientCredentials
 from raftq.client.transport.dialling import dial, handshake_error, unreachable
 from raftq.client.transport.endpoints import Address, Endpoints
-from raftq.client.transport.event_connection import READ_BYTES, EventConnection
+from raftq.client.transport.frames import request_frame
+from raftq.client.transport.pending_calls import reply_from_wire
 from raftq.client.transport.retries import backoff_seconds, closed_error
 from raftq.common.addresses import address_text
-from raftq.protocol import limits
+from raftq.protocol import events, limits
 from raftq.protocol.errors import (
     ConnectionLost,
     EventsLost,
@@ -33,14 +37,27 @@ from raftq.protocol.errors import (
     RaftqError,
     UnavailableError,
 )
-from raftq.protocol.events import Position, Subscribe, TaskEvent, too_many_subscriptions
+from raftq.protocol.events import (
+    SUBSCRIBE,
+    Position,
+    Subscribe,
+    Subscribed,
+    TaskEvent,
+    too_many_subscriptions,
+)
 from raftq.protocol.fields import TaskState
+from raftq.protocol.groups import GroupsCall, GroupTable
+from raftq.protocol.replies import HelloReply
+from raftq.protocol.wire import codec
 
 _SUBSCRIBE_SECONDS: Final = 2.0
 """How long one node may take to determine the current log position."""
 _SUBSCRIPTION: Final = 1
 """The subscription id is constant, because each subscription has its own connection."""
 _FAILOVER_ERRORS: Final = (UnavailableError, OutcomeUnknown, EventsLost)
+SILENCE_SECONDS: Final = 3 * limits.EVENT_MARK_MS / 1_000
+"""A node that is silent for this long is abandoned. A live node reports its position more often."""
+_READ_BYTES: Final = 64 * limits.KIB
 
 
 class Link(Protocol):
@@ -55,6 +72,117 @@ class Link(Protocol):
     async def wait(self) -> None: ...
 
     def close(self) -> None: ...
+
+
+class EventConnection:
+    """A dedicated connection for one event subscription, created by `SubscriptionManager.link`.
+
+    It is read only as fast as the program consumes events. A backlog therefore stays at the node,
+    which bounds it, and does not delay the program's calls.
+    """
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader = reader
+        self._writer = writer
+        self._unpacker = codec.new_reply_unpacker()
+        self._last_id = 0
+        self.first_bytes = b""
+        """The first bytes received, which identify the peer if it is not a node."""
+        self.have_groups_changed = False
+        """Whether the node has reported extra groups, or a change of them. The reader resets it."""
+        self.on_member: Callable[[list[object]], None] = lambda _: None
+        """Receives the parameters of each `member` notification."""
+
+    async def hello(self, params: list[object]) -> HelloReply:
+        """Perform the handshake. This must be the first call."""
+        hello = reply_from_wire(HelloReply, await self._request("hello", params))
+        self.have_groups_changed |= hello.has_groups
+        return hello
+
+    async def subscribe(self, request: Subscribe) -> Position:
+        """Subscribe, and return the position after which events start."""
+        start = reply_from_wire(Subscribed, await self._request(SUBSCRIBE, request))
+        return Position.after(start.index, start.number)
+
+    async def read_table(self, call: GroupsCall) -> GroupTable:
+        frame = request_frame(self._last_id + 1, limits.TIMEOUT_MS_DEFAULT, call)
+        return reply_from_wire(GroupTable, await self._exchange(frame))
+
+    async def _request(self, method: str, params: object) -> object:
+        return await self._exchange(codec.encode([0, self._last_id + 1, method, params]))
+
+    async def _exchange(self, frame: bytes) -> object:
+        self._last_id += 1
+        self._writer.write(frame)
+        while True:
+            for message in self._messages():
+                match message:
+                    case [1, int(call_id), None, result] if call_id == self._last_id:
+                        return result
+                    case [1, _, error, _] if error is not None:
+                        raise codec.error_from_wire(error)
+                    case _:
+                        pass  # A notification about the cluster.
+            await self.wait()
+
+    def next_update(self) -> TaskEvent | Position | None:
+        """Return the next event or position that has arrived, or None.
+
+        Raises:
+            RaftqError: The node ended the subscription.
+        """
+        for message in self._messages():
+            match message:
+                # The first parameter is the subscription's id.
+                case [2, events.EVENT, [*params]]:
+                    return reply_from_wire(TaskEvent, params[1:])
+                case [2, events.EVENT_MARK, [*params]]:
+                    heartbeat = reply_from_wire(_Heartbeat, params[1:])
+                    return Position.after(heartbeat.index, heartbeat.number)
+                case [2, events.EVENTS_END, [_, error, *_]]:
+                    raise codec.error_from_wire(error)
+                case _:
+                    pass  # It does not concern the subscription.
+        return None
+
+    def _messages(self) -> Iterator[list[Any]]:
+        """Yield the buffered messages, or raise ConnectionLost if they are malformed."""
+        try:
+            for message in self._unpacker:
+                if not isinstance(message, list):
+                    raise ValueError("a message is not an array")
+                fields = cast("list[object]", message)
+                match fields:
+                    case [2, "groups", _]:
+                        self.have_groups_changed = True
+                    case [2, "member", params] if isinstance(params, list):
+                        self.on_member(cast("list[object]", params))
+                    case _:
+                        yield fields
+        except (ValueError, msgpack.UnpackException) as error:
+            raise ConnectionLost(f"the node does not speak the native protocol: {error}") from None
+
+    async def wait(self) -> None:
+        """Wait for more data; raise ConnectionLost if the connection breaks or stays silent."""
+        try:
+            async with asyncio.timeout(SILENCE_SECONDS):
+                data = await self._reader.read(_READ_BYTES)
+        except TimeoutError:
+            raise ConnectionLost("the node stopped responding") from None
+        except OSError as error:
+            raise ConnectionLost(f"the connection to the node broke: {error}") from None
+        if not data:
+            raise ConnectionLost("the connection to the node broke")
+        self.first_bytes = self.first_bytes or data
+        self._unpacker.feed(data)
+
+    def close(self) -> None:
+        self._writer.transport.abort()
+
+
+class _Heartbeat(Struct, array_like=True, frozen=True):
+    index: int
+    number: int | None
 
 
 @dataclass(eq=False, repr=False)
@@ -106,7 +234,7 @@ class SubscriptionManager:
             RaftqError: The node rejected the client or the subscription.
         """
         endpoints, timeout = self.endpoints, min(timeout, ATTEMPT_SECONDS)
-        open_streams = partial(asyncio.open_connection, limit=READ_BYTES)
+        open_streams = partial(asyncio.open_connection, limit=_READ_BYTES)
         link = EventConnection(*await dial(address, self._credentials, timeout, open_streams))
         try:
             try:

@@ -133,8 +133,7 @@ def test_child_follows_a_renamed_directory(worker, tmp_path):
 def test_slow_child_is_logged_and_delays_neither_cancellation_nor_shutdown(worker):
     worker.serve(
         *("--drain", "100ms", "--lease", "3s", "--max-child-tasks", "1"),
-        prelude="from raftq.worker.executors import child_process\n"
-        "child_process._SLOW_START_SECONDS = 0.1",
+        prelude="from raftq.worker.executors import processes\nprocesses._SLOW_START_SECONDS = 0.1",
         hook="while place == 'child' and not os.path.exists('gate'): time.sleep(0.02)",
     )
 

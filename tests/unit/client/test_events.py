@@ -17,9 +17,8 @@ from tests.support.fakes.applied import DONE, READY, applied, numbered
 from tests.support.fakes.server_bench import ServerBench, serving
 from tests.support.real_nodes.replicas import free_ports
 
-from raftq.client import AsyncClient, Client
+from raftq.client import AsyncClient, Client, event_subscriptions
 from raftq.client.events import Events
-from raftq.client.transport import event_connection as link_module
 from raftq.protocol import limits
 from raftq.protocol.errors import (
     EventsLost,
@@ -395,7 +394,7 @@ def move_to(client: AsyncClient, address: str) -> None:
 
 @in_virtual_time
 async def test_silent_node_is_abandoned(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link_module, "SILENCE_SECONDS", 0.1)
+    monkeypatch.setattr(event_subscriptions, "SILENCE_SECONDS", 0.1)
 
     async def silent(message: list[object], writer: asyncio.StreamWriter) -> None:
         accepting(message, writer)

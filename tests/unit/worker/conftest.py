@@ -3,7 +3,7 @@
 import pytest
 from tests.support.fork_server import Program
 
-from raftq.worker.executors import launcher
+from raftq.worker.executors import processes
 
 
 class ForkedChild(Program):
@@ -15,4 +15,4 @@ class ForkedChild(Program):
 @pytest.fixture(autouse=True)
 def _fork_children(request, monkeypatch):
     if not request.node.get_closest_marker("fresh_processes"):
-        monkeypatch.setattr(launcher, "subprocess", ForkedChild.as_module())
+        monkeypatch.setattr(processes, "subprocess", ForkedChild.as_module())

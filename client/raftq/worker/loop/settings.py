@@ -15,7 +15,7 @@ from raftq.app.tasks.batch import batch_queues
 from raftq.client.arguments.error_messages import checked_name, did_you_mean
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest
-from raftq.worker.executors.child_process import ChildOptions
+from raftq.worker.executors.processes import ChildOptions
 from raftq.worker.loop.queue_discovery import OpenQueueApp
 from raftq.worker.loop.slots import BatchQueue
 

@@ -32,8 +32,8 @@ from raftq.client.green_threads import green_threads_problem, is_patched_by_geve
 from raftq.client.groups import shared_views
 from raftq.protocol.errors import Forbidden, InvalidRequest, RaftqError, RequestError
 from raftq.worker.executors.fork_signals import reset_handlers_on_fork
-from raftq.worker.executors.launcher import ChildLauncher
 from raftq.worker.executors.memory import release_memory
+from raftq.worker.executors.processes import ChildLauncher
 from raftq.worker.loop.app_worker import AppWorker
 from raftq.worker.loop.settings import QueuePlan, WorkerSettings, plan_queues
 from raftq.worker.loop.worker import Worker
