@@ -462,7 +462,14 @@ class EventStream:
         )
         link, cluster, start = await self._manager.link(address, max(timeout, 0.001), request)
         try:
-            self._check_cluster_id(address, cluster)
+            if self.is_ended:
+                raise ConnectionLost("the event iterator was closed")
+            # Reject a node that belongs to a different cluster than the earlier events. A cluster
+            # that is still bootstrapping has no id yet, and neither has a node that is joining.
+            if self._cluster and not cluster:
+                raise NoLeader(f"{address_text(address)} belongs to no cluster yet")
+            if self._cluster and self._cluster != cluster:
+                raise EventsLost(f"another cluster responds at {address_text(address)}")
         except RaftqError:
             link.close()
             raise
@@ -470,18 +477,6 @@ class EventStream:
         if after is None:
             self._received = self.position = start
         return link
-
-    def _check_cluster_id(self, address: Address, cluster: str) -> None:
-        """Reject a node that belongs to a different cluster than the earlier events.
-
-        A cluster that is still bootstrapping has no id yet, and neither has a node that is joining.
-        """
-        if self.is_ended:
-            raise ConnectionLost("the event iterator was closed")
-        if self._cluster and not cluster:
-            raise NoLeader(f"{address_text(address)} belongs to no cluster yet")
-        if self._cluster and self._cluster != cluster:
-            raise EventsLost(f"another cluster responds at {address_text(address)}")
 
     async def _pause(self, attempts: int) -> None:
         """Back off before the next attempt. Closing the iterator ends the wait."""

@@ -24,6 +24,7 @@ from raftq.client.green_threads import keep_loop_to_this_greenlet
 from raftq.client.thread_bridge import ThreadBridge, ThreadCall, wait_for_lock
 from raftq.client.transport.clock import new_client_loop
 from raftq.client.transport.forks import after_fork, notice_fork
+from raftq.common.asyncio_tasks import cancel_and_wait
 
 _END_SECONDS: Final = 2.0
 _DETACHED_SECONDS: Final = 1.0
@@ -121,10 +122,7 @@ class LoopThread:
         calls = asyncio.all_tasks() - {asyncio.current_task()}
         if calls:
             _, late = await asyncio.wait(calls, timeout=_END_SECONDS)
-            for call in late:
-                call.cancel()
-            if late:
-                await asyncio.wait(late, timeout=_END_SECONDS)
+            await cancel_and_wait(*late, timeout=_END_SECONDS)
 
 
 def is_in_finalizer() -> bool:

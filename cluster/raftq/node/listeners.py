@@ -10,6 +10,7 @@ from typing import Final
 
 from tornado.httputil import HTTPConnection
 
+from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.consensus.contract import Replica
 from raftq.consensus.peers.network import listen_on
 from raftq.protocol.replies import ClusterStatus, HelloReply
@@ -185,10 +186,8 @@ class Server:
         await self.native.close_connections()
         await self.http.close_all_connections()
         await self.backups.stop()
-        for task in self._background:
-            task.cancel()
         if self._background:
-            await asyncio.wait(self._background)
+            await cancel_and_wait(*self._background)
             await self.service.history.stop(_HISTORY_STOP_SECONDS)
 
     def _greet(self) -> HelloReply:

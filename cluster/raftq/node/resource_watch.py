@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from raftq.common.cgroups import cgroup_directories
 from raftq.common.libc import free_heap_bytes, free_pool_bytes
 from raftq.consensus.contract import Replica
 from raftq.core.machine import Machine
@@ -253,14 +254,8 @@ class NodeMemory:
 
 def _cgroup_limit_files(system: Path) -> list[Path]:
     """Return the memory limits of this process's cgroup and its ancestors, such as systemd's."""
-    root, memberships = system / "sys/fs/cgroup", system / "proc/self/cgroup"
-    paths = [root / "memory.max", root / "memory/memory.limit_in_bytes"]
-    for line in memberships.read_text().splitlines() if memberships.exists() else ():
-        _, controllers, group = line.split(":", 2)
-        own = Path(group.lstrip("/"))
-        for directory in (own, *own.parents):
-            if not controllers:
-                paths.append(root / directory / "memory.max")
-            elif "memory" in controllers.split(","):
-                paths.append(root / "memory" / directory / "memory.limit_in_bytes")
+    roots = [system / "sys/fs/cgroup", system / "sys/fs/cgroup/memory"]
+    directories = [*roots, *cgroup_directories(system, "memory")]
+    names = ("memory.max", "memory.limit_in_bytes")  # In cgroup v2 and v1.
+    paths = [directory / name for directory in directories for name in names]
     return [path for path in dict.fromkeys(paths) if path.exists()]

@@ -17,6 +17,7 @@ from raftq.app.jobs.connections import Connections
 from raftq.client.arguments.times import Duration, seconds
 from raftq.client.async_client import AsyncClient
 from raftq.client.transport.clock import monotonic
+from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.protocol.errors import UnavailableError, UnknownTask
 from raftq.protocol.fields import FINISHED_STATES, TaskState
 from raftq.protocol.replies import TaskStatus
@@ -206,10 +207,7 @@ class OutcomeWaiter:
         self._enter_loop()
         polls = list(self._polls)
         self._polls.clear()
-        for task in polls:
-            task.cancel()
-        if polls:
-            await asyncio.wait(polls)
+        await cancel_and_wait(*polls)
 
 
 _Answer: TypeAlias = TaskOutcome | UnavailableError | None

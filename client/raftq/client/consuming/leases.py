@@ -19,6 +19,7 @@ from raftq.client.arguments.times import milliseconds
 from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.isolation import Isolation
 from raftq.client.consuming.outages import OUTAGE
+from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.protocol import limits
 from raftq.protocol.commands import (
     AckItem,
@@ -250,8 +251,7 @@ class HeldLeases(Generic[Lease]):
                 batches = self._batches(self.all())
                 await asyncio.gather(*(self._extend(batch, self._interval) for batch in batches))
         finally:
-            reporting.cancel()
-            await asyncio.wait([reporting])
+            await cancel_and_wait(reporting)
 
     def needs_confirmation(self, held: Lease) -> bool:
         """Return whether a lease could expire before the next periodic extension succeeds."""

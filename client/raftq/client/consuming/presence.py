@@ -16,6 +16,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftq.client.async_client import AsyncClient, now_ms
+from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.protocol import limits
 from raftq.protocol.errors import RaftqError
 from raftq.protocol.options import WorkerDescription
@@ -94,8 +95,7 @@ async def announced(
     try:
         yield
     finally:
-        repeating.cancel()
-        await asyncio.wait([repeating])
+        await cancel_and_wait(repeating)
         await _announce(client, worker, about, is_leaving=True)
 
 

@@ -24,6 +24,7 @@ from raftq.client.transport.endpoints import Endpoints, parse_addresses
 from raftq.client.transport.fail_fast import is_outage
 from raftq.client.transport.identity import ClusterIdentity
 from raftq.client.transport.retries import CallTransport
+from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.protocol.calls import Call
 from raftq.protocol.errors import InvalidRequest, RaftqError, RequestError
 from raftq.protocol.fields import Consistency
@@ -436,7 +437,6 @@ class Directory:
         self.home.endpoints.on_groups_changed = None
         for group in [*self.all, *self._dropped]:
             if group.probe is not None and group.probe.get_loop() is loop:
-                group.probe.cancel()
-                await asyncio.wait([group.probe])
+                await cancel_and_wait(group.probe)
             if group is not self.home:
                 await group.transport.close()

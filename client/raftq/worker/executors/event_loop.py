@@ -28,6 +28,7 @@ from raftq.app.tasks.task import Invocation
 from raftq.client.green_threads import keep_loop_to_this_greenlet
 from raftq.client.interrupts import thread_traceback
 from raftq.common import started_programs
+from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.worker.executors.thread_bridge import BatchedBridge, LoopBridge
 from raftq.worker.executors.timed_run import TaskExecutor, TimedRun
 
@@ -69,8 +70,7 @@ class LoopExecutor(TaskExecutor):
 
     async def __aexit__(self, *_: object) -> None:
         """Stop the loop, unless a task blocks it."""
-        self._monitor.cancel()
-        await asyncio.wait([self._monitor])
+        await cancel_and_wait(self._monitor)
         self._is_closing = True
         self.to_tasks.call(self.loop.stop)
         deadline = time.monotonic() + _CLOSE_SECONDS

@@ -143,8 +143,7 @@ class ChildProcess:
         self._writer: asyncio.StreamWriter | None = None
         self._commands_fd: int | None = None
         self._log_fd: int | None = None
-        self._reading: asyncio.Task[None] | None = None
-        self._exiting: asyncio.Task[None] | None = None
+        self._watchers: list[asyncio.Task[None]] = []
         self._run: Run | None = None
         self._timed: TimedRun | None = None
         self._can_sample = False
@@ -188,10 +187,11 @@ class ChildProcess:
         finally:
             theirs.close()
             os.close(child_commands)
-        self._exiting = asyncio.create_task(self._close_on_exit(self._process, reader))
+        exiting = asyncio.create_task(self._close_on_exit(self._process, reader))
         ready = asyncio.get_running_loop().create_future()
-        self._reading = asyncio.create_task(self._read(reader, ready.set_result))
-        waited_for, started_at = [ready, self._reading], time.monotonic()
+        reading = asyncio.create_task(self._read(reader, ready.set_result))
+        self._watchers = [reading, exiting]
+        waited_for, started_at = [ready, reading], time.monotonic()
         wait = partial(asyncio.wait, waited_for, return_when=asyncio.FIRST_COMPLETED)
         while not (await wait(timeout=_SLOW_START_SECONDS))[0]:
             advice = "a task waits until it has imported the App and entered the `working` hooks"
@@ -268,9 +268,8 @@ class ChildProcess:
         for descriptor in filter(None, (self._commands_fd, self._log_fd)):
             os.close(descriptor)
         self._commands_fd = self._log_fd = None
-        tasks = [task for task in (self._reading, self._exiting) if task is not None]
-        if tasks:
-            await asyncio.wait(tasks)
+        if self._watchers:
+            await asyncio.wait(self._watchers)
 
     async def _stop_subprocesses(self, group: int, grace_seconds: float) -> None:
         if not self._was_signalled:

@@ -31,6 +31,7 @@ from raftq.app.serialization import envelope
 from raftq.app.tasks.batch import BatchTask
 from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.foreign import FRAMEWORKS, PassedOn
+from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.protocol import limits
 from raftq.protocol.commands import FailItem
 from raftq.protocol.errors import RaftqError
@@ -124,9 +125,7 @@ class AppWorker:
             try:
                 await self.worker.run()
             finally:
-                for helper in helpers:
-                    helper.cancel()
-                await asyncio.wait(helpers)
+                await cancel_and_wait(*helpers)
                 self._threads.close()
                 closing = asyncio.create_task(asyncio.to_thread(self._hook_thread.shutdown))
                 await asyncio.wait([closing], timeout=_HOOKS_CLOSE_SECONDS)

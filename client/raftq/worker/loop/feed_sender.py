@@ -13,6 +13,7 @@ from raftq.app.jobs.feed_buffer import FeedBuffer
 from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.leases import HeldLeases
 from raftq.client.consuming.outages import OUTAGE
+from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.protocol.errors import LeaseLost, RaftqError
 from raftq.protocol.feeds import FeedBatch
 from raftq.protocol.placement import token_group
@@ -65,10 +66,7 @@ class FeedSender:
 
     async def close(self) -> None:
         """Stop sending. The callbacks of unfinished flushes are never called."""
-        if tasks := [group.task for group in self._groups.values() if group.task is not None]:
-            for task in tasks:
-                task.cancel()
-            await asyncio.wait(tasks)
+        await cancel_and_wait(*[group.task for group in self._groups.values() if group.task])
 
 
 class _GroupSender:

@@ -13,6 +13,7 @@ from msgspec import field
 from raftq.app.application.app import App
 from raftq.app.tasks.batch import batch_queues
 from raftq.client.arguments.error_messages import checked_name, did_you_mean
+from raftq.common.cgroups import cgroup_directories
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest
 from raftq.worker.executors.processes import ChildOptions
@@ -155,7 +156,7 @@ def usable_cpus(system: Path = Path("/")) -> int:
 
 def _quotas(system: Path) -> Iterator[float]:
     """Yield the CPU quota of each enclosing cgroup that has one."""
-    for directory in _control_groups(system):
+    for directory in cgroup_directories(system, "cpu"):
         with suppress(OSError, ValueError):  # This is cgroup v1, or the quota is `max`.
             quota, period = (directory / "cpu.max").read_text().split()
             yield int(quota) / int(period)
@@ -163,20 +164,3 @@ def _quotas(system: Path) -> Iterator[float]:
             quota = (directory / "cpu.cfs_quota_us").read_text()
             if int(quota) > 0:
                 yield int(quota) / int((directory / "cpu.cfs_period_us").read_text())
-
-
-def _control_groups(system: Path) -> Iterator[Path]:
-    """Yield the directories of this process's cgroup and its ancestors, for cgroup v1 and v2."""
-    try:
-        lines = (system / "proc/self/cgroup").read_text().splitlines()
-    except OSError:
-        return
-    for line in lines:
-        _, controllers, group = line.split(":", 2)
-        if controllers and "cpu" not in controllers.split(","):
-            continue
-        root = system / "sys/fs/cgroup" / ("cpu" if controllers else "")
-        directory = root / group.lstrip("/")
-        yield directory
-        # Inside a container the path may be the host's, and then only the root exists.
-        yield from (parent for parent in directory.parents if parent.is_relative_to(root))

@@ -55,6 +55,7 @@ from raftq.client.consuming.presence import NO_APP, announced, described, worker
 from raftq.client.consuming.reports import AttemptReports
 from raftq.client.consuming.spread_queues import SpreadQueues, SpreadRequest
 from raftq.client.methods.leases import error_text
+from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.protocol import limits
 from raftq.protocol.commands import FailItem, RequeueItem, SuspendItem
 from raftq.protocol.errors import InvalidRequest, TaskCancelled
@@ -306,8 +307,7 @@ class Worker:
             self._drain()
             await asyncio.wait([leaser])
             await self._shut_down()
-            extender.cancel()
-            await asyncio.wait([extender])
+            await cancel_and_wait(extender)
             for task in (leaser, extender):
                 if not task.cancelled() and (error := task.exception()) is not None:
                     raise error
@@ -321,9 +321,8 @@ class Worker:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
             self._stopping.set()
-            for task in tasks:
-                task.cancel()  # A cancelled lease call requeues whatever it was granted.
-            await asyncio.wait(tasks)
+            # A cancelled lease call requeues whatever it was granted.
+            await cancel_and_wait(*tasks)
         for task in tasks:
             if not task.cancelled():
                 task.result()
@@ -694,12 +693,10 @@ class Worker:
             finished.cancel()
         self._is_requeueing = True
         interrupted = [held for held in self._leases.all() if held.task is not None]
-        for task in self._running:
-            task.cancel()
-        if self._running:
-            _, stubborn = await asyncio.wait(self._running, timeout=_CANCEL_SECONDS)
-            if stubborn:
-                _log.error("handlers_ignore_cancellation", extra={"handlers": len(stubborn)})
+        handlers = list(self._running)
+        await cancel_and_wait(*handlers, timeout=_CANCEL_SECONDS)
+        if stubborn := [task for task in handlers if not task.done()]:
+            _log.error("handlers_ignore_cancellation", extra={"handlers": len(stubborn)})
         if self._crash_reason is not None:
             for held in interrupted:
                 if not held.is_settling:

@@ -10,7 +10,6 @@ import signal
 import socket
 import sys
 import threading
-import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -30,6 +29,7 @@ from raftq.client.consuming.keeper.handle import LeaseKeeper
 from raftq.client.consuming.spread_queues import declare
 from raftq.client.green_threads import green_threads_problem, is_patched_by_gevent
 from raftq.client.groups import shared_views
+from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.protocol.errors import Forbidden, InvalidRequest, RaftqError, RequestError
 from raftq.worker.executors.fork_signals import reset_handlers_on_fork
 from raftq.worker.executors.memory import release_memory
@@ -101,9 +101,7 @@ class WorkerRuntime:
                 _log.exception("worker_process_broke")
                 return link.EXIT_FAILED
             finally:
-                for task in background:
-                    task.cancel()
-                await asyncio.wait(background)
+                await cancel_and_wait(*background)
                 writer.close()
         if self._rejection is not None:
             return _report_error(self._rejection)
@@ -275,11 +273,9 @@ def _exit(code: int) -> NoReturn:
 
 
 def _force_exit_after(seconds: float, code: int) -> None:
-    def force_exit() -> None:
-        time.sleep(seconds)
-        os._exit(code)
-
-    threading.Thread(target=force_exit, name="raftq-exit", daemon=True).start()
+    timer = threading.Timer(seconds, os._exit, [code])
+    timer.name, timer.daemon = "raftq-exit", True
+    timer.start()
 
 
 def load_and_validate(settings: WorkerSettings) -> tuple[App, QueuePlan]:

@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Final, cast
 
 from raftq.client.consuming.keeper.handle import SILENT_SECONDS
+from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.protocol.errors import InvalidRequest
 from raftq.worker.loop.settings import WorkerSettings
 from raftq.worker.supervision import link
@@ -100,8 +101,7 @@ class Supervisor:
             self._start(self._processes[0])
             await self._finished.wait()
         finally:
-            checking.cancel()
-            await asyncio.wait([checking])
+            await cancel_and_wait(checking)
             for timer in (*self._timers, *self._starts.values()):
                 timer.cancel()
             for number in handlers:
@@ -413,8 +413,7 @@ async def supervise(settings: WorkerSettings, processes: int, watched: Path | No
         await asyncio.sleep(0)  # Start watching before any process reads the files.
         return await supervisor.run()
     finally:
-        watching.cancel()
-        await asyncio.wait([watching])
+        await cancel_and_wait(watching)
 
 
 async def _watch(supervisor: Supervisor, directory: Path) -> None:

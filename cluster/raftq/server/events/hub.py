@@ -13,6 +13,7 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, NamedTuple
 
+from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.consensus.contract import Replica
 from raftq.core.state.effects import Applied
 from raftq.protocol import limits
@@ -305,7 +306,4 @@ class EventHub:
                 timer.cancel()
         if self._pushers:
             _, late = await asyncio.wait(self._pushers, timeout=_LINGER_SECONDS)
-            for task in late:
-                task.cancel()
-            if late:
-                await asyncio.wait(late)
+            await cancel_and_wait(*late)

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.common.interpreter import module_command
 from raftq.history.messages import (
     FRAME_HEAD,
@@ -91,8 +92,7 @@ class HistoryLink:
 
     async def stop(self) -> None:
         if self._running is not None:
-            self._running.cancel()
-            await asyncio.wait([self._running])
+            await cancel_and_wait(self._running)
         self._fail("the node is stopping")
 
     def _fail(self, reason: str) -> None:
