@@ -6,8 +6,7 @@ from uuid import UUID
 
 from raftq.cli import output, times
 from raftq.cli.output import safe
-from raftq.cli.step_text import stored_value_text
-from raftq.cli.task_text import error_line
+from raftq.cli.task_text import error_line, stored_value_text
 from raftq.cli.terminal import Tone, Toned, cut
 from raftq.protocol.history import AttemptRecord
 from raftq.protocol.steps import StepList

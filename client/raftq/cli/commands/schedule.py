@@ -8,10 +8,17 @@ from zoneinfo import ZoneInfo
 import typer
 
 from raftq.cli import output, times
-from raftq.cli.history_text import ADVICE, report_coverage
 from raftq.cli.options import Commands, CommonOptions, given_bytes
 from raftq.cli.settings_text import task_keywords
-from raftq.cli.task_text import call_fields, call_json, error_line, options_fields, toned
+from raftq.cli.task_text import (
+    HISTORY_ADVICE,
+    call_fields,
+    call_json,
+    error_line,
+    options_fields,
+    report_coverage,
+    toned,
+)
 from raftq.client import AsyncClient, MissedRuns, OnConflict, Overlap, Schedule, ScheduleStatus
 from raftq.client.arguments.error_messages import did_you_mean
 from raftq.protocol import limits
@@ -138,7 +145,7 @@ async def list_all(client: AsyncClient, common: CommonOptions) -> None:
 @app.command()
 async def runs(client: AsyncClient, common: CommonOptions, name: Name) -> None:
     """Show the last 20 runs of a schedule with their outcomes, newest first."""
-    common.advice.update(ADVICE)
+    common.advice.update(HISTORY_ADVICE)
     history = await client.schedule_runs(name)
     if not history.runs:
         await _require_schedule(client, name)

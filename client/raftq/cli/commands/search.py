@@ -7,9 +7,8 @@ import typer
 
 from raftq.cli import output, terminal, times
 from raftq.cli.filters import Filters
-from raftq.cli.history_text import ADVICE, report_coverage
 from raftq.cli.options import StreamOptions, option
-from raftq.cli.task_text import error_line, toned, wait_text
+from raftq.cli.task_text import HISTORY_ADVICE, error_line, report_coverage, toned, wait_text
 from raftq.client import AsyncClient
 from raftq.protocol import limits
 from raftq.protocol.history import ShownState, TaskSummary
@@ -43,7 +42,7 @@ async def search(
     text = " ".join([*(words or ()), criteria.pop("text", "")]).strip()
     is_unlimited = everything or (common.as_json and limit is None)
     tasks_max = sys.maxsize if is_unlimited else limit or _LIMIT
-    common.advice.update(ADVICE)
+    common.advice.update(HISTORY_ADVICE)
     count, notices = 0, {""}
     before: int | None = 0
     while before is not None:

@@ -5,10 +5,9 @@ from typing import Annotated, Final
 import typer
 
 from raftq.cli import output, times, usage
-from raftq.cli.history_text import ADVICE, report_coverage
 from raftq.cli.options import CommonOptions, GroupOptions, option
 from raftq.cli.output import safe
-from raftq.cli.task_text import error_line
+from raftq.cli.task_text import HISTORY_ADVICE, error_line, report_coverage
 from raftq.cli.terminal import Toned
 from raftq.client import AsyncClient
 from raftq.protocol.history import (
@@ -57,7 +56,7 @@ async def stats(
 
     `--sort change` lists first the tasks that have slowed down most since the previous period.
     """
-    common.advice.update(ADVICE)
+    common.advice.update(HISTORY_ADVICE)
     report = await client.statistics(
         span, name=name, queue=queue, sort=sort, reverse=reverse, compare=compare
     )
@@ -138,7 +137,7 @@ async def errors(
     queue: Queue = None,
 ) -> None:
     """Show failed attempts, grouped by task name, exception class and line of your code."""
-    common.advice.update(ADVICE)
+    common.advice.update(HISTORY_ADVICE)
     report = await client.errors(span, name=name, queue=queue)
     if common.as_json:
         output.print_json(output.json_of(report))

@@ -29,9 +29,8 @@ from raftq.cli.confirm_bulk import (
 )
 from raftq.cli.filters import Filters
 from raftq.cli.options import Commands, CommonOptions, given_bytes, option
-from raftq.cli.step_text import signal_names, stack_fields
 from raftq.cli.suggestions import named_task
-from raftq.cli.task_text import reason_text
+from raftq.cli.task_text import reason_text, signal_names, stack_fields
 from raftq.client import (
     AsyncClient,
     Conflict,

@@ -10,8 +10,8 @@ import typer
 from raftq.cli import output, terminal
 from raftq.cli.commands.task_show import Id
 from raftq.cli.options import StreamOptions, option
-from raftq.cli.step_text import stored_value_text
 from raftq.cli.suggestions import explain_unknown, read_id
+from raftq.cli.task_text import stored_value_text
 from raftq.client import AsyncClient, TaskState, UnavailableError, UnknownTask
 from raftq.presentation.feed_items import item_json
 from raftq.protocol.feeds import FeedOrigin, FeedRecord, parse_cursor

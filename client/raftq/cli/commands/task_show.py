@@ -7,10 +7,9 @@ from typing import Annotated, NamedTuple
 import typer
 from msgspec import structs
 
-from raftq.cli import history_text, output, step_text, timeline_text, times
+from raftq.cli import output, task_text, timeline_text, times
 from raftq.cli.options import CommonOptions, option
 from raftq.cli.suggestions import explain_unknown, read_id
-from raftq.cli.task_text import call_fields, call_json, error_lines, task_fields, toned
 from raftq.cli.terminal import Toned
 from raftq.client import AsyncClient, Consistency, RaftqError, TaskStatus, UnknownTask
 from raftq.client.arguments.ids import AnyId
@@ -153,37 +152,37 @@ def _json(details: _Details) -> dict[str, object]:
         fields["stack"] = output.json_of(details.stack)
     if code := details.code:
         fields["code"] = output.json_of(code)
-    return fields | call_json(details.payload) | {"record": record}
+    return fields | task_text.call_json(details.payload) | {"record": record}
 
 
 def _print(details: _Details, *, all_logs: bool, all_steps: bool, full_traceback: bool) -> None:
     status, payload, report, steps, stack = details
-    called = call_fields(payload)
+    called = task_text.call_fields(payload)
     if status is not None:
-        fields = task_fields(status)
+        fields = task_text.task_fields(status)
     else:
         assert report is not None
-        fields = history_text.record_fields(report)
+        fields = task_text.record_fields(report)
     newest = status.errors[-1] if status and status.errors else ""
     if report is not None:
         if not called and report.task.call.endswith(")"):  # Other payloads have only a size.
             called = {"call": output.safe(report.task.call)}
         if status and report.task.state in (ShownState.RETRYING, ShownState.FAILED):
             state = report.task.state
-            fields["state"] = Toned(f"{status.state} ({state})", toned(state).tone)
-        fields |= history_text.relation_fields(report)
+            fields["state"] = Toned(f"{status.state} ({state})", task_text.toned(state).tone)
+        fields |= task_text.relation_fields(report)
         newest = newest or next((x.error for x in reversed(report.attempts) if x.error), "")
     if "call" in called:
         fields.pop("name", None)
     if steps is not None and steps.wait is not None:
         fields["state"] = "waiting"  # An older node's status does not show the wait.
         fields.pop("not before", None)
-        fields |= step_text.wait_fields(steps, steps.wait)
+        fields |= task_text.wait_fields(steps, steps.wait)
     if steps is not None:
         is_finished = status is None or status.finished_at_ms is not None
-        fields |= step_text.lifecycle_fields(steps, is_finished)
+        fields |= task_text.lifecycle_fields(steps, is_finished)
     if code := details.code:
-        fields |= step_text.code_fields(code)
+        fields |= task_text.code_fields(code)
     if steps is not None and steps.divergence:
         fields["diverged"] = Toned(output.safe(steps.divergence), "warning")
     if report is not None:
@@ -192,18 +191,18 @@ def _print(details: _Details, *, all_logs: bool, all_steps: bool, full_traceback
             counted = f"; since the last step or manual retry: {fields['attempts']}"
             fields["attempts"] = f"{total} in all" + ("" if report.task.finished_at_ms else counted)
     output.print_fields(
-        {"id": fields.pop("id"), **called, **fields, **step_text.stack_fields(stack)}
+        {"id": fields.pop("id"), **called, **fields, **task_text.stack_fields(stack)}
     )
     if status is not None and status.state is TaskState.LEASED:
         _print_stack(status, stack, full_traceback)
     _print_timeline(details, all_steps, newest)
     if steps is not None:
-        step_text.print_advice_and_signals(steps, None if status is None else status.state)
+        task_text.print_advice_and_signals(steps, None if status is None else status.state)
     if newest:
         _print_frames("the last error", newest, full_traceback)
     if report is not None:
-        history_text.print_logs(report.attempts, all_logs=all_logs)
-        history_text.report_coverage(report.coverage)
+        task_text.print_logs(report.attempts, all_logs=all_logs)
+        task_text.report_coverage(report.coverage)
 
 
 def _print_stack(status: TaskStatus, stack: LiveStack | None, is_unfolded: bool) -> None:
@@ -221,7 +220,7 @@ def _print_stack(status: TaskStatus, stack: LiveStack | None, is_unfolded: bool)
 
 def _print_frames(title: str, text: str, is_unfolded: bool) -> None:
     shown = text if is_unfolded else fold_traceback(text)
-    print(f"\n{title}", *error_lines(shown), sep="\n")
+    print(f"\n{title}", *task_text.error_lines(shown), sep="\n")
     if shown != text:
         print("\n--full-traceback shows all frames")
 

@@ -5,11 +5,10 @@ from typing import Annotated, Final
 import typer
 
 from raftq.cli import output, times
-from raftq.cli.history_text import ADVICE, report_coverage
 from raftq.cli.listed_calls import read_calls
 from raftq.cli.options import Commands, CommonOptions, option
 from raftq.cli.suggestions import read_id
-from raftq.cli.task_text import toned
+from raftq.cli.task_text import HISTORY_ADVICE, report_coverage, toned
 from raftq.client import AsyncClient
 from raftq.protocol import limits
 from raftq.protocol.history import WorkflowList
@@ -26,7 +25,7 @@ async def list_all(
     limit: Annotated[int, option("N", "The maximum number.", "--limit", "-n", min=1)] = 50,
 ) -> None:
     """List workflows, newest first. Each has the id and the call of its first task."""
-    common.advice.update(ADVICE)
+    common.advice.update(HISTORY_ADVICE)
     size = limits.TASKS_PER_SWEEP_MAX
     page = await client.workflows(count=min(limit, size))
     listed = list(page.workflows)
@@ -64,7 +63,7 @@ async def show(
     task_id: Annotated[str, typer.Argument(metavar="TASK_ID", help="The id of any of its tasks.")],
 ) -> None:
     """Show the tasks of a workflow with their states, parents before children."""
-    common.advice.update(ADVICE)
+    common.advice.update(HISTORY_ADVICE)
     workflow = await client.workflow(await read_id(client, task_id))
     calls = [] if common.as_json else await read_calls(client, workflow.tasks)
     report_coverage(workflow.coverage)
