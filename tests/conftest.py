@@ -51,7 +51,7 @@ def _clusters(request):
             start = partialmethod(forked_nodes.start, has_steady_leader=is_steady)
             patch.setattr(local_cluster.NodeProcess, "start", start)
             patch.setattr(Program, "is_forking", True)
-            patch.setattr("raftq.cli.programs.subprocess", Program.as_module())
+            patch.setattr("raftq.cli.commands.restore.subprocess", Program.as_module())
         yield
 
 

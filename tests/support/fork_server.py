@@ -33,7 +33,7 @@ _PRELOADED = (
     "raftq.node.main",
     "raftq.history.process",
     "raftq.cli.commands",
-    "raftq.cli.programs",
+    "raftq.cli.commands.restore",
     "raftq.client.blocking_client",
     "raftq.worker.supervision.supervisor",
     "raftq.worker.supervision.process",
@@ -256,7 +256,7 @@ def _starter_of(program):
         case ["worker", *_]:
             return "raftq.worker.supervision.worker_process"
         case ["restore" | "recover" | "inspect", *_] | ["backup", "restore" | "verify", *_]:
-            return "raftq.cli.programs"
+            return "raftq.cli.commands.restore"
         case _ if "--node-id" in program and "--history-days" not in program:
             return "raftq.server.history.link"
 

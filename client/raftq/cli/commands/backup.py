@@ -9,8 +9,8 @@ from typing import Annotated, Final, cast
 import typer
 
 from raftq.cli import output, times
+from raftq.cli.commands.restore import verify
 from raftq.cli.options import Addresses, AsJson, Commands, CommonOptions, Group, GroupOptions
-from raftq.cli.programs import run_program
 from raftq.cli.typer_internals import PlainGroup
 from raftq.client import AsyncClient, Consistency
 from raftq.client.arguments.times import seconds
@@ -157,7 +157,7 @@ def take(
     if http or overwrite or group is not None or consistency is not Consistency.LINEARIZABLE:
         text = "--keep adds a current backup of all groups"
         output.abort(text, "omit --http, --group, --consistency and --overwrite")
-    from raftq.cli.backup_schedule import BackupSchedule
+    from raftq.cli.backup_directory import BackupSchedule
 
     interval, alert_seconds = _schedule_seconds(every, alert_after, timeout)
     schedule = BackupSchedule(file, save_groups, keep, free_percent, alert_seconds, common)
@@ -266,9 +266,4 @@ async def silence(client: AsyncClient, common: CommonOptions) -> None:
     output.print_state("silenced", common.as_json)
 
 
-@app.command()
-def verify(
-    file: Annotated[Path, typer.Argument(help="The backup.")], as_json: AsJson = False
-) -> None:
-    """Check and summarize a backup and any FILE.history. Exits with status 1 if one is damaged."""
-    run_program("raftq.node.verify", [], [file], as_json)
+app.command()(verify)

@@ -1,12 +1,17 @@
-"""`raftq restore`, `recover` and `inspect`, which work on a node's files in a subprocess."""
+"""`raftq restore`, `recover`, `inspect` and `backup verify`, which work on a node's files.
 
+They run in a subprocess, because they need the broker's code, which the client side never imports.
+"""
+
+import subprocess
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, NoReturn
 
 import typer
 
 from raftq.cli.options import AsJson
-from raftq.cli.programs import run_program
+from raftq.common.interpreter import module_command
+from raftq.common.paths import expand_home
 
 
 def restore(
@@ -63,7 +68,7 @@ def restore(
     options += [f"--node={spec}" for spec in node or ()]
     options += ["--no-history"] if no_history else []
     options += ["--no-groups"] if no_groups else []
-    run_program("raftq.node.restore", options, [file], as_json)
+    _run_program("raftq.node.restore", options, [file], as_json)
 
 
 def recover(
@@ -84,7 +89,7 @@ def recover(
     """
     flags = ["--yes-lose-data"] if yes_lose_data else []
     paths = [data_dir] if file is None else [data_dir, file]
-    run_program("raftq.node.recover", flags, paths, as_json)
+    _run_program("raftq.node.recover", flags, paths, as_json)
 
 
 def inspect(
@@ -92,4 +97,17 @@ def inspect(
     as_json: AsJson = False,
 ) -> None:
     """Print the contents of a node's files without changing them."""
-    run_program("raftq.storage.inspect", [], [path], as_json)
+    _run_program("raftq.storage.inspect", [], [path], as_json)
+
+
+def verify(
+    file: Annotated[Path, typer.Argument(help="The backup.")], as_json: AsJson = False
+) -> None:
+    """Check and summarize a backup and any FILE.history. Exits with status 1 if one is damaged."""
+    _run_program("raftq.node.verify", [], [file], as_json)
+
+
+def _run_program(module: str, flags: list[str], paths: list[Path], as_json: bool) -> NoReturn:
+    """Pass a command's options on to a module in a subprocess, and exit with its status."""
+    command = [*module_command(module), *flags, *(["--json"] if as_json else []), "--"]
+    raise typer.Exit(subprocess.run([*command, *map(expand_home, paths)], check=False).returncode)
