@@ -1,20 +1,34 @@
-"""Collect the findings of every node. A node that does not answer is a finding too."""
+"""Ask every node and every Raft group for its state, and collect the findings.
+
+A node that does not answer is a finding too, and so is a problem with how the groups fit together.
+"""
 
 import asyncio
 import os
+import re
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final, NamedTuple, cast
 
+from msgspec import structs
+
+from raftq.cli import output
 from raftq.cli.config_file import client_settings
+from raftq.client import AsyncClient, Consistency, QueueStatus, RaftqError, RequestError
+from raftq.client.groups.membership import table_if_running
 from raftq.client.transport.connection import open_connection
 from raftq.client.transport.credentials import ClientCredentials
 from raftq.client.transport.endpoints import parse_addresses
 from raftq.client.transport.identity import ADDRESS_MAP_ADVICE, other_cluster
-from raftq.common.addresses import Address, address_text
+from raftq.common.addresses import Address, address_text, parse_address
 from raftq.protocol.calls import ClusterCall
-from raftq.protocol.errors import Forbidden, RaftqError
+from raftq.protocol.errors import Forbidden
+from raftq.protocol.fields import TERMINAL_STATES
+from raftq.protocol.groups import GroupEntry, GroupState, GroupTable
+from raftq.protocol.placement import HOME
 from raftq.protocol.replies import ClusterStatus, Finding
 
 _STEP_SECONDS: Final = 2.0
@@ -25,6 +39,7 @@ _ADVICE: Final = {
     "": "`raftq config show` shows the addresses and the token in use",
 }
 """Advice by a substring of the error message. The first match is used."""
+UNAVAILABLE: Final = "group_unavailable"
 
 
 class Survey(NamedTuple):
@@ -102,3 +117,195 @@ def finding_text(finding: Finding) -> str:
     """Format a finding with its advice on a second line."""
     text = f"note: {finding.text}" if finding.is_note else finding.text
     return f"{text}\n  {finding.advice}" if finding.advice else text
+
+
+@dataclass(slots=True)
+class GroupReport:
+    """What one group has answered. The parts that it did not answer are None."""
+
+    number: int
+    entry: GroupEntry | None
+    """The home group has no entry."""
+    status: ClusterStatus | None = None
+    table: GroupTable | None = None
+    preferred_leader: str | None = None
+    queues: list[QueueStatus] | None = None
+    error: RaftqError | None = None
+    hosts: dict[str, str] = field(default_factory=dict[str, str])
+    """The host in each voter's advertised native address."""
+
+    @property
+    def state(self) -> GroupState:
+        return self.entry.state if self.entry else GroupState.OPEN
+
+    @property
+    def leader(self) -> str | None:
+        return self.status.leader if self.status else None
+
+    @property
+    def addresses(self) -> list[str]:
+        """The members' native addresses or, if the group is silent, those that are listed."""
+        if self.status is None:
+            return list(self.entry.addresses) if self.entry else []
+        return [node.native_address for node in self.status.nodes if node.native_address]
+
+    @property
+    def leader_host(self) -> str | None:
+        """The host that leads once the group's preference has taken effect."""
+        return self.hosts.get(self.preferred_leader or "") or self.hosts.get(self.leader or "")
+
+    @property
+    def unfinished(self) -> int | None:
+        """The number of tasks that prevent retirement, which includes dead ones."""
+        if self.queues is None:
+            return None
+        return sum(map(unfinished_in, self.queues))
+
+
+def unfinished_in(queue: QueueStatus) -> int:
+    return sum(count for state, count in queue.counts.items() if state not in TERMINAL_STATES)
+
+
+async def survey_groups(client: AsyncClient, timeout: float) -> list[GroupReport]:
+    """Return a report for each listed group, beginning with the one that the client addresses."""
+    # A single node can list the groups if the home group has no quorum.
+    has_leader = (await client.cluster()).leader is not None
+    consistency = Consistency.LINEARIZABLE if has_leader else Consistency.STALE
+    table = await client._directory.refresh(timeout, consistency)
+    reports = [GroupReport(table.number, None), *(GroupReport(x.number, x) for x in table.groups)]
+    await asyncio.gather(*(_ask(client, report, timeout) for report in reports))
+    return reports
+
+
+async def _ask_retired(client: AsyncClient, report: GroupReport, timeout: float) -> None:
+    """Add a force-retired group's queues to its report, if the group is still running."""
+    group = await client._directory.require(report.number, timeout)
+    table = await table_if_running(client._directory, group, timeout)
+    if table is not None and not table.is_retired:
+        with suppress(RaftqError):
+            report.queues = await client.group(report.number).queues()
+
+
+async def _ask(client: AsyncClient, report: GroupReport, timeout: float) -> None:
+    if report.state is GroupState.RETIRED:
+        await _ask_retired(client, report, timeout)
+        return
+    number = report.number if report.entry else HOME
+    directory, group = client._directory, client.group(number)
+    try:
+        report.status = await group.cluster()
+        voters = [node for node in report.status.nodes if node.is_voter and node.native_address]
+        report.hosts = {node.id: parse_address(node.native_address)[0] for node in voters}
+        report.table = await directory.read(await directory.require(number, timeout), timeout)
+        report.preferred_leader = report.table.preferred_leader
+        report.queues = await group.queues()
+    except RaftqError as error:
+        report.error = error
+
+
+def best_leader(group: GroupReport, reports: Iterable[GroupReport]) -> str | None:
+    """Return the voter on the host with the fewest leaders of other groups.
+
+    The current choice wins a tie. Returns None if the addresses show no host to choose between.
+    """
+    others = [report for report in reports if report is not group]
+    shared = {host for report in others for host in report.hosts.values()} & {*group.hosts.values()}
+    if not shared or len({*group.hosts.values()}) < 2:
+        return None
+    leaders = Counter(report.leader_host for report in others)
+    current = group.preferred_leader or group.leader
+    return min(group.hosts, key=lambda node: (leaders[group.hosts[node]], node != current))
+
+
+def in_group(finding: Finding, number: int) -> Finding:
+    """Name the group in a finding, and in the `raftq cluster` commands of its advice."""
+    advice = re.sub(r"(`raftq cluster [^`]*)`", rf"\1 --group {number}`", finding.advice)
+    prefix = f"group {number}: "
+    return structs.replace(finding, text=prefix + finding.text.removeprefix(prefix), advice=advice)
+
+
+def installation_findings(reports: Sequence[GroupReport]) -> Iterator[Finding]:
+    for group in reports:
+        for finding in (*_entry_findings(group, reports[0]), *_leader_findings(group, reports)):
+            yield in_group(finding, group.number)
+
+
+def _entry_findings(group: GroupReport, home: GroupReport) -> Iterator[Finding]:
+    if (entry := group.entry) is None:
+        return
+    add = f"raftq group add {','.join(entry.addresses)}"
+    retire = f"`raftq group retire {group.number}`"
+    if entry.state is GroupState.RETIRED:
+        yield from _abandoned_findings(group, add, retire)
+        return
+    if entry.state is GroupState.JOINING:
+        yield Finding("group_joining", "it has not finished joining", f"`{add}`, or {retire}")
+        return
+    if group.error is not None:
+        code = group.error.code if isinstance(group.error, RequestError) else UNAVAILABLE
+        advice = "its tasks were not checked; start a majority of its nodes"
+        text = output.error_sentence(group.error)
+        yield Finding(code, text, advice if code == UNAVAILABLE else "")
+    if group.status is None or group.table is None or home.table is None:
+        return
+    is_draining = entry.state is GroupState.DRAINING
+    if group.table.is_retired:
+        drain = "" if is_draining else f"`raftq group drain {group.number}`, and then "
+        text = f"it is retired, but the home group lists it as {entry.state}"
+        yield Finding("group_retired", text, drain + retire)
+        return
+    if is_draining and group.unfinished is not None:
+        text = f"it is draining, and has {output.counted(group.unfinished, 'task')} left"
+        yield Finding("group_draining", text, f"when none is left: {retire}", is_note=True)
+    if group.status.cluster_id != entry.cluster_id:
+        yield Finding("group_restored", "it was restored from a backup", f"`{add} --force`")
+        return  # That command also copies the settings.
+    unlisted = ", ".join(sorted(set(group.addresses) - set(entry.addresses)))
+    if unlisted and not is_draining:  # `group add` would open it again.
+        yield Finding("group_moved", f"the home group does not list {unlisted}", f"`{add}`")
+    copy = f"`{add}` copies them" + ("; then drain the group again" if is_draining else "")
+    yield from _queue_findings(group, group.table, home.table, copy)
+
+
+def _abandoned_findings(group: GroupReport, add: str, retire: str) -> Iterator[Finding]:
+    """Report a force-retired group that still answers. `add` and `retire` are shell commands."""
+    if group.unfinished is not None:
+        tasks = output.counted(group.unfinished, "task")
+        text = f"it was retired by force, but is running; it has {tasks} that no worker will run"
+        if group.unfinished:
+            fix = f"to run them: `{add}`, and then drain and retire it; otherwise stop its nodes"
+        else:
+            fix = f"{retire} closes it"
+        yield Finding("group_abandoned", text, fix)
+
+
+def _queue_findings(
+    group: GroupReport, own: GroupTable, home: GroupTable, copy: str
+) -> Iterator[Finding]:
+    for wanted in home.queues:
+        # A missing copy is harmless: the group takes no tasks until a worker has copied it.
+        if (held := own.spread(wanted.queue)) and not held.has_values_of(wanted):
+            text = f"the settings of queue {wanted.queue} differ from those of the home group"
+            if held.settings.paused != wanted.settings.paused:
+                text += f": it is {'' if held.settings.paused else 'not '}paused here"
+            yield Finding("group_settings", text, copy)
+    for queue in group.queues or ():
+        if home.spread(queue.queue) is None and (left := unfinished_in(queue)):
+            tasks = output.counted(left, "task")
+            text = f"queue {queue.queue} has {tasks} here, but the home group does not spread it"
+            purge = f"raftq queue purge {queue.queue} --address {','.join(group.addresses)}"
+            advice = f"start a worker that declares it in `spread`, or run `{purge}`"
+            yield Finding("group_queue", text, advice)
+
+
+def _leader_findings(group: GroupReport, reports: Sequence[GroupReport]) -> Iterator[Finding]:
+    preferred, prefer = group.preferred_leader, f"raftq group prefer {group.number}"
+    if group.status and preferred and preferred not in [node.id for node in group.status.nodes]:
+        text = f"its preferred leader {preferred} is not a member"
+        yield Finding("preferred_leader", text, f"`{prefer} --none`", is_note=True)
+    # Only the later of two groups is asked to move.
+    host, better = group.leader_host, best_leader(group, reports)
+    earlier = [x.number for x in reports if x.leader_host == host and x.number < group.number]
+    if host and earlier and better and group.hosts[better] != host:
+        text = f"its leader shares the host {host} with the leader of group {earlier[0]}"
+        yield Finding("leaders_share_host", text, f"`{prefer} {better}`", is_note=True)

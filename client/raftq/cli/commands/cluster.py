@@ -8,9 +8,8 @@ import typer
 from msgspec.structs import replace
 
 from raftq.cli import output
-from raftq.cli.group_survey import in_group
 from raftq.cli.options import Addresses, AsJson, Commands, Group, GroupOptions, Timeout
-from raftq.cli.survey import finding_text, survey
+from raftq.cli.survey import finding_text, in_group, survey
 from raftq.cli.terminal import Toned
 from raftq.cli.typer_internals import PlainGroup
 from raftq.client import AsyncClient, RaftqError, UnavailableError

@@ -10,15 +10,17 @@ import typer
 from msgspec.structs import replace
 
 from raftq.cli import output, terminal, times
-from raftq.cli.group_survey import (
+from raftq.cli.options import CommonOptions
+from raftq.cli.survey import (
     UNAVAILABLE,
     GroupReport,
+    Survey,
+    finding_text,
     in_group,
     installation_findings,
+    survey,
     survey_groups,
 )
-from raftq.cli.options import CommonOptions
-from raftq.cli.survey import Survey, finding_text, survey
 from raftq.client import AsyncClient, QueueStatus, RaftqError, RequestError
 from raftq.client.arguments.times import seconds
 from raftq.protocol.groups import GroupState

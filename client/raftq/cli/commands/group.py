@@ -7,8 +7,8 @@ from typing import Annotated, Final
 import typer
 
 from raftq.cli import output
-from raftq.cli.group_survey import GroupReport, best_leader, survey_groups
 from raftq.cli.options import Commands, CommonOptions, Yes, group_client
+from raftq.cli.survey import GroupReport, best_leader, survey_groups
 from raftq.cli.terminal import Toned
 from raftq.client import AsyncClient
 from raftq.client.arguments.times import seconds
