@@ -10,6 +10,7 @@ import ssl
 import stat
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -19,7 +20,7 @@ from raftq.node.config import ConfigError
 from raftq.node.settings import NodeConfig
 from raftq.protocol import limits
 from raftq.protocol.auth.credentials import NODE_URI_PREFIX, node_uri
-from raftq.server.access.authentication import BadTokensFile, TokenFile
+from raftq.server.access.authentication import BadTokensFile, TokenFile, file_version
 
 _log = logging.getLogger(__name__)
 
@@ -66,15 +67,8 @@ def load_certificates(config: NodeConfig) -> Certificates:
 def _certificate_versions(config: NodeConfig) -> list[tuple[int, int, int] | None]:
     """Return a value that changes when a certificate or key is written or replaced."""
     peer = (config.peer_tls_ca, config.peer_tls_cert, config.peer_tls_key)
-    versions: list[tuple[int, int, int] | None] = []
-    for path in filter(None, (*peer, config.client_tls_cert, config.client_tls_key)):
-        try:
-            status = path.stat()
-        except OSError:
-            versions.append(None)
-        else:
-            versions.append((status.st_ino, status.st_mtime_ns, status.st_size))
-    return versions
+    client = (config.client_tls_cert, config.client_tls_key)
+    return [file_version(path) for path in (*peer, *client) if path is not None]
 
 
 def _unusable(keys: str, error: OSError) -> ConfigError:
@@ -83,12 +77,9 @@ def _unusable(keys: str, error: OSError) -> ConfigError:
 
 def _warn_if_world_readable(key: Path) -> None:
     """Warn if a key is world-readable. This is not an error: container mounts often are."""
-    try:
-        is_open = key.stat().st_mode & stat.S_IROTH
-    except OSError:
-        return  # Loading the key reports a better error.
-    if is_open:
-        _log.warning("key_file_is_open", extra={"path": str(key), "advice": "chmod 600"})
+    with suppress(OSError):  # Loading the key reports a better error.
+        if key.stat().st_mode & stat.S_IROTH:
+            _log.warning("key_file_is_open", extra={"path": str(key), "advice": "chmod 600"})
 
 
 def _expiry(setting: str, path: Path, node: str | None) -> float:

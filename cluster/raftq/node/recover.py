@@ -17,7 +17,7 @@ from pathlib import Path
 from raftq.consensus.state_machine.offline import OfflineState, replay_directory
 from raftq.consensus.state_machine.payload_store import dump_chunks
 from raftq.node.runtime import reexec_with_asserts
-from raftq.node.verify import Print, fail, print_fields, queue_counts
+from raftq.node.verify import fail, print_fields, queue_counts
 from raftq.protocol.errors import NotReady, StorageError
 from raftq.storage.backups import BackupMeta, write_backup
 from raftq.storage.data_dir import IDENTITY_NAME, Identity, locked_directory, read_identity
@@ -52,14 +52,14 @@ def recover(files: Files, identity: Identity, state: OfflineState, file: Path) -
     return meta
 
 
-def main(arguments: Sequence[str] | None = None, output: Print = print) -> int:
+def main(arguments: Sequence[str] | None = None) -> int:
     options = _parser().parse_args(arguments)
     files, path = RealFiles(), options.data_dir
     try:
         identity = read_identity(path / IDENTITY_NAME, read_file(files, path / IDENTITY_NAME))
         with locked_directory(path):  # Held throughout, because payloads are read lazily.
             state = replay_directory(files, path)
-            print_fields(_summary(identity, state), as_json=options.json, output=output)
+            print_fields(_summary(identity, state), as_json=options.json)
             if (reason := DivergenceMarker(files, path).read()) is not None:
                 print(f"WARNING: this node has diverged: {reason}.", file=sys.stderr)
                 print("Recover from another survivor if there is one.", file=sys.stderr)

@@ -25,7 +25,7 @@ from raftq.core.machine import Machine
 from raftq.history import backup_file
 from raftq.node.runtime import reexec_with_asserts
 from raftq.node.settings import BadSetting, parse_members
-from raftq.node.verify import Print, fail, group_fields, history_report, load_backup, print_fields
+from raftq.node.verify import fail, group_fields, history_report, load_backup, print_fields
 from raftq.protocol.errors import StorageError
 from raftq.storage.backups import BackupMeta
 from raftq.storage.data_dir import (
@@ -105,7 +105,7 @@ def first_index(backup_index: int, cluster_id: str) -> int:
     return max(backup_index + _INDEXES_SKIPPED, restored_at_seconds * _ENTRIES_PER_SECOND_MAX)
 
 
-def main(arguments: Sequence[str] | None = None, output: Print = print) -> int:
+def main(arguments: Sequence[str] | None = None) -> int:
     options = _parser().parse_args(arguments)
     try:
         cluster = _cluster(options.cluster)
@@ -138,11 +138,10 @@ def main(arguments: Sequence[str] | None = None, output: Print = print) -> int:
     }
     if not history and not options.json:
         summary["history"] = "not restored; earlier records and results on disk are missing"
-    print_fields(summary, as_json=options.json, output=output)
+    print_fields(summary, as_json=options.json)
     if not options.json:
         missing = [node for node in cluster if node not in directories]
-        for line in _next_steps(options, missing, summary):
-            output(line)
+        print(*_next_steps(options, missing, summary), sep="\n")
     return 0
 
 

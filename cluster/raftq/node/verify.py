@@ -7,7 +7,7 @@ import argparse
 import json
 import signal
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import msgspec
@@ -20,10 +20,8 @@ from raftq.protocol.errors import CorruptRecord, StorageError
 from raftq.storage.backups import BackupMeta, read_backup
 from raftq.storage.files import Files, RealFiles
 
-Print = Callable[[str], None]
 
-
-def main(arguments: Sequence[str] | None = None, output: Print = print) -> int:
+def main(arguments: Sequence[str] | None = None) -> int:
     """Print the report; return 1 if the backup is damaged or unreadable, else 0."""
     parser = argparse.ArgumentParser(prog="python -m raftq.node.verify", description=__doc__)
     parser.add_argument("file", type=Path)
@@ -36,7 +34,7 @@ def main(arguments: Sequence[str] | None = None, output: Print = print) -> int:
         report |= history_report(options.file, meta)
     except (OSError, StorageError) as error:
         return fail(str(error))
-    print_fields(report, as_json=options.json, output=output)
+    print_fields(report, as_json=options.json)
     return 0
 
 
@@ -109,19 +107,19 @@ def group_fields(machine: Machine) -> dict[str, object]:
     return {"group": 0, "extra_groups": groups.live} if groups.extra else {}
 
 
-def print_fields(report: Mapping[str, object], *, as_json: bool, output: Print) -> None:
+def print_fields(report: Mapping[str, object], *, as_json: bool) -> None:
     """Print a report as JSON, or as one line per field and per queue."""
     if as_json:
-        output(json.dumps(report))
+        print(json.dumps(report))
         return
     width = max(len(name) for name in report)
     for name, value in report.items():
         if isinstance(value, dict):
             for queue, counts in msgspec.convert(value, dict[str, dict[str, int]]).items():
                 words = ", ".join(f"{count} {state}" for state, count in counts.items())
-                output(f"{'queue':<{width}}  {queue}: {words or 'empty'}")
+                print(f"{'queue':<{width}}  {queue}: {words or 'empty'}")
         else:
-            output(f"{name:<{width}}  {value}")
+            print(f"{name:<{width}}  {value}")
 
 
 if __name__ == "__main__":

@@ -101,12 +101,11 @@ def test_a_backup_is_read(old: Old) -> None:
 def test_a_backup_is_verified_and_restored(
     old: Old, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    lines: list[str] = []
-    assert verify.main([str(old.backup), "--json"], lines.append) == 0
-    assert json.loads(lines[0])["state_hash"] == old.recorded.state_hash
+    assert verify.main([str(old.backup), "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["state_hash"] == old.recorded.state_hash
     node = f"{NODE}={tmp_path / 'restored'}"
     arguments = [str(old.backup), "--cluster", f"{NODE}=127.0.0.1:7621", "--node", node]
-    assert restore.main(arguments, lines.append) == 0, capsys.readouterr().err
+    assert restore.main(arguments) == 0, capsys.readouterr().err
     assert format_of(tmp_path / "restored" / "snapshots" / "current.snapshot") == old.number
     machine = replay_directory(FILES, tmp_path / "restored").machine
     assert machine.state_hash == old.recorded.state_hash
@@ -118,9 +117,7 @@ def test_a_backup_is_verified_and_restored(
 
 def test_what_is_recovered_has_the_format_of_its_entries(old: Old, tmp_path: Path) -> None:
     recovered = tmp_path / "recovered.backup"
-    assert (
-        recover.main([str(old.directory), str(recovered), "--yes-lose-data"], lambda _: None) == 0
-    )
+    assert recover.main([str(old.directory), str(recovered), "--yes-lose-data"]) == 0
     assert format_of(recovered) == old.number
 
 

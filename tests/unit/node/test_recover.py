@@ -30,7 +30,7 @@ def test_no_node_may_start_before_the_backup_is_written(
             return "n1\n"
 
     monkeypatch.setattr(sys, "stdin", Answer())
-    assert recover.main([str(directory), str(file)], output=lambda _: None) == 0
+    assert recover.main([str(directory), str(file)]) == 0
     assert asked and load_backup(RealFiles(), file)[1].live_tasks > 0
     with locked_directory(directory):
         pass

@@ -67,7 +67,7 @@ class TokenFile:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._seen = _stamp(path)
+        self._seen = file_version(path)
         self._grants = _read(path)
         self._expired = 0
         self.on_change: list[Callable[[], None]] = []
@@ -100,7 +100,7 @@ class TokenFile:
         """
         if self._expired != sum(map(_has_expired, self._grants)):
             self._notify_change()
-        stamp = _stamp(self._path)
+        stamp = file_version(self._path)
         if stamp == self._seen and not force:
             return
         self._seen = stamp
@@ -118,7 +118,7 @@ class TokenFile:
             callback()
 
 
-def _stamp(path: Path) -> tuple[int, int, int] | None:
+def file_version(path: Path) -> tuple[int, int, int] | None:
     """Return a value that changes whenever the file is written or replaced."""
     try:
         status = path.stat()
