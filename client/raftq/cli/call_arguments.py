@@ -8,7 +8,7 @@ import msgspec
 
 from raftq.cli import usage
 from raftq.protocol.errors import InvalidRequest
-from raftq.protocol.wire.envelope import UNREADABLE, json_argument
+from raftq.protocol.wire.envelope import UNREADABLE, call_payload, json_argument
 from raftq.protocol.wire.json_numbers import parse_exact
 
 if TYPE_CHECKING:
@@ -24,18 +24,24 @@ class Parsed(NamedTuple):
 Given: TypeAlias = str | Parsed
 
 
-def with_line(
-    args: Sequence[str], kwargs: Mapping[str, str], value: object
-) -> tuple[Sequence[Given], Mapping[str, Given]]:
-    """Add a line's arguments: an object has keyword arguments, and an array positional ones."""
-    if isinstance(value, dict):
-        named = cast("dict[str, object]", value)
-        return args, {**kwargs, **{name: Parsed(item) for name, item in named.items()}}
-    values = cast("list[object]", value) if isinstance(value, list) else [value]
-    return [*args, *map(Parsed, values)], kwargs
+class GivenArguments(NamedTuple):
+    args: Sequence[Given]
+    kwargs: Mapping[str, Given]
+
+    def with_line(self, value: object) -> "GivenArguments":
+        """Add a line's arguments: an object has keyword arguments, and an array positional ones."""
+        if isinstance(value, dict):
+            named = {name: Parsed(item) for name, item in cast("dict[str, object]", value).items()}
+            return GivenArguments(self.args, {**self.kwargs, **named})
+        values = cast("list[object]", value) if isinstance(value, list) else [value]
+        return GivenArguments([*self.args, *map(Parsed, values)], self.kwargs)
+
+    def unvalidated_payload(self, name: str) -> bytes:
+        named = {key: json_or_text(word) for key, word in self.kwargs.items()}
+        return call_payload(name, [json_or_text(word) for word in self.args], named)
 
 
-def split_words(words: Sequence[str]) -> tuple[list[str], dict[str, str]]:
+def split_words(words: Sequence[str]) -> GivenArguments:
     """Split into positional and `--name value` arguments. A name without a value is true."""
     args: list[str] = []
     kwargs: dict[str, str] = {}
@@ -52,7 +58,7 @@ def split_words(words: Sequence[str]) -> tuple[list[str], dict[str, str]]:
         if name in kwargs:
             raise InvalidRequest(f"{option} is given twice; write a list as '[1, 2]'")
         kwargs[name] = value
-    return args, kwargs
+    return GivenArguments(args, kwargs)
 
 
 def json_or_text(word: Given) -> object:

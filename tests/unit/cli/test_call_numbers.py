@@ -11,7 +11,7 @@ from tests.support.values.value_routes import task_of
 
 from raftq.app.serialization.serializer import MsgpackSerializer
 from raftq.app.serialization.stored_results import signal_type
-from raftq.cli.call_arguments import as_annotated, json_or_text, with_line
+from raftq.cli.call_arguments import GivenArguments, as_annotated, json_or_text
 from raftq.cli.commands.task import _signal_data
 from raftq.cli.json_lines import Line
 from raftq.protocol.errors import InvalidRequest
@@ -50,7 +50,7 @@ def word_with_app(annotation, text):
 
 def line_with_app(annotation, text):
     task = task_of(annotation)
-    given = with_line([], {}, Line(1, f'{{"value": {text}}}'.encode()).parse())
+    given = GivenArguments([], {}).with_line(Line(1, f'{{"value": {text}}}'.encode()).parse())
     return _received(task, task.payload(*as_annotated(task.arguments, *given), {}))
 
 

@@ -1,7 +1,6 @@
 """`raftq call`: enqueue or schedule a call of an App's function."""
 
 import os
-from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Final
 from uuid import UUID
 
@@ -10,7 +9,7 @@ from msgspec import structs
 
 from raftq.cli import config_file, output, times
 from raftq.cli.bulk_enqueue import FirstLine, JsonLines, enqueue_lines, lines_to_enqueue
-from raftq.cli.call_arguments import Given, as_annotated, json_or_text, split_words, with_line
+from raftq.cli.call_arguments import GivenArguments, as_annotated, split_words
 from raftq.cli.commands.enqueue import NewId, retry_advice
 from raftq.cli.commands.task_show import final_status
 from raftq.cli.json_lines import Line
@@ -21,7 +20,7 @@ from raftq.client.arguments.times import milliseconds, seconds
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.placement import HOME
 from raftq.protocol.wire.encoded import why_hidden
-from raftq.protocol.wire.envelope import Envelope, call_of, call_payload
+from raftq.protocol.wire.envelope import Envelope, call_of
 from raftq.protocol.wire.scheduled_calls import marked
 
 if TYPE_CHECKING:
@@ -98,7 +97,7 @@ def call(
     if jsonl is not None and (repeats or wait):
         output.abort("--jsonl cannot be combined with --wait or a schedule")
     lines = lines_to_enqueue(jsonl, jsonl_from)
-    args, kwargs = split_words(words or [])
+    arguments = split_words(words or [])
     given = {"id": id, "priority": priority, "delay": delay}
     options: dict[str, Any] = {key: value for key, value in given.items() if value is not None}
     if at:
@@ -107,10 +106,11 @@ def call(
     app_options = options if queue is None else {"queue": queue, **options}
     target = target or config_file.app_of(os.environ)
     declared = _declared(target, name) if target else None
-    drafted = _by_app(declared, args, kwargs, app_options) if declared and lines is None else None
+    drafted = _by_app(declared, arguments, app_options) if declared and lines is None else None
 
     async def by_name(client: AsyncClient) -> tuple[str, NewTask]:
-        return queue or await _only_queue(client), _unvalidated(client, name, args, kwargs, options)
+        chosen = queue or await _only_queue(client)
+        return chosen, client.new_task(arguments.unvalidated_payload(name), **options)
 
     async def enqueue(client: AsyncClient) -> EnqueuedTask | TaskStatus:
         queue, task = drafted or await by_name(client)
@@ -145,10 +145,11 @@ def call(
         chosen = "" if declared else queue or await _only_queue(client)
 
         def make(line: Line, line_id: UUID) -> tuple[str, NewTask]:
-            arguments = with_line(args, kwargs, line.parse())
+            own = arguments.with_line(line.parse())
             if declared:
-                return _by_app(declared, *arguments, app_options | {"id": line_id})
-            return chosen, _unvalidated(client, name, *arguments, options | {"id": line_id})
+                return _by_app(declared, own, app_options | {"id": line_id})
+            own_options: dict[str, Any] = options | {"id": line_id}
+            return chosen, client.new_task(own.unvalidated_payload(name), **own_options)
 
         await enqueue_lines(client, lines, make, id, common.as_json)
 
@@ -167,25 +168,10 @@ def _declared(target: str, name: str) -> "Task[..., Any]":
 
 
 def _by_app(
-    task: "Task[..., Any]",
-    args: Sequence[Given],
-    kwargs: Mapping[str, Given],
-    options: dict[str, Any],
+    task: "Task[..., Any]", arguments: GivenArguments, options: dict[str, Any]
 ) -> tuple[str, NewTask]:
-    draft = task.options(**options)._make_draft(*as_annotated(task._arguments, args, kwargs))
+    draft = task.options(**options)._make_draft(*as_annotated(task._arguments, *arguments))
     return draft.queue, draft._new_task
-
-
-def _unvalidated(
-    client: AsyncClient,
-    name: str,
-    args: Sequence[Given],
-    kwargs: Mapping[str, Given],
-    options: dict[str, Any],
-) -> NewTask:
-    named = {key: json_or_text(word) for key, word in kwargs.items()}
-    payload = call_payload(name, [json_or_text(word) for word in args], named)
-    return client.new_task(payload, **options)
 
 
 async def _only_queue(client: AsyncClient) -> str:
