@@ -1,9 +1,10 @@
 """Parse and format rates, sizes, backoffs and other settings in command-line syntax."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 from raftq.cli import times, usage
+from raftq.cli.options import option
 from raftq.cli.output import printable
 from raftq.client import Backoff, KeyLimit, QueueSettings, Quota, Rate
 from raftq.client.arguments.rates import rate_of
@@ -13,6 +14,14 @@ from raftq.protocol.errors import InvalidRequest
 
 NOTHING: Final = "none"
 """The value that removes a limit."""
+Concurrency = Annotated[str | None, option("N", "The maximum number of leased tasks, or 'none'.")]
+LeaseRate = Annotated[
+    str | None,
+    option("RATE", "The maximum lease rate, such as 10/s or '100/5m burst 20', or 'none'."),
+]
+TasksMax = Annotated[
+    str | None, option("N", "The maximum number of unfinished tasks, or 'none'.", "--max-tasks")
+]
 
 
 def bounds(**given: str | None) -> dict[str, Any]:

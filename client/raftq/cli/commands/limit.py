@@ -6,8 +6,8 @@ import typer
 from msgspec import structs
 
 from raftq.cli import output, settings_text
-from raftq.cli.options import Commands, CommonOptions, option
-from raftq.cli.settings_text import settings_fields
+from raftq.cli.options import Commands, CommonOptions
+from raftq.cli.settings_text import Concurrency, LeaseRate, settings_fields
 from raftq.client import AsyncClient, KeyLimit, LimitStatus
 from raftq.client.arguments.error_messages import did_you_mean
 
@@ -34,13 +34,8 @@ async def set_limit(
     client: AsyncClient,
     common: CommonOptions,
     key: Key,
-    concurrency: Annotated[
-        str | None, option("N", "The maximum number of leased tasks, or 'none'.")
-    ] = None,
-    rate: Annotated[
-        str | None,
-        option("RATE", "The maximum lease rate, such as 10/s or '100/5m burst 20', or 'none'."),
-    ] = None,
+    concurrency: Concurrency = None,
+    rate: LeaseRate = None,
 ) -> None:
     """Set the limits of a key across all queues. Omitted options keep their values."""
     if concurrency is rate is None:

@@ -8,7 +8,7 @@ from raftq.cli import output, settings_text, times
 from raftq.cli.confirm_bulk import BulkOptions, Effect, change_many, print_total
 from raftq.cli.filters import InQueueFilters
 from raftq.cli.options import Commands, CommonOptions, GroupOptions, option
-from raftq.cli.settings_text import settings_fields
+from raftq.cli.settings_text import Concurrency, LeaseRate, TasksMax, settings_fields
 from raftq.cli.suggestions import home_queues, no_queue, require_queue
 from raftq.cli.terminal import Toned
 from raftq.cli.typer_internals import PlainGroup
@@ -111,13 +111,8 @@ async def set_queue(
     client: AsyncClient,
     common: CommonOptions,
     name: Name,
-    concurrency: Annotated[
-        str | None, option("N", "The maximum number of leased tasks" + _NONE)
-    ] = None,
-    rate: Annotated[
-        str | None,
-        option("RATE", "The maximum lease rate, such as 10/s or '100/5m burst 20'" + _NONE),
-    ] = None,
+    concurrency: Concurrency = None,
+    rate: LeaseRate = None,
     attempts_max: Annotated[
         int | None,
         option(
@@ -147,10 +142,7 @@ async def set_queue(
         str | None,
         option("DURATION", "The waiting time that is worth one priority level. 0 disables ageing."),
     ] = None,
-    tasks_max: Annotated[
-        str | None,
-        option("N", "The maximum number of unfinished tasks" + _NONE, "--max-tasks"),
-    ] = None,
+    tasks_max: TasksMax = None,
     payload_bytes_max: Annotated[
         str | None,
         option(

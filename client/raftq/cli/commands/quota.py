@@ -6,7 +6,7 @@ from msgspec import structs
 
 from raftq.cli import output, settings_text
 from raftq.cli.options import Commands, GroupOptions, option
-from raftq.cli.settings_text import settings_fields
+from raftq.cli.settings_text import TasksMax, settings_fields
 from raftq.client import AsyncClient, Quota
 
 app = Commands(
@@ -23,10 +23,7 @@ async def show(client: AsyncClient, common: GroupOptions) -> None:
 @app.command("set")
 def set_quota(
     common: GroupOptions,
-    tasks_max: Annotated[
-        str | None,
-        option("N", "The maximum number of unfinished tasks, or 'none'.", "--max-tasks"),
-    ] = None,
+    tasks_max: TasksMax = None,
     payload_bytes_max: Annotated[
         str | None,
         option(
