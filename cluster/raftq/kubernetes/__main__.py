@@ -17,13 +17,13 @@ def _claim_volume(options: argparse.Namespace) -> None:
 
     members = dict(member.split("=") for member in os.environ["RAFTQ_CLUSTER"].split(","))
     node, directory = os.environ["RAFTQ_NODE_ID"], expand_home(os.environ["RAFTQ_DATA_DIR"])
-    claim_volume(KubernetesApi.in_pod(), options.config_map, node, members, directory)
+    claim_volume(KubernetesApi(), options.config_map, node, members, directory)
 
 
 def _await_quorum(options: argparse.Namespace) -> None:
     from raftq.kubernetes.quorum import await_quorum
 
-    await_quorum(KubernetesApi.in_pod(), os.environ["RAFTQ_NODE_ID"], options.members)
+    await_quorum(KubernetesApi(), os.environ["RAFTQ_NODE_ID"], options.members)
 
 
 def _setup(options: argparse.Namespace) -> None:
@@ -32,7 +32,7 @@ def _setup(options: argparse.Namespace) -> None:
 
     from raftq.kubernetes.credentials import Plan, ensure_certificates, ensure_tokens
 
-    api, now = KubernetesApi.in_pod(), datetime.now(UTC)
+    api, now = KubernetesApi(), datetime.now(UTC)
     plan = msgspec.json.decode(options.plan, type=Plan)
     trusted = options.ca.read_bytes() if options.ca else ensure_certificates(api, plan, now)
     ensure_tokens(api, plan, trusted, now)

@@ -31,20 +31,16 @@ class Secret:
 
 
 class KubernetesApi:
-    """Reads and writes Secrets and ConfigMaps, and reads pods, in one namespace."""
+    """Reads and writes Secrets and ConfigMaps, and reads pods, in this pod's namespace."""
 
-    def __init__(self, host: str, port: int, service_account: Path) -> None:
-        self._host, self._port = host, port
-        self._tls = ssl.create_default_context(cafile=service_account / "ca.crt")
+    def __init__(self) -> None:
+        self._host = os.environ["KUBERNETES_SERVICE_HOST"]
+        self._port = int(os.environ["KUBERNETES_SERVICE_PORT"])
+        self._tls = ssl.create_default_context(cafile=_SERVICE_ACCOUNT / "ca.crt")
         # Python 3.13 rejects CAs without key identifiers, which older clusters have.
         self._tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
-        self._token = (service_account / "token").read_text().strip()
-        self.namespace: Final = (service_account / "namespace").read_text().strip()
-
-    @classmethod
-    def in_pod(cls) -> "KubernetesApi":
-        host, port = os.environ["KUBERNETES_SERVICE_HOST"], os.environ["KUBERNETES_SERVICE_PORT"]
-        return cls(host, int(port), _SERVICE_ACCOUNT)
+        self._token = (_SERVICE_ACCOUNT / "token").read_text().strip()
+        self.namespace: Final = (_SERVICE_ACCOUNT / "namespace").read_text().strip()
 
     def secret(self, name: str) -> Secret | None:
         """Return a Secret, or None if it does not exist."""
