@@ -155,7 +155,7 @@ def _attempt(
     try:
         # The node must give up first, so that its reason arrives before the connection times out.
         barrier_seconds = min(_BARRIER_SECONDS, left / 2)
-        response = _request(connection, consistency, barrier_seconds, credentials.token)
+        response = connection.request_backup(consistency, barrier_seconds)
         received = _receive(response, target.fileno(), deadline)
     except _DiskError:
         raise
@@ -181,6 +181,19 @@ class _NodeConnection(HTTPConnection):
     def connect(self) -> None:
         self.sock = dial_blocking((self.host, self.port), self._credentials, self.timeout)
 
+    def request_backup(self, consistency: str, timeout: float) -> HTTPResponse:
+        query = f"consistency={consistency}&timeout_ms={max(int(timeout * 1_000), 1)}"
+        token = self._credentials.token
+        headers = {} if token is None else {"Authorization": f"Bearer {token}"}
+        try:
+            self.request("GET", f"/v1/backup?{query}", headers=headers)
+            response = self.getresponse()
+        except (HTTPException, OSError) as error:
+            raise _NoResponse(str(error) or type(error).__name__) from None
+        if response.status != 200:
+            raise _response_error(response)
+        return response
+
 
 class _DiskError(OSError):
     """The file could not be written, so trying another node will not help."""
@@ -191,21 +204,6 @@ class OutOfSpace(_DiskError):
         left = limits.JOURNAL_RESERVE_BYTES // limits.MIB
         super().__init__(errno.ENOSPC, f"the last {left} MiB of a disk are reserved for nodes")
         self.missing_bytes = missing_bytes
-
-
-def _request(
-    connection: HTTPConnection, consistency: str, timeout: float, token: str | None
-) -> HTTPResponse:
-    query = f"consistency={consistency}&timeout_ms={max(int(timeout * 1_000), 1)}"
-    headers = {} if token is None else {"Authorization": f"Bearer {token}"}
-    try:
-        connection.request("GET", f"/v1/backup?{query}", headers=headers)
-        response = connection.getresponse()
-    except (HTTPException, OSError) as error:
-        raise _NoResponse(str(error) or type(error).__name__) from None
-    if response.status != 200:
-        raise _response_error(response)
-    return response
 
 
 def _response_error(response: HTTPResponse) -> Exception:
