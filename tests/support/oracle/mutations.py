@@ -16,12 +16,12 @@ from raftq.app.durable import (
     changed_arguments,
     digests,
     ending,
-    escapes,
     feed,
     rules,
     spawns,
     steps,
 )
+from raftq.app.durable import failures as step_failures
 from raftq.app.durable import waits as durable_waits
 from raftq.app.durable.failures import Failures
 from raftq.app.durable.feed import FeedWriter, RunFeed
@@ -81,12 +81,12 @@ def only_the_class_of_an_exception_is_recorded(original, error, only_class=False
     return original(error, only_class=True)
 
 
-@_replacing(escapes, "decide")
+@_replacing(step_failures, "decide")
 def strict_tasks_retry_a_handled_failure(original, failures, error, _is_strict):
     return original(failures, error, False)
 
 
-@_replacing(escapes, "decide")
+@_replacing(step_failures, "decide")
 def other_tasks_do_not_retry_a_handled_failure(original, failures, error, _is_strict):
     return original(failures, error, True)
 
@@ -101,22 +101,22 @@ def the_steps_of_a_skipped_handler_stay_binding(original, recorder, stored, has_
     original(recorder, stored, has_dependents=False)
 
 
-@_replacing(escapes, "_replaced_by")
+@_replacing(step_failures, "_replaced_by")
 def a_translated_failure_does_not_count_as_escaped(_original, _error, _context):
     return None
 
 
-@_replacing(escapes, "_replaced_by")
+@_replacing(step_failures, "_replaced_by")
 def a_failure_in_a_handler_replaces_the_first_one(_original, error, _context):
     return error.__cause__ or error.__context__
 
 
-@_replacing(escapes, "_with_consequences")
+@_replacing(step_failures, "_with_consequences")
 def cancellations_outlive_the_failure_that_caused_them(_original, forgotten, _received):
     return list(forgotten)
 
 
-@_replacing(escapes, "_replaced_by")
+@_replacing(step_failures, "_replaced_by")
 def an_accident_in_a_handler_is_no_escape(original, error, *args):
     return None if isinstance(error, KeyError) else original(error, *args)
 

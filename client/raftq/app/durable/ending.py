@@ -12,9 +12,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from raftq.app.durable import escapes, other_releases, rules
+from raftq.app.durable import failures, other_releases, rules
 from raftq.app.durable.drivers import StepDriver
-from raftq.app.durable.failures import FailureState
+from raftq.app.durable.failures import FailureState, Verdict
 from raftq.app.durable.journal import DurableRun, StepJournal
 from raftq.app.durable.notes import Note
 from raftq.app.durable.operation import DurableOperation
@@ -149,7 +149,7 @@ async def _record_escapes(
             journal.recorder.forget(stored, has_dependents=has_dependents)
         if journal.attempt.is_strict:
             _record_other_tries(journal, verdict)
-        escaped_wait = escapes.escaped_wait(journal.calls.last_step, error)
+        escaped_wait = failures.escaped_wait(journal.calls.last_step, error)
         journal.signals.advise_and_mark_escaped(journal.calls.last_step)
     else:
         for failure in journal.failures.held():
@@ -161,7 +161,7 @@ async def _record_escapes(
         journal.attempt.warn("failure_not_recorded", error=str(rejection))
 
 
-def _record_other_tries(journal: StepJournal, verdict: escapes.Verdict) -> None:
+def _record_other_tries(journal: StepJournal, verdict: Verdict) -> None:
     """Record that the latest cancelled or caught steps were tried, although they did not escape.
 
     They may have had an effect, so `run.patched` must not choose a branch that replaces them. Only
@@ -178,14 +178,11 @@ def _record_other_tries(journal: StepJournal, verdict: escapes.Verdict) -> None:
         journal.recorder.forget(stored, has_dependents=False)
 
 
-def verdict_of(journal: StepJournal, error: BaseException) -> escapes.Verdict:
-    journal.failures.contexts.restore()
-    return escapes.decide(journal.failures, error, journal.attempt.is_strict)
+def verdict_of(journal: StepJournal, error: BaseException) -> Verdict:
+    return failures.decide(journal.failures, error, journal.attempt.is_strict)
 
 
-def _explain_retry_decision(
-    journal: StepJournal, verdict: escapes.Verdict, error: BaseException
-) -> None:
+def _explain_retry_decision(journal: StepJournal, verdict: Verdict, error: BaseException) -> None:
     """If the task continued after a step failed, warn of the retry or explain why there is none."""
     if name := verdict.first_step(FailureState.HANDLED):
         journal.attempt.warn("handled_failure_retried", step=name, advice=_RETRY_ADVICE)

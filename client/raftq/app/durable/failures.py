@@ -1,17 +1,22 @@
-"""The failures of operations that a task has received in this run.
+"""The failures of operations that a task has received in this run, and what becomes of them.
 
-A new failure is *held* in memory, and is recorded once another operation may have acted on it.
+A new failure is *held* in memory. Once another operation may have acted on it, it is *recorded*, so
+that replays raise it again. A *forgotten* failure is not replayed, so its step runs again. `decide`
+chooses what happens to each failure when an exception ends the attempt.
 """
 
 import asyncio
 import threading
 import time
+import traceback
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextvars import Context
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
+from itertools import dropwhile
+from math import inf
 from types import FrameType
 from typing import Any, Final, NamedTuple
 
@@ -21,24 +26,35 @@ from raftq.app.durable import asyncio_internals, exception_records, notes
 from raftq.app.durable.exceptions.interpreter_internals import calling_frames
 from raftq.app.durable.notes import Note
 from raftq.app.durable.operation import DurableOperation
-from raftq.app.errors import InvalidStep
-from raftq.app.errors.groups import drop_tracebacks
+from raftq.app.errors import (
+    CancelRequested,
+    DoNotRetry,
+    InvalidStep,
+    RetryLater,
+    TaskFailed,
+    UnreadableResult,
+    WaitTimeout,
+)
+from raftq.app.errors.groups import drop_tracebacks, leaves, paths
 from raftq.app.errors.remote_error import headline, type_name
 from raftq.app.serialization.secrets import SecretMask
 from raftq.protocol import limits
-from raftq.protocol.steps import FailedStep
+from raftq.protocol.steps import FailedStep, RecordedStep, StepKind
 
 _CANCELLED: Final = "cancelled by the task"
 _LATEST_MAX: Final = 16
 _DETAILED_BYTES_MAX: Final = 1 * limits.MIB
 """Once the failures of a task take this much, further ones keep only their classes."""
+_OPERATION_ERRORS: Final = (WaitTimeout, TaskFailed, CancelRequested, UnreadableResult, InvalidStep)
+"""What an operation raises, other than the failure of a step's function."""
+_WAIT_ERRORS: Final = {StepKind.TIMEOUT: WaitTimeout, StepKind.TASKS: TaskFailed}
 
 
 class FailureState(Enum):
     """What has become of a failure that the task has received.
 
     A failure *escapes* if the attempt ends with it, or with an exception that its handler raised.
-    `escapes.decide` chooses among the four final states.
+    `decide` chooses among the four final states.
 
         the step raises                       a replay raises it again
               |                                          |
@@ -261,3 +277,247 @@ def shortened(text: str) -> str:
 
 def _bytes_of(stored: FailedStep) -> int:
     return len(stored.error) + len(stored.note)
+
+
+# ---------------------------------------------------------------- failures that end an attempt
+
+
+@dataclass(slots=True)
+class Verdict:
+    states: list[tuple[StepFailure, FailureState]]
+    """The final states. A failure has several if it has escaped as several members of a group."""
+
+    @property
+    def is_final(self) -> bool:
+        return any(
+            state is FailureState.SETTLED or (state is FailureState.ESCAPED and x.note.is_final)
+            for x, state in self.states
+        )
+
+    def first_step(self, wanted: FailureState) -> str | None:
+        return next((x.stored.name for x, state in self.states if state is wanted), None)
+
+    def repeated(self) -> list[StepFailure]:
+        """Return the failures whose steps run again in the next attempt, in order."""
+        failures = {failure for failure, state in self.states if state is not FailureState.SETTLED}
+        return sorted(failures, key=lambda failure: failure.number)
+
+    def forgotten_records(self) -> Iterator[tuple[FailedStep, bool]]:
+        """Yield (record, has_dependents) for each failure that replays must no longer raise."""
+        for failure in self.repeated():
+            for record in failure.operation.tries:
+                assert isinstance(record.stored, FailedStep)
+                yield record.stored, False  # The task never saw the step's own retries.
+            is_recorded = failure.state is FailureState.RECORDED  # Later steps may depend on it.
+            if is_recorded or not failure.is_cancellation:
+                yield failure.stored, is_recorded
+
+
+def decide(failures: Failures, error: BaseException, is_strict: bool) -> Verdict:
+    """Apply the rules for each failure that has escaped as `error`, or as a part of it."""
+    failures.contexts.restore()
+    search, verdict = _Search(failures), Verdict([])
+    for raised, *groups in paths(error):
+        for failure in search.causes_of(raised, *groups):
+            verdict.states.append((failure, _final_state(failure, raised, is_strict)))
+    causes = verdict.repeated()
+    for failure in _with_consequences(causes, failures.received):
+        if failure not in causes:
+            verdict.states.append((failure, FailureState.FORGOTTEN))
+    return verdict
+
+
+def _final_state(failure: StepFailure, raised: BaseException, is_strict: bool) -> FailureState:
+    """Decide whether a step runs again after its failure has ended the attempt as `raised`."""
+    is_replaced = raised not in leaves(failure.error)  # A handler raised another exception.
+    if is_replaced and isinstance(raised, RetryLater):
+        return FailureState.FORGOTTEN  # The handler asked for a retry, so the step runs again.
+    if failure.state is FailureState.HELD:
+        return FailureState.ESCAPED  # Nothing has acted on it, so the step runs again.
+    if is_strict or failure.note.is_final or (is_replaced and isinstance(raised, DoNotRetry)):
+        return FailureState.SETTLED  # It stays recorded, and the task is dead.
+    return FailureState.HANDLED  # The step runs again, with a warning.
+
+
+def _with_consequences(
+    forgotten: Sequence[StepFailure], received: Sequence[StepFailure]
+) -> list[StepFailure]:
+    """Return the `forgotten` failures, whose steps run again, and the failures that followed.
+
+    These are later failures of the same steps, and later cancellations, as of TaskGroup siblings.
+    """
+    earliest_by_step: dict[str, float] = {}  # Failures are numbered in order of receipt.
+    for failure in forgotten:
+        name = failure.stored.name
+        earliest_by_step[name] = min(failure.number, earliest_by_step.get(name, inf))
+    earliest = min(earliest_by_step.values(), default=inf)
+    return [
+        failure
+        for failure in received
+        if failure.number >= earliest_by_step.get(failure.stored.name, inf)
+        or (_is_cancelled_by_outcome(failure) and failure.number > earliest)
+    ]
+
+
+def _is_cancelled_by_outcome(failure: StepFailure) -> bool:
+    return failure.is_cancellation and not failure.operation.has_ended_at_rest
+
+
+class _Search:
+    """Follows an exception back to the failures of steps that it stands for."""
+
+    def __init__(self, failures: Failures) -> None:
+        self._received: Final = failures.received
+        self._thrown: Final = failures.contexts.thrown
+        self._by_error: dict[int, list[StepFailure]] = {}
+        for failure in self._received:
+            for error_id in {id(error) for path in paths(failure.error) for error in path}:
+                # One exception object is the failure of a step and of the steps around it.
+                earlier = self._by_error.get(error_id, [])
+                is_outer = bool(earlier) and earlier[-1].operation.outer is failure.operation
+                self._by_error[error_id] = [*earlier, failure] if is_outer else [failure]
+
+    def causes_of(self, error: BaseException, *groups: BaseException) -> list[StepFailure]:
+        """Return the nearest step failures in the chain of `error`, which is nested in `groups`."""
+        causes: list[StepFailure] = []
+        visited: set[int] = set()
+        fallback_contexts = [group.__context__ for group in reversed(groups)]
+
+        def follow(pending: list[BaseException]) -> bool:
+            """Add to `causes`, and return whether an operation or an interruption was reached."""
+            has_other_origin = False
+            while pending:
+                chained = pending.pop()
+                if id(chained) in visited:
+                    continue
+                visited.add(id(chained))
+                step_failures = self._by_error.get(id(chained), [])
+                if step_failures and not step_failures[0].is_cancellation:
+                    causes.extend(step_failures)
+                elif isinstance(chained, asyncio.CancelledError):
+                    causes.extend(self._cancelled_together(step_failures))
+                else:
+                    context = self._context_of(chained)
+                    if (cause := _replaced_by(chained, context)) is not None:
+                        pending += leaves(cause)
+                        fallback_contexts.append(context)
+                is_interruption = not isinstance(chained, Exception)
+                has_other_origin |= is_interruption or isinstance(chained, _OPERATION_ERRORS)
+            return bool(causes) or has_other_origin
+
+        has_origin = follow([error])
+        # If a `from` clause or a group's member led to no operation, try what was being handled.
+        while fallback_contexts and not has_origin:
+            handled = fallback_contexts.pop()
+            if isinstance(handled, Exception):
+                has_origin = follow(leaves(handled))
+        return causes
+
+    def _context_of(self, error: BaseException) -> BaseException | None:
+        """Return the exception in whose handler `error` was raised.
+
+        A cancellation or a failed branch resumes nested coroutines with `throw`. If one of them
+        then raises, Python overwrites `__context__` with whatever an outer coroutine is handling.
+        So this picks the known exception that shares the deepest traceback frame with `error`.
+        """
+        context, received = error.__context__, self._received
+        if context is None or not received:
+            return context
+        depths = _TracebackDepths(error)
+        newest_first = list(reversed(received))
+        if depths.has_timeout_exit():
+            # Before Python 3.11.3, this TimeoutError has no `__cause__`.
+            cancellations = [failure.error for failure in newest_first if failure.is_cancellation]
+            cause = depths.deepest(context, *cancellations)
+            return cause if isinstance(cause, asyncio.CancelledError) else asyncio.CancelledError()
+
+        # The handler is in the deepest frame that any other exception has reached.
+        thrown = [x for x in reversed(self._thrown) if error not in leaves(x.error)]
+        paths_taken = [path for x in thrown for path in (_frames_of(x.error), x.waiting_frames)]
+        handler_path = max([_frames_of(context), *paths_taken], key=depths.of_frames)
+        handler_depth = depths.of_frames(handler_path)
+
+        # The handler has caught the exception that reached its frame.
+        if depths.of_error(context) == handler_depth:
+            # A timeout around branches has no frames, so start at the newest cancellation.
+            newest_first = list(dropwhile(lambda x: not x.is_cancellation, newest_first))
+        candidates = [x.error for x in thrown] + [x.error for x in newest_first]
+        uncancelled = [x for x in candidates if not isinstance(x, asyncio.CancelledError)]
+        caught = depths.deepest(context, *uncancelled)
+        if depths.of_error(caught) >= handler_depth:
+            return caught
+
+        # No known exception got that far, so a TaskGroup or a timeout raised one in their place.
+        group_members = [x.error for x in thrown if x.waiting_frames == handler_path]
+        if group_members:
+            return BaseExceptionGroup("", group_members)
+        return depths.deepest(*candidates)
+
+    def _cancelled_together(self, known: Sequence[StepFailure]) -> list[StepFailure]:
+        """Return the operations that one timeout cancelled, which are adjacent in the journal.
+
+        The search goes backwards from `known`, the failures that raised the CancelledError. If
+        `gather` or a TaskGroup raised a new one, it starts at the last cancelled asyncio task.
+        """
+        if known and not _has_ended_its_task(known[0]):
+            return list(known)  # The timeout was inside this asyncio task, and affects no other.
+        newest_ended = filter(_has_ended_its_task, reversed(self._received))
+        last = known[0] if known else next(newest_ended, None)
+        if last is None:
+            return []
+        together: list[StepFailure] = []
+        for failure in reversed(self._received[: self._received.index(last) + 1]):
+            has_gap = together and together[-1].stored.position != failure.stored.position + 1
+            if has_gap or not failure.is_cancellation:
+                break
+            together.append(failure)
+            if failure.operation.has_ended_at_rest:
+                break  # The timer cancelled this one first.
+        return together
+
+
+class _TracebackDepths:
+    """Measures how deep other exceptions have reached into the traceback of one error."""
+
+    def __init__(self, error: BaseException) -> None:
+        self._depths: Final = {frame: depth for depth, frame in enumerate(_frames_of(error))}
+
+    def has_timeout_exit(self) -> bool:
+        """Return whether the error was raised at the end of an `asyncio.timeout` block."""
+        return any(frame.f_code is asyncio_internals.TIMEOUT_EXIT for frame in self._depths)
+
+    def of_frames(self, frames: Sequence[FrameType]) -> int:
+        """Return the depth of the deepest of `frames` in the traceback, or -1 if none is in it."""
+        return max([self._depths.get(frame, -1) for frame in frames], default=-1)
+
+    def of_error(self, other: BaseException) -> int:
+        return self.of_frames(_frames_of(other))
+
+    def deepest(self, *errors: BaseException) -> BaseException:
+        """Return the error that has reached the deepest frame. The first one wins a tie."""
+        return max(errors, key=self.of_error)
+
+
+def _frames_of(error: BaseException) -> list[FrameType]:
+    return [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+
+
+def _has_ended_its_task(failure: StepFailure) -> bool:
+    task = failure.task
+    return failure.is_cancellation and task is not None and task.cancelled()
+
+
+def _replaced_by(error: BaseException, context: BaseException | None) -> BaseException | None:
+    """Return the cause or context that `error` stands for, or None if an operation raised it.
+
+    An error such as WaitTimeout leaves its `except` block unfinished. It must not count as the
+    failure that the block handles, because a retry must replay that to reach the block again.
+    """
+    return None if isinstance(error, _OPERATION_ERRORS) else error.__cause__ or context
+
+
+def escaped_wait(last_step: RecordedStep | None, error: BaseException) -> str | None:
+    """Return the name of the task's last operation, if it is a wait whose error has escaped."""
+    if last_step is None or (kind := _WAIT_ERRORS.get(last_step.kind)) is None:
+        return None
+    return last_step.name if any(isinstance(leaf, kind) for leaf in leaves(error)) else None

@@ -270,7 +270,7 @@ async def _perform(
         if own_error is not None:
             journal.state.reject(own_error)
         if driver.turns is not None:
-            await asyncio.sleep(0)  # Leave a `throw`, which hides handlers; see `escapes.py`.
+            await asyncio.sleep(0)  # Leave a `throw`, which hides handlers; see `failures.py`.
     await wait_for_order(driver, operation, operation.position or journal.recorder.next_position())
     if not isinstance(outcome, RecordedStep):
         journal.failures.hold(operation, outcome, operation.note)
