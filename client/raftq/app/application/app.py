@@ -26,7 +26,7 @@ from raftq.app.hooks import Hook
 from raftq.app.jobs.connections import Connections, warn_once_that_prefix_is_ignored
 from raftq.app.jobs.job import Completing, Job, agather, gather
 from raftq.app.replaying import files
-from raftq.app.replaying.findings import ReplayFinding
+from raftq.app.replaying.replayer import ReplayFinding
 from raftq.app.serialization import envelope
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
 from raftq.app.serialization.stored_results import decode_untyped

@@ -22,9 +22,8 @@ from raftq.app.durable.exceptions.format import Error, Opaque, Value
 from raftq.app.errors import UndecodableValue
 from raftq.app.errors.remote_error import RemoteError
 from raftq.app.jobs.job import Job
-from raftq.app.replaying.findings import ReplayFinding, ReplayReport
 from raftq.app.replaying.records import TaskRecords, fetch_records, run_on_new_loop
-from raftq.app.replaying.replayer import Replayer, diverted
+from raftq.app.replaying.replayer import Replayer, ReplayFinding, ReplayReport, diverted
 from raftq.app.serialization import envelope
 from raftq.app.serialization.secrets import SecretMask
 from raftq.app.serialization.serializer import Serializer

@@ -12,9 +12,8 @@ from typing import Final
 from msgspec import Struct
 
 from raftq.app.errors import CodecError, UnreadablePayload
-from raftq.app.replaying.findings import ReplayReport
 from raftq.app.replaying.records import TaskRecords, decoded, fetch_records
-from raftq.app.replaying.replayer import Replayer, read_call
+from raftq.app.replaying.replayer import Replayer, ReplayReport, read_call
 from raftq.app.serialization.envelope import Envelope
 from raftq.app.testing.memory_access import AppUnderTest
 from raftq.client import AsyncClient, FilterKeywords

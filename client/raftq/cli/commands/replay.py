@@ -13,9 +13,8 @@ import typer
 from raftq.app.hooks.lifespan import open_in_worker
 from raftq.app.jobs.connections import Connections
 from raftq.app.replaying.files import RecordsWriter
-from raftq.app.replaying.findings import ReplayReport
 from raftq.app.replaying.records import TaskRecords
-from raftq.app.replaying.replayer import Replayer, diverted
+from raftq.app.replaying.replayer import Replayer, ReplayReport, diverted
 from raftq.app.replaying.survey import DeploymentSurvey, PatchUse, shape_of
 from raftq.cli import output
 from raftq.cli.bulk_progress import progress
