@@ -98,9 +98,7 @@ async def for_signal(
     )
     kind = ClosingWaitItem if is_closing else WaitItem
     item = kind(journal.attempt.token, name, *_limit(timeout), signals=signals)
-    adopt = partial(added_signals.adopted_name, journal, signals) if step is None else None
-    kinds = StepKind.SIGNAL, StepKind.TIMEOUT
-    received = await _receive(journal, driver, item, kinds, annotation, adopt)
+    received = await _receive(journal, driver, item, annotation, is_named=step is not None)
     assert isinstance(received, ReceivedSignal)
     return received
 
@@ -151,8 +149,7 @@ async def first(
     ids = journal.children.awaited_ids(name, jobs)
     item = WaitItem(journal.attempt.token, name, *_limit(timeout), signals, ids, is_first=True)
     journal.state.require_nodes_with(StartWaits, "run.first")
-    kinds = StepKind.SIGNAL, StepKind.TASKS, StepKind.TIMEOUT
-    ended = await _receive(journal, driver, item, kinds, annotation)
+    ended = await _receive(journal, driver, item, annotation, is_named=True)
     if isinstance(ended, ReceivedSignal):
         return ended
     winner = next((job for job in jobs if job.id.bytes == ended.value), None)
@@ -166,14 +163,13 @@ async def first(
 
 
 async def _receive(
-    journal: StepJournal,
-    driver: StepDriver,
-    item: WaitItem,
-    kinds: Sequence[StepKind],
-    annotation: Any,
-    adopt: Callable[[], str | None] | None = None,
+    journal: StepJournal, driver: StepDriver, item: WaitItem, annotation: Any, *, is_named: bool
 ) -> ReceivedSignal[Any] | RecordedStep:
     """Like `_wait`, but decode a signal. After one that is skipped, wait again as "NAME (2)"."""
+    kinds = [StepKind.SIGNAL, StepKind.TIMEOUT]
+    if item.is_first:
+        kinds.append(StepKind.TASKS)
+    adopt = None if is_named else partial(added_signals.adopted_name, journal, item.signals)
     ended = await _wait(journal, driver, item, kinds, annotation, adopt)
     name, number = ended.name, 1
     while ended.kind is StepKind.SIGNAL:
