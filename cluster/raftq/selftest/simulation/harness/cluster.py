@@ -3,7 +3,7 @@
 import asyncio
 import gc
 from collections.abc import Awaitable, Callable, Generator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
@@ -69,6 +69,10 @@ class Result:
     trace: list[str]
     operations: int
     entries: int
+
+
+class ScenarioAbandoned(Exception):
+    """Ends a scenario whose precondition does not hold. The run is still healed and checked."""
 
 
 class SimCluster:
@@ -236,7 +240,8 @@ class SimCluster:
         if must_stop():
             return False
         assert played and played[0].done(), "the scenario does not end"
-        played[0].result()
+        with suppress(ScenarioAbandoned):
+            played[0].result()
         return True
 
     def heal(self) -> None:

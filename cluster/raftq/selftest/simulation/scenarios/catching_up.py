@@ -9,6 +9,7 @@ from raftq.selftest.simulation.scenarios.cluster_faults import (
     caught_up,
     leaders,
     others,
+    require_leader,
     restart_empty,
     separate,
     the_leader,
@@ -20,9 +21,7 @@ async def lagging_power(cluster: SimCluster) -> None:
     await asyncio.sleep(0.8)
     end = cluster.world.now + cluster.plan.seconds
     while cluster.world.now < end:
-        leader = await the_leader(cluster)
-        if leader is None:
-            return
+        leader = await require_leader(cluster)
         node = others(cluster, leader)[0]
         separate(cluster, [node], others(cluster, node))
         await asyncio.sleep(cluster.random.uniform(0.5, 1.2))
@@ -39,10 +38,7 @@ async def lagging_power(cluster: SimCluster) -> None:
 
 async def rebuild(cluster: SimCluster) -> None:
     """A follower is rebuilt from an empty disk, which takes one transfer if nothing fails."""
-    await asyncio.sleep(1.5)
-    leader = await the_leader(cluster)
-    if leader is None:
-        return
+    leader = await require_leader(cluster, warm_up=1.5)
     node = others(cluster, leader)[0]
     before = cluster.observer.transfers[node.node_id]
     restart_empty(node)

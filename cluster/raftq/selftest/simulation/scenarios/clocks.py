@@ -14,6 +14,7 @@ from raftq.selftest.simulation.scenarios.cluster_faults import (
     leaders,
     others,
     pause,
+    require_leader,
     the_leader,
 )
 from raftq.selftest.simulation.scenarios.operator import Operator
@@ -156,9 +157,7 @@ async def isolated_clock(cluster: SimCluster) -> None:
     wrong.clock.wall_error_ms = _FAR_MS
     cluster.world.note(f"{wrong.name} wall clock is off by {wrong.clock.wall_error_ms:.0f} ms")
     for _ in range(8):
-        leader = await the_leader(cluster)
-        if leader is None:
-            return
+        leader = await require_leader(cluster)
         leader.kill()
         new = await _newly_elected(others(cluster, leader))
         if new is not None:

@@ -9,7 +9,7 @@ from raftq.consensus.peers.messages import Memory
 from raftq.protocol import limits
 from raftq.protocol.errors import CorruptRecord, StorageError
 from raftq.selftest.memory_files import Keep, Kept
-from raftq.selftest.simulation.harness.cluster import SimCluster
+from raftq.selftest.simulation.harness.cluster import ScenarioAbandoned, SimCluster
 from raftq.selftest.simulation.harness.node import SimNode
 
 
@@ -250,14 +250,21 @@ async def the_leader(cluster: SimCluster) -> SimNode | None:
     return max((node for node in cluster.nodes if node.is_leader), key=term_of, default=None)
 
 
+async def require_leader(cluster: SimCluster, *, warm_up: float = 0.0) -> SimNode:
+    """Return the leader after a warm-up, or abandon the scenario if none is elected."""
+    if warm_up:
+        await asyncio.sleep(warm_up)
+    leader = await the_leader(cluster)
+    if leader is None:
+        raise ScenarioAbandoned
+    return leader
+
+
 async def leaders(cluster: SimCluster, *, rounds: int, warm_up: float) -> AsyncIterator[SimNode]:
     """After a warm-up, yield the leader at the start of each round. Stop if none is elected."""
     await asyncio.sleep(warm_up)
     for _ in range(rounds):
-        leader = await the_leader(cluster)
-        if leader is None:
-            return
-        yield leader
+        yield await require_leader(cluster)
 
 
 def term_of(node: SimNode) -> int:

@@ -18,12 +18,12 @@ from raftq.selftest.simulation.scenarios.cluster_faults import (
     may_lose_disk,
     others,
     remove_some,
+    require_leader,
     restart_empty,
     separate,
     settled,
     some_up,
     start_or_rebuild,
-    the_leader,
     wait_until,
 )
 
@@ -58,10 +58,7 @@ async def hung_disk(cluster: SimCluster) -> None:
 
 async def full_disk(cluster: SimCluster) -> None:
     """The leader's disk has no byte left. The node yields, votes, restarts and later catches up."""
-    await asyncio.sleep(1.0)
-    node = await the_leader(cluster)
-    if node is None:
-        return
+    node = await require_leader(cluster, warm_up=1.0)
     cluster.world.note(f"{node.name} disk: no byte is left")
     node.disk.files.capacity_bytes = 0
     for _ in range(2):  # The second pass follows a reboot with the disk still full.
@@ -84,10 +81,9 @@ async def full_disk(cluster: SimCluster) -> None:
 
 async def failed_vote(cluster: SimCluster) -> None:
     """A leader that fails to store its successor's term must stop without reporting that term."""
-    await asyncio.sleep(1.0)
-    node = await the_leader(cluster)
-    if node is None or (replica := node.replica) is None:
-        return
+    node = await require_leader(cluster, warm_up=1.0)
+    replica = node.replica
+    assert replica is not None
     term = replica.view().term
     node.disk.fails = lambda path: path.name == "vote"  # This file stores the term.
     node.disk.syncs_to_fail = 1
@@ -155,9 +151,7 @@ async def no_space(cluster: SimCluster) -> None:
 
     The follower must still vote, and must catch up without a restart once there is space.
     """
-    leader = await the_leader(cluster)
-    if leader is None:
-        return
+    leader = await require_leader(cluster)
     node = others(cluster, leader)[0]
     while not is_trusted_voter(node):
         await asyncio.sleep(0.001)

@@ -17,9 +17,9 @@ from raftq.selftest.simulation.harness.node import SimNode
 from raftq.selftest.simulation.scenarios.cluster_faults import (
     caught_up,
     others,
+    require_leader,
     restart_empty,
     settled,
-    the_leader,
     wait_until,
 )
 
@@ -32,8 +32,6 @@ _FALL_BEHIND_SECONDS: Final = 10.0
 async def diverged(cluster: SimCluster) -> None:
     """A diverged node stops, cannot restart on its data directory, and can be rebuilt."""
     leader = await _established_leader(cluster)
-    if leader is None:
-        return
     victim = cluster.random.choice((leader, others(cluster, leader)[0]))
     await _diverge_and_expect_stop(cluster, victim)
     if not victim.is_up:
@@ -48,8 +46,7 @@ async def diverged(cluster: SimCluster) -> None:
 async def disputed(cluster: SimCluster) -> None:
     """Without a majority for any hash, no node serves, stops, or spreads its state."""
     leader = await _established_leader(cluster)
-    if leader is None or leader.replica is None:
-        return
+    assert leader.replica is not None
     followers, log = others(cluster, leader), leader.replica.log
     absent = followers[: len(followers) // 2]
     present = [leader, *followers[len(absent) :]]
@@ -81,8 +78,7 @@ async def disputed(cluster: SimCluster) -> None:
 
 async def resolved(cluster: SimCluster) -> None:
     """An operator ends a dispute in which no two states agree, while nodes lose power."""
-    if await _established_leader(cluster) is None:
-        return
+    await _established_leader(cluster)
     random = cluster.random
     winner = random.choice(cluster.nodes)
     losers = others(cluster, winner)
@@ -158,10 +154,10 @@ def _is_rebuilt(node: SimNode) -> bool:
     return node.replica is not None and node.replica.divergence.generation == 1
 
 
-async def _established_leader(cluster: SimCluster) -> SimNode | None:
+async def _established_leader(cluster: SimCluster) -> SimNode:
     await asyncio.sleep(cluster.random.uniform(1.0, 2.0))
     await settled(cluster)
-    return await the_leader(cluster)
+    return await require_leader(cluster)
 
 
 def _corrupt_hash(cluster: SimCluster, node: SimNode, bits: int = 1) -> None:

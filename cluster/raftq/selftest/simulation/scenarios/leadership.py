@@ -9,6 +9,7 @@ from raftq.selftest.simulation.harness.node import SimNode
 from raftq.selftest.simulation.scenarios.cluster_faults import (
     leaders,
     others,
+    require_leader,
     separate,
     term_of,
     the_leader,
@@ -92,9 +93,7 @@ async def takeovers(cluster: SimCluster) -> None:
         for node in cluster.nodes:
             node.disk.slowness = 100.0
         await asyncio.sleep(cluster.random.uniform(0.3, 0.8))
-        leader = await the_leader(cluster)
-        if leader is None:
-            return
+        leader = await require_leader(cluster)
         for client in cluster.random.sample(cluster.clients, 4):
             client.restart()  # Its pending responses will have no recipient.
             await asyncio.sleep(0.06)

@@ -18,6 +18,7 @@ from raftq.selftest.simulation.scenarios.cluster_faults import (
     may_lose_node,
     others,
     pause,
+    require_leader,
     restart_empty,
     separate,
     some_up,
@@ -126,11 +127,8 @@ async def new_disk(cluster: SimCluster) -> None:
 
 async def concurrent_removals(cluster: SimCluster) -> None:
     """A leader that reaches only one follower tries to remove several nodes at once."""
-    await asyncio.sleep(1.0)
+    leader = await require_leader(cluster, warm_up=1.0)
     operator = Operator(cluster)
-    leader = await the_leader(cluster)
-    if leader is None:
-        return
     reachable, *unreachable = others(cluster, leader)
     for node in unreachable:  # Their connections stay open.
         cluster.network.block(leader.name, node.name)
@@ -156,8 +154,8 @@ async def learners_in_quorum(cluster: SimCluster) -> None:
     operator = Operator(cluster)
     added = [node for node in (await operator.grow(), await operator.grow()) if node is not None]
     for _ in range(2):
-        leader = await the_leader(cluster)
-        if leader is None or leader in added:
+        leader = await require_leader(cluster)
+        if leader in added:
             return
         separate(cluster, [leader, *added], [n for n in others(cluster, leader) if n not in added])
         await asyncio.sleep(2.0)
@@ -167,10 +165,7 @@ async def learners_in_quorum(cluster: SimCluster) -> None:
 
 async def twins(cluster: SimCluster) -> None:
     """A partitioned follower is replaced under its id, and returns to nodes that lag."""
-    await asyncio.sleep(1.0)
-    leader = await the_leader(cluster)
-    if leader is None:
-        return
+    leader = await require_leader(cluster, warm_up=1.0)
     old, *rest = others(cluster, leader)
     late = rest[: len(cluster.nodes) // 2]
     separate(cluster, [old], [leader, *rest])
@@ -195,10 +190,7 @@ async def twins(cluster: SimCluster) -> None:
 
 
 async def replaced_on_probation(cluster: SimCluster) -> None:
-    await asyncio.sleep(1.0)
-    leader = await the_leader(cluster)
-    if leader is None:
-        return
+    leader = await require_leader(cluster, warm_up=1.0)
     old = others(cluster, leader)[0]
     restart_empty(old)
     waits_for_list = cluster.random.random() < 0.5
@@ -230,10 +222,7 @@ async def replaced_on_probation(cluster: SimCluster) -> None:
 
 async def stranger(cluster: SimCluster) -> None:
     """A node of another cluster uses a member's id while that member restarts."""
-    await asyncio.sleep(1.0)
-    leader = await the_leader(cluster)
-    if leader is None:
-        return
+    leader = await require_leader(cluster, warm_up=1.0)
     member = others(cluster, leader)[0]
     wrong = cluster.twin_of(member)
     wrong.start()
@@ -247,10 +236,9 @@ async def stranger(cluster: SimCluster) -> None:
 
 async def readded(cluster: SimCluster) -> None:
     """A node is removed and added again, then meets a follower that knows only of the removal."""
-    await asyncio.sleep(1.0)
+    leader = await require_leader(cluster, warm_up=1.0)
     operator = Operator(cluster)
-    leader = await the_leader(cluster)
-    if leader is None or len(cluster.nodes) < 5:
+    if len(cluster.nodes) < 5:
         return  # The other nodes must form a majority without these two.
     node, lagging, *rest = others(cluster, leader)
     node.kill()
@@ -269,10 +257,7 @@ async def readded(cluster: SimCluster) -> None:
 
 async def transfer(cluster: SimCluster) -> None:
     """A leadership transfer elects the target at once, although the leader is still alive."""
-    await asyncio.sleep(1.0)
-    leader = await the_leader(cluster)
-    if leader is None:
-        return
+    leader = await require_leader(cluster, warm_up=1.0)
     node, operator, started_at = others(cluster, leader)[0], Operator(cluster), cluster.world.now
     await operator.transfer_to(node.node_id, seconds=1.0)
     seconds = cluster.world.now - started_at
@@ -283,10 +268,7 @@ async def transfer(cluster: SimCluster) -> None:
 
 async def unable(cluster: SimCluster) -> None:
     """A node wins an election but can never start leading."""
-    await asyncio.sleep(1.0)
-    leader = await the_leader(cluster)
-    if leader is None or leader.process is None:
-        return
+    leader = await require_leader(cluster, warm_up=1.0)
     node = others(cluster, leader)[0]
     replica: Any = node.replica  # The scenario replaces a private method.
     replica.leadership._may_start_serving = lambda: False
