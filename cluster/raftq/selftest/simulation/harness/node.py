@@ -163,6 +163,11 @@ class SimNode:
     def path(self) -> Path:
         return Path("/", self.name)
 
+    def files_in(self, directory: str, suffix: str = "") -> list[Path]:
+        """Return the files in a directory, which is relative to the data directory."""
+        path = self.path / directory
+        return [path / name for name in self.disk.files.names(path) if name.endswith(suffix)]
+
     def start(self) -> None:
         assert not self.is_up, f"{self.name} runs already"
         self.starts += 1
@@ -197,8 +202,8 @@ class SimNode:
         self.kill()
         self.start()
 
-    async def kill_for(self, seconds: float) -> None:
-        self.kill()
+    async def crash_for(self, seconds: float, keep: Kept | None = None) -> None:
+        self.crash(keep)
         await asyncio.sleep(seconds)
         self.start()
 

@@ -73,11 +73,9 @@ async def received_power(cluster: SimCluster) -> None:
     """A follower loses power right after it installs a snapshot, which must be durable."""
     async for leader in leaders(cluster, rounds=3, warm_up=0.8):
         node = others(cluster, leader)[0]
-        await node.kill_for(cluster.random.uniform(0.8, 1.4))
+        await node.crash_for(cluster.random.uniform(0.8, 1.4))
         if await _loads_a_snapshot(cluster, node):
-            node.lose_power(Keep.NOTHING)
-            await asyncio.sleep(0.1)
-            node.start()
+            await node.crash_for(0.1, Keep.NOTHING)
         await asyncio.sleep(cluster.random.uniform(0.5, 1.0))
 
 

@@ -137,13 +137,13 @@ async def two_clocks(cluster: SimCluster) -> None:
     wrong.clock.wall_error_ms = -cluster.random.uniform(_NEAR_MS, _FAR_MS)
     cluster.world.note(f"{wrong.name} wall clock is off by {wrong.clock.wall_error_ms:.0f} ms")
     for node in (right[0], wrong):
-        await node.kill_for(0.1)
+        await node.crash_for(0.1)
         await asyncio.sleep(cluster.random.uniform(2.0, 3.0))
     down.start()
     await asyncio.sleep(0.5)
     leader = await the_leader(cluster)
     if leader is not None:
-        await leader.kill_for(1.5)
+        await leader.crash_for(1.5)
     await asyncio.sleep(1.0)
 
 

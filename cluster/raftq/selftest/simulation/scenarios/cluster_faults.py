@@ -117,18 +117,17 @@ async def lose_files(cluster: SimCluster, node: SimNode) -> None:
 
 def remove_some(cluster: SimCluster, node: SimNode) -> None:
     files, path = node.disk.files, node.path
-    journal, snapshots = path / "journal", path / "snapshots"
-    segments = [journal / name for name in files.names(journal) if name.endswith(".segment")]
+    segments = node.files_in("journal", ".segment")
     kinds: dict[str, list[Path]] = {
         "identity": [path / "identity"],
         "vote": [path / "vote"],
-        "extent": [journal / "extent"],
-        "snapshot": [snapshots / name for name in files.names(snapshots)],
+        "extent": [path / "journal" / "extent"],
+        "snapshot": node.files_in("snapshots"),
         "newest segments": segments[-cluster.random.randint(1, 2) :],
         "oldest segment": segments[:1],
         "segment in the middle": segments[1:-1][:1],
         "all segments": segments,
-        "journal": [journal / name for name in files.names(journal)],
+        "journal": node.files_in("journal"),
     }
     kind = cluster.random.choice(list(kinds))
     gone = [each for each in kinds[kind] if each.name in files.names(each.parent)]

@@ -115,9 +115,7 @@ async def lost_pages(cluster: SimCluster) -> None:
         await fail_next_sync(cluster, node, cluster.random.uniform(0.05, 0.3))
         node.start_if_down()
         await asyncio.sleep(cluster.random.uniform(0.3, 0.8))
-        node.lose_power(Keep.NOTHING)
-        await asyncio.sleep(0.1)
-        node.start()
+        await node.crash_for(0.1, Keep.NOTHING)
         await asyncio.sleep(cluster.random.uniform(0.3, 0.6))
 
 
@@ -158,8 +156,7 @@ async def no_space(cluster: SimCluster) -> None:
     node.kill()
     while leader.replica is not None and leader.replica.log.first_index == 1:
         await asyncio.sleep(0.01)  # Wait for log compaction.
-    files, snapshots = leader.disk.files, leader.path / "snapshots"
-    size = max(len(files.read(snapshots / name)) for name in files.names(snapshots))
+    size = max(len(leader.disk.files.read(path)) for path in leader.files_in("snapshots"))
     free_bytes = size + cluster.random.randint(0, 3_000)
     cluster.world.note(f"{node.name} has {free_bytes} bytes free")
     node.disk.files.capacity_bytes = node.disk.files.used_bytes() + free_bytes
@@ -203,9 +200,7 @@ async def failed_sync(cluster: SimCluster) -> None:
     for _ in range(4):
         node = cluster.random.choice(cluster.nodes)
         await fail_next_sync(cluster, node, cluster.random.uniform(0.02, 0.4))
-        node.lose_power(cluster.random.choice((Keep.NOTHING, Keep.EVERYTHING)))
-        await asyncio.sleep(0.2)
-        node.start()
+        await node.crash_for(0.2, cluster.random.choice((Keep.NOTHING, Keep.EVERYTHING)))
         await asyncio.sleep(cluster.random.uniform(0.3, 0.8))
 
 
@@ -256,20 +251,13 @@ async def bit_rot(cluster: SimCluster) -> None:
 def _rot_any_file(cluster: SimCluster, node: SimNode) -> None:
     """Flip a bit in a random non-empty file, preferring the journal and snapshots four to one."""
     files = node.disk.files
-    directories = [(node.path, 1), (node.path / "journal", 4), (node.path / "snapshots", 4)]
-    paths = [
-        directory / name
-        for directory, weight in directories
-        for name in files.names(directory) * weight
-    ]
+    paths = node.files_in(".") + 4 * node.files_in("journal") + 4 * node.files_in("snapshots")
     path = cluster.random.choice([path for path in paths if files.read(path)])
     _flip(cluster, node, path, start=0)
 
 
 def _rot_newest_segment(cluster: SimCluster, node: SimNode) -> None:
-    directory = node.path / "journal"
-    names = [name for name in node.disk.files.names(directory) if name.endswith(".segment")]
-    newest = directory / names[-1]
+    newest = node.files_in("journal", ".segment")[-1]
     _flip(cluster, node, newest, len(node.disk.files.read(newest)) // 2)
 
 
@@ -292,7 +280,7 @@ async def rot_in_use(cluster: SimCluster) -> None:
         if node is None:
             return
         for _ in range(_BITS):
-            _rot(cluster, node)
+            _rot_log_or_snapshot(cluster, node)
         await asyncio.sleep(cluster.random.uniform(0.5, 1.5))
         node.kill()
         if not isinstance(node.failure, StorageError):
@@ -304,11 +292,10 @@ async def rot_in_use(cluster: SimCluster) -> None:
         await asyncio.sleep(0.3)
 
 
-def _rot(cluster: SimCluster, node: SimNode) -> None:
+def _rot_log_or_snapshot(cluster: SimCluster, node: SimNode) -> None:
     """Flip a bit after the header of a snapshot or log file, if there is one."""
     files, random = node.disk.files, cluster.random
-    directories = (node.path / "journal", node.path / "snapshots")
-    paths = [directory / name for directory in directories for name in files.names(directory)]
+    paths = node.files_in("journal") + node.files_in("snapshots")
     paths = [path for path in paths if len(files.read(path)) > 200]
     if paths:
         _flip(cluster, node, random.choice(paths), 100, "rots in use")

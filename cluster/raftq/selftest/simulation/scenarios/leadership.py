@@ -69,7 +69,7 @@ async def steady(cluster: SimCluster) -> None:
         leader = await the_leader(cluster)
         if leader is not None and leader.process is not None:
             if cluster.random.random() < 0.5:
-                await leader.kill_for(0.5)
+                await leader.crash_for(0.5)
             else:
                 cluster.world.note(f"{leader.name} is frozen")
                 await leader.process.pause_for(1.2)
@@ -97,7 +97,7 @@ async def takeovers(cluster: SimCluster) -> None:
         for client in cluster.random.sample(cluster.clients, 4):
             client.restart()  # Its pending responses will have no recipient.
             await asyncio.sleep(0.06)
-        await leader.kill_for(0.6)
+        await leader.crash_for(0.6)
         await asyncio.sleep(0.5)
 
 

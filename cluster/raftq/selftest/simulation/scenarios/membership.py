@@ -227,7 +227,7 @@ async def stranger(cluster: SimCluster) -> None:
     wrong = cluster.twin_of(member)
     wrong.start()
     await asyncio.sleep(1.0)
-    await member.kill_for(0.2)
+    await member.crash_for(0.2)
     await asyncio.sleep(3.0)
     text = f"{member.name} lost its place to a node of another cluster"
     cluster.expect(member.is_up and member.is_ready, "displaced", text)
