@@ -32,7 +32,6 @@ from raftq.selftest.simulation.harness.node import (
     SimNode,
 )
 from raftq.selftest.simulation.harness.observer import RIGHT_CLOCKS_MS, Observer
-from raftq.selftest.simulation.harness.observer_patches import patches
 from raftq.selftest.simulation.harness.task_option_clients import OPTION_QUEUES, TaskOptionClients
 from raftq.selftest.workload import ClientContext, Load, Program, drainer, patient, programs_for
 
@@ -188,7 +187,7 @@ class SimCluster:
 
     def run(self, act: Act, *, first_only: bool = False) -> Result:
         """Run a scenario, heal, drain and check. `first_only` stops at the first violation."""
-        with simulating(self, lambda: patches(self.observer)):
+        with simulating(self, self.observer.patches):
             for node in self.nodes:
                 node.start()
             for client in self.clients:

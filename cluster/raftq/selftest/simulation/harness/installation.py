@@ -28,7 +28,6 @@ from raftq.selftest.simulation.harness.cluster import (
 from raftq.selftest.simulation.harness.group_clients import QUEUE, GroupClients, until_done
 from raftq.selftest.simulation.harness.node import NATIVE_PORT, NodeSettings
 from raftq.selftest.simulation.harness.observer import RIGHT_CLOCKS_MS
-from raftq.selftest.simulation.harness.observer_patches import patches
 from raftq.selftest.workload import Load, Program
 
 Command: TypeAlias = Callable[[AsyncClient], Awaitable[object]]
@@ -217,14 +216,14 @@ class GroupObservers:
         self._cluster_on: dict[str, SimCluster] = {}
         self._hooks: dict[SimCluster, list[Any]] = {}
         self._originals: list[Patch] = [
-            (target, name, original(target, name)) for target, name, _ in patches(first.observer)
+            (target, name, original(target, name)) for target, name, _ in first.observer.patches()
         ]
 
     def add(self, cluster: SimCluster) -> None:
         """Observe a cluster. It replaces any earlier one on the same hosts."""
         self._cluster_on.update({node.name: cluster for node in cluster.nodes})
         with patched(self._originals):  # The hooks must wrap production code, not `_dispatcher`.
-            self._hooks[cluster] = [hook for _, _, hook in patches(cluster.observer)]
+            self._hooks[cluster] = [hook for _, _, hook in cluster.observer.patches()]
 
     def patches(self) -> list[Patch]:
         dispatchers: list[Patch] = [

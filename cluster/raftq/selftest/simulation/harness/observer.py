@@ -1,8 +1,9 @@
 """Checks invariants after each step of every node, and records events for the later checks."""
 
 from collections import Counter
-from collections.abc import Iterator
-from typing import Final
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Concatenate, Final, ParamSpec
 
 from google_crc32c import value as crc32c
 
@@ -10,11 +11,16 @@ from raftq.consensus.clocks.leader_clock import CARRIED_PACE, GRACE_MS, LeaderCl
 from raftq.consensus.peers.messages import Memory
 from raftq.consensus.raft.member_list import encode_list
 from raftq.consensus.raft.raft_log import RaftLog
+from raftq.consensus.replica.message_router import MessageRouter
 from raftq.consensus.syncobj.engine import Engine
+from raftq.core.commands import execute as execute_module
+from raftq.core.commands import settle as settle_module
 from raftq.core.machine import Machine
 from raftq.core.state.effects import Event as MovedTasks
 from raftq.core.state.table import Table
 from raftq.core.tasks.task import TaskRecord
+from raftq.protocol.commands import SetTimeBack
+from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.fields import TaskState
 from raftq.selftest.checks import Violation
 from raftq.selftest.checks.task_model import Move
@@ -24,16 +30,19 @@ from raftq.selftest.observations import (
     LeaderSeen,
     LeaseExpired,
     LogSeen,
+    NodeEvent,
     NodeSeen,
     NodeStarted,
     SnapshotInstalled,
 )
-from raftq.selftest.patching import Inside
+from raftq.selftest.patching import Inside, Patch, wrapping
 from raftq.selftest.reads import read_everything
 from raftq.selftest.simulation.environment.world import WALL_AT_MS, World
 from raftq.selftest.simulation.harness.denials import DenialTracker
 from raftq.selftest.simulation.harness.node import CLOCK_DRIFT, ObservedReplica, SimNode
-from raftq.storage.snapshots import SnapshotMeta
+from raftq.storage.snapshots import SnapshotMeta, SnapshotStore
+
+P = ParamSpec("P")
 
 RIGHT_CLOCKS_MS: Final = 50.0
 """The largest allowed error of wall time in a scenario that sets no clock wrong."""
@@ -236,13 +245,21 @@ class Observer:
             self.world.note(f"violated: {rule}")
             self.violations.append(Violation(rule, f"{text} (at {self.world.now_ms:.1f} ms)"))
 
-    def on_work(self, table: Table) -> None:
-        """Check that a state machine yields before it far exceeds one iteration's budget."""
-        if table.work > _WORK_MAX:
-            text = f"a state machine worked for {table.work} µs in one event-loop iteration"
-            self._violate("long-turn", text)
+    def patches(self) -> list[Patch]:
+        """Return patches that report internal events, such as expired leases and truncations."""
+        return [
+            *self.denials.patches(),
+            wrapping(settle_module, "run_out", self._run_out),
+            wrapping(execute_module, "set_time_back", self._set_time_back),
+            wrapping(Table, "may_pause", self._may_pause),
+            wrapping(LeaderClock, "stamp", self._stamp),
+            wrapping(RaftLog, "truncate_from", self._truncate),
+            wrapping(Engine, "propose_members", self._propose_members),
+            wrapping(SnapshotStore, "_make_current", self._make_current),
+            wrapping(MessageRouter, "snapshot_chunk", self._send_chunk),
+        ]
 
-    def on_expired(self, task: TaskRecord) -> None:
+    def _run_out(self, run_out: Inside, table: Table, task: TaskRecord) -> None:
         """Record that a lease expired."""
         process = self.world.current
         if process is not None:
@@ -250,6 +267,50 @@ class Observer:
             self.observations.events.append(
                 LeaseExpired(self.world.now_ms, node, task.id, task.token)
             )
+        run_out(table, task)
+
+    def _set_time_back(self, set_time_back: Inside, table: Table, command: SetTimeBack) -> object:
+        self.time_reset_index = table.index
+        return set_time_back(table, command)
+
+    def _may_pause(self, may_pause: Inside, table: Table) -> None:
+        """Check that a state machine yields before it far exceeds one iteration's budget."""
+        if table.work > _WORK_MAX:
+            text = f"a state machine worked for {table.work} µs in one event-loop iteration"
+            self._violate("long-turn", text)
+        may_pause(table)
+
+    def _stamp(self, stamp: Inside, clock: LeaderClock) -> tuple[int, int]:
+        stamped: tuple[int, int] = stamp(clock)
+        self.on_stamp(clock, stamped[1])
+        return stamped
+
+    def _truncate(self, truncate: Inside, log: RaftLog, index: int) -> None:
+        self.on_cut(log, index - log.first_index)
+        truncate(log, index)
+
+    def _make_current(self, make_current: Inside, store: SnapshotStore, path: Path) -> None:
+        before = _meta_of(store)
+        make_current(store, path)
+        self.on_snapshot_named(before, _meta_of(store))
+
+    def _propose_members(self, propose: Inside, engine: Engine, *rest: object) -> None:
+        self.on_list_proposed(engine)
+        propose(engine, *rest)
+
+    def _send_chunk(
+        self, send: Inside, router: Inside, peer: str, term: int, chunk: tuple[bytes, bool, bool]
+    ) -> None:
+        _, is_first, _ = chunk
+        self.transfers[peer] += is_first  # A snapshot transfer counts once.
+        send(router, peer, term, chunk)
+
+
+def _meta_of(store: SnapshotStore) -> SnapshotMeta | None:
+    try:
+        return store.read_meta()
+    except CorruptRecord:
+        return None
 
 
 class NodeWatch:
@@ -258,7 +319,6 @@ class NodeWatch:
     def __init__(self, observer: Observer, node: SimNode, replica: ObservedReplica) -> None:
         self._observer = observer
         self._world = observer.world
-        self._events = observer.observations.events
         self._host = node
         self._node = node.name
         self._process = node.process
@@ -295,7 +355,7 @@ class NodeWatch:
             self._leads = leads
             if leads is not None:
                 self._world.note(f"{self._node} leads term {term}")
-                self._events.append(LeaderSeen(self._world.now_ms, self._node, term))
+                self._record(LeaderSeen, term)
                 self.keep_log()
         self._notice_lead()
         self._scrape_if_due()
@@ -306,15 +366,17 @@ class NodeWatch:
         now = self._world.now
         if term != self._term or now >= self._seen_at + _SEEN_EVERY_SECONDS:
             self._term, self._seen_at = term, now
-            self._events.append(
-                NodeSeen(
-                    self._world.now_ms,
-                    self._node,
-                    term,
-                    committed,
-                    engine.applied_index,
-                )
-            )
+            self._record(NodeSeen, term, committed, engine.applied_index)
+
+    def _record(
+        self,
+        kind: Callable[Concatenate[float, str, P], NodeEvent],
+        *args: P.args,
+        **named: P.kwargs,
+    ) -> None:
+        """Record an event of this node at the current time."""
+        event = kind(self._world.now_ms, self._node, *args, **named)
+        self._observer.observations.events.append(event)
 
     def _notice_lead(self) -> None:
         if not self.replica.is_leader:
@@ -334,7 +396,7 @@ class NodeWatch:
             self._times = (self._times[0], 0)
         self._applied = index
         log = self.replica.log
-        held = log.first_index <= index <= log.last_index
+        term = log.term_at(index) if log.first_index <= index <= log.last_index else 0
         machine = self.replica.machine
         times = (machine.lease_now_ms, machine.wall_now_ms)
         if times[0] < self._times[0] or times[1] < self._times[1]:
@@ -345,17 +407,8 @@ class NodeWatch:
             began_at_ms, lease_at_ms = self._led_since
             led_ms, aged_ms = self._world.now_ms - began_at_ms, machine.lease_now_ms - lease_at_ms
             self._observer.on_grace(self._node, led_ms, aged_ms)
-        self._events.append(
-            AppliedEntry(
-                self._world.now_ms,
-                self._node,
-                index,
-                log.term_at(index) if held else 0,
-                crc32c(entry),
-                machine.state_hash,
-                self.replica.engine.term,
-            )
-        )
+        node_term = self.replica.engine.term
+        self._record(AppliedEntry, index, term, crc32c(entry), machine.state_hash, node_term)
 
     def _notice_snapshot(self) -> None:
         machine = self.replica.machine
@@ -363,23 +416,14 @@ class NodeWatch:
             self._machine = machine
             index = self.replica.engine.applied_index
             self._world.note(f"{self._node} loads a snapshot of index {index}")
-            self._events.append(
-                SnapshotInstalled(self._world.now_ms, self._node, index, machine.state_hash)
-            )
+            self._record(SnapshotInstalled, index, machine.state_hash)
 
     def keep_log(self) -> None:
         log = self.replica.log
         entries = list(log.entries_from(log.first_index))
-        self._events.append(
-            LogSeen(
-                self._world.now_ms,
-                self._node,
-                entries[0].index,
-                [entry.term for entry in entries],
-                [crc32c(entry.command) for entry in entries],
-                self._leads,
-            )
-        )
+        terms = [entry.term for entry in entries]
+        crcs = [crc32c(entry.command) for entry in entries]
+        self._record(LogSeen, entries[0].index, terms, crcs, self._leads)
 
     def _scrape_if_due(self) -> None:
         """Render metrics and run all queries at random moments, as dashboards and Prometheus do.
