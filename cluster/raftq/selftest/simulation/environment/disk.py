@@ -19,14 +19,13 @@ import errno
 import os
 from collections.abc import Callable, Iterable
 from functools import partial
-from io import BytesIO
 from pathlib import Path
 from typing import Final, Protocol, TypeVar
 
 from raftq.selftest.memory_files import Kept, MemoryFiles, PowerCut
 from raftq.selftest.simulation.environment.event_loop import ProcessKilled, SimProcess
 from raftq.selftest.simulation.environment.world import World
-from raftq.storage.files import ReadableFile, WritableFile, read_file
+from raftq.storage.files import ReadableFile, WritableFile
 
 T = TypeVar("T")
 PAGE_BYTES: Final = 512
@@ -106,7 +105,7 @@ class DiskUser(Protocol):
 
 
 class ProcessFiles:
-    """One process's view of a disk. It implements `Files` and PySyncObj's `open`."""
+    """One process's view of a disk. It implements `Files`."""
 
     def __init__(self, disk: SimDisk, process: DiskUser) -> None:
         self._disk = disk
@@ -160,15 +159,6 @@ class ProcessFiles:
 
     def free_bytes(self, directory: Path) -> int:
         return self._disk.files.free_bytes(directory)
-
-    # PySyncObj calls these in place of `os.path.isfile` and `open`.
-
-    def exists(self, path: str) -> bool:
-        return Path(path).name in self.names(Path(path).parent)
-
-    def open(self, path: str, mode: str) -> BytesIO:
-        assert mode == "rb", "PySyncObj must not write files"
-        return BytesIO(read_file(self, Path(path)))
 
 
 class _File:

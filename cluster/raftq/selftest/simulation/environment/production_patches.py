@@ -8,6 +8,7 @@ redirected to the simulated process that is running. Only one simulation can run
 import logging
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
+from io import BytesIO
 from pathlib import Path
 
 import pysyncobj.serializer as serializer_module
@@ -19,6 +20,7 @@ from raftq.selftest.patching import Patch, patched
 from raftq.selftest.simulation.environment.disk import ProcessFiles
 from raftq.selftest.simulation.environment.world import World
 from raftq.storage import segment as segment_module
+from raftq.storage.files import read_file
 
 OTHER_LIMITS = {
     "SNAPSHOT_PART_BYTES": 700,
@@ -70,10 +72,11 @@ class _OperatingSystem:
         return self._salt.randbytes(size)
 
     def isfile(self, path: str) -> bool:
-        return self._files(path).exists(path)
+        return Path(path).name in self._files(path).names(Path(path).parent)
 
-    def open(self, path: str, mode: str) -> object:
-        return self._files(path).open(path, mode)
+    def open(self, path: str, mode: str) -> BytesIO:
+        assert mode == "rb", "PySyncObj must not write files"
+        return BytesIO(read_file(self._files(path), Path(path)))
 
     def _files(self, path: str) -> ProcessFiles:
         return self._files_of[Path(path).parts[1]]
