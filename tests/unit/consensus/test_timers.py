@@ -13,9 +13,8 @@ from raftq.consensus.replica.timers import (
     due_seconds,
     time_is_due,
 )
-from raftq.selftest.simulation.environment.event_loop import SimClock, new_process
+from raftq.selftest.simulation.environment.event_loop import SimClock, World, new_process
 from raftq.selftest.simulation.environment.network import HostNetwork, SimNetwork
-from raftq.selftest.simulation.environment.world import World
 
 
 class Replica:

@@ -9,7 +9,7 @@ from raftq.consensus.clocks.leader_clock import GRACE_MS
 from raftq.consensus.peers.messages import Memory
 from raftq.consensus.raft.member_list import Member, MemberHistory, MemberList
 from raftq.consensus.syncobj.engine import Engine
-from raftq.selftest.simulation.environment.world import WALL_AT_MS, World
+from raftq.selftest.simulation.environment.event_loop import WALL_AT_MS, World
 from raftq.selftest.simulation.harness.node import ObservedReplica
 from raftq.selftest.simulation.harness.observer import RIGHT_CLOCKS_MS, NodeWatch, Observer
 from raftq.storage.snapshots import SnapshotMeta

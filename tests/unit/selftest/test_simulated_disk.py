@@ -12,11 +12,11 @@ from raftq.selftest.simulation.environment.event_loop import (
     ProcessKilled,
     SimClock,
     SimProcess,
+    World,
     new_process,
 )
 from raftq.selftest.simulation.environment.network import HostNetwork, SimNetwork
 from raftq.selftest.simulation.environment.snapshot_child import ForkingStore, SimBackground
-from raftq.selftest.simulation.environment.world import World
 from raftq.storage.snapshots import SnapshotMeta
 
 PATH = Path("/n1/file")

@@ -6,9 +6,13 @@ import gc
 import pytest
 from tornado.iostream import StreamClosedError
 
-from raftq.selftest.simulation.environment.event_loop import SimClock, SimProcess, new_process
+from raftq.selftest.simulation.environment.event_loop import (
+    SimClock,
+    SimProcess,
+    World,
+    new_process,
+)
 from raftq.selftest.simulation.environment.network import HostNetwork, SimNetwork, SimStream
-from raftq.selftest.simulation.environment.world import World
 
 
 def _process(world: World, network: SimNetwork, name: str) -> SimProcess:

@@ -23,8 +23,7 @@ from pathlib import Path
 from typing import Final, Protocol, TypeVar
 
 from raftq.selftest.memory_files import Kept, MemoryFiles, PowerCut
-from raftq.selftest.simulation.environment.event_loop import ProcessKilled, SimProcess
-from raftq.selftest.simulation.environment.world import World
+from raftq.selftest.simulation.environment.event_loop import ProcessKilled, SimProcess, World
 from raftq.storage.files import ReadableFile, WritableFile
 
 T = TypeVar("T")

@@ -1,4 +1,4 @@
-"""A simulated process: an asyncio event loop that runs on the world's virtual clock.
+"""Simulated processes: asyncio event loops that take turns on the world's virtual clock.
 
 The fault model is:
 
@@ -17,7 +17,10 @@ Threads, executors and real sockets are not supported.
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine
+from contextlib import ExitStack
 from contextvars import Context, copy_context
+from heapq import heappop, heappush
+from random import Random
 from typing import Any, Final, Protocol, TypeVarTuple
 
 from msgspec import Struct
@@ -26,9 +29,13 @@ from raftq.selftest.simulation.environment.asyncio_internals import (
     allow_pending_destruction,
     set_running_loop,
 )
-from raftq.selftest.simulation.environment.world import WALL_AT_MS, World
 
 Ts = TypeVarTuple("Ts")
+
+WALL_AT_MS = 1_800_000_000_000
+"""The wall clock at virtual time 0, in milliseconds since 1970."""
+
+_POLL_SECONDS = 0.005
 
 ITERATION_SECONDS: Final = 20e-6
 """The minimum duration of an iteration."""
@@ -39,6 +46,84 @@ CLOCK_READ_SECONDS: Final = 5e-6
 _CLOCK_READS_MAX: Final = 10_000
 """This many reads in one iteration indicate a busy loop. Each message needs one or two, and more
 than a thousand messages can arrive together when a link recovers."""
+
+
+class World:
+    """The discrete-event scheduler: one virtual clock, one event queue and one seed.
+
+    Nothing in the simulation reads a real clock, sleeps, or uses randomness that does not derive
+    from the seed. The same seed therefore gives the same run, byte for byte, on every machine.
+    """
+
+    def __init__(self, seed: str) -> None:
+        self.seed = seed
+        self.now = 0.0
+        self.current: SimProcess | None = None
+        self.last: SimProcess | None = None
+        """The process that ran last. It stays asyncio's running loop until another one runs,
+        because setting the running loop costs a `getpid` system call."""
+        self.processes: list[SimProcess] = []
+        """Every process ever started, so that `end` can clean them up in order."""
+        self.resources = ExitStack()
+        self.trace: list[str] = []
+        self._events: list[tuple[float, int, Callable[[], None]]] = []
+        self._sequence = 0
+        self._until = 0.0
+
+    def rng(self, purpose: str) -> Random:
+        """Return an independent random number generator for one purpose."""
+        return Random(f"{self.seed}/{purpose}")
+
+    @property
+    def now_ms(self) -> float:
+        return self.now * 1_000
+
+    def at(self, when: float, action: Callable[[], None]) -> None:
+        """Schedule an action at a virtual time, or now if that time has passed."""
+        self._sequence += 1
+        now = self.now
+        heappush(self._events, (when if when > now else now, self._sequence, action))
+
+    def after(self, seconds: float, action: Callable[[], None]) -> None:
+        self.at(self.now + seconds, action)
+
+    def note(self, text: str) -> None:
+        self.trace.append(f"{self.now:10.6f} {text}")
+
+    def run(self, until: float, is_done: Callable[[], bool] = lambda: False) -> None:
+        """Run events up to `until`, or until `is_done`, which is polled every few milliseconds."""
+        events = self._events
+        poll_at = self.now
+        self._until = until
+        try:
+            while events and (due_at := events[0][0]) <= until:
+                if due_at >= poll_at:
+                    if is_done():
+                        return
+                    poll_at = self.now + _POLL_SECONDS
+                self.now, _, action = heappop(events)
+                action()
+            self.now = max(self.now, until)
+        finally:
+            self.last = None
+            set_running_loop(None)
+
+    def skip_to(self, when: float) -> bool:
+        """Advance the clock to `when` unless an event is due first, and return whether it did."""
+        events = self._events
+        if when > self._until or (events and events[0][0] <= when):
+            return False
+        if when > self.now:
+            self.now = when
+        return True
+
+    def end(self) -> None:
+        """Terminate every process, so that no code runs during garbage collection."""
+        self._events.clear()
+        for process in self.processes:
+            process.close_coroutines()
+        self.processes.clear()
+        self.resources.close()
 
 
 class ProcessKilled(BaseException):

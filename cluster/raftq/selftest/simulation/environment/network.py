@@ -24,8 +24,7 @@ from typing import Any, Final
 from tornado.iostream import StreamClosedError
 
 from raftq.consensus.peers.network import Serve, Stream
-from raftq.selftest.simulation.environment.event_loop import SimProcess
-from raftq.selftest.simulation.environment.world import World
+from raftq.selftest.simulation.environment.event_loop import SimProcess, World
 
 SEND_BUFFER_BYTES: Final = 256 * 1024
 

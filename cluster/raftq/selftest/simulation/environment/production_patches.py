@@ -18,7 +18,7 @@ from raftq.app.execution import run as run_module
 from raftq.protocol import limits
 from raftq.selftest.patching import Patch, patched
 from raftq.selftest.simulation.environment.disk import ProcessFiles
-from raftq.selftest.simulation.environment.world import World
+from raftq.selftest.simulation.environment.event_loop import World
 from raftq.storage import segment as segment_module
 from raftq.storage.files import read_file
 

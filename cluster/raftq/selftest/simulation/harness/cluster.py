@@ -18,10 +18,9 @@ from raftq.selftest.history import History
 from raftq.selftest.observations import AppliedEntry
 from raftq.selftest.patching import Patch, patched
 from raftq.selftest.simulation.environment.disk import ProcessFiles
-from raftq.selftest.simulation.environment.event_loop import SimClock, new_process
+from raftq.selftest.simulation.environment.event_loop import SimClock, World, new_process
 from raftq.selftest.simulation.environment.network import HostNetwork, SimNetwork
 from raftq.selftest.simulation.environment.production_patches import replaced
-from raftq.selftest.simulation.environment.world import World
 from raftq.selftest.simulation.harness.bookkeepers import Bookkeeper
 from raftq.selftest.simulation.harness.client_machine import ClientMachine
 from raftq.selftest.simulation.harness.disk_checks import check_recovered

@@ -19,7 +19,7 @@ from raftq.protocol.errors import (
 )
 from raftq.protocol.options import NewTask
 from raftq.protocol.placement import HOME, spread_group
-from raftq.selftest.simulation.environment.world import World
+from raftq.selftest.simulation.environment.event_loop import World
 from raftq.selftest.workload import ClientContext
 from raftq.worker import Run
 

@@ -21,11 +21,15 @@ from raftq.protocol import limits
 from raftq.protocol.errors import CorruptRecord, StorageError
 from raftq.selftest.memory_files import Kept
 from raftq.selftest.simulation.environment.disk import DiskUser, ProcessFiles, SimDisk, SimOffload
-from raftq.selftest.simulation.environment.event_loop import SimClock, SimProcess, new_process
+from raftq.selftest.simulation.environment.event_loop import (
+    SimClock,
+    SimProcess,
+    World,
+    new_process,
+)
 from raftq.selftest.simulation.environment.history_process import HISTORY_CONFIG, SimHistory
 from raftq.selftest.simulation.environment.network import HostNetwork, SimNetwork
 from raftq.selftest.simulation.environment.snapshot_child import ForkingStore, SimBackground
-from raftq.selftest.simulation.environment.world import World
 from raftq.server.admission.reserve import Reserve
 from raftq.storage.data_dir import (
     IDENTITY_NAME,

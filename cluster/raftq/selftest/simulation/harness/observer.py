@@ -37,7 +37,7 @@ from raftq.selftest.observations import (
 )
 from raftq.selftest.patching import Inside, Patch, wrapping
 from raftq.selftest.reads import read_everything
-from raftq.selftest.simulation.environment.world import WALL_AT_MS, World
+from raftq.selftest.simulation.environment.event_loop import WALL_AT_MS, World
 from raftq.selftest.simulation.harness.denials import DenialTracker
 from raftq.selftest.simulation.harness.node import CLOCK_DRIFT, ObservedReplica, SimNode
 from raftq.storage.snapshots import SnapshotMeta, SnapshotStore

@@ -8,7 +8,7 @@ from raftq.consensus.state_machine.offline import FIRST_TERM, first_snapshot
 from raftq.consensus.state_machine.payload_store import dump_chunks
 from raftq.core.machine import Machine
 from raftq.node.restore import first_index
-from raftq.selftest.simulation.environment.world import WALL_AT_MS
+from raftq.selftest.simulation.environment.event_loop import WALL_AT_MS
 from raftq.selftest.simulation.harness.cluster import SimCluster
 from raftq.selftest.simulation.harness.node import SimNode
 from raftq.storage.data_dir import SNAPSHOTS_NAME, VOTE_NAME, new_identity, store_identity

@@ -5,7 +5,7 @@ from functools import partial
 from itertools import permutations
 from typing import Final
 
-from raftq.selftest.simulation.environment.world import WALL_AT_MS
+from raftq.selftest.simulation.environment.event_loop import WALL_AT_MS
 from raftq.selftest.simulation.harness.cluster import SimCluster
 from raftq.selftest.simulation.harness.node import SimNode
 from raftq.selftest.simulation.scenarios.cluster_faults import (
