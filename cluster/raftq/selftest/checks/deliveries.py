@@ -6,8 +6,7 @@ from itertools import pairwise
 from raftq.protocol import limits
 from raftq.protocol.commands import RequeueItem
 from raftq.protocol.fields import TaskState
-from raftq.selftest.checks.task_history import Kind, ObservedLease, TaskView
-from raftq.selftest.checks.timeline import Timeline
+from raftq.selftest.checks.timeline import Kind, ObservedLease, TaskView, Timeline
 from raftq.selftest.checks.violations import Violation
 from raftq.selftest.history import RecordedCall
 

@@ -7,14 +7,14 @@ from raftq.core.machine import Machine
 from raftq.protocol.commands import AckItem
 from raftq.protocol.fields import FINISHED_STATES, TaskState
 from raftq.protocol.replies import TaskStatus
-from raftq.selftest.checks.task_history import (
+from raftq.selftest.checks.timeline import (
     Kind,
     TaskView,
+    Timeline,
     end_ms,
     linearizable_reads,
     reported_states,
 )
-from raftq.selftest.checks.timeline import Timeline
 from raftq.selftest.checks.violations import Violation
 from raftq.selftest.history import RecordedCall
 

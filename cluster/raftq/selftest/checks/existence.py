@@ -7,8 +7,7 @@ from raftq.core.machine import Machine
 from raftq.protocol.calls import LeaseCall
 from raftq.protocol.commands import Enqueue
 from raftq.protocol.replies import TaskStatus
-from raftq.selftest.checks.task_history import Creation, ObservedLease, TaskView
-from raftq.selftest.checks.timeline import Timeline
+from raftq.selftest.checks.timeline import Creation, ObservedLease, TaskView, Timeline
 from raftq.selftest.checks.violations import Violation
 from raftq.selftest.history import RecordedCall
 

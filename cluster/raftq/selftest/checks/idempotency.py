@@ -11,8 +11,7 @@ from raftq.protocol.commands import Enqueue
 from raftq.protocol.errors import Conflict
 from raftq.protocol.fields import TaskState
 from raftq.protocol.replies import Leased
-from raftq.selftest.checks.task_history import Creation, Kind, TaskView, end_ms
-from raftq.selftest.checks.timeline import Timeline
+from raftq.selftest.checks.timeline import Creation, Kind, TaskView, Timeline, end_ms
 from raftq.selftest.checks.violations import Violation
 from raftq.selftest.history import RecordedCall
 

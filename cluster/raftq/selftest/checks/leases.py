@@ -6,8 +6,7 @@ from math import inf
 from raftq.protocol.calls import LeaseCall
 from raftq.protocol.errors import LeaseLost
 from raftq.protocol.replies import Leased
-from raftq.selftest.checks.task_history import Kind, ObservedLease, SettlementItem, TaskView
-from raftq.selftest.checks.timeline import Timeline
+from raftq.selftest.checks.timeline import Kind, ObservedLease, SettlementItem, TaskView, Timeline
 from raftq.selftest.checks.violations import Violation
 from raftq.selftest.observations import ClusterObservations, LeaseExpired
 

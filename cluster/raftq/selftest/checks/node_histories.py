@@ -6,8 +6,7 @@ from collections.abc import Iterator, Mapping
 from raftq.core.machine import Machine
 from raftq.protocol.commands import AckItem
 from raftq.protocol.fields import TERMINAL_STATES, TaskState
-from raftq.selftest.checks.task_history import TaskView
-from raftq.selftest.checks.timeline import Timeline
+from raftq.selftest.checks.timeline import TaskView, Timeline
 from raftq.selftest.checks.violations import Violation
 from raftq.selftest.observations import NodeHistory, RecordedOutcome
 

@@ -14,8 +14,7 @@ from typing import Final
 
 from raftq.protocol.calls import LeaseCall
 from raftq.protocol.replies import Leased
-from raftq.selftest.checks.task_history import TaskView, end_ms
-from raftq.selftest.checks.timeline import Timeline
+from raftq.selftest.checks.timeline import TaskView, Timeline, end_ms
 from raftq.selftest.checks.tokens import TokenLine
 from raftq.selftest.checks.violations import Violation
 from raftq.selftest.history import Outcome, RecordedCall

@@ -13,14 +13,14 @@ from raftq.protocol.calls import QueueCall, TaskCall
 from raftq.protocol.errors import ForgottenTask, UnknownTask
 from raftq.protocol.fields import Consistency, TaskState
 from raftq.protocol.replies import QueueStatus, TaskStatus
-from raftq.selftest.checks.task_history import (
+from raftq.selftest.checks.timeline import (
     Kind,
     ObservedLease,
     TaskView,
+    Timeline,
     end_ms,
     linearizable_reads,
 )
-from raftq.selftest.checks.timeline import Timeline
 from raftq.selftest.checks.violations import Violation
 from raftq.selftest.history import RecordedCall
 
