@@ -1,7 +1,7 @@
 """The faults and waiting helpers from which scenarios are built."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from random import Random
 
@@ -25,6 +25,21 @@ async def wait_until(
     while not holds() and cluster.world.now < deadline:
         await asyncio.sleep(poll)
     return holds()
+
+
+async def fault_rounds(
+    cluster: SimCluster, *, warm_up: Awaitable[None]
+) -> AsyncIterator[Callable[[Awaitable[None]], None]]:
+    """Iterate for the duration of the plan, which includes the warm-up.
+
+    Each round gets a function that starts a background task. The loop waits for those at its end.
+    """
+    end = cluster.world.now + cluster.plan.seconds
+    await warm_up
+    tasks: list[asyncio.Future[None]] = []
+    while cluster.world.now < end:
+        yield lambda step: tasks.append(asyncio.ensure_future(step))
+    await asyncio.gather(*tasks)
 
 
 def some_up(cluster: SimCluster) -> SimNode | None:

@@ -10,6 +10,7 @@ from raftq.selftest.simulation.scenarios.cluster_faults import (
     crash,
     disturb_network,
     fail_sync,
+    fault_rounds,
     freeze,
     kept,
     lose_files,
@@ -37,33 +38,25 @@ async def calm(cluster: SimCluster) -> None:
 
 async def crashes(cluster: SimCluster) -> None:
     """Processes are killed, one after another and several at once, in the middle of writes."""
-    end = cluster.world.now + cluster.plan.seconds
-    await pause(cluster, 1.0)
-    returning: list[asyncio.Task[None]] = []
-    while cluster.world.now < end:
+    async for in_background in fault_rounds(cluster, warm_up=pause(cluster, 1.0)):
         node = some_up(cluster)
         if node is not None:
             await crash(cluster, node, power=False)
             back = bring_back(cluster, node, cluster.random.choice((0.05, 0.3, 1.0)))
-            returning.append(asyncio.create_task(back))
+            in_background(back)
         if cluster.random.random() < 0.2:
             cluster.random.choice(cluster.clients).restart()
         await pause(cluster, 0.4)
-    await asyncio.gather(*returning)
 
 
 async def power_loss(cluster: SimCluster) -> None:
-    end = cluster.world.now + cluster.plan.seconds
-    await pause(cluster, 1.0)
-    returning: list[asyncio.Task[None]] = []
-    while cluster.world.now < end:
+    async for in_background in fault_rounds(cluster, warm_up=pause(cluster, 1.0)):
         vary_disks(cluster)
         node = some_up(cluster)
         if node is not None and may_lose_node(cluster):
             await crash(cluster, node, power=True)
-            returning.append(asyncio.create_task(bring_back(cluster, node, 0.3)))
+            in_background(bring_back(cluster, node, 0.3))
         await pause(cluster, 0.3)
-    await asyncio.gather(*returning)
 
 
 async def blackout(cluster: SimCluster) -> None:
@@ -81,9 +74,7 @@ async def blackout(cluster: SimCluster) -> None:
 
 
 async def partitions(cluster: SimCluster) -> None:
-    end = cluster.world.now + cluster.plan.seconds
-    await pause(cluster, 0.8)
-    while cluster.world.now < end:
+    async for _ in fault_rounds(cluster, warm_up=pause(cluster, 0.8)):
         event = cluster.random.choice(("cut", "cut", "break", "break", "slow", "freeze"))
         if event == "freeze":
             await freeze(cluster, cluster.random.uniform(0.2, 1.0))
@@ -94,18 +85,14 @@ async def partitions(cluster: SimCluster) -> None:
 
 async def flapping(cluster: SimCluster) -> None:
     """Connections between nodes break constantly, so responses to executed calls are lost."""
-    end = cluster.world.now + cluster.plan.seconds
-    await pause(cluster, 0.5)
-    while cluster.world.now < end:
+    async for _ in fault_rounds(cluster, warm_up=pause(cluster, 0.5)):
         break_some(cluster)
         await pause(cluster, 0.06)
 
 
 async def bad_disks(cluster: SimCluster) -> None:
     """Disks are slow, hung, full or failing, or lose files. Stopped nodes may also reboot."""
-    end = cluster.world.now + cluster.plan.seconds
-    await pause(cluster, 0.8)
-    while cluster.world.now < end:
+    async for _ in fault_rounds(cluster, warm_up=pause(cluster, 0.8)):
         node = cluster.random.choice(cluster.nodes)
         event = cluster.random.choice(
             ("slow", "hang", "error", "error", "reserve", "full", "starve", "missing", "power")
@@ -140,10 +127,7 @@ async def bad_disks(cluster: SimCluster) -> None:
 
 async def lagging(cluster: SimCluster) -> None:
     """Followers are away until only a snapshot helps them; nodes die while it is on its way."""
-    end = cluster.world.now + cluster.plan.seconds
-    await asyncio.sleep(0.8)
-    returning: list[asyncio.Task[None]] = []
-    while cluster.world.now < end:
+    async for in_background in fault_rounds(cluster, warm_up=asyncio.sleep(0.8)):
         node = cluster.random.choice(cluster.nodes)
         if cluster.random.random() < 0.5:
             separate(cluster, [node], [other for other in cluster.nodes if other is not node])
@@ -159,9 +143,8 @@ async def lagging(cluster: SimCluster) -> None:
         second = some_up(cluster)
         if second is not None and cluster.random.random() < 0.5:
             await crash(cluster, second, power=False)
-            returning.append(asyncio.create_task(bring_back(cluster, second, 0.3)))
+            in_background(bring_back(cluster, second, 0.3))
         await pause(cluster, 0.2)
-    await asyncio.gather(*returning)
 
 
 async def rolling_restart(cluster: SimCluster) -> None:
@@ -184,45 +167,37 @@ async def rolling_restart(cluster: SimCluster) -> None:
 
 async def freezes(cluster: SimCluster) -> None:
     """Nodes and clients freeze for longer than election timeouts and leases."""
-    end = cluster.world.now + cluster.plan.seconds
-    await pause(cluster, 0.5)
-    frozen: list[asyncio.Task[None]] = []
-    while cluster.world.now < end:
+    async for in_background in fault_rounds(cluster, warm_up=pause(cluster, 0.5)):
         seconds = cluster.random.choice((0.1, 0.5, 1.5, 4.0)) * cluster.random.uniform(0.5, 1.5)
-        frozen.append(asyncio.create_task(freeze(cluster, seconds)))
+        in_background(freeze(cluster, seconds))
         if cluster.random.random() < 0.5:
             cluster.random.choice(cluster.clients).restart()
         await pause(cluster, 0.8)
-    await asyncio.gather(*frozen)
 
 
 async def mixed(cluster: SimCluster) -> None:
-    end = cluster.world.now + cluster.plan.seconds
-    await pause(cluster, 0.6)
-    running: list[asyncio.Task[None]] = []
-    while cluster.world.now < end:
+    async for in_background in fault_rounds(cluster, warm_up=pause(cluster, 0.6)):
         (event,) = cluster.random.choices(list(_MIXED), list(_MIXED.values()))
         node = some_up(cluster)
         if event in ("kill", "power") and node is not None:
             await crash(cluster, node, power=event == "power")
-            running.append(asyncio.create_task(bring_back(cluster, node, 0.5)))
+            in_background(bring_back(cluster, node, 0.5))
         elif event == "cut":
             partition(cluster)
         elif event in ("break", "slow", "heal"):
             await disturb_network(cluster, event)
         elif event == "freeze":
-            running.append(asyncio.create_task(freeze(cluster, cluster.random.uniform(0.1, 2.0))))
+            in_background(freeze(cluster, cluster.random.uniform(0.1, 2.0)))
         elif event == "disk" and node is not None:
             node.disk.slowness = cluster.random.choice((1.0, 1.0, 30.0))
             if cluster.random.random() < 0.2:
                 node.disk.hang(cluster.random.choice((0.5, 2.0)))
         elif event == "sync" and node is not None:
-            running.append(asyncio.create_task(fail_sync(cluster, node)))
+            in_background(fail_sync(cluster, node))
         elif event == "missing" and node is not None:
-            running.append(asyncio.create_task(lose_files(cluster, node)))
+            in_background(lose_files(cluster, node))
         elif event == "starve" and node is not None:
-            running.append(asyncio.create_task(starve(cluster, node)))
+            in_background(starve(cluster, node))
         elif event == "client":
             cluster.random.choice(cluster.clients).restart()
         await pause(cluster, 0.25)
-    await asyncio.gather(*running)

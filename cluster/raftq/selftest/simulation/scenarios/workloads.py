@@ -22,6 +22,7 @@ from raftq.selftest.simulation.scenarios.cluster_faults import (
     break_some,
     bring_back,
     crash,
+    fault_rounds,
     freeze,
     pause,
     some_up,
@@ -55,21 +56,17 @@ async def task_model(cluster: SimCluster) -> None:
 
 async def inject_node_faults(cluster: SimCluster) -> None:
     """Kill and freeze nodes and break connections for the duration of the run."""
-    end = cluster.world.now + cluster.plan.seconds
-    await asyncio.sleep(1.5)
-    returning: list[asyncio.Task[None]] = []
-    while cluster.world.now < end:
+    async for in_background in fault_rounds(cluster, warm_up=asyncio.sleep(1.5)):
         event = cluster.random.choice(("kill", "power", "break", "freeze"))
         node = some_up(cluster)
         if event in ("kill", "power") and node is not None:
             await crash(cluster, node, power=event == "power")
-            returning.append(asyncio.create_task(bring_back(cluster, node, 0.3)))
+            in_background(bring_back(cluster, node, 0.3))
         elif event == "break":
             break_some(cluster)
         else:
             await freeze(cluster, cluster.random.uniform(0.1, 1.0))
         await pause(cluster, 0.5)
-    await asyncio.gather(*returning)
 
 
 def repeated(cluster: SimCluster, program: Program) -> Program:
