@@ -24,7 +24,7 @@ from raftq.selftest.simulation.mutations import MUTATIONS, mutated
 from raftq.selftest.simulation.scenarios import SCENARIOS
 
 _stop_event: Event | None = None
-"""Created on first use. A pool process that created one on import would leak its semaphores."""
+"""Created for a search. A pool process that created one on import would leak its semaphores."""
 
 
 def is_stop_wanted() -> bool:
@@ -32,14 +32,7 @@ def is_stop_wanted() -> bool:
     return _stop_event is not None and _stop_event.is_set()
 
 
-def stop_event() -> Event:
-    global _stop_event
-    if _stop_event is None:
-        _stop_event = multiprocessing.Event()
-    return _stop_event
-
-
-def _init_pool_process(event: Event) -> None:
+def _init_pool_process(event: Event | None) -> None:
     """Initialize a pool process to ignore SIGINT and use its parent's stop event."""
     global _stop_event  # Each process has its own reference.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -49,14 +42,14 @@ def _init_pool_process(event: Event) -> None:
 @contextmanager
 def deferred_interrupts() -> Generator[None]:
     """Record the first Ctrl-C in the stop event. A second one interrupts as usual."""
+    global _stop_event
 
     def note(_number: int, _frame: FrameType | None) -> None:
         print("raftq sim: stopping after the current runs", file=sys.stderr)
         wanted.set()
         signal.signal(signal.SIGINT, before)
 
-    wanted = stop_event()
-    wanted.clear()
+    wanted = _stop_event = multiprocessing.Event()
     before = signal.signal(signal.SIGINT, note)
     try:
         yield
@@ -163,7 +156,7 @@ def play_all(jobs: Iterable[RunSpec], processes: int) -> Iterator[Report]:
 
 
 def _pool(processes: int) -> ProcessPoolExecutor:
-    return ProcessPoolExecutor(processes, initializer=_init_pool_process, initargs=(stop_event(),))
+    return ProcessPoolExecutor(processes, initializer=_init_pool_process, initargs=(_stop_event,))
 
 
 def spread(seeds: int, first: int, scenarios: list[str], nodes: list[int]) -> Iterator[RunSpec]:

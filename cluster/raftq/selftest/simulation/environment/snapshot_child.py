@@ -95,10 +95,8 @@ class SimBackground:
         before, on_power_cut = files.steps_max, self._disk.on_power_cut
         self._disk.on_power_cut = lambda: None
         self._disk.cut_in(steps)
-        with suppress(ProcessKilled, Exception):
-            self._write()
+        self._finish(child)
         files.steps_max, self._disk.on_power_cut = before, on_power_cut
-        child.is_alive = False
         self._outcome = False
 
     def node_was_killed(self) -> None:

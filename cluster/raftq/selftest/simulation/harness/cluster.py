@@ -2,13 +2,15 @@
 
 import asyncio
 import gc
-from collections.abc import Awaitable, Callable, Generator, Mapping
+from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from typing import Final, TypeAlias
 
+from raftq.consensus.state_machine.offline import replay_directory
+from raftq.core.machine import Machine
 from raftq.protocol.errors import StorageError
 from raftq.protocol.versions import Since
 from raftq.selftest.checks import Bounds, Violation, check_all
@@ -23,7 +25,6 @@ from raftq.selftest.simulation.environment.network import HostNetwork, SimNetwor
 from raftq.selftest.simulation.environment.production_patches import replaced
 from raftq.selftest.simulation.harness.bookkeepers import Bookkeeper
 from raftq.selftest.simulation.harness.client_machine import ClientMachine
-from raftq.selftest.simulation.harness.disk_checks import check_recovered
 from raftq.selftest.simulation.harness.node import (
     NATIVE_PORT,
     NodeSettings,
@@ -44,6 +45,9 @@ DRAIN_SECONDS: Final = 40.0
 
 CONVERGE_SECONDS: Final = 10.0
 """After the load stops, all nodes must reach the same state within this virtual time."""
+
+_SYNC_SECONDS: Final = 1.0
+"""Applied entries must be on disk within this virtual time."""
 
 _LEASE_DRIFT: Final = 0.021
 
@@ -203,7 +207,7 @@ class SimCluster:
 
     def check(self, healed_at: float) -> None:
         """Apply all checks to a run that has converged. This kills a node."""
-        self.violations += check_recovered(self.random.choice(self.nodes))
+        self.violations += _check_recovered(self.random.choice(self.nodes))
         bounds = Bounds(
             wall_error_ms=self.plan.wall_error_ms,
             lease_drift=_LEASE_DRIFT,
@@ -305,6 +309,37 @@ class SimCluster:
             return False
         indexes = {engine.applied_index for engine in engines}
         return len(indexes) == 1 and indexes == {engine.log.last_index for engine in engines}
+
+
+def _check_recovered(node: SimNode) -> Iterator[Violation]:
+    """Kill a node, and check that replaying its files restores its state."""
+    replica = node.replica
+    if replica is None or node.disk.has_rotted:
+        return
+    node.world.run(node.world.now + _SYNC_SECONDS, lambda: _is_on_disk(replica))
+    applied, machine = replica.engine.applied_index, replica.machine
+    node.kill()
+    try:
+        state = replay_directory(node.disk.files, node.path, applied)
+    except StorageError as error:
+        yield Violation(
+            "unrecovered", f"the data directory of {node.name} cannot be replayed: {error}"
+        )
+        return
+    replayed, had = (state.index, *_hashes(state.machine)), (applied, *_hashes(machine))
+    if replayed != had:
+        text = f"the data directory of {node.name} replays to {replayed}, not {had}"
+        yield Violation("unrecovered", text)
+
+
+def _is_on_disk(replica: ObservedReplica) -> bool:
+    log = replica.log
+    # A log that starts at a snapshot includes that snapshot's last two entries.
+    return max(log.journal.durable_index, log.first_index + 1) >= replica.engine.applied_index
+
+
+def _hashes(machine: Machine) -> tuple[str, str]:
+    return machine.state_hash, machine.content_hash()
 
 
 @contextmanager

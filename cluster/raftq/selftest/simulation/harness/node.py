@@ -73,7 +73,7 @@ class ReplicaWatcher(Protocol):
     """Callbacks around each applied entry and after each tick of a replica."""
 
     def after_tick(self) -> None: ...
-    def before_entry(self) -> None: ...
+    def notice_snapshot(self) -> None: ...
     def after_entry(self, index: int, entry: bytes, moves: list[MovedTasks]) -> None: ...
 
 
@@ -94,7 +94,7 @@ class ObservedReplica(RaftReplica):
         watcher = self.watcher
         if watcher is None:
             return super().on_entry(index, entry)
-        watcher.before_entry()
+        watcher.notice_snapshot()
         applied = super().on_entry(index, entry)
         watcher.after_entry(index, entry, applied.events)
         return applied

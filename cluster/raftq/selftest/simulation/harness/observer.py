@@ -349,7 +349,7 @@ class NodeWatch:
             return  # It has halted, and has sent nothing that was not durable.
         engine = self.replica.engine
         term = engine.term
-        self._notice_snapshot()
+        self.notice_snapshot()
         leads = term if engine.is_leader else None
         if leads != self._leads:
             self._leads = leads
@@ -387,9 +387,6 @@ class NodeWatch:
             clock: Inside = self.replica.clock
             self._observer.on_clocks(self._node, 1 + len(clock._readings), clock._majority())
 
-    def before_entry(self) -> None:
-        self._notice_snapshot()
-
     def after_entry(self, index: int, entry: bytes, moves: list[MovedTasks]) -> None:
         self._observer.moves.setdefault(index, [move[:3] for move in moves])
         if self._applied < self._observer.time_reset_index <= index:
@@ -410,7 +407,7 @@ class NodeWatch:
         node_term = self.replica.engine.term
         self._record(AppliedEntry, index, term, crc32c(entry), machine.state_hash, node_term)
 
-    def _notice_snapshot(self) -> None:
+    def notice_snapshot(self) -> None:
         machine = self.replica.machine
         if machine is not self._machine:
             self._machine = machine

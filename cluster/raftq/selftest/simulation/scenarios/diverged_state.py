@@ -127,9 +127,9 @@ class _RebuildWatch:
         if _is_rebuilt(self._node):
             self._watch.after_tick()
 
-    def before_entry(self) -> None:
+    def notice_snapshot(self) -> None:
         if _is_rebuilt(self._node):
-            self._watch.before_entry()
+            self._watch.notice_snapshot()
 
     def after_entry(self, index: int, entry: bytes, moves: list[Event]) -> None:
         if _is_rebuilt(self._node):

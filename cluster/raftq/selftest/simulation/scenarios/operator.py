@@ -99,7 +99,7 @@ class Operator:
         cluster = self._cluster
         async with self._repairs:
             node = cluster.random.choice(cluster.nodes)
-            if len(cluster.nodes) < MEMBERS_MIN or not may_lose_disk(cluster, node):
+            if not self._can_spare(node):
                 return
             node.is_joining = False
             restart_empty(node)
@@ -112,12 +112,8 @@ class Operator:
         cluster = self._cluster
         async with self._repairs:
             old = cluster.random.choice(cluster.nodes)
-            if (
-                len(cluster.nodes) < MEMBERS_MIN
-                or not may_lose_disk(cluster, old)
-                or old.process is None
-                or not self._is_listed(old)  # It is not a member yet.
-            ):
+            # A node that is not listed is not a member yet.
+            if not self._can_spare(old) or old.process is None or not self._is_listed(old):
                 return
             cluster.world.note(f"{old.name} is suspended, and replaced under its id")
             suspended = old.process
@@ -138,6 +134,9 @@ class Operator:
             cluster.network.hosts_up.add(old.name)
             suspended.resume()
 
+    def _can_spare(self, node: SimNode) -> bool:
+        return len(self._cluster.nodes) >= MEMBERS_MIN and may_lose_disk(self._cluster, node)
+
     def _is_listed(self, node: SimNode) -> bool:
         """Return whether any member list contains this node's data directory."""
         listed = [replica.members.members.get(node.node_id) for replica in self._cluster.replicas]
@@ -149,7 +148,7 @@ class Operator:
         cluster = self._cluster
         async with self._repairs:
             dead = cluster.random.choice(cluster.nodes)
-            if len(cluster.nodes) < MEMBERS_MIN or not may_lose_disk(cluster, dead):
+            if not self._can_spare(dead):
                 return
             dead.kill()
             await self.grow()
