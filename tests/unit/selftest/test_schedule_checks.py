@@ -36,7 +36,7 @@ def fire(number: int, *, then: int | None = None, runs: bool = True) -> FireSche
 
 
 def rules(state: Machine) -> list[str]:
-    return [each.rule for each in check_ticks({"n1": state}, "n1")]
+    return [each.rule for each in check_ticks(state)]
 
 
 def test_ticks_that_fired_one_after_the_other_pass() -> None:

@@ -10,9 +10,10 @@ from tests.support.benchmarks.bench_program import program_inside
 
 from raftq.selftest.console import run_program
 from raftq.selftest.simulation import runner
-from raftq.selftest.simulation.harness.cluster import SimCluster
+from raftq.selftest.simulation.harness.cluster import SimCluster, SimPlan
 from raftq.selftest.simulation.runner import SCENARIO_FAILED, Report, RunSpec, play
 from raftq.selftest.simulation.scenarios import SCENARIOS
+from raftq.selftest.simulation.scenarios.cluster_faults import require_leader
 
 
 async def broken(_cluster: SimCluster) -> None:
@@ -25,6 +26,17 @@ def test_a_scenario_that_fails_is_reported_with_its_reason(monkeypatch: pytest.M
     report = play(RunSpec("calm", 3, 0))
     assert report.rules == [SCENARIO_FAILED]
     assert "nothing to choose from" in report.violations[0]
+
+
+def test_scenario_without_a_leader_ends_early_and_is_healed() -> None:
+    async def leaderless(cluster: SimCluster) -> None:
+        for node in cluster.nodes:
+            node.kill()
+        await require_leader(cluster)
+        raise AssertionError("the scenario continued")
+
+    result = SimCluster("leaderless", SimPlan()).run(leaderless)
+    assert result.entries and not result.violations
 
 
 def interrupted_in(number: int) -> Callable[[RunSpec], Report]:

@@ -67,7 +67,7 @@ def check_clients(
     newest = max(machines, key=lambda node: indexes.get(node, 0), default=None)
     final = None if newest is None else machines[newest]
     return [
-        *durability.check_lost(timeline, machines, newest, is_drained=observations.is_drained),
+        *durability.check_lost(timeline, final, newest, is_drained=observations.is_drained),
         *durability.check_done(timeline),
         *durability.check_outcomes(timeline, final),
         *durability.check_terminal(timeline),
@@ -82,15 +82,15 @@ def check_clients(
         *idempotency.check_requests(timeline),
         *idempotency.check_acks(timeline),
         *existence.check_existence(timeline),
-        *existence.check_batches(timeline, machines, newest),
+        *existence.check_batches(timeline, final, newest),
         *deliveries.check_attempts(timeline),
         *order.check_order(timeline),
         *order.check_empty_answers(timeline),
         *reads.check_reads(timeline),
         *reads.check_queue_reads(timeline),
         *conservation.check_machines(machines),
-        *conservation.check_totals(timeline, machines, newest),
-        *schedules.check_ticks(machines, newest),
+        *conservation.check_totals(timeline, final, newest),
+        *schedules.check_ticks(final),
         *node_histories.check_histories(timeline, machines, observations.histories),
         *liveness.check_recovery(timeline),
     ]

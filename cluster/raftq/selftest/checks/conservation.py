@@ -21,23 +21,22 @@ def check_machines(machines: Mapping[str, Machine]) -> Iterator[Violation]:
 
 
 def check_totals(
-    timeline: Timeline, machines: Mapping[str, Machine], newest: str | None
+    timeline: Timeline, final: Machine | None, newest: str | None
 ) -> Iterator[Violation]:
     """The final counts lie between what was acknowledged and what may have happened."""
-    if newest is None:
+    if final is None:
         return
-    machine = machines[newest]
     enqueued, done = count_ranges(timeline)
-    for queue in dict.fromkeys([*machine.queues(), *enqueued]):
+    for queue in dict.fromkeys([*final.queues(), *enqueued]):
         if queue in timeline.bounds.other_queues:
             continue
-        status = machine.queue(queue)
+        status = final.queue(queue)
         for what, count, ranges in (
             ("enqueued", status.enqueued, enqueued),
             ("done", status.counts[TaskState.DONE], done),
         ):
             low, high = ranges.get(queue, CountRange()).during(inf, inf)
-            fired = runs_in(machine, queue)
+            fired = runs_in(final, queue)
             high += fired
             if ranges is enqueued:  # A schedule's task certainly exists, but may not be done.
                 low += fired

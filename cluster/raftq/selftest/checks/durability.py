@@ -1,6 +1,6 @@
 """Checks that acknowledged tasks and their outcomes are never lost."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from math import inf
 
 from raftq.core.machine import Machine
@@ -22,20 +22,19 @@ _WAITING = (TaskState.SCHEDULED, TaskState.BLOCKED, TaskState.READY, TaskState.L
 
 
 def check_lost(
-    timeline: Timeline, machines: Mapping[str, Machine], newest: str | None, *, is_drained: bool
+    timeline: Timeline, final: Machine | None, newest: str | None, *, is_drained: bool
 ) -> Iterator[Violation]:
     """An acknowledged task is in the final state unless it was done and then evicted.
 
     `newest` is the node that has applied the most. If `is_drained`, no task may still be waiting.
     """
-    if newest is None:
+    if final is None:
         return
-    machine = machines[newest]
     for task in timeline.tasks.values():
         created = task.acknowledged
-        status = machine.task(task.id)
+        status = final.task(task.id)
         if status is None:
-            is_known = timeline.may_have_evicted or machine.was_forgotten(task.id)
+            is_known = timeline.may_have_evicted or final.was_forgotten(task.id)
             is_evicted = is_known and any(task.possible_acks())
             if created is not None and not is_evicted:
                 text = f"{task.name} was acknowledged and is not on {newest}"

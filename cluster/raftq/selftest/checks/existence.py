@@ -1,6 +1,6 @@
 """Checks that every task was enqueued, and is unchanged."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from math import inf
 
 from raftq.core.machine import Machine
@@ -60,19 +60,18 @@ def _has_settings_of(status: TaskStatus, creation: Creation) -> bool:
 
 
 def check_batches(
-    timeline: Timeline, machines: Mapping[str, Machine], newest: str | None
+    timeline: Timeline, final: Machine | None, newest: str | None
 ) -> Iterator[Violation]:
     """An enqueue is atomic: either all of its tasks exist at the end, or none do."""
-    if newest is None or timeline.may_have_evicted:
+    if final is None or timeline.may_have_evicted:
         return
     for operation in timeline.operations:
         call = operation.call
         if not isinstance(call, Enqueue) or len(call.tasks) == 1:
             continue
         alone = [new.id for new in call.tasks if len(timeline.task(new.id).creations) == 1]
-        machine = machines[newest]
         found = [
-            machine.task(task_id) is not None or machine.was_forgotten(task_id) for task_id in alone
+            final.task(task_id) is not None or final.was_forgotten(task_id) for task_id in alone
         ]
         if any(found) and not all(found):
             text = f"{sum(found)} of {len(found)} tasks of one enqueue exist on {newest}"

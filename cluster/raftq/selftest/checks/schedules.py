@@ -1,6 +1,6 @@
 """Checks that every tick of a schedule fired exactly once."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from itertools import pairwise
 from typing import Final
 
@@ -15,21 +15,20 @@ OVERDUE_MS: Final = 1_000
 """A healthy cluster has fired every tick that was due this long before its newest entry."""
 
 
-def check_ticks(machines: Mapping[str, Machine], newest: str | None) -> Iterator[Violation]:
+def check_ticks(final: Machine | None) -> Iterator[Violation]:
     """No tick fired twice, is missing, or is overdue at the end.
 
     This covers interval schedules that catch up on missed ticks and have a queue to themselves, in
     which their tasks remain. A task's id encodes its tick.
     """
-    if newest is None:
+    if final is None:
         return
-    machine = machines[newest]
-    for status in machine.schedules.statuses():
+    for status in final.schedules.statuses():
         schedule = status.schedule
         is_checked = schedule.missed is MissedRuns.ALL and schedule.overlap is Overlap.ALLOW
         if is_checked and schedule.every_ms is not None:
-            ticks = _ticks(machine, schedule.queue)
-            yield from _check_schedule(status, schedule.every_ms, ticks, machine.wall_now_ms)
+            ticks = _ticks(final, schedule.queue)
+            yield from _check_schedule(status, schedule.every_ms, ticks, final.wall_now_ms)
 
 
 def runs_in(machine: Machine, queue: str) -> int:
