@@ -11,6 +11,7 @@ from typing import Final
 _LIBC = ctypes.CDLL(None)
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
+_M_ARENA_MAX: Final = -8
 _SET_PARENT_DEATH_SIGNAL: Final = 1
 """PR_SET_PDEATHSIG of Linux' prctl(2)."""
 
@@ -24,6 +25,12 @@ def set_malloc_thresholds(*, mmap_bytes: int, trim_bytes: int) -> None:
     """Set the sizes from which glibc maps a block on its own, and releases the top of the heap."""
     _LIBC.mallopt(_M_MMAP_THRESHOLD, mmap_bytes)
     _LIBC.mallopt(_M_TRIM_THRESHOLD, trim_bytes)
+
+
+def use_one_arena() -> None:
+    """Make new threads share glibc's main heap, the only one whose top malloc_trim releases."""
+    if find_trim() is not None:
+        _LIBC.mallopt(_M_ARENA_MAX, 1)
 
 
 class _HeapInfo(ctypes.Structure):

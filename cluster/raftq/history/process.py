@@ -24,7 +24,7 @@ from typing import Final, NoReturn
 import msgspec
 from msgspec import Raw, Struct
 
-from raftq.common.libc import die_with, find_trim
+from raftq.common.libc import die_with, find_trim, use_one_arena
 from raftq.history import (
     database,
     feeds,
@@ -75,7 +75,7 @@ _NICENESS: Final = 5
 """The queue has priority, but a busy host must not starve the history."""
 _IDLE_MS: Final = 2_000
 _TRIM_SECONDS: Final = 5.0
-"""How often freed pages are released. glibc would keep those of each thread's largest request."""
+"""How often freed pages are released. glibc would keep those of the largest request."""
 _LONG_READS: Final = HistoryRead | GetFailures | GetSlowdowns | GetPage | GetNotes
 
 
@@ -110,6 +110,7 @@ class HistoryServer:
         trim, trim_at = find_trim(), 0.0
         while True:
             if trim is not None and time.monotonic() >= trim_at:
+                gc.collect()  # Only a full collection empties Python's lists of freed tuples.
                 trim(0)
                 trim_at = time.monotonic() + _TRIM_SECONDS
             is_cleaning = self._clean()
@@ -250,6 +251,8 @@ def main() -> None:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
         signal.signal(number, signal.SIG_IGN)  # A stopping node still writes its last records.
     os.nice(_NICENESS)
+    use_one_arena()
+    gc.freeze()
     gc.set_threshold(100_000)
     try:
         directory.mkdir(mode=0o700, exist_ok=True)

@@ -173,15 +173,18 @@ class _DatabaseFile:
             os.pwrite(self._descriptor, zeros, (number - 1) * self._page_bytes + start)
 
     def _unused(self, number: int, page: bytes, kind: int, parent: int) -> tuple[int, int]:
-        """Return a page's unused range. `secure_delete` has zeroed the holes between its cells."""
+        """Return the start and end of a page's unused bytes, given its entry in the pointer map.
+
+        The holes between its rows (cells) are omitted, because `secure_delete` has zeroed them.
+        """
         if kind == _FREE and not parent:  # All is unused, except a trunk page's list of free pages.
             return self._trunks.get(number, 0), len(page)
         if kind in (_ROOT, _BTREE):  # The gap lies between the 2-byte pointers and the cells.
             pointers_at, cell_count = _cell_pointers(page)
-            start, end = pointers_at + 2 * cell_count, int.from_bytes(page[5:7])
-            if start <= end <= len(page):
-                return start, end
-        elif kind in (_FIRST_OVERFLOW, _LATER_OVERFLOW):
+            pointers_end, cells_start = pointers_at + 2 * cell_count, int.from_bytes(page[5:7])
+            if pointers_end <= cells_start <= len(page):
+                return pointers_end, cells_start
+        elif kind in (_FIRST_OVERFLOW, _LATER_OVERFLOW):  # A large row fills all but its last page.
             is_last = not any(page[:4])  # These bytes are the number of the next page.
             return (4 + self._last_part_bytes(number), len(page)) if is_last else (0, 0)
         raise Damaged(f"page {number} does not match the pointer map")

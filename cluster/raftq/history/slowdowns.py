@@ -98,7 +98,7 @@ def _read_latest(
 
 def _usual_median(minutes: Sequence[Minute], change: int, slow_bucket: int) -> int | None:
     """Return the median run time before the change, or None if attempts were few or often slow."""
-    # The slowdown may have begun during `minutes[change]`, so omit its slow attempts.
+    # The slowdown may have started during `minutes[change]`, so omit its slow attempts.
     usual = Counter({key: n for key, n in minutes[change].times.items() if key < slow_bucket})
     for minute in minutes[change + 1 :]:
         usual.update(minute.times)

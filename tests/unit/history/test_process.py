@@ -1,5 +1,6 @@
 """The history process returns freed memory to the system."""
 
+import gc
 import socket
 from contextlib import closing
 
@@ -23,6 +24,8 @@ def test_freed_pages_are_released_repeatedly_without_any_request(tmp_path, monke
     monkeypatch.setattr(process, "find_trim", lambda: trims.append)
     monkeypatch.setattr(process, "_TRIM_SECONDS", 0)
     monkeypatch.setattr(process, "_IDLE_MS", 1)
+    full_collections = gc.get_stats()[2]["collections"]
     with link, closing(store.db), pytest.raises(ConnectionError):
         process.HistoryServer(link, tmp_path, store).serve()
     assert len(trims) == 3
+    assert gc.get_stats()[2]["collections"] >= full_collections + 3
