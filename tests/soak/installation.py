@@ -19,7 +19,8 @@ from raftq.local_cluster import LocalCluster
 ROOT = Path(__file__).parents[2]
 DEADLINE_SECONDS = 120
 """How long anything may take that should take seconds."""
-NODE_SETTINGS = {"snapshot-entries": "3000", "history-mib": "4"}
+NODE_SETTINGS = {"snapshot-entries": "3000", "history-mib": "12"}
+"""The history fills up in a third of a run. A smaller one trims results that stories still read."""
 ROLES = {"admin": "admin", "work": "work", "bridge": "work,operate", "produce": "produce"}
 
 
