@@ -8,6 +8,7 @@ outcome, because a rejection promises that nothing happened.
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from copy import copy
 from random import Random
 from typing import Final
 
@@ -64,6 +65,7 @@ class Retries:
             except RETRYABLE_ERRORS as error:
                 if changes_something and isinstance(error, OutcomeUnknown):
                     may_have_happened = True
+                # Only copies are raised, or a traceback would form a cycle with this frame.
                 last: RaftqError = error.with_traceback(None)
             except CommitTimeout as error:
                 if changes_something:
@@ -80,7 +82,7 @@ class Retries:
                 raise _unknown(last)
             if ends_at >= deadline:
                 text = f"no leader responded before the deadline ({last.message})"
-                raise last if isinstance(last, NoLeader) else NoLeader(text)
+                raise copy(last) if isinstance(last, NoLeader) else NoLeader(text)
             if is_stopping:
                 raise ShuttingDown(f"this node is shutting down; use another ({last.message})")
             await asyncio.sleep(delay)
@@ -88,7 +90,7 @@ class Retries:
 
 def _unknown(last: RaftqError) -> OutcomeUnknown:
     if isinstance(last, OutcomeUnknown):
-        return last
+        return copy(last)
     return CommitTimeout(
         f"an earlier request may have succeeded; retry with the same ids ({last.message})"
     )

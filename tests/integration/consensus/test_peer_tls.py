@@ -2,7 +2,9 @@
 
 import asyncio
 import contextlib
+import socket
 import ssl
+import weakref
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -11,6 +13,7 @@ from random import Random
 
 import pytest
 from tests.support.asyncs import asynchronous, until
+from tests.support.cycles import cyclic_garbage
 from tests.support.fakes.fake_node import run
 from tests.support.faults.networks import (
     SECOND_NAME_SERVER_SECONDS,
@@ -147,6 +150,21 @@ def test_two_nodes_with_certificates_talk(authority: Authority) -> None:
             assert second.receiver.got == [("n1", RequestVoteResponse(1))]
 
     body()
+
+
+@asynchronous
+async def test_a_link_whose_write_failed_is_freed_without_the_garbage_collector(authority):
+    where = ports("n1", "n2")
+    first, second = (Side(node, where, files(authority, node)) for node in where)
+    async with running(first, second):
+        await until(lambda: first.receiver.up and second.receiver.up)
+        with cyclic_garbage():
+            stream = weakref.ref(first.links._links["n2"]._stream)
+            socket.socket.shutdown(stream().socket, socket.SHUT_WR)
+            first.links.send("n2", RequestVoteResponse(1))
+            first.links.flush()
+            assert stream().error is not None
+            await until(lambda: stream() is None)
 
 
 def bad_files(kind: str, authority: Authority, node: str, directory: Path) -> Files | None:

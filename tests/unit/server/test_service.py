@@ -51,6 +51,7 @@ from raftq.protocol.replies import (
     TaskStatus,
 )
 from raftq.server.admission.reserve import Reserve
+from raftq.server.retries import Retries
 from raftq.server.service import Service
 
 SOON = 5.0
@@ -517,6 +518,17 @@ async def test_a_rejected_command_is_freed_without_a_garbage_collection() -> Non
     with cyclic_garbage() as garbage, suppress(RateLimited):
         bench.service.propose(enqueue(1), asyncio.get_running_loop().time() + 5)
     assert "RateLimited" not in garbage and not bench.replica.proposed
+
+
+@pytest.mark.parametrize("error_class", [NoLeader, ConnectionLost])
+@in_virtual_time
+async def test_an_unanswered_call_is_freed_without_a_garbage_collection(error_class):
+    async def attempt(_may_have_happened):
+        raise error_class("no answer")
+
+    with cyclic_garbage() as garbage, suppress(error_class):
+        await Retries(Random(1)).until_answered(attempt, deadline=0, changes_something=True)
+    assert error_class.__name__ not in garbage
 
 
 @in_virtual_time

@@ -47,6 +47,15 @@ async def read_while(stream: Stream, take: Callable[[bytes], bool]) -> None:
         pass
 
 
+def clear_traceback(closed: Stream) -> None:
+    """Break the reference cycle between a Tornado stream and the error that closed it.
+
+    A node hardly ever collects old objects, so the cycle would leak the whole connection.
+    """
+    if isinstance(closed, IOStream) and closed.error is not None:
+        closed.error.__traceback__ = None
+
+
 async def write_out(stream: Stream, data: bytes) -> None:
     """Write, and wait until the operating system has taken the bytes."""
     await wait_for_write(stream.write(data))

@@ -25,7 +25,14 @@ from raftq.consensus.peers.messages import (
     decode_message,
     encode_frame,
 )
-from raftq.consensus.peers.network import Network, Stream, finish_handshake, read_while, write_out
+from raftq.consensus.peers.network import (
+    Network,
+    Stream,
+    clear_traceback,
+    finish_handshake,
+    read_while,
+    write_out,
+)
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.versions import PEER_PROTOCOL_VERSION
@@ -221,6 +228,7 @@ class TcpLinks:
             pass
         finally:
             self._drop(link)
+            clear_traceback(stream)
         return True
 
     async def _exchange_hello(self, stream: Stream, dialled: str | None) -> PeerHello:

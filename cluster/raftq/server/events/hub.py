@@ -11,6 +11,7 @@ events. A subscriber that cannot keep up falls out of the ring buffer and is dis
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
+from copy import copy
 from typing import Any, Final, NamedTuple
 
 from raftq.common.asyncio_tasks import cancel_and_wait
@@ -61,6 +62,7 @@ class EventSubscriber:
         self.cursor: Final = cursor
         self.grant: Final = grant
         self._error: RaftqError | None = None
+        """Only copies are raised, because a traceback would form a cycle with this object."""
         self._waiting: asyncio.Future[EventBatch] | None = None
 
     @property
@@ -76,13 +78,12 @@ class EventSubscriber:
             Forbidden: The subscriber's token was revoked.
         """
         if self._error is not None:
-            raise self._error
-        waiting: asyncio.Future[EventBatch] = self._loop.create_future()
-        self._waiting = waiting
+            raise copy(self._error)
+        self._waiting = self._loop.create_future()
         timer = self._loop.call_later(_HEARTBEAT_SECONDS, self.deliver, list[TaskEvent]())
         self._hub.wait(self)
         try:
-            return await waiting
+            return await self._waiting
         finally:
             timer.cancel()
             self._waiting = None
@@ -101,7 +102,7 @@ class EventSubscriber:
         """End the subscription with an error, which `next` raises."""
         self._error = self._error or error
         if self._waiting is not None and not self._waiting.done():
-            self._waiting.set_exception(self._error)
+            self._waiting.set_exception(copy(self._error))
 
     def too_slow(self, seconds: float) -> EventsLost:
         """Count and return the error for a subscriber that has stopped reading."""

@@ -14,6 +14,7 @@ from tornado.iostream import StreamClosedError
 from tornado.web import Finish
 from tornado.websocket import WebSocketClosedError, WebSocketHandler
 
+from raftq.consensus.peers.network import clear_traceback
 from raftq.protocol import limits
 from raftq.protocol.errors import Forbidden, InvalidRequest, RaftqError
 from raftq.protocol.events import Position
@@ -148,6 +149,7 @@ class EventSocketHandler(WebSocketHandler, _EventsHandler):
         """Ignore messages from the client."""
 
     def on_close(self) -> None:
+        clear_traceback(self.client.stream)
         if self._subscription is not None:
             self._subscription.close()
 

@@ -15,6 +15,7 @@ from tornado.iostream import IOStream, SSLIOStream
 from tornado.web import Finish, RequestHandler
 
 from raftq.consensus.contract import Replica
+from raftq.consensus.peers.network import clear_traceback
 from raftq.core.machine import Machine
 from raftq.protocol import limits
 from raftq.protocol.auth.grants import Grant
@@ -110,6 +111,7 @@ class ClientConnection:
         self._cancel_timer()
         self.input.close()
         self.output.close()
+        clear_traceback(self.stream)
 
 
 def deadline_in(timeout_ms: int) -> float:

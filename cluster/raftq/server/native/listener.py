@@ -7,7 +7,7 @@ import asyncio
 from collections import Counter
 
 from raftq.consensus.contract import Replica
-from raftq.consensus.peers.network import Stream, direct
+from raftq.consensus.peers.network import Stream, clear_traceback, direct
 from raftq.protocol import limits
 from raftq.server.closing import close_with_message
 from raftq.server.native.connection import (
@@ -43,6 +43,7 @@ class NativeServer(DrainingTcpServer):
             await connection.serve()
         finally:
             del self.connections[connection]
+            clear_traceback(stream)
             memory.remove_connection(host, self._per_address)
 
     def _end_revoked(self) -> None:

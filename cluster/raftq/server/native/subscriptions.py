@@ -152,7 +152,6 @@ class NativeSubscriptions:
         except RaftqError as error:
             if not opened.is_closed:
                 self._sender.send(encode([2, EVENTS_END, [number, error_to_wire(error)]]))
-            error.__traceback__ = None  # The subscriber keeps the error, which would be a cycle.
 
     async def _wait_until_drained(self, subscription: EventSubscriber) -> None:
         """Wait until the client has read most of its output, or raise `EventsLost` if it stalls."""
