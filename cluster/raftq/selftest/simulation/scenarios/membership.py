@@ -275,7 +275,7 @@ async def unable(cluster: SimCluster) -> None:
     operator = Operator(cluster)
     await operator.transfer_to(node.node_id, seconds=1.0)
     await asyncio.sleep(8 * cluster.plan.settings.election_timeout)
-    leader = await the_leader(cluster)
-    is_led = leader is not None and leader is not node
+    successor = await the_leader(cluster)
+    is_led = successor is not None and successor is not node
     cluster.expect(is_led, "stubborn", f"{node.name} cannot lead, and blocks the others")
     node.restart()
