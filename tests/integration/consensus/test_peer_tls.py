@@ -25,7 +25,6 @@ from tests.support.real_nodes.replicas import free_ports
 from tests.support.tls.certified import Authority, expired
 from tests.support.tls.handshakes import drip_until_cut_off
 
-from raftq.consensus.peers.links import Rejection
 from raftq.consensus.peers.messages import (
     NotMember,
     PeerHello,
@@ -34,7 +33,7 @@ from raftq.consensus.peers.messages import (
     encode_frame,
 )
 from raftq.consensus.peers.network import TornadoNetwork
-from raftq.consensus.peers.tcp_links import TcpLinks
+from raftq.consensus.peers.tcp_links import Rejection, TcpLinks
 from raftq.consensus.peers.tls import load_peer_tls, proven_node
 from raftq.protocol import limits
 from raftq.protocol.auth.credentials import node_uri

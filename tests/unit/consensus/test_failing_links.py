@@ -8,10 +8,9 @@ import pytest
 from tests.support.asyncs import until
 from tests.support.real_nodes.replicas import free_ports
 
-from raftq.consensus.peers.links import Rejection
 from raftq.consensus.peers.messages import PeerHello, PeerMessage, TimeoutNow
 from raftq.consensus.peers.network import Stream, TornadoNetwork
-from raftq.consensus.peers.tcp_links import TcpLinks
+from raftq.consensus.peers.tcp_links import Rejection, TcpLinks
 from raftq.protocol.versions import PEER_PROTOCOL_VERSION
 
 

@@ -11,7 +11,6 @@ from raftq.consensus.guards.message_guard import Guard
 from raftq.consensus.guards.probation import Probation
 from raftq.consensus.members.data_directories import DataDirectories
 from raftq.consensus.members.membership import Introduction, Membership
-from raftq.consensus.peers.links import Links
 from raftq.consensus.peers.messages import (
     Memory,
     NotMember,
@@ -20,6 +19,7 @@ from raftq.consensus.peers.messages import (
     ProbationEnded,
     ProbationProven,
 )
+from raftq.consensus.peers.tcp_links import TcpLinks
 from raftq.consensus.raft.member_list import ENTRY_MEMBERS, MemberHistory, MemberList
 from raftq.consensus.raft.progress import ProgressTracker
 from raftq.consensus.syncobj.engine import Engine
@@ -82,7 +82,7 @@ def membership(
         cast(Engine, engine),
         cast(Elector, SimpleNamespace()),
         cast(Guard, SimpleNamespace()),
-        cast(Links, SimpleNamespace(reachable=lambda: {"n1": True}, end=end, set_peers=ignore)),
+        cast(TcpLinks, SimpleNamespace(reachable=lambda: {"n1": True}, end=end, set_peers=ignore)),
         ProgressTracker(),
         send,
         stop_with,

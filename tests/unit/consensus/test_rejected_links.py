@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Awaitable
 from random import Random
 
-from raftq.consensus.peers.links import Rejection
 from raftq.consensus.peers.messages import (
     NotMember,
     PeerHello,
@@ -13,7 +12,7 @@ from raftq.consensus.peers.messages import (
     encode_frame,
 )
 from raftq.consensus.peers.network import TornadoNetwork
-from raftq.consensus.peers.tcp_links import TcpLinks
+from raftq.consensus.peers.tcp_links import Rejection, TcpLinks
 from raftq.protocol.versions import PEER_PROTOCOL_VERSION
 
 FAREWELL = NotMember("c1", 7)

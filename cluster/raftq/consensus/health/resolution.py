@@ -15,8 +15,8 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Final
 
 from raftq.consensus.health.divergence import DivergenceDetector
-from raftq.consensus.peers.links import Links
 from raftq.consensus.peers.messages import StatePart, StateRequest
+from raftq.consensus.peers.tcp_links import TcpLinks
 from raftq.consensus.state_machine.snapshotter import Snapshotter
 from raftq.consensus.syncobj.engine import Engine
 from raftq.protocol import limits
@@ -42,7 +42,7 @@ class StateTransfer:
     This is both ends of the transfer. Each part is requested when the previous one has been stored.
     """
 
-    _links: Links
+    _links: TcpLinks
     _engine: Engine
     _store: SnapshotStore
     _snapshotter: Snapshotter

@@ -16,7 +16,7 @@ from raftq.consensus.health.node_health import NodeHealth
 from raftq.consensus.leader.forwarding import Forwarder
 from raftq.consensus.leader.proposer import Proposer
 from raftq.consensus.members.membership import Membership
-from raftq.consensus.peers.links import Links
+from raftq.consensus.peers.tcp_links import TcpLinks
 from raftq.consensus.raft.member_list import MemberList
 from raftq.consensus.raft.progress import ProgressTracker
 from raftq.consensus.state_machine.replicated_state import ReplicatedState
@@ -55,7 +55,7 @@ class Leadership:
     guard: Guard
     progress: ProgressTracker
     membership: Membership
-    links: Links
+    links: TcpLinks
     state: ReplicatedState
     proposer: Proposer
     forwarder: Forwarder

@@ -18,7 +18,6 @@ from raftq.consensus.guards.message_guard import Guard
 from raftq.consensus.guards.probation import PeerProbations, Probation
 from raftq.consensus.members.data_directories import DataDirectories, is_listed
 from raftq.consensus.members.removal_notices import RemovalNotices
-from raftq.consensus.peers.links import Links, Rejection
 from raftq.consensus.peers.messages import (
     MembershipMessage,
     Memory,
@@ -29,6 +28,7 @@ from raftq.consensus.peers.messages import (
     ProbationProven,
     ProblemReport,
 )
+from raftq.consensus.peers.tcp_links import Rejection, TcpLinks
 from raftq.consensus.raft.entry_versions import VersionsRead, is_new_cluster
 from raftq.consensus.raft.member_list import MemberHistory, MemberList
 from raftq.consensus.raft.progress import ProgressTracker
@@ -68,7 +68,7 @@ class Membership:
     _engine: Engine
     _elector: Elector
     _guard: Guard
-    _links: Links
+    _links: TcpLinks
     _progress: ProgressTracker
     _send: Callable[[str, PeerMessage], bool]
     """Sends a message to a peer; returns False if there is no link."""

@@ -1,4 +1,4 @@
-"""Peer links over byte streams: framing, handshake and reconnection.
+"""One live link per pair of nodes, over byte streams: framing, handshake and reconnection.
 
 The node with the greater id dials. The other one dials too after a delay, because the first may not
 know yet that it is a member. A peer's new connection supersedes the old one, which is closed and
@@ -12,11 +12,11 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
+from typing import Protocol
 
 from tornado.iostream import StreamClosedError
 
 from raftq.consensus.peers.link_log import LinkLog
-from raftq.consensus.peers.links import LinkReceiver
 from raftq.consensus.peers.messages import (
     FRAME_HEADER,
     NotMember,
@@ -53,9 +53,47 @@ _TLS_RECORD_START = b"\x16\x03"
 """The first bytes of a TLS handshake, where a hello would have its length."""
 
 
+@dataclass(frozen=True, slots=True)
+class Rejection:
+    """Why a peer is rejected, and the message that it is sent before the connection closes."""
+
+    reason: str
+    """Empty if there is nothing for an operator to fix."""
+    farewell: PeerMessage | None = None
+
+
+class LinkReceiver(Protocol):
+    """Receives link events on the event loop. A superseded link delivers nothing."""
+
+    def hello_for(self, peer: str) -> PeerHello: ...
+
+    def check_hello(self, hello: PeerHello) -> Rejection | None:
+        """Return why the sender of this hello must be rejected, or None to accept it."""
+        ...
+
+    def on_rejected(self, peer: str) -> None:
+        """Called when a peer closes the connection instead of answering this node's hello."""
+        ...
+
+    def on_link_up(self, peer: str, hello: PeerHello) -> None: ...
+    def on_link_down(self, peer: str) -> None: ...
+    def on_message(self, peer: str, message: PeerMessage) -> None: ...
+    def on_messages(self) -> None:
+        """Called after the last `on_message` of each read from a link."""
+        ...
+
+    def on_frame_progress(self, peer: str) -> None:
+        """Called when a further part of a large, incomplete frame has arrived."""
+        ...
+
+    def on_congestion(self, peer: str, is_congested: bool) -> None:
+        """Called when a peer's send buffer becomes too full, and when it has drained."""
+        ...
+
+
 @dataclass(eq=False, repr=False)
 class TcpLinks:
-    """The links of one node. Implements `Links`, which documents the methods."""
+    """Connections to all other members, and from nodes that know a newer member list."""
 
     _node: str
     _listen: tuple[str, int]
@@ -90,6 +128,8 @@ class TcpLinks:
             self._start_dialling(peer)
 
     def set_peers(self, peers: Mapping[str, Sequence[tuple[str, int]]]) -> None:
+        """Keep links to these nodes, given the addresses to try, and close those to former
+        peers."""
         before, self._peers = self._peers, dict(peers)
         for peer in [peer for peer in before if peer not in peers]:
             self.end(peer)
@@ -103,6 +143,7 @@ class TcpLinks:
                 self._start_dialling(peer)
 
     def end(self, peer: str) -> None:
+        """Flush and close the link to a node, if there is one."""
         link = self._links.get(peer)
         if link is not None:
             link.flush()  # This sends only what can be sent immediately.
@@ -126,6 +167,7 @@ class TcpLinks:
         await asyncio.sleep(0)  # Let the readers of the closed connections finish.
 
     def send(self, peer: str, message: PeerMessage) -> bool:
+        """Queue a message, or return False if there is no link. A link preserves order."""
         link = self._links.get(peer)
         if link is None:
             return False
@@ -133,9 +175,11 @@ class TcpLinks:
         return True
 
     def cork(self) -> None:
+        """Announce a `flush` in this callback, so that `send` need not schedule one."""
         self._is_corked = True
 
     def flush(self) -> None:
+        """Write the queued messages now, instead of at the end of this event-loop iteration."""
         self._is_corked = False
         try:
             while self._unflushed:
@@ -157,10 +201,12 @@ class TcpLinks:
         return peer in self._links
 
     def rejections(self) -> Mapping[str, str]:
+        """Return why the latest connection with each disconnected peer was rejected."""
         unlinked = self._peers.keys() - self._links.keys()
         return {peer: why for peer, why in self._link_log.rejections.items() if peer in unlinked}
 
     def reachable(self) -> Mapping[str, bool]:
+        """Return for each peer, and each linked node, whether a link to it is up."""
         peers = dict.fromkeys(self._peers, False)
         return peers | dict.fromkeys(self._links, True)
 

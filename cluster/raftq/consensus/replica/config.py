@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from random import Random
 
 from raftq.consensus.guards.elector import ElectionTimes
-from raftq.consensus.peers.links import Links
+from raftq.consensus.peers.tcp_links import TcpLinks
 from raftq.consensus.raft.member_list import Member, MemberList
 from raftq.consensus.replica.group_commit import BackgroundRunner
 from raftq.consensus.state_machine.snapshotter import Background
@@ -52,7 +52,7 @@ class Disk:
 class Environment:
     """Everything that the simulator replaces: network, clocks, randomness and background work."""
 
-    links: Links
+    links: TcpLinks
     clock: Callable[[], float]
     """The event loop's clock, monotonic seconds."""
     wall_ms: Callable[[], int]

@@ -19,7 +19,6 @@ from raftq.consensus.health.divergence import DivergenceDetector
 from raftq.consensus.health.resolution import Resolution
 from raftq.consensus.leader.forwarding import Forwarder
 from raftq.consensus.members.membership import Membership
-from raftq.consensus.peers.links import Links, Rejection
 from raftq.consensus.peers.messages import (
     AppendEntries,
     AppendEntriesResponse,
@@ -35,6 +34,7 @@ from raftq.consensus.peers.messages import (
     StateMessage,
     StatePart,
 )
+from raftq.consensus.peers.tcp_links import Rejection, TcpLinks
 from raftq.consensus.raft.progress import ProgressTracker
 from raftq.consensus.raft.snapshot_stream import SnapshotSender, Transfer
 from raftq.consensus.syncobj.engine import Engine
@@ -54,7 +54,7 @@ class MessageRouter:
     The components that send through the router are constructed after it, and passed to `join`.
     """
 
-    _links: Links
+    _links: TcpLinks
     _progress: ProgressTracker
     _clock: Callable[[], float]
     _boot_id: str
