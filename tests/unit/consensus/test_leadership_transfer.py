@@ -23,7 +23,8 @@ class ScriptedLeader:
 
     def __post_init__(self) -> None:
         self.proposer = SimpleNamespace(is_idle=self.is_idle)
-        self.engine = SimpleNamespace(transfer_to=self.asked.append)
+        log = SimpleNamespace(last_index=self.log_index)
+        self.engine = SimpleNamespace(transfer_to=self.asked.append, log=log)
         self.wake = lambda: None
 
     def follows_another(self) -> bool:
@@ -31,9 +32,6 @@ class ScriptedLeader:
 
     def followers_matched(self) -> Mapping[str, int]:
         return self.matched
-
-    def last_index(self) -> int:
-        return self.log_index
 
     def has_quorum(self) -> bool:
         return self.reaches_majority

@@ -173,7 +173,8 @@ class Leadership:
         """
         if self.engine.is_leader and self.divergence.is_outdated:
             rebuilt = self.divergence.newer_peer()
-            if rebuilt is not None and self.followers_matched().get(rebuilt) == self.last_index():
+            last_index = self.engine.log.last_index
+            if rebuilt is not None and self.followers_matched().get(rebuilt) == last_index:
                 return rebuilt
         # During a dispute no other node could serve either, and this one replicates the log.
         has_started = self.is_leader or self.divergence.is_suspended
@@ -271,7 +272,7 @@ class Leadership:
             if to is not None:
                 matched = {peer: index for peer, index in matched.items() if peer == to}
             best = max(matched, key=lambda peer: matched[peer], default=None)
-            is_caught_up = best is not None and matched[best] == self.last_index()
+            is_caught_up = best is not None and matched[best] == self.engine.log.last_index
             is_ready = is_caught_up and self.proposer.is_idle and self.now() >= ask_again_at
             if best is not None and is_ready:
                 self.engine.transfer_to(best)
@@ -303,9 +304,6 @@ class Leadership:
         followers = filter(reachable.get, self.membership.quorum.others)
         compacted = range(self.engine.log.first_index, index)
         return not any(self.progress[peer].match_index in compacted for peer in followers)
-
-    def last_index(self) -> int:
-        return self.engine.log.last_index
 
     def has_quorum(self) -> bool:
         membership = self.membership
