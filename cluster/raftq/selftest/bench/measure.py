@@ -51,7 +51,8 @@ def measured(request: BenchRequest) -> BenchRecord:
             advance(f"round {number + 1}, {each.name}")
             with _temporary_cluster(request, each.name) as bench:
                 if isinstance(each, Case):
-                    samples += [(each.name, sample) for sample in each.measure(bench)]
+                    # `list` makes an interrupt arrive inside the case, which then cleans up first.
+                    samples += [(each.name, sample) for sample in list(each.measure(bench))]
                 else:
                     points[each.name].append(list(each.measure(bench)))
     settings = {**asdict(request.scale), "rounds": request.rounds}

@@ -1,5 +1,8 @@
 """The order and frequency with which cases and charts are measured."""
 
+import signal
+import time
+from _thread import interrupt_main
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -84,3 +87,24 @@ def test_plot_measures_all_charts(order: list[str], tmp_path: Path) -> None:
     record = measured(BenchRequest(["short"], 2, Scale(), tmp_path, has_charts=True))
     assert order == ["short", "chart", "short", "chart"]
     assert record.charts == {"chart": [Point(1, 3)]}
+
+
+@pytest.mark.usefixtures("order")
+def test_interrupted_case_cleans_up_before_its_directory_is_removed(tmp_path, monkeypatch):
+    had_directory = []
+
+    def interrupted(bench):
+        try:
+            yield from map(interrupt_main, [signal.SIGUSR1])  # It arrives during the yield.
+            time.sleep(0.01)
+        finally:
+            had_directory.append(bench.cluster.directory.exists())
+
+    monkeypatch.setattr("raftq.selftest.bench.measure.CASES", [Case("case", "", interrupted)])
+    handler = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            measured(BenchRequest(["case"], 1, Scale(), tmp_path))
+    finally:
+        signal.signal(signal.SIGUSR1, handler)
+    assert had_directory == [True]
