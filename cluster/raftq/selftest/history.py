@@ -158,13 +158,12 @@ def read_histories(paths: Iterable[Path]) -> History:
 
     A truncated last line, from a client that died while writing it, is ignored.
     """
-    operations: list[RecordedCall] = []
+    history = History(now_ms)
     for path in paths:
         lines = path.read_bytes().split(b"\n")[:-1]
         latest = {each.number: each for each in load_history(lines)}
-        operations += latest.values()
-    operations.sort(key=lambda each: each.invoked_at_ms)
-    history = History(now_ms)
-    for number, operation in enumerate(operations):
-        history.operations.append(msgspec.structs.replace(operation, number=number))
+        history.operations += latest.values()
+    history.operations.sort(key=lambda each: each.invoked_at_ms)
+    for number, operation in enumerate(history):
+        operation.number = number
     return history

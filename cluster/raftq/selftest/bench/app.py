@@ -37,18 +37,16 @@ async def fill(run: LoadRun) -> None:
 
 
 async def enqueue(run: LoadRun) -> None:
-    task = TASKS[run.load.queue]
-    await run.repeat(lambda _: task.aenqueue())
+    await run.repeat(lambda _: nothing.aenqueue())
 
 
 async def enqueue_blocking(run: LoadRun) -> None:
-    task = TASKS[run.load.queue]
     lock = threading.Lock()
 
     def caller() -> None:
         while run.claim():
             since = time.monotonic()
-            task.enqueue()
+            nothing.enqueue()
             with lock:
                 run.record(1, since)
 
@@ -61,10 +59,8 @@ async def enqueue_blocking(run: LoadRun) -> None:
 
 
 async def round_trips(run: LoadRun) -> None:
-    task = TASKS[run.load.queue]
-
     async def round_trip(_count: int) -> None:
-        job = await task.aenqueue()
+        job = await nothing.aenqueue()
         await job.aresult()
 
     await run.repeat(round_trip)

@@ -21,7 +21,7 @@ _FILL_CALLERS: Final = 4
 _BATCH_BYTES_MAX: Final = 1_000_000
 _DRAIN_BATCH: Final = 100
 _HEADROOM_TASKS: Final = 10_000
-_POLL_SECONDS: Final = 0.02
+_POLL_SECONDS: Final = 0.2
 _QUIET_SECONDS: Final = 2.0
 """A node has settled if its disk usage is constant for this long and it writes no snapshot."""
 _TIMEOUT_SECONDS: Final = 300.0
@@ -64,7 +64,7 @@ def _resource_usage(bench: BenchCluster) -> Iterator[Sample]:
 def settle(bench: BenchCluster) -> None:
     """Wait until no node is writing a snapshot and disk usage is constant."""
     quiet_since, last = time.monotonic(), [-1]
-    for _ in polls("the nodes' disk usage to settle", _TIMEOUT_SECONDS, _POLL_SECONDS * 10):
+    for _ in polls("the nodes' disk usage to settle", _TIMEOUT_SECONDS, _POLL_SECONDS):
         nodes = bench.running()
         now = [machine.disk_bytes(node.directory) for node, _ in nodes]
         if now != last or any(machine.has_children(process) for _, process in nodes):
@@ -119,7 +119,7 @@ def _snapshot_made_at(directory: Path) -> int:
 def _restart(bench: BenchCluster) -> Sample:
     node = _follower(bench)
     node.kill()
-    return Sample("restart until ready", "s", _seconds_until_ready(node))
+    return Sample("restart until ready", "s", _seconds_until_ready(bench, node))
 
 
 def _rebuild(bench: BenchCluster) -> Iterator[Sample]:
@@ -128,7 +128,7 @@ def _rebuild(bench: BenchCluster) -> Iterator[Sample]:
     node.kill()
     shutil.rmtree(node.directory)
     with probing(bench.cluster) as probe:
-        seconds = _seconds_until_ready(node)
+        seconds = _seconds_until_ready(bench, node)
         settle(bench)
     serving_ms = max(stall_ms for id_, stall_ms in probe.longest_ms.items() if id_ != node.id)
     yield Sample("rebuild from empty until ready", "s", seconds)
@@ -142,13 +142,10 @@ def _follower(bench: BenchCluster) -> NodeProcess:
     return others[0] if others else leader
 
 
-def _seconds_until_ready(node: NodeProcess) -> float:
+def _seconds_until_ready(bench: BenchCluster, node: NodeProcess) -> float:
     began_at = time.monotonic()
     node.start()
-    while not node.is_ready():
-        if not node.is_running or time.monotonic() > began_at + _TIMEOUT_SECONDS:
-            raise RuntimeError(f"{node.id} did not become ready:\n{node.last_words()}")
-        time.sleep(_POLL_SECONDS)
+    bench.cluster.wait_ready(_TIMEOUT_SECONDS)
     return time.monotonic() - began_at
 
 

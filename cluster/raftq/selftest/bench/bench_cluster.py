@@ -191,6 +191,13 @@ class BenchCluster:
     def cpu_of_nodes(self) -> dict[str, float]:
         return {node.id: machine.family_cpu_seconds(process) for node, process in self.running()}
 
+    def idle_cpu_percent(self) -> dict[str, float]:
+        """Wait for `scale.seconds`, and return the percentage of a core that each node used."""
+        began_at, before = time.monotonic(), self.cpu_of_nodes()
+        time.sleep(self.scale.seconds)
+        seconds, after = time.monotonic() - began_at, self.cpu_of_nodes()
+        return {node: 100 * (after[node] - before[node]) / seconds for node in after}
+
     @contextmanager
     def _started(self, loads: Sequence[LoadSpec]) -> Generator[list[Popen[str]]]:
         """Start the load processes, wait until they are connected, and kill them afterwards."""

@@ -27,8 +27,22 @@ _TURN_SECONDS: Final = 300.0
 
 
 def worker_backlog(bench: BenchCluster) -> Iterator[Sample]:
+    tasks = max(int(bench.scale.seconds * _BACKLOG_A_SECOND), 1)
     for queue in TASKS:
-        yield from _drain(bench, queue)
+        with bench.client() as client:
+            client.pause(queue)
+            bench.perform(bench.load("fill", queue, module=_APP, tasks=tasks, batch=_FILL_BATCH))
+            with _worker(bench, queue) as worker:
+                nodes, own = bench.cpu_of_nodes(), machine.cpu_seconds(worker)
+                began_at = time.monotonic()
+                client.resume(queue)
+                _wait_done(client, queue, tasks)
+                seconds = time.monotonic() - began_at
+                own = machine.cpu_seconds(worker) - own
+                used = sum(bench.cpu_of_nodes().values()) - sum(nodes.values())
+        yield Sample(f"rate, {queue} tasks", PER_SECOND, tasks / seconds)
+        yield Sample.cpu_per_task(f"CPU of the worker, {queue} tasks", own, tasks)
+        yield Sample.cpu_per_task(f"CPU of all nodes, {queue} tasks", used, tasks)
 
 
 def worker_end_to_end(bench: BenchCluster) -> Iterator[Sample]:
@@ -84,24 +98,6 @@ def worker_count(
         yield from measure_alternating(
             {count: partial(rate, queue) for count, queue in queues.items()}
         )
-
-
-def _drain(bench: BenchCluster, queue: str) -> Iterator[Sample]:
-    tasks = max(int(bench.scale.seconds * _BACKLOG_A_SECOND), 1)
-    with bench.client() as client:
-        client.pause(queue)
-        bench.perform(bench.load("fill", queue, module=_APP, tasks=tasks, batch=_FILL_BATCH))
-        with _worker(bench, queue) as worker:
-            nodes, own = bench.cpu_of_nodes(), machine.cpu_seconds(worker)
-            began_at = time.monotonic()
-            client.resume(queue)
-            _wait_done(client, queue, tasks)
-            seconds = time.monotonic() - began_at
-            own = machine.cpu_seconds(worker) - own
-            used = sum(bench.cpu_of_nodes().values()) - sum(nodes.values())
-    yield Sample(f"rate, {queue} tasks", PER_SECOND, tasks / seconds)
-    yield Sample.cpu_per_task(f"CPU of the worker, {queue} tasks", own, tasks)
-    yield Sample.cpu_per_task(f"CPU of all nodes, {queue} tasks", used, tasks)
 
 
 def _wait_done(client: Client, queue: str, tasks: int) -> None:

@@ -9,6 +9,7 @@ from random import Random
 from statistics import mean
 from typing import Any, Final, TypeVar
 
+from raftq.app.errors.groups import leaves
 from raftq.client import AckItem, AsyncClient, Client, RaftqError
 from raftq.protocol.errors import CommitTimeout
 from raftq.protocol.replies import SettledTask
@@ -262,9 +263,7 @@ def _with_each_count(
                     client.add_group(groups[-1].cluster.addresses)
                 results[count] = asyncio.run(run())
     except* (RaftqError, RuntimeError) as errors:
-        error = errors
-        while isinstance(error, BaseExceptionGroup):
-            error = error.exceptions[0]
+        error = leaves(errors)[0]
     if error is not None:  # Early versions of Python 3.11 wrap what an `except*` block raises.
         is_timeout = isinstance(error, CommitTimeout)
         advice = "; this machine may be too slow for this case" if is_timeout else ""

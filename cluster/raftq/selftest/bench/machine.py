@@ -85,11 +85,9 @@ def waiting_seconds() -> float:
 
 def memory_bytes(process: int) -> tuple[int, int]:
     """Return the current and peak resident memory of a process."""
-    lines = dict(
-        line.split(":", 1) for line in Path(f"/proc/{process}/status").read_text().splitlines()
-    )
-    now, most = (int(lines[name].split()[0]) * 1_024 for name in ("VmRSS", "VmHWM"))
-    return now, most
+    sizes = [_first_value(f"/proc/{process}/status", name) for name in ("VmRSS", "VmHWM")]
+    current, peak = (int(size.split()[0]) * 1_024 for size in sizes)
+    return current, peak
 
 
 def family_cpu_seconds(node: int) -> float:

@@ -67,12 +67,12 @@ def sleeping_tasks(bench: BenchCluster) -> Iterator[Sample]:
         trial = [sleeper.draft(time.time()) for _ in range(min(tasks, 2 * _FILL_BATCH))]
         fill_seconds = tasks * _run_all(client, trial) / len(trial)
         _call(client, steps_app.take_lateness)
-        before, idle_before = bench.memory_of_nodes(), _idle_percent(bench, idle_seconds)
+        before, idle_before = bench.memory_of_nodes(), max(bench.idle_cpu_percent().values())
         first_at = time.time() + 1.5 * fill_seconds + 3 * idle_seconds + 2
         _enqueue(client, [sleeper.draft(first_at + n / _WAKES_PER_SECOND) for n in range(tasks)])
         _wait(client, lambda counts: counts["scheduled"] >= tasks or time.time() > first_at)
         time.sleep(idle_seconds)  # The nodes may be writing a snapshot.
-        idle = _idle_percent(bench, idle_seconds)
+        idle = max(bench.idle_cpu_percent().values())
         added = max(after - before[node] for node, after in bench.memory_of_nodes().items())
         if time.time() > first_at:
             raise RuntimeError("the run is invalid: tasks woke before all had fallen asleep")
@@ -88,12 +88,6 @@ def sleeping_tasks(bench: BenchCluster) -> Iterator[Sample]:
 
 def _count(bench: BenchCluster, per_second: int) -> int:
     return min(max(int(bench.scale.seconds * per_second), 1), _STEPS_MAX)
-
-
-def _idle_percent(bench: BenchCluster, seconds: float) -> float:
-    before = bench.cpu_of_nodes()
-    time.sleep(seconds)
-    return max(used - before[node] for node, used in bench.cpu_of_nodes().items()) / seconds * 100
 
 
 def _worker(bench: BenchCluster) -> AbstractContextManager[int]:

@@ -74,13 +74,8 @@ def paced(bench: BenchCluster) -> Iterator[Sample]:
 def idle(bench: BenchCluster) -> Iterator[Sample]:
     leader = bench.cluster.wait_leader()
     time.sleep(_SETTLE_SECONDS)
-    began_at = time.monotonic()
-    before = bench.cpu_of_nodes()
-    time.sleep(bench.scale.seconds)
-    seconds = time.monotonic() - began_at
-    for node, process in bench.running():
-        role = "leader" if node is leader else "follower"
-        share = (machine.family_cpu_seconds(process) - before[node.id]) / seconds
-        yield Sample(f"CPU of the {role}", "% of a core", 100 * share)
+    for node_id, percent in bench.idle_cpu_percent().items():
+        role = "leader" if node_id == leader.id else "follower"
+        yield Sample(f"CPU of the {role}", "% of a core", percent)
     memory = max(bench.memory_of_nodes().values())
     yield Sample("memory of a node", "MB", memory / machine.MB)

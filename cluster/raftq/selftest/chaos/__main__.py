@@ -17,8 +17,9 @@ from rich.progress import TimeElapsedColumn
 from raftq.common.paths import expand_home
 from raftq.selftest.chaos import report
 from raftq.selftest.chaos.faults import FAULTS, SHORT, Fault, Need
-from raftq.selftest.chaos.faults.fault import equip, missing_equipment, why_left_out
-from raftq.selftest.chaos.harness import isolation
+from raftq.selftest.chaos.faults.fault import missing_equipment, why_left_out
+from raftq.selftest.chaos.harness import isolation, shim
+from raftq.selftest.chaos.harness.arena import Equipment
 from raftq.selftest.chaos.planted_violations import PLANTED_VIOLATIONS
 from raftq.selftest.chaos.rounds import RoundReport, play
 from raftq.selftest.console import UsageError, progress_bar, run_program
@@ -74,7 +75,8 @@ def _run(options: SimpleNamespace, directory: Path, why_not: str | None) -> int:
         return groups.run(options, directory, evidence, seed)
     missing = missing_equipment(why_not)
     faults, left_out = _chosen(options, missing)
-    equipment = equip(missing, directory)
+    library = None if Need.SHIM in missing else shim.compile_shim(directory)
+    equipment = Equipment(is_isolated=why_not is None, shim_library=library)
     started_at = time.monotonic()
     reports: list[RoundReport] = []
     jobs = [(fault, number) for number in range(options.rounds) for fault in faults]

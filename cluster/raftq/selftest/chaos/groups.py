@@ -73,10 +73,7 @@ class PacedLoad:
         else:
             self.acknowledged[task.id] = sent_at
 
-    def worker(self, client: AsyncClient) -> Worker:
-        return Worker(client, QUEUE, self._handle, lease=_LEASE_SECONDS, spread=[QUEUE])
-
-    async def _handle(self, run: Run) -> bytes:
+    async def handle(self, run: Run) -> bytes:
         self.started.setdefault(run.task_id, time.monotonic())
         self._payloads[run.task_id] = run.payload
         return run.payload
@@ -125,7 +122,7 @@ class GroupChaos:
             for group in self._groups[1:]:
                 await producer.add_group(group.addresses, timeout=_DEADLINE_SECONDS)
             await producer.spread_queue(QUEUE, timeout=_DEADLINE_SECONDS)
-            worker = self.load.worker(consumer)
+            worker = Worker(consumer, QUEUE, self.load.handle, lease=_LEASE_SECONDS, spread=[QUEUE])
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(worker.run())
                 producing = tasks.create_task(self.load.produce(producer))

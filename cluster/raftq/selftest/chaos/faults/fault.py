@@ -3,11 +3,10 @@
 from collections.abc import Callable, Set
 from dataclasses import dataclass, field
 from enum import StrEnum
-from pathlib import Path
 from typing import Any, TypeAlias
 
-from raftq.selftest.chaos.harness.arena import Arena, Equipment, RoundPlan
-from raftq.selftest.chaos.harness.shim import compile_shim, compiler
+from raftq.selftest.chaos.harness.arena import Arena, RoundPlan
+from raftq.selftest.chaos.harness.shim import compiler
 from raftq.selftest.history import History
 
 Act: TypeAlias = Callable[[Arena, int], None]
@@ -68,9 +67,3 @@ def why_left_out(fault: Fault, missing: dict[Need, str]) -> str | None:
         f"needs {need}: {missing[need]}" for need in Need if need in fault.needs & missing.keys()
     ]
     return "; ".join(reasons) or None
-
-
-def equip(missing: dict[Need, str], directory: Path) -> Equipment:
-    """Return the available equipment, compiling the shim into `directory` if possible."""
-    library = None if Need.SHIM in missing else compile_shim(directory)
-    return Equipment(Need.NETWORK not in missing, Need.DISKS not in missing, library)

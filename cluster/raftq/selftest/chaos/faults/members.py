@@ -1,8 +1,7 @@
 """Two processes with one id: a node is replaced, and the old one comes back."""
 
+import json
 from typing import Final
-
-import msgspec
 
 from raftq.selftest.chaos.faults.fault import FaultList
 from raftq.selftest.chaos.harness.arena import Arena
@@ -12,16 +11,6 @@ _REPLACE_SECONDS: Final = 40.0
 """The time for a node with an empty data directory to replace a member and catch up."""
 _REMOVED_EXIT_CODE: Final = 6
 FAULTS: Final = FaultList()
-
-
-class _Node(msgspec.Struct):
-    id: str
-    native_address: str
-    trouble: str
-
-
-class _View(msgspec.Struct):
-    nodes: list[_Node]
 
 
 @FAULTS.add("returning-node", "a node is replaced under its id, and the old one returns")
@@ -56,6 +45,6 @@ def _is_healthy(arena: Arena, twin: TwinNode) -> bool:
     Until the new node has connected, the leader's report is still about the old one.
     """
     answers = [node.get("/v1/cluster") for node in (arena.leader(), twin)]
-    views = [msgspec.json.decode(answer[1], type=_View) for answer in answers if answer is not None]
-    known = [node for view in views for node in view.nodes if node.native_address == twin.native]
-    return len(known) == 2 and not any(node.trouble for node in known)
+    views = [json.loads(answer[1])["nodes"] for answer in answers if answer is not None]
+    known = [node for view in views for node in view if node["native_address"] == twin.native]
+    return len(known) == 2 and not any(node["trouble"] for node in known)

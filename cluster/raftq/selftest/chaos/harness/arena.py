@@ -71,8 +71,8 @@ class RoundPlan:
 class Equipment:
     """What the host supports. Faults that need anything else are skipped."""
 
-    has_network: bool
-    has_disks: bool
+    is_isolated: bool
+    """Whether each node gets its own network namespace and disk."""
     shim_library: Path | None
 
 
@@ -98,7 +98,7 @@ class Arena:
         """Create the network, disks and nodes, and leave their removal to `stack`."""
         ids = [f"n{number}" for number in range(1, self.plan.nodes + 1)]
         self.network: NamespaceNetwork | None = None
-        if equipment.has_network:
+        if equipment.is_isolated:
             self.network = NamespaceNetwork(ids)
             stack.callback(self.network.close)
         settings = {"snapshot-entries": str(self.plan.snapshot_entries)}
@@ -108,7 +108,7 @@ class Arena:
         self.nodes: list[ChaosNode] = []
         for number, name in enumerate(ids, 1):
             disk = shim = None
-            if equipment.has_disks:
+            if equipment.is_isolated:
                 disk = LoopDisk(self.directory / f"{name}.disk", self.directory / name)
                 stack.callback(disk.unmount)
             if equipment.shim_library is not None:

@@ -122,9 +122,7 @@ class ClientProcess:
     def close(self) -> None:
         if self.exit_code is None:
             self.kill()
-        if self._process.stdin is not None:
-            with suppress(BrokenPipeError):
-                self._process.stdin.close()
+        self._process.communicate()  # This closes its input, and ignores a broken pipe.
 
 
 if __name__ == "__main__":

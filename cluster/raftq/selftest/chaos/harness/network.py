@@ -99,8 +99,6 @@ class NamespaceNetwork:
             raise RuntimeError(f"the switch replied {reply!r} instead of {expected!r}")
 
     def close(self) -> None:
-        if self._switch.stdin is not None:
-            self._switch.stdin.close()
-        self._switch.wait(10)
+        self._switch.communicate(timeout=10)  # It exits when its input is closed.
         for name in self._names:
             run("ip", "netns", "delete", name)

@@ -65,11 +65,8 @@ def keep_final_state(
     Entries after `applied_index` are not applied, because they may be uncommitted.
     """
     files, journal = RealFiles(), directory / JOURNAL_NAME
-    state = replay_directory(files, directory, applied_index)
-    try:
+    with closing(replay_directory(files, directory, applied_index)) as state:
         observations.keep_machine(node, state.index, state.machine)
-    finally:
-        state.close()
     seen = [
         (entry.index, entry.term, crc32c(entry.command))
         for entry in read_entries(files, journal, read_log(files, journal))

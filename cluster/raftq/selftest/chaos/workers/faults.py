@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from operator import methodcaller
 from pathlib import Path
 from random import Random
 from typing import Final
@@ -120,10 +121,6 @@ async def starve(target: FaultTarget) -> None:
             resource.prlimit(each.pid, resource.RLIMIT_AS, free)
 
 
-async def _run_fatal_task(name: str, target: FaultTarget) -> None:
-    await target.run_fatal_task(name)
-
-
 FAULTS: Final[dict[str, Callable[[FaultTarget], Awaitable[None]]]] = {
     "freeze": freeze,
     "kill": kill,
@@ -134,6 +131,6 @@ FAULTS: Final[dict[str, Callable[[FaultTarget], Awaitable[None]]]] = {
     "break-import": break_import,
     "starve": starve,
     **({"reload": reload} if CAN_RELOAD else {}),
-    **{name: partial(_run_fatal_task, name) for name in FATAL},
+    **{name: methodcaller("run_fatal_task", name) for name in FATAL},
 }
 """`reload` is omitted if watchfiles is not installed."""
