@@ -14,7 +14,7 @@ from tests.support.state_machine.comparison import TIGHT
 from tests.support.state_machine.machines import START_AT_MS, task_id
 from tests.support.state_machine.play import Play
 
-from raftq.core.state import used_keys
+from raftq.core.state import stored_responses
 from raftq.core.tasks import outcomes, tombstones
 from raftq.core.tasks.task import is_final
 from raftq.protocol import limits
@@ -203,7 +203,7 @@ class GeneratedLog:
             patch.setattr(limits, name, value)
         patch.setattr(outcomes, "GENERATION", 4)
         patch.setattr(tombstones, "PER_CHUNK", 2)
-        patch.setattr(used_keys, "_GENERATION_MS", 1_000)
+        patch.setattr(stored_responses, "_GENERATION_MS", 1_000)
         mix, kinds = _MIXES[seed % len(_MIXES)], list(some.KINDS.values())
         if any(each is _joins for each in mix):  # Otherwise few logs pin a result.
             patch.setattr(limits, "CHILD_RESULT_BYTES_MAX", SMALL_LIMITS["CHILD_RESULT_BYTES_MAX"])
