@@ -16,6 +16,8 @@ C = TypeVar("C", bound=type)
 
 MOVED_MODULES = {
     "raftq.app.running": "raftq.app",
+    "raftq.app.running.durable.step_threads": "raftq.app.durable.step_calls",
+    "raftq.app.running.durable.transaction_rows": "raftq.app.durable.transactions",
     "raftq.app.running.emitting": "raftq.app.context.emitting",
     "raftq.app.serialization.step_values": "raftq.app.serialization.stored_results",
     "raftq.app.tasks.batch_item": "raftq.app.tasks.task",

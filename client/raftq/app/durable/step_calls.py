@@ -94,6 +94,8 @@ def _serve(inbox: SimpleQueue[_Work]) -> None:
 class StepInterrupted(BaseException):
     """Raised in a step's function when its caller has stopped waiting for it."""
 
+    __module__ = "raftq.app.running.durable.step_threads"  # Stored errors contain this name.
+
 
 def _interrupt_function(thread_id: int, kind: type[BaseException]) -> bool:
     return interrupt_thread(thread_id, kind, (_call_function.__code__,))
