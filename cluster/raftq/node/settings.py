@@ -41,19 +41,11 @@ def _address(text: str) -> Address:
         raise BadSetting("host:port with a port from 1 to 65535, such as 127.0.0.1:7601") from None
 
 
-def _optional_address(text: str) -> Address | None:
-    return _address(text) if text else None
-
-
-def _optional_file(text: str) -> Path | None:
-    path = _optional_path(text)
-    if path and not path.is_file():
+def _existing_file(text: str) -> Path:
+    path = expand_home(text)
+    if not path.is_file():
         raise BadSetting("a file that exists, or nothing")
     return path
-
-
-def _optional_path(text: str) -> Path | None:
-    return expand_home(text) if text else None
 
 
 def _yes_or_no(text: str) -> bool:
@@ -137,6 +129,15 @@ def _setting(parse: Callable[[str], T], text: str, default: str | None = None) -
     return cast(T, field(default=value, metadata={"setting": (parse, text, default)}))
 
 
+def _optional(parse: Callable[[str], T], text: str) -> T | None:
+    """Declare a field that is None if its setting is missing or empty."""
+    return _setting(lambda given: parse(given) if given else None, text, default="")
+
+
+def _switch(text: str) -> bool:
+    return _setting(_yes_or_no, text, default="false")
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeConfig:
     node_id: str = _setting(_name, "The id of this node. It must never change.")
@@ -148,14 +149,13 @@ class NodeConfig:
     peer: Address = _setting(
         _address, "The listen address for the other nodes.", default="127.0.0.1:7621"
     )
-    advertise_native: Address | None = _setting(
-        _optional_address,
+    advertise_native: Address | None = _optional(
+        _address,
         "The address given to clients instead of `native`. By default, a node that "
         "listens on 0.0.0.0 advertises the host of its peer address.",
-        default="",
     )
-    advertise_http: Address | None = _setting(
-        _optional_address, "The address given to clients instead of `http`.", default=""
+    advertise_http: Address | None = _optional(
+        _address, "The address given to clients instead of `http`."
     )
     cluster: dict[str, Address] = _setting(
         parse_members, "The peer addresses of all members: `id=host:port,…`."
@@ -184,35 +184,26 @@ class NodeConfig:
         "`auto` is text on a terminal and JSON lines elsewhere.",
         default="auto",
     )
-    peer_tls_ca: Path | None = _setting(
-        _optional_file,
+    peer_tls_ca: Path | None = _optional(
+        _existing_file,
         "The CA that signed all nodes' certificates, in PEM. Together with "
         "`peer_tls_cert` and `peer_tls_key`, it enables mutual TLS between nodes.",
-        default="",
     )
-    peer_tls_cert: Path | None = _setting(
-        _optional_file, "This node's certificate, which names it as `raftq://node/ID`.", default=""
+    peer_tls_cert: Path | None = _optional(
+        _existing_file, "This node's certificate, which names it as `raftq://node/ID`."
     )
-    peer_tls_key: Path | None = _setting(
-        _optional_file, "The private key of `peer_tls_cert`.", default=""
-    )
-    client_tls_cert: Path | None = _setting(
-        _optional_file,
+    peer_tls_key: Path | None = _optional(_existing_file, "The private key of `peer_tls_cert`.")
+    client_tls_cert: Path | None = _optional(
+        _existing_file,
         "The certificate for native and HTTP clients. Setting it makes TLS mandatory.",
-        default="",
     )
-    client_tls_key: Path | None = _setting(
-        _optional_file, "The private key of `client_tls_cert`.", default=""
-    )
-    tokens_file: Path | None = _setting(
-        _optional_file,
+    client_tls_key: Path | None = _optional(_existing_file, "The private key of `client_tls_cert`.")
+    tokens_file: Path | None = _optional(
+        _existing_file,
         "The accepted API tokens, as lines from `raftq token new`. It is reloaded when it changes.",
-        default="",
     )
-    metrics_open: bool = _setting(
-        _yes_or_no,
-        "Serve `/metrics` without a token. The metrics include queue names.",
-        default="false",
+    metrics_open: bool = _switch(
+        "Serve `/metrics` without a token. The metrics include queue names."
     )
     http_allowed_hosts: tuple[str, ...] = _setting(
         _hosts,
@@ -220,28 +211,21 @@ class NodeConfig:
         "`host` or `host:port` separated by commas. `*` turns off the check of the `Host` header.",
         default="",
     )
-    join: bool = _setting(
-        _yes_or_no,
+    join: bool = _switch(
         "Wait to be added to an existing cluster with `raftq cluster add`. It only "
-        "applies when the data directory is created.",
-        default="false",
+        "applies when the data directory is created."
     )
-    insecure: bool = _setting(
-        _yes_or_no,
-        "Allow addresses other than loopback without `peer_tls_*` or `tokens_file`.",
-        default="false",
+    insecure: bool = _switch(
+        "Allow addresses other than loopback without `peer_tls_*` or `tokens_file`."
     )
-    expect_data: bool = _setting(
-        _yes_or_no, "Do not start if the data directory is empty.", default="false"
-    )
-    started_file: Path | None = _setting(
-        _optional_path,
+    expect_data: bool = _switch("Do not start if the data directory is empty.")
+    started_file: Path | None = _optional(
+        _path,
         "A marker file on a different volume from the data. The first start creates it, "
         "and `expect_data` is on while it exists.",
-        default="",
     )
-    log_file: Path | None = _setting(
-        _optional_path, "Log to this file instead of stderr. It can be rotated.", default=""
+    log_file: Path | None = _optional(
+        _path, "Log to this file instead of stderr. It can be rotated."
     )
     history_days: int = _setting(
         _number(0, limits.HISTORY_MS_MAX // limits.DAY_MS),
