@@ -123,18 +123,8 @@ class NodeCredentials:
             self.tokens: Final = TokenFile(config.tokens_file) if config.tokens_file else None
         except BadTokensFile as error:
             raise ConfigError(f"tokens_file: {error}") from None
-        self._renew: Callable[[Certificates], None] = lambda _: None
-        self._watching: asyncio.Task[None] | None = None
-
-    def start(self, renew: Callable[[Certificates], None]) -> None:
-        """Watch the files and certificate expiry. `renew` receives reloaded certificates."""
-        self._renew = renew
-        self._watching = asyncio.create_task(self._watch(), name="watch credentials")
-
-    async def stop(self) -> None:
-        if self._watching is not None:
-            self._watching.cancel()
-            await asyncio.gather(self._watching, return_exceptions=True)
+        self.on_renewal: Callable[[Certificates], None] = lambda _: None
+        """Receives reloaded certificates."""
 
     def expiry_seconds(self, which: str) -> float:
         """Return the time until a certificate expires, which is negative if it has expired."""
@@ -165,11 +155,12 @@ class NodeCredentials:
             _log.error("certificates_refused", extra={"error": str(error)})
             return
         self.certificates = loaded
-        self._renew(loaded)
+        self.on_renewal(loaded)
         _log.info("certificates_read", extra={"in_use": ", ".join(loaded.expire_at) or "none"})
         self._warn_of_expiry()
 
-    async def _watch(self) -> None:
+    async def watch(self) -> None:
+        """Watch the files and certificate expiry until cancelled."""
         loop = asyncio.get_running_loop()
         warn_at = loop.time()
         while True:

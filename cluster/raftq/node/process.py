@@ -23,6 +23,7 @@ from typing import Final
 from msgspec import structs
 
 from raftq.common.addresses import Address, address_text
+from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.common.uuid7 import Uuid7
 from raftq.consensus.guards.elector import ElectionTimes
 from raftq.consensus.peers.network import TornadoNetwork
@@ -92,6 +93,7 @@ class Node:
     ) -> None:
         self._config = config
         self._credentials = credentials
+        credentials.on_renewal = self._renew
         self._data_dir = data_dir
         timeout = config.election_timeout_ms / 1_000
         replica_config = ReplicaConfig(
@@ -180,6 +182,7 @@ class Node:
             min(allowed, default=sys.maxsize), open_files_max()
         )
         self._trimmer = MemoryTrimmer()
+        self._background: list[asyncio.Task[None]] = []
         self._is_restarting = False
         self.replica.snapshotter.on_load = partial(self._watch_replacement, memory)
 
@@ -208,11 +211,11 @@ class Node:
         self._warn_of_exposure()
         try:
             await self._start()
-            self._credentials.start(self._renew)
+            jobs = (self._credentials.watch(), self._trimmer.run())
+            self._background = [asyncio.create_task(job) for job in jobs]
             for number in RELOADING:
                 on(number, self._credentials.reload)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, RELOADING)
-            self._trimmer.start()
             _log.info(
                 "node_started", extra={**self._config.advertised_addresses, "pid": os.getpid()}
             )
@@ -296,8 +299,7 @@ class Node:
         _log.info("node_drained", extra={"another_leads": handed_over})
 
     async def _stop(self) -> None:
-        self._trimmer.stop()
-        await self._credentials.stop()
+        await cancel_and_wait(*self._background)
         await self._disk.stop()
         await self.server.stop()
         await self.replica.stop()

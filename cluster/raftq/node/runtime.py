@@ -7,7 +7,6 @@ import os
 import resource
 import sys
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from selectors import DefaultSelector, SelectorKey
 from typing import Final
@@ -90,20 +89,12 @@ class MemoryTrimmer:
             # Keep freed pages between trims. Otherwise glibc unmaps each large buffer and the next
             # one faults every 4 KiB, which is a third of the cost of large payloads.
             set_malloc_thresholds(mmap_bytes=4 * limits.MIB, trim_bytes=32 * limits.MIB)
-        self._timer: asyncio.TimerHandle | None = None
 
-    def start(self) -> None:
-        if self._trim is not None:
-            loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(TRIM_SECONDS, self._run, self._trim)
-
-    def _run(self, trim: Callable[[int], int]) -> None:
-        trim(0)
-        self.start()
-
-    def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+    async def run(self) -> None:
+        """Trim until cancelled. Without glibc, return immediately."""
+        while self._trim is not None:
+            await asyncio.sleep(TRIM_SECONDS)
+            self._trim(0)
 
 
 class LoopMonitor(DefaultSelector):

@@ -11,6 +11,7 @@ from tests.support.asyncs import asynchronous, turns, within
 from tests.support.real_nodes.secured import token_line
 from tests.support.tls.certified import Authority, expired
 
+from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.node.config import ConfigError
 from raftq.node.credentials import Certificates, NodeCredentials, load_certificates
 from raftq.node.settings import NodeConfig
@@ -122,7 +123,8 @@ async def test_reload_accepts_a_new_certificate_and_ignores_a_bad_one() -> None:
         credentials = NodeCredentials(config(authority, authority.issue("n1", days=20)))
         first = credentials.certificates
         renewed: list[Certificates] = []
-        credentials.start(renewed.append)
+        credentials.on_renewal = renewed.append
+        watching = asyncio.create_task(credentials.watch())
         authority.issue("n2", "n1")
         credentials.reload()
         assert credentials.certificates is first and not renewed
@@ -130,7 +132,7 @@ async def test_reload_accepts_a_new_certificate_and_ignores_a_bad_one() -> None:
         credentials.reload()
         assert renewed == [credentials.certificates] and credentials.certificates is not first
         assert credentials.expiry_seconds("peer") > 200 * 86_400
-        await credentials.stop()
+        await cancel_and_wait(watching)
 
 
 @asynchronous
@@ -144,7 +146,8 @@ async def test_certificate_that_is_renewed_behind_a_symlink_is_reloaded_once() -
         files = current / certificate.name, current / key.name
         credentials = NodeCredentials(config(authority, files), poll_seconds=0.001)
         renewed = asyncio.Queue[Certificates]()
-        credentials.start(renewed.put_nowait)
+        credentials.on_renewal = renewed.put_nowait
+        watching = asyncio.create_task(credentials.watch())
         authority.issue("n1", days=300)
         current.unlink()
         current.symlink_to(new)
@@ -152,7 +155,7 @@ async def test_certificate_that_is_renewed_behind_a_symlink_is_reloaded_once() -
         assert credentials.expiry_seconds("peer") > 200 * 86_400
         await asyncio.sleep(0.05)
         assert renewed.empty()
-        await credentials.stop()
+        await cancel_and_wait(watching)
 
 
 @pytest.mark.parametrize(("days", "is_soon"), [(13, True), (15, False)])
@@ -162,9 +165,9 @@ def test_warning_is_logged_two_weeks_before_a_certificate_expires(
     credentials = NodeCredentials(config(authority, authority.issue("n1", days=days)))
 
     async def run() -> None:
-        credentials.start(lambda _: None)
+        watching = asyncio.create_task(credentials.watch())
         await turns()
-        await credentials.stop()
+        await cancel_and_wait(watching)
 
     asyncio.run(run())
     assert messages(caplog) == (["certificate_expires_soon"] if is_soon else [])
@@ -182,13 +185,13 @@ async def test_changed_tokens_file_is_reloaded_automatically() -> None:
         assert credentials.tokens is not None and credentials.tokens.check(first)
         changed = asyncio.Event()
         credentials.tokens.on_change.append(changed.set)
-        credentials.start(lambda _: None)
+        watching = asyncio.create_task(credentials.watch())
         tokens.write_text(token_line("longer-name", second))
         await within(30.0, changed.wait())
         assert credentials.tokens.check(second)
         with pytest.raises(Forbidden):
             credentials.tokens.check(first)
-        await credentials.stop()
+        await cancel_and_wait(watching)
 
 
 def test_malformed_tokens_file_fails_the_start(authority: Authority, tmp_path: Path) -> None:

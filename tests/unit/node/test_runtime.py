@@ -16,6 +16,7 @@ import google_crc32c
 import pytest
 from tests.support.asyncs import asynchronous
 
+from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.node import runtime
 from raftq.node.runtime import (
     LoopMonitor,
@@ -49,13 +50,12 @@ async def test_pages_between_live_objects_are_released(monkeypatch: pytest.Monke
     kept = objects[::500]  # So that the heap's end does not move.
     before = resident_bytes()
     objects.clear()
-    trimmer = MemoryTrimmer()
-    trimmer.start()
+    trimming = asyncio.create_task(MemoryTrimmer().run())
     deadline = time.monotonic() + WAIT_SECONDS
     while resident_bytes() > before - 50_000_000:
         assert time.monotonic() < deadline, "nothing was released"
         await asyncio.sleep(0.005)
-    trimmer.stop()
+    await cancel_and_wait(trimming)
     assert len(kept) == 40
 
 
@@ -64,10 +64,9 @@ async def test_trimming_continues_until_stopped(monkeypatch: pytest.MonkeyPatch)
     calls: list[int] = []
     monkeypatch.setattr(runtime, "TRIM_SECONDS", 0.001)
     monkeypatch.setattr(runtime, "find_trim", lambda: calls.append)
-    trimmer = MemoryTrimmer()
-    trimmer.start()
+    trimming = asyncio.create_task(MemoryTrimmer().run())
     await until_calls(calls, 3)
-    trimmer.stop()
+    await cancel_and_wait(trimming)
     stopped_at = len(calls)
     await asyncio.sleep(0.05)
     assert len(calls) == stopped_at
@@ -76,9 +75,7 @@ async def test_trimming_continues_until_stopped(monkeypatch: pytest.MonkeyPatch)
 @asynchronous
 async def test_another_c_library_is_left_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runtime, "find_trim", lambda: None)
-    trimmer = MemoryTrimmer()
-    trimmer.start()
-    trimmer.stop()
+    await asyncio.wait_for(MemoryTrimmer().run(), WAIT_SECONDS)
 
 
 @pytest.mark.only_if(sys.platform == "linux", reason="macOS rejects its own hard limit")
