@@ -62,6 +62,7 @@ def _add_group(options: argparse.Namespace) -> None:
 
 
 def _backup(options: argparse.Namespace) -> None:
+    """Only the charts of earlier releases run this command."""
     flags = [f"--keep={options.keep}", f"--timeout={options.timeout}"]
     flags += ["--history"] if options.history else []
     command = [*module_command("raftq"), "backup", "take", *flags, "--", options.directory]
