@@ -13,8 +13,8 @@ from raftq.cli.top.sampling import (
     NodeConnections,
     NodeView,
     SampleHistory,
+    Sampler,
     TopView,
-    take_sample,
     views,
 )
 from raftq.cli.top.screen import draw, number, rate
@@ -128,7 +128,7 @@ def test_every_node_is_queried_directly_and_a_silent_one_blocks_nothing() -> Non
                 ClientCredentials(), seconds=2.0
             )  # A busy machine may take long to answer.
             try:
-                found = await take_sample(client, nodes, 5.0)
+                found = (await Sampler(client, nodes, 5.0).view()).sample
                 for _ in range(3):
                     assert None not in await nodes.ask(members[:2], "c")
                 asked = [node.calls.count(ClusterCall()) for node in cluster.nodes]

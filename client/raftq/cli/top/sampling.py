@@ -202,28 +202,6 @@ def _rate(difference: int, seconds: float) -> float:
     return max(difference, 0) / seconds if seconds else 0.0
 
 
-async def take_sample(client: AsyncClient, nodes: NodeConnections, timeout: float) -> ClusterSample:
-    """Query every node once, without writing to the log. Raises RaftqError if none answers."""
-    cluster, queues = await asyncio.gather(
-        client.cluster(timeout=timeout),
-        # A stale read works without a quorum, which is when `top` is needed most.
-        client.queues(consistency=Consistency.STALE, timeout=timeout),
-    )
-    answers = await nodes.ask(cluster.nodes, cluster.cluster_id)
-    shown, committed = views(cluster.nodes, answers)
-    newest = max((cluster, *filter(None, answers)), key=lambda status: status.term)
-    return ClusterSample(
-        time.monotonic(),
-        times.now_ms(),
-        cluster.cluster_id,
-        newest.leader,
-        newest.term,
-        max(committed, cluster.commit_index),
-        shown,
-        queues,
-    )
-
-
 class Sampler:
     """Computes rates for each group separately, so that a group's absence distorts no other's."""
 
@@ -249,7 +227,26 @@ class Sampler:
         return TopView(home.sample, queues, dict(zip((HOME, *live), (home, *extra), strict=True)))
 
     async def _view_of(self, number: int) -> TopView:
-        sample = await take_sample(self._client.group(number), self._nodes, self._timeout)
+        """Query every node once, without writing to the log. Raises RaftqError if none answers."""
+        client = self._client.group(number)
+        cluster, queues = await asyncio.gather(
+            client.cluster(timeout=self._timeout),
+            # A stale read works without a quorum, which is when `top` is needed most.
+            client.queues(consistency=Consistency.STALE, timeout=self._timeout),
+        )
+        answers = await self._nodes.ask(cluster.nodes, cluster.cluster_id)
+        shown, committed = views(cluster.nodes, answers)
+        newest = max((cluster, *filter(None, answers)), key=lambda status: status.term)
+        sample = ClusterSample(
+            time.monotonic(),
+            times.now_ms(),
+            cluster.cluster_id,
+            newest.leader,
+            newest.term,
+            max(committed, cluster.commit_index),
+            shown,
+            queues,
+        )
         return self._histories[number].add(sample)
 
     async def _view_or_error(self, number: int) -> TopView | str:
