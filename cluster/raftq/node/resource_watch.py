@@ -254,8 +254,8 @@ class NodeMemory:
 
 def _cgroup_limit_files(system: Path) -> list[Path]:
     """Return the memory limits of this process's cgroup and its ancestors, such as systemd's."""
-    roots = [system / "sys/fs/cgroup", system / "sys/fs/cgroup/memory"]
-    directories = [*roots, *cgroup_directories(system, "memory")]
-    names = ("memory.max", "memory.limit_in_bytes")  # In cgroup v2 and v1.
-    paths = [directory / name for directory in directories for name in names]
+    root = system / "sys/fs/cgroup"
+    paths = [root / "memory.max", root / "memory/memory.limit_in_bytes"]  # In cgroup v2 and v1.
+    for directory in cgroup_directories(system, "memory"):
+        paths += [directory / "memory.max", directory / "memory.limit_in_bytes"]
     return [path for path in dict.fromkeys(paths) if path.exists()]

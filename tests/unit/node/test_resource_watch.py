@@ -231,3 +231,17 @@ def test_the_allocators_report_the_gaps_between_objects(size_bytes, measure):
     before = measure()
     del objects[::2]
     assert measure() - before > 4_000 * size_bytes
+
+
+def test_limit_of_another_cgroup_named_memory_is_ignored(tmp_path) -> None:
+    """In cgroup v2, the directory of v1's controller is an ordinary group."""
+    for name, text in {
+        "proc/self/cgroup": "0::/node",
+        "proc/self/statm": "1 1 0 0 0 1 0",
+        "sys/fs/cgroup/node/memory.max": str(100 * limits.MIB),
+        "sys/fs/cgroup/memory/memory.max": str(limits.MIB),
+    }.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    *_, (_, allowed_bytes) = NodeMemory(lambda: 0.0, tmp_path).used_and_allowed()
+    assert allowed_bytes == 100 * limits.MIB
