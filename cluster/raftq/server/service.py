@@ -390,12 +390,13 @@ class Service:
         try:
             return await poll
         except asyncio.CancelledError:
-            task = asyncio.current_task()
-            if self.is_shutting_down and task is not None and not task.cancelling():
+            task = asyncio.current_task() if self.is_shutting_down else None
+            if task is not None and not task.cancelling():
                 raise NotLeader("this node is shutting down") from None
             raise
         finally:
             self._forwarded_polls.discard(poll)
+            del poll  # Like a cancelled `task`, it would form a cycle with its error's traceback.
 
     # ------------------------------------------------------------ the leader
 

@@ -1,10 +1,12 @@
 """A node hardly ever collects old objects, so a connection in a reference cycle would leak."""
 
+import asyncio
 import gc
 import socket
 import ssl
 import struct
 import weakref
+from contextlib import suppress
 from uuid import UUID
 
 import msgpack
@@ -13,8 +15,9 @@ from tests.support.asyncs import asynchronous, until
 from tests.support.cycles import cyclic_garbage
 from tests.support.fakes.server_bench import serving
 from tests.support.tls.certified import Authority
-from tornado.iostream import IOStream
+from tornado.iostream import IOStream, StreamClosedError
 
+from raftq.consensus.peers.network import clear_traceback, write_out
 from raftq.protocol.commands import Enqueue, NewTask
 from raftq.server.access.authentication import Access
 
@@ -38,7 +41,14 @@ def open_streams():
     return [item for item in gc.get_objects() if issubclass(type(item), IOStream) and item.socket]
 
 
-@pytest.mark.parametrize("failure", ["read", "write"])
+def write_while_handling_an_error(stream):
+    try:
+        raise ValueError("this becomes the context of the write's error")
+    except ValueError:
+        stream.write(b"lost")
+
+
+@pytest.mark.parametrize("failure", ["read", "write", "error_response", "stalled_write"])
 @pytest.mark.parametrize("kind", EXCHANGES)
 @asynchronous
 async def test_a_reset_connection_is_freed_without_the_garbage_collector(tmp_path, kind, failure):
@@ -62,5 +72,27 @@ async def test_a_reset_connection_is_freed_without_the_garbage_collector(tmp_pat
             if failure == "write":
                 socket.socket.shutdown(stream().socket, socket.SHUT_WR)
                 stream().write(b"lost")
+            elif failure == "error_response":
+                socket.socket.shutdown(stream().socket, socket.SHUT_WR)
+                write_while_handling_an_error(stream())
+            elif failure == "stalled_write":
+                writer.transport.pause_reading()
+                stream().write(bytes(8 * 2**20))
+                bench.replica.apply([Enqueue("q", [NewTask(UUID(int=2).bytes, b"")])])
+                await asyncio.sleep(0.05)  # The hub delivers the event in its next round.
+                assert stream().writing()
             writer.transport.abort()
             await until(lambda: stream() is None)
+
+
+@asynchronous
+async def test_a_failed_wait_for_a_write_is_freed_without_the_garbage_collector():
+    ours, theirs = socket.socketpair()
+    asyncio.get_running_loop().call_soon(theirs.close)
+    stream = IOStream(ours)
+    with cyclic_garbage() as garbage:
+        with suppress(StreamClosedError):
+            await write_out(stream, bytes(8 * 2**20))
+        clear_traceback(stream)
+        await asyncio.sleep(0)
+    assert "StreamClosedError" not in garbage

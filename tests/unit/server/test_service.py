@@ -531,6 +531,34 @@ async def test_an_unanswered_call_is_freed_without_a_garbage_collection(error_cl
     assert error_class.__name__ not in garbage
 
 
+@pytest.mark.parametrize("end", ["cancelled", "rejected"])
+@pytest.mark.parametrize("is_leader", [False, True])
+@in_virtual_time
+async def test_a_long_poll_is_freed_without_a_garbage_collection(is_leader, end):
+    def reject(*_arguments):
+        raise RateLimited("too many proposals")
+
+    async def forward(_call, _deadline):
+        await asyncio.sleep(2)
+        reject()
+
+    bench = Bench(is_leader)
+    bench.replica.on_forward, bench.replica.propose = forward, reject
+    call = LeaseCall(["q"], 1, 30_000, "w", "r", 20_000)
+    with cyclic_garbage() as garbage:
+        deadline = asyncio.get_running_loop().time() + 30
+        poll = asyncio.create_task(bench.service.execute(call, deadline))
+        await asyncio.sleep(1)
+        if end == "cancelled":
+            poll.cancel()
+        else:
+            bench.replica.apply([enqueue(1)])
+        await asyncio.sleep(2)
+        assert poll.cancelled() or isinstance(poll.exception(), RateLimited)
+        del poll
+    assert not {"Task", "Future"} & {*garbage}
+
+
 @in_virtual_time
 async def test_a_memory_shortage_rejects_new_tasks_but_not_existing_ones() -> None:
     bench = Bench()

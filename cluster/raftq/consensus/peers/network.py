@@ -7,6 +7,7 @@ This module opens and accepts connections. The protocols on them are in `tcp_lin
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable
+from copy import copy
 from typing import Protocol
 
 from tornado.iostream import IOStream, SSLIOStream
@@ -54,6 +55,7 @@ def clear_traceback(closed: Stream) -> None:
     """
     if isinstance(closed, IOStream) and closed.error is not None:
         closed.error.__traceback__ = None
+        closed.error.__context__ = None  # A write in an `except` block refers to that error too.
 
 
 async def write_out(stream: Stream, data: bytes) -> None:
@@ -69,7 +71,8 @@ async def wait_for_write(written: "asyncio.Future[None]") -> None:
     if not written.done():
         written.add_done_callback(lambda done: done.cancelled() or done.exception())
         await asyncio.wait([written])
-    written.result()
+    if error := written.exception():
+        raise copy(error)  # The original's traceback would form a cycle with this frame.
 
 
 async def finish_handshake(stream: Stream) -> None:

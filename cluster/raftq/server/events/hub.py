@@ -62,7 +62,7 @@ class EventSubscriber:
         self.cursor: Final = cursor
         self.grant: Final = grant
         self._error: RaftqError | None = None
-        """Only copies are raised, because a traceback would form a cycle with this object."""
+        """Only copies are kept and raised, because a traceback would form a reference cycle."""
         self._waiting: asyncio.Future[EventBatch] | None = None
 
     @property
@@ -100,7 +100,7 @@ class EventSubscriber:
 
     def end(self, error: RaftqError) -> None:
         """End the subscription with an error, which `next` raises."""
-        self._error = self._error or error
+        self._error = self._error or copy(error)
         if self._waiting is not None and not self._waiting.done():
             self._waiting.set_exception(copy(self._error))
 

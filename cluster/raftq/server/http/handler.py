@@ -15,7 +15,7 @@ from tornado.iostream import IOStream, SSLIOStream
 from tornado.web import Finish, RequestHandler
 
 from raftq.consensus.contract import Replica
-from raftq.consensus.peers.network import clear_traceback
+from raftq.consensus.peers.network import clear_traceback, wait_for_write
 from raftq.core.machine import Machine
 from raftq.protocol import limits
 from raftq.protocol.auth.grants import Grant
@@ -125,7 +125,7 @@ async def is_sent_within(sent: "asyncio.Future[None]", seconds: float) -> bool:
     if not sent.done():  # Retrieve a later error, so that asyncio does not log it.
         sent.add_done_callback(lambda done: done.cancelled() or done.exception())
         return False
-    sent.result()
+    await wait_for_write(sent)
     return True
 
 

@@ -297,7 +297,7 @@ class LeaseWaiters:
             proposed = self._replica.propose(command, waiter.deadline)
         except RaftqError as error:
             self._release(reservations)
-            waiter.future.set_exception(error)
+            waiter.future.set_exception(error.with_traceback(None))  # Avoid a reference cycle.
             return
         self._proposed.setdefault(waiter.request, _Proposals()).in_flight += 1
         proposed.add_done_callback(lambda done: self._on_granted(waiter, reservations, done))

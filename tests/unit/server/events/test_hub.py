@@ -2,9 +2,11 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import pytest
 from tests.support.asyncs import in_virtual_time, turns, within
+from tests.support.cycles import cyclic_garbage
 from tests.support.fakes.applied import DONE, LEASED, READY, applied, numbered
 from tests.support.fakes.fake_replica import FakeReplica
 
@@ -158,6 +160,22 @@ async def test_a_slow_subscriber_is_disconnected_and_nothing_is_buffered_for_it(
     assert bench.hub.cut_off_total == 1
     with pytest.raises(EventsLost):
         await slow.next()
+
+
+@in_virtual_time
+async def test_a_slow_subscriber_is_freed_without_a_garbage_collection(monkeypatch):
+    bench = Bench()
+    monkeypatch.setattr(bench.hub.ring, "_kept_max", 5)
+    with cyclic_garbage() as garbage:
+        slow = await bench.subscribe()
+        for number in range(6):
+            bench.entry(number)
+        with suppress(EventsLost):
+            await slow.next()
+        slow.close()
+        del slow
+        await asyncio.sleep(0)
+    assert bench.hub.cut_off_total == 1 and "EventSubscriber" not in garbage
 
 
 @in_virtual_time
