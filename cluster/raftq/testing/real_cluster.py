@@ -18,9 +18,6 @@ from raftq.common.interpreter import module_command
 from raftq.local_cluster import NODE_PROGRAM, LocalCluster
 
 NODES: Final = 3
-_WATCH_SECONDS: Final = 10.0
-ENDED: Final = "ended"
-"""What the session writes after it has stopped its nodes."""
 _PROCESSES: Final = Path("/proc")
 
 
@@ -38,7 +35,7 @@ def real_cluster() -> Generator[LocalCluster]:
                 cluster.wait_ready()
                 yield cluster
                 cluster.stop()
-                _ = watcher.communicate(ENDED, _WATCH_SECONDS)
+                watcher.kill()
         finally:
             # After an error, do not spend seconds on a graceful stop.
             cluster.kill_all()
@@ -61,10 +58,9 @@ def _run_watchdog(directory: str, *first_pids: str) -> None:
     """Remove the nodes of a test session that was killed.
 
     `python -m raftq.testing.real_cluster DIRECTORY PID…` reads stdin until it is closed. Unless the
-    session wrote `ENDED`, it then kills the nodes and deletes the directory.
+    session has stopped it first, it then kills the nodes and deletes the directory.
     """
-    if sys.stdin.read() == ENDED:
-        return
+    sys.stdin.read()
     for process in _nodes(directory) if _PROCESSES.is_dir() else map(int, first_pids):
         with suppress(ProcessLookupError, PermissionError):
             os.killpg(process, signal.SIGKILL)

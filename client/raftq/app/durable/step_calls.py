@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import ContextVar, copy_context
 from queue import Empty, SimpleQueue
-from types import TracebackType
+from types import CodeType, TracebackType
 from typing import Final, TypeAlias, cast
 from weakref import WeakValueDictionary
 
@@ -44,8 +44,6 @@ _KILL_SECONDS: Final = 5.0
 
 Call: TypeAlias = tuple[Callable[..., object], Sequence[object], Mapping[str, object]]
 """A function with its arguments."""
-Interrupt: TypeAlias = Callable[[int, type[BaseException]], bool]
-"""Raises an exception in a thread if that is safe, and returns whether it was."""
 _Work: TypeAlias = Callable[[], Callable[[], None] | None]
 """Runs in a thread, and may return a callback to call once that thread is available again."""
 _idle: Final[deque[SimpleQueue[_Work]]] = deque()
@@ -97,21 +95,17 @@ class StepInterrupted(BaseException):
     __module__ = "raftq.app.running.durable.step_threads"  # Stored errors contain this name.
 
 
-def _interrupt_function(thread_id: int, kind: type[BaseException]) -> bool:
-    return interrupt_thread(thread_id, kind, (_call_function.__code__,))
-
-
 class ThreadedCall:
     """One call of a function in a thread of the pool, with its creator's context variables.
 
     Args:
-        interrupt: Raises `StepInterrupted` in the function's thread once the call is abandoned. It
-            is retried while it returns False. If it is None, the call is not *stoppable*: a
+        callers: Once the call is abandoned, `StepInterrupted` is raised in the code that these
+            functions call; see `interrupt_thread`. Without any, the call is not *stoppable*: a
             function that has begun runs to its end.
     """
 
-    def __init__(self, work: Call, interrupt: Interrupt | None) -> None:
-        self._try_interrupt = interrupt
+    def __init__(self, work: Call, callers: Sequence[CodeType]) -> None:
+        self._callers = callers
         self._call = work
         self._context = copy_context()
         self._value: object = None
@@ -173,7 +167,7 @@ class ThreadedCall:
 
     def _enable_interrupts(self) -> None:
         """Register this thread as the one to interrupt, or raise if the call is abandoned."""
-        if self._try_interrupt:  # An interrupt must spare the subprocesses of earlier calls.
+        if self._callers:  # An interrupt must spare the subprocesses of earlier calls.
             earlier = started_programs.started_by_thread(threading.get_native_id(), 0)
             self._earlier_pids = [program.pid for program in earlier]
             _stoppable.add(self)
@@ -191,7 +185,7 @@ class ThreadedCall:
 
     def _interrupt(self) -> list[started_programs.Program] | None:
         """Return the subprocesses that were asked to exit, or None if this must be retried."""
-        if self._try_interrupt is None:
+        if not self._callers:
             return []
         with self._lock:
             thread = self._thread
@@ -199,7 +193,7 @@ class ThreadedCall:
                 return []
             if self._was_interrupted:
                 return []
-            if not self._try_interrupt(thread.ident, StepInterrupted):
+            if not interrupt_thread(thread.ident, StepInterrupted, self._callers):
                 return None
             self._was_interrupted = True
             seconds = time.monotonic() - self._started_at
@@ -232,6 +226,9 @@ def _call_function(work: Call) -> object:
     return function(*args, **kwargs)
 
 
+_CALLERS: Final = (_call_function.__code__,)
+
+
 def call(name: str, work: Call, timeout_seconds: float | None) -> object:
     """Call a step's function: in this thread, or in another one if it has a timeout.
 
@@ -243,7 +240,7 @@ def call(name: str, work: Call, timeout_seconds: float | None) -> object:
     if timeout_seconds is None:
         function, args, kwargs = work
         return function(*args, **kwargs)
-    threaded = ThreadedCall(work, _interrupt_function)
+    threaded = ThreadedCall(work, _CALLERS)
     finished = threading.Lock()
     finished.acquire()
     try:
@@ -257,7 +254,7 @@ def call(name: str, work: Call, timeout_seconds: float | None) -> object:
 
 
 async def acall(
-    name: str, work: Call, timeout_seconds: float | None, interrupt: Interrupt = _interrupt_function
+    name: str, work: Call, timeout_seconds: float | None, callers: Sequence[CodeType] = _CALLERS
 ) -> object:
     """The equivalent of `call` that awaits an async function, and runs a plain one in a thread."""
     function, args, kwargs = work
@@ -269,7 +266,7 @@ async def acall(
             timeout.start()
             value: object = function(*args, **kwargs)
         else:
-            threaded = ThreadedCall(work, None if timeout_seconds is None else interrupt)
+            threaded = ThreadedCall(work, () if timeout_seconds is None else callers)
             async with _attempt_slots():
                 timeout.start()  # The wait for a free slot does not count.
                 await _finished(threaded)

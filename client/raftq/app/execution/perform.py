@@ -130,7 +130,7 @@ def result_of(coroutine: Coroutine[Any, Any, object]) -> object:
         future.cancel()  # This has no effect once it has finished.
 
 
-_TASK_CALLERS: Final = (
+TASK_CALLERS: Final = (
     perform.__code__,
     aperform.__code__,
     call.__code__,
@@ -143,7 +143,7 @@ _TASK_CALLERS: Final = (
 
 def interrupt_run(thread_id: int, kind: type[BaseException]) -> bool:
     """Raise an exception in a thread's task if that is safe, and return whether it was."""
-    return interrupt_thread(thread_id, kind, _TASK_CALLERS)
+    return interrupt_thread(thread_id, kind, TASK_CALLERS)
 
 
 class Limited(Generator[Any, None, R]):

@@ -23,7 +23,7 @@ from raftq.app.errors.groups import leaves
 from raftq.app.errors.remote_error import headline
 from raftq.app.execution.app_attempts import with_results
 from raftq.app.execution.outcomes import Interrupted, RunStopped
-from raftq.app.execution.perform import interrupt_run
+from raftq.app.execution.perform import TASK_CALLERS, interrupt_run
 from raftq.app.execution.run import Run
 from raftq.app.jobs.connections import current_diversion
 from raftq.app.replaying.records import Sandbox, TaskRecords, possible_endings
@@ -224,7 +224,7 @@ class Replayer:
                 raise TimeoutError  # Waiting for thousands of such tasks would take hours.
             if not task.is_async:
                 work: step_calls.Call = (call._perform, (), {})
-                return await step_calls.acall("replay", work, seconds, interrupt_run)
+                return await step_calls.acall("replay", work, seconds, TASK_CALLERS)
             running = asyncio.wrap_future(run_coroutine_threadsafe(call._aperform(), self.loop))
             busy = asyncio.wrap_future(run_coroutine_threadsafe(_while_busy(running), self.loop))
             await asyncio.wait([busy], timeout=seconds)

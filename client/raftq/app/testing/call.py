@@ -92,6 +92,8 @@ class InlineAttempt:
     task: Task[..., Any]
     invocation: Invocation
     """This is only set if `read` has decoded the arguments."""
+    _extras: envelope.Extras
+    """Those of the call after the App's codecs have decoded it, and before it is completed."""
 
     def __init__(self, app: AppUnderTest, cluster: MemoryCluster, lease: LeasedTask) -> None:
         self._app = app
@@ -104,8 +106,6 @@ class InlineAttempt:
         """Whether the worker crashes as soon as the function has recorded a new step."""
         self.failure: FailItem | None = None
         """The failure that `record` has sent, if any."""
-        self._payload = lease.payload
-        """The call after the App's codecs have decoded it, and before it is completed."""
         self._undecodable: UndecodableValue | None = None
         self._stored: bytes | None = None
         self._error: BaseException | None = None
@@ -114,10 +114,10 @@ class InlineAttempt:
     async def fetch(self, client: AsyncClient) -> None:
         """Fetch the parts of the call that are not in the lease."""
         try:
-            packed = envelope.unpack(self._payload)
+            packed = envelope.unpack(self.run.payload)
             if packed.extras.serializer == SERIALIZER:
                 packed = await decode_call(self._app._codecs, self.run, packed)
-                self._payload = self.run.payload
+            self._extras = packed.extras
             await complete_call(self._app, client, self.run, packed)
         except UndecodableValue as error:
             self._undecodable = error
@@ -144,10 +144,6 @@ class InlineAttempt:
             self.invocation = read_call(self._app, self.run, packed, self._extras.takes is not None)
         except RunFailed as failure:
             self._error, self._ending = failure.__cause__, failure
-
-    @property
-    def _extras(self) -> envelope.Extras:
-        return envelope.unpack(self._payload).extras
 
     @property
     def has_ended(self) -> bool:

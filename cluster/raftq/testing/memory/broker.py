@@ -98,12 +98,6 @@ class Poll:
         self.wait_ends_at_ms = wait_ends_at_ms
         self.future: Future[Reply] = Future()
 
-    @property
-    def request(self) -> tuple[str, str] | None:
-        """The key that identifies retries of a lease request."""
-        call = self.call
-        return (call.worker, call.request_id) if isinstance(call, LeaseCall) else None
-
     def answer(self, reply: Reply | Exception) -> None:
         """Deliver the reply, unless the caller has stopped waiting."""
         if not self.future.set_running_or_notify_cancel():
@@ -205,8 +199,9 @@ class MemoryBroker:
             if isinstance(call, ResultCall):
                 self._read(call)  # An unknown task is an immediate error.
             if isinstance(call, LeaseCall):
-                for earlier in [other for other in self._polls if other.request == poll.request]:
-                    self._finish_poll(earlier)  # A retry supersedes the original request.
+                for earlier, other in self._lease_polls():
+                    if (other.worker, other.request_id) == (call.worker, call.request_id):
+                        self._finish_poll(earlier)  # A retry supersedes the original request.
             self._polls.append(poll)
             if isinstance(call, LeaseCall):
                 self._offer(poll, call)
@@ -287,9 +282,8 @@ class MemoryBroker:
         ends_at_ms = linger_ends_at_ms(machine, call, linger_ms)
         return 0 if ends_at_ms is None else max(ends_at_ms - self.clock.wall_ms, 0)
 
-    def _lingering(self) -> list[tuple[Poll, LeaseCall]]:
-        polls = [(x, x.call) for x in self._polls if isinstance(x.call, LeaseCall)]
-        return [(poll, call) for poll, call in polls if linger_ms_of(call)]
+    def _lease_polls(self) -> list[tuple[Poll, LeaseCall]]:
+        return [(poll, poll.call) for poll in self._polls if isinstance(poll.call, LeaseCall)]
 
     def _finish_poll(self, poll: Poll) -> None:
         self._polls.remove(poll)
@@ -304,9 +298,8 @@ class MemoryBroker:
     def _serve(self, ready: Iterable[QueueName]) -> None:
         """Offer ready tasks to the waiting polls in order of arrival."""
         for queue in ready:
-            for poll in list(self._polls):
-                call = poll.call
-                if isinstance(call, LeaseCall) and queue in call.queues:
+            for poll, call in self._lease_polls():
+                if queue in call.queues:
                     self._offer(poll, call)
 
     def _answer_reads(self, applied: Applied) -> None:
@@ -380,15 +373,15 @@ class MemoryBroker:
                 self._expire_unused_queues(step_ms)
                 while due := self._due_ticks():
                     self._apply(due)
-                for poll, call in self._lingering():
-                    self._offer(poll, call)
+                for poll, call in self._lease_polls():
+                    if linger_ms_of(call):
+                        self._offer(poll, call)
                 for poll in list(self._polls):
                     if poll.wait_ends_at_ms <= self.clock.wall_ms:
                         self._finish_poll(poll)
 
     def _expire_unused_queues(self, passed_ms: int) -> None:
-        calls = [poll.call for poll in self._polls if isinstance(poll.call, LeaseCall)]
-        polled = {queue for call in calls for queue in call.queues}
+        polled = {queue for _, call in self._lease_polls() for queue in call.queues}
         self._unused.pass_time(self._machine, passed_ms, polled.__contains__)
         while self._unused.due:
             name = next(iter(self._unused.due))
@@ -409,7 +402,7 @@ class MemoryBroker:
         machine, now_ms = self._machine, self.clock.wall_ms
         delays = [limits.LEASE_TIME_STEP_MAX_MS]
         delays += [poll.wait_ends_at_ms - now_ms for poll in self._polls]
-        delays += filter(None, (self._linger_left_ms(call) for _, call in self._lingering()))
+        delays += filter(None, (self._linger_left_ms(call) for _, call in self._lease_polls()))
         if (lease_ms := machine.next_lease_deadline_ms()) is not None:
             delays.append(lease_ms - machine.lease_now_ms)
         for wall_ms in (machine.next_wall_due_at_ms(), machine.schedules.next_at_ms()):

@@ -238,7 +238,7 @@ def test_withdrawn_interrupt_is_not_raised(monkeypatch: pytest.MonkeyPatch) -> N
             outcomes.append("interrupted")
         ended.set()
 
-    monkeypatch.setattr(perform, "_TASK_CALLERS", (run.__code__,))
+    monkeypatch.setattr(perform, "TASK_CALLERS", (run.__code__,))
     for take_back in (True, False):
         gate.acquire()
         ended.clear()
