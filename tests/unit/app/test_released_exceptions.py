@@ -13,7 +13,6 @@ from raftq.app.durable.exceptions.format import Error, ErrorClass
 from raftq.app.durable.exceptions.loaded_classes import ClassName
 from raftq.app.errors import LimitReached
 from raftq.app.errors.remote_error import type_name
-from raftq.app.execution.outcomes import Interrupted
 
 RELEASED = {
     "raftq.app.errors": "ArgumentChangedWarning",
@@ -46,6 +45,7 @@ RELEASED = {
         "RunFailed StepTimeout Suspended TaskFailed UnknownTaskName UnreadablePayload "
         "UnreadableResult UnstorableResult WaitTimeout"
     ),
+    "raftq.worker.executors.timed_run": "Interrupted",
 }
 """What a task can receive, also as a cause. If a class moves, set its `__module__` to this name."""
 each_exception = pytest.mark.parametrize(
@@ -68,9 +68,7 @@ def test_a_released_record_is_replayed_without_importing_its_old_module(module, 
     assert replayed_class(module, name) is kind
 
 
-def test_interrupts_keep_their_released_names():
-    assert type_name(Interrupted) == "raftq.worker.executors.timed_run.Interrupted"
-    assert replayed_class("raftq.worker.executors.timed_run", "Interrupted") is Interrupted
+def test_the_time_limit_keeps_both_of_its_released_names():
     assert type_name(LimitReached) == "raftq.worker.TimeLimitExceeded"
     assert replayed_class("raftq.app.errors", "LimitReached") is LimitReached
 

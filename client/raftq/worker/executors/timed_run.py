@@ -15,6 +15,7 @@ from typing import Final, Protocol
 from uuid import UUID
 
 from raftq.app.execution.logs import restore_root_logger
+from raftq.app.execution.outcomes import Interrupted as Interrupted  # Its `__module__` is this one.
 from raftq.app.execution.outcomes import RunCrashed, StillRunning, after_time_limit, time_limit_text
 from raftq.app.execution.run import Run
 from raftq.app.jobs.feed_buffer import FeedBuffer
