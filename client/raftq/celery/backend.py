@@ -18,12 +18,12 @@ from raftq.celery.backend_settings import warn_about_ignored
 from raftq.celery.callbacks import PendingCallbacks, by_task_id
 from raftq.celery.celery_internals import fulfil, is_callback_of_group, result_meta, warn_if_eager
 from raftq.celery.chords import Chord
-from raftq.celery.per_process import PerProcess
 from raftq.client import PayloadTooLarge, UnavailableError
 from raftq.client.arguments.times import seconds
 from raftq.client.consuming.cluster_url import ClusterUrl
 from raftq.client.consuming.outages import OUTAGE, until_done
 from raftq.client.methods.values import FoundValues
+from raftq.client.transport.forks import PerProcess
 from raftq.protocol import limits
 from raftq.protocol.errors import ErrorReason
 from raftq.protocol.result_keys import celery_key, pointer_key

@@ -15,7 +15,6 @@ from kombu.utils.json import dumps, loads
 
 from raftq.celery import eta
 from raftq.celery.options import TransportOptions, warn_ignored, warn_of_arguments
-from raftq.celery.per_process import PerProcess
 from raftq.celery.queues import MAILBOX_SUFFIX, DeclaredQueues, Router
 from raftq.client import AsyncClient, Binding, LeasedTask, TaskKeywords
 from raftq.client.consuming.cluster_url import ClusterUrl
@@ -23,6 +22,7 @@ from raftq.client.consuming.consumer import Consumer
 from raftq.client.consuming.foreign import unwrap, wrap
 from raftq.client.consuming.presence import BindingRestorer
 from raftq.client.consuming.queue_order import QueueOrder
+from raftq.client.transport.forks import PerProcess
 from raftq.protocol.commands import AckItem, FailItem
 from raftq.protocol.limits import ATTEMPTS_MAX_LIMIT
 

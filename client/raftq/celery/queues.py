@@ -14,11 +14,11 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
-from raftq.celery.per_process import PerProcess
 from raftq.client import AsyncClient, Binding, TaskKeywords, TaskOptions
 from raftq.client.consuming.cluster_url import ClusterUrl
 from raftq.client.consuming.temporary_queue import TemporaryQueue, drop_queue
 from raftq.client.transport.fail_fast import full_timeout
+from raftq.client.transport.forks import PerProcess
 from raftq.protocol.errors import Forbidden, InvalidRequest, QueueFull, RaftqError
 from raftq.protocol.limits import BINDINGS_MAX
 

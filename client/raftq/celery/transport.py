@@ -11,11 +11,11 @@ from kombu.transport import virtual
 
 from raftq.celery.channel import Channel
 from raftq.celery.options import TransportOptions, warn_of_connection_options
-from raftq.celery.per_process import PerProcess
 from raftq.celery.queues import DeclaredQueues, Router
 from raftq.client.consuming.cluster_url import ClusterUrl
 from raftq.client.consuming.outages import OUTAGE
 from raftq.client.consuming.presence import raftq_version
+from raftq.client.transport.forks import PerProcess
 
 _DELIVERIES_PER_ITERATION: Final = 200
 

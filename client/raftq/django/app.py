@@ -5,7 +5,6 @@ It also converts a task's status to Django's `TaskResult`.
 
 import logging
 import math
-import os
 import threading
 import time
 from collections.abc import Mapping
@@ -40,6 +39,7 @@ from raftq.client.arguments.error_messages import (
 )
 from raftq.client.consuming.outages import until_done
 from raftq.client.consuming.queue_registry import register_queue
+from raftq.client.transport.forks import PerProcess
 from raftq.django.django_internals import set_last_error, set_return_value
 from raftq.django.interface import (
     FAILED,
@@ -177,8 +177,8 @@ class DjangoApp(App):
         self.autodiscover()
         self._alias = alias
         self._registered: set[str] = set()
-        self._declaring: dict[int, threading.Lock] = {}
-        """By process id, because another thread may hold the lock during a fork."""
+        self._declaring = PerProcess(threading.Lock)
+        """Another thread may hold the lock during a fork."""
         reject_both_spellings(options)
         given = {RELEASED_SPELLINGS.get(x, x): options[x] for x in _TASK_OPTIONS if x in options}
         self._policies = {"attempts_max": 1} | given
@@ -186,7 +186,7 @@ class DjangoApp(App):
 
     def raftq_task_for(self, task: Any) -> Task[..., Any]:
         """Return the raftq task that runs a Django task, declaring it if necessary."""
-        with self._declaring.setdefault(os.getpid(), threading.Lock()):
+        with self._declaring.get():
             if task.module_path not in self.tasks:
                 options = {"name": task.module_path, "queue": task.queue_name, **self._policies}
                 function = with_secret_parameters(self._run, task)
@@ -215,8 +215,8 @@ class DjangoApp(App):
             self._access.run(lambda client: register_queue(client, queue, task.module_path))
         except (RequestError, QueueFull) as error:
             advice = "a worker may need -q to serve this queue"
-            fields = {"queue": queue, "error": str(error), "advice": advice}
-            _log.warning("queue_not_registered", extra=fields)
+            details = {"queue": queue, "error": str(error), "advice": advice}
+            _log.warning("queue_not_registered", extra=details)
         self._registered.add(queue)
 
     def claims(self, queue: str, task_name: str) -> bool:

@@ -17,7 +17,7 @@ from uuid import UUID
 
 from raftq.app.errors import StoreUnavailable, UndecodableValue
 from raftq.client.arguments.sizes import Size, size_bytes
-from raftq.client.transport.forks import after_fork, notice_fork
+from raftq.client.transport.forks import PerProcess, after_fork, notice_fork
 from raftq.common.directories import sync_directory
 from raftq.common.interpreter import module_command
 from raftq.common.paths import expand_home
@@ -166,8 +166,8 @@ class BucketStore:
         """The URL without the parts that may be credentials."""
         self._settings: Final = url, options
         self._requests: Requests | None = None
-        self._idle_helpers: Final[dict[int, list[_Helper]]] = {}
-        """By process id, because a fork must not use the helpers of its parent."""
+        self._idle_helpers: Final = PerProcess(list[_Helper])
+        """A fork must not use the helpers of its parent."""
 
     def put(self, path: str, content: bytes) -> None:
         self._request("write", "put", path, content)
@@ -196,7 +196,7 @@ class BucketStore:
             raise _unavailable(self, action, reason[:_REASON_CHARACTERS_MAX]) from None
 
     def _request_in_helper(self, method: str, arguments: tuple[object, ...]) -> object:
-        idle = self._idle_helpers.setdefault(os.getpid(), [])  # A fork needs its own helpers.
+        idle = self._idle_helpers.get()
         try:
             helper = idle.pop()
         except IndexError:

@@ -5,26 +5,23 @@ it. No function that runs here waits for another one, which could deadlock.
 """
 
 import asyncio
-import os
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Final, TypeVar
 
 from raftq.client.thread_bridge import wait_for_lock
+from raftq.client.transport.forks import PerProcess
 
 T = TypeVar("T")
 _THREADS_MAX: Final = 16
-_pools: Final[dict[int, ThreadPoolExecutor]] = {}
-"""By process id, because a fork does not copy threads."""
+_pool: Final = PerProcess(lambda: ThreadPoolExecutor(_THREADS_MAX, "raftq-codecs"))
+"""A fork does not copy threads."""
 
 
 def _start(function: Callable[[], T]) -> Future[T]:
-    pool = _pools.get(os.getpid()) or _pools.setdefault(
-        os.getpid(), ThreadPoolExecutor(_THREADS_MAX, "raftq-codecs")
-    )
     try:
-        return pool.submit(function)
+        return _pool.get().submit(function)
     except RuntimeError:  # The interpreter is exiting, and an `atexit` function is enqueueing.
         finished = Future[T]()
         finished.set_result(function())

@@ -1,4 +1,4 @@
-"""Runs raftq's fork handlers, also after a fork that Python did not notice.
+"""Keeps a forked child from using its parent's state, even if Python did not notice the fork.
 
 A server that forks in C, such as uWSGI, skips the handlers of `os.register_at_fork`. Code that is
 about to use a connection, a client's thread or buffered randomness therefore calls `notice_fork`.
@@ -8,8 +8,9 @@ import sys
 import threading
 from collections.abc import Callable
 from os import getpid, register_at_fork
-from typing import Final
+from typing import Final, Generic, TypeVar
 
+T = TypeVar("T")
 _handlers: Final[list[Callable[[], None]]] = []
 _locks: Final[dict[int, threading.RLock]] = {}
 """By process id, because an inherited lock may be held by a thread that no longer exists."""
@@ -17,6 +18,28 @@ _pid = getpid()
 
 after_fork: Final = _handlers.append
 """Register a function that resets inherited state in a forked child."""
+
+
+class PerProcess(Generic[T]):
+    """A value that each process creates on first use.
+
+    It compares process ids, because servers that fork in C, such as uWSGI, may skip Python's fork
+    hooks. A child keeps its parent's value, so that no finalizer touches the parent's resources.
+    """
+
+    def __init__(self, create: Callable[[], T]) -> None:
+        self._create = create
+        self._values: dict[int, T] = {}
+
+    def get(self) -> T:
+        process = getpid()
+        if process not in self._values:
+            self._values.setdefault(process, self._create())
+        return self._values[process]
+
+    def all(self) -> list[T]:
+        """Return the values of this process and of its ancestors."""
+        return list(self._values.values())
 
 
 def notice_fork() -> None:
