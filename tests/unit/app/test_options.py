@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
+from unittest.mock import patch
 from uuid import UUID
 
 import pytest
@@ -228,7 +229,8 @@ def test_the_app_backoff_grows_like_the_cluster_backoff(kind: Any, pauses: list[
 
 def test_jitter_only_shortens_the_delay() -> None:
     growing = backoff("1s", jitter_percent=20)
-    assert (pause_ms(growing, 1, 0.0), pause_ms(growing, 1, 1.0)) == (1_000, 800)
+    with patch("random.random", side_effect=[0.0, 1.0]):
+        assert (pause_ms(growing, 1), pause_ms(growing, 1)) == (1_000, 800)
     assert all(800 <= pause_ms(growing, 1) <= 1_000 for _ in range(50))
 
 

@@ -43,7 +43,11 @@ class Registry(Mapping[str, Task[..., Any]]):
 
     def add(self, task: Task[..., Any]) -> None:
         """Add a task. In an interactive session, a redefinition replaces the earlier task."""
-        self._placement.check_task(task.name, task._policy, task._limit is not None)
+        limit_options = None if task._limit is None else "concurrency or rate"
+        try:
+            self._placement.check(task.name, task._policy, limit_options)
+        except InvalidRequest as error:  # The task is on a spread queue, but needs the home group.
+            raise InvalidTask(error.message) from None
         is_batch = issubclass(type(task), BatchTask)
         if is_batch or task.queue in self._batch_queues:
             for declared in self.values():

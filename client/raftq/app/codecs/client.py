@@ -63,11 +63,8 @@ class CodecClient(AsyncClient):
         """Share the settings and connections of `plain`, which the application may have made."""
         vars(self).update(vars(plain))
         self._codecs: Final = codecs
-
-    @property
-    def _checksum_keys(self) -> Sequence[Key | None]:
+        self._checksum_keys: Final[Sequence[Key | None]] = codecs.keys or [None]
         """None selects the checksum of the original payload."""
-        return [*self._codecs.keys] if self._codecs.keys else [None]
 
     async def _call(self, call: Call, kind: type[R], timeout: Duration | None) -> R:
         """Encode the values and new tasks of a call, send it, and decrypt its reply's errors."""

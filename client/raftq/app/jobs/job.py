@@ -542,9 +542,7 @@ async def _ids_of_flow(client: AsyncClient, end: UUID) -> list[UUID]:
     return sorted(known, key=lambda task_id: known[task_id].sequence)
 
 
-async def _cancel_all(
-    client: AsyncClient, ids: Sequence[UUID], grace: Duration | None = None
-) -> None:
+async def _cancel_all(client: AsyncClient, ids: Sequence[UUID], grace: Duration | None) -> None:
     """Cancel unfinished tasks in reverse order, so that no child starts when its parent is
     cancelled."""
 

@@ -5,6 +5,7 @@ that the worker could not decode, or that would lose data, is therefore rejected
 enqueue. An argument that only changes its type causes one warning.
 """
 
+import hashlib
 import inspect
 import traceback
 import warnings
@@ -17,6 +18,7 @@ from typing import Any, Final, get_type_hints
 
 import msgspec
 
+from raftq.app.codecs.encryption import Key
 from raftq.app.errors import (
     ArgumentChangedWarning,
     InvalidArguments,
@@ -32,10 +34,11 @@ from raftq.app.serialization.stored_results import decode_kept, encode_kept, log
 from raftq.app.serialization.typed_values import TypedValues, value_type, with_class_tags
 from raftq.app.tasks.options import CALL_OPTIONS, documented_name
 from raftq.client.arguments.error_messages import translate_option_name
-from raftq.protocol import limits
 from raftq.protocol.wire.envelope import HIDDEN, MSGPACK
 
 _SHAPES_MAX: Final = 64
+_KEY_NAME_CHARACTERS_MAX: Final = 200
+_KEY_DIGEST_BYTES: Final = 16
 _PACKAGE: Final = f"{Path(__file__).parents[2]}/"
 
 
@@ -124,14 +127,28 @@ class Arguments:
         self._check_signature(call)
         return [call.skipped]  # Only a decorator that injects arguments allows other offsets.
 
-    def with_classes(self, named: Mapping[str, object]) -> Mapping[str, object]:
-        """Return named arguments in a form whose encoding distinguishes the members of a union."""
-        tagged = dict(named)
-        for name, value in named.items():
-            if self._parameters[name].typed.has_unions:
+    def format_key(self, call: CallArguments, template: str) -> str:
+        """Fill in a key such as "user-{user_id}" with a call's arguments, including defaults."""
+        return template.format_map(self.named(call))
+
+    def debounce_key(self, call: CallArguments, scope: list[str | None], key: Key | None) -> str:
+        """Return a key that only the calls of one task with equal arguments share.
+
+        The cluster shows it, so with encryption it depends on `key` and cannot confirm a guess.
+        """
+        encoded: dict[str, bytes] = {}
+        for name, value in self.named(call).items():
+            if self._parameters[name].typed.has_unions:  # Tags distinguish the members of a union.
                 with suppress(Exception):  # A default value need not be serializable.
-                    tagged[name] = with_class_tags(self._serializer, value)
-        return tagged
+                    value = with_class_tags(self._serializer, value)
+            # The given arguments have been encoded already, so only a default value can fail here.
+            with suppress(Exception):
+                encoded[name] = self._serializer.encode(value)
+        data = msgspec.msgpack.encode([self._task, scope, encoded])
+        if key is not None:
+            data = key.digest(b"debounce" + data)
+        digest = hashlib.blake2b(data, digest_size=_KEY_DIGEST_BYTES).hexdigest()
+        return f"{self._task[:_KEY_NAME_CHARACTERS_MAX]}:{digest}"
 
     def encode(self, call: CallArguments) -> tuple[list[bytes], dict[str, bytes]]:
         self._check_signature(call)
@@ -207,9 +224,7 @@ class Arguments:
         defaults = [self.signature.parameters[name].default for name in self.secret_names]
         return [default for default in defaults if default is not inspect.Parameter.empty]
 
-    def encode_result(
-        self, value: object, bytes_max: int = limits.RESULT_BYTES_MAX
-    ) -> bytes | None:
+    def encode_result(self, value: object, bytes_max: int) -> bytes | None:
         """Encode a result, or raise UnstorableResult. None stays None."""
         if value is None:
             return None
@@ -221,6 +236,12 @@ class Arguments:
             ) from None
         if change is not None:
             log_change("result_changes", self._task, change)
+        if len(stored) > bytes_max:
+            raise UnstorableResult(
+                self._task,
+                f"takes {len(stored)} bytes; at most {bytes_max} are kept: store it "
+                "elsewhere and return a reference",
+            )
         return stored
 
     def decode_result(self, stored: bytes | None) -> object:

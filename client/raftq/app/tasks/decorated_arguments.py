@@ -11,7 +11,7 @@ import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Any, Final
 
 from raftq.app.errors import InvalidArguments, InvalidTask
@@ -21,7 +21,7 @@ from raftq.app.serialization.secrets import is_secret
 from raftq.app.serialization.serializer import Serializer, is_unreadable
 from raftq.app.serialization.stored_results import log_once
 from raftq.app.tasks.arguments import Arguments, CallArguments, Parameter
-from raftq.app.tasks.options import AmbiguousArguments, parameters_in
+from raftq.app.tasks.options import parameters_in
 
 _VARIADIC: Final = {inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD}
 _ADVICE: Final = "a decorator may shift positional arguments, so pass them by keyword"
@@ -84,8 +84,7 @@ class _ShiftedArguments(_WrapperArguments):
     _bind_signature = staticmethod(inspect.Signature.bind_partial)
 
     def named(self, call: CallArguments) -> dict[str, object]:
-        named = super().named(call.at(self._offset(call)))
-        return AmbiguousArguments(named, partial(self._key, named, call))
+        return super().named(call.at(self._offset(call)))
 
     def positional_names(self, call: CallArguments) -> list[str]:
         return self._names(self._offset(call), call)
@@ -239,8 +238,9 @@ class _ShiftedArguments(_WrapperArguments):
         equal = [value for value in readings if is_kept(value) and value == best]
         return next((value for value in equal if self._serializer.encode(value) == stored), best)
 
-    def _key(self, named: Mapping[str, object], call: CallArguments, template: str) -> str:
+    def format_key(self, call: CallArguments, template: str) -> str:
         """Format a key. It cannot name an injected parameter, which rules out some readings."""
+        named = self.named(call)
         offsets = self._converted_values(self._untyped_counts(call), call.args)
         keys: dict[str, Mapping[str, object]] = {}
         for reading in (named, *map(super().named, map(call.at, offsets))):

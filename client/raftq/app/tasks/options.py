@@ -3,17 +3,14 @@
 They include the keys that are computed from arguments, such as `"user-{user_id}"` or debounce keys.
 """
 
-import hashlib
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from string import Formatter
 from typing import Any, Final, Literal, TypeAlias, cast
 
 import msgspec
 
-from raftq.app.codecs.encryption import Key
 from raftq.app.errors import InvalidArguments, InvalidTask
 from raftq.app.serialization.serializer import Serializer
 from raftq.app.tasks.retry_rules import Exceptions
@@ -47,21 +44,9 @@ from raftq.protocol.vocabulary import PATTERN_WORDS
 
 KeyOption: TypeAlias = str | Callable[..., str | None] | None
 """A format string over the arguments, or a function of them that returns the key or None."""
-Named: TypeAlias = Callable[[], Mapping[str, object]]
-"""Returns a call's arguments by name, including defaults."""
-_NAME_CHARACTERS_MAX: Final = 200
-_DIGEST_BYTES: Final = 16
 ExecutionKind: TypeAlias = Literal["async", "thread", "process"]
 """Where a task's function runs: on the worker's event loop, in a thread or in a child process."""
 Execution: TypeAlias = Literal["auto", "async", "thread", "process"]
-
-
-class AmbiguousArguments(dict[str, object]):
-    """Arguments that may have other names, so that `format` must compute their keys."""
-
-    def __init__(self, named: Mapping[str, object], format: Callable[[str], str]) -> None:
-        super().__init__(named)
-        self.format: Final = format
 
 
 def is_constant(key: object) -> bool:
@@ -102,13 +87,13 @@ class KeyRule:
                     f"parameters: {', '.join(parameters)}"
                 )
 
-    def key(self, args: Sequence[object], kwargs: Mapping[str, object], named: Named) -> str | None:
-        """Return the key of a call, or raise InvalidArguments."""
+    def key(
+        self, args: Sequence[object], kwargs: Mapping[str, object], format_key: Callable[[str], str]
+    ) -> str | None:
+        """Return the key of a call, or raise InvalidArguments. See `Arguments.format_key`."""
         try:
             if isinstance(self._rule, str):
-                if isinstance(values := named(), AmbiguousArguments):
-                    return values.format(self._rule)
-                return self._rule.format_map(values)
+                return format_key(self._rule)
             key = self._rule(*args, **kwargs)
             if key is None or isinstance(key, str):
                 return key
@@ -127,7 +112,7 @@ class Debouncing:
     """The options as they were given, which `task.options(…)` overrides one by one."""
     times: DebounceTimes
     rule: KeyRule | None
-    """None selects `default_key`."""
+    """None selects `Arguments.debounce_key`."""
 
     @classmethod
     def of(cls, options: Mapping[str, Any], others: Sequence[str]) -> "Debouncing":
@@ -140,29 +125,6 @@ class Debouncing:
                 f"{limits.DEBOUNCE_KEY_CHARACTERS_MAX}"
             )
         return cls(options, times, None if key is None else KeyRule("debounce_key", key))
-
-
-def default_key(
-    name: str,
-    scope: Sequence[str | None],
-    arguments: Mapping[str, object],
-    serializer: Serializer,
-    key: Key | None = None,
-) -> str:
-    """Return a key that only the calls of one task with equal arguments share.
-
-    The cluster shows it, so with encryption it depends on `key` and cannot confirm a guess.
-    """
-    encoded: dict[str, bytes] = {}
-    for parameter, value in arguments.items():
-        # The given arguments have been encoded already, so only a default value can fail here.
-        with suppress(Exception):
-            encoded[parameter] = serializer.encode(value)
-    data = msgspec.msgpack.encode([name, scope, encoded])
-    if key is not None:
-        data = key.digest(b"debounce" + data)
-    digest = hashlib.blake2b(data, digest_size=_DIGEST_BYTES).hexdigest()
-    return f"{name[:_NAME_CHARACTERS_MAX]}:{digest}"
 
 
 class PolicyOptions(CommonKeywords, total=False):

@@ -15,7 +15,6 @@ from functools import partial
 from typing import Any, Final, Protocol, TypeVar, cast
 from uuid import UUID
 
-from raftq.app.errors import InvalidTask
 from raftq.app.jobs.connections import Connections
 from raftq.app.jobs.job import Job
 from raftq.app.jobs.run_control import Running, current_run
@@ -84,13 +83,6 @@ class Placement:
 
     def check(self, name: str, policy: Policy, feature: str | None = None) -> None:
         """Raise InvalidRequest if a spread call needs the home group, or a parent is spread."""
-
-    def check_task(self, name: str, policy: Policy, has_limit: bool) -> None:
-        """Raise InvalidTask if a task is declared on a spread queue but needs the home group."""
-        try:
-            self.check(name, policy, "concurrency or rate" if has_limit else None)
-        except InvalidRequest as error:
-            raise InvalidTask(error.message) from None
 
     def id_for(self, new_id: bytes, name: str, call: Placeable) -> bytes:
         """Check a call, and return its id, which names a group if the call is spread."""

@@ -66,12 +66,11 @@ def terms(error: BaseException, retrying: RetryRules = ALWAYS) -> tuple[int | No
     return max(delays_ms, default=None), False
 
 
-def pause_ms(backoff: Backoff, attempt: int, jitter_fraction: float | None = None) -> int:
-    """Return the delay after a failed attempt. `jitter_fraction` (0 to 1) is random by default.
+def pause_ms(backoff: Backoff, attempt: int) -> int:
+    """Return the delay after a failed attempt, shortened by a random part of the jitter.
 
     The cluster computes a task's or a queue's own backoff. The App's default is not sent with each
     task, because tasks without options take less memory in the cluster.
     """
     pause = backoff.pause_ms(attempt)
-    part = random.random() if jitter_fraction is None else jitter_fraction
-    return pause - int(pause * backoff.jitter_percent / 100 * part)
+    return pause - int(pause * backoff.jitter_percent / 100 * random.random())

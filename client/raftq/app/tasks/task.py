@@ -28,7 +28,7 @@ from msgspec import Raw, Struct, msgpack, structs
 
 from raftq._aliases import released_names
 from raftq.app.codecs.pipeline import Codecs
-from raftq.app.errors import InvalidArguments, InvalidTask, UnreadablePayload, UnstorableResult
+from raftq.app.errors import InvalidArguments, InvalidTask, UnreadablePayload
 from raftq.app.errors.remote_error import add_package_of
 from raftq.app.jobs.connections import shorten_traceback
 from raftq.app.jobs.job import Job
@@ -50,7 +50,6 @@ from raftq.app.tasks.options import (
     ExecutionKind,
     Policy,
     checked_options,
-    default_key,
     limit_of,
     patterns_of,
 )
@@ -319,7 +318,7 @@ class Enqueueable(Generic[P, R]):
         policy = self._policy
         changes: dict[str, Any] = {}
         for name, rule in policy.keys.items():  # Keys such as `unique_key` can use arguments.
-            key = rule.key(call.args, call.kwargs, partial(self._task._arguments.named, call))
+            key = rule.key(call.args, call.kwargs, partial(self._task._arguments.format_key, call))
             if key is not None:
                 changes[name] = key
         if chained is not None and chained.parents:
@@ -376,13 +375,12 @@ class Enqueueable(Generic[P, R]):
                 f"task {task.name!r} is debounced, so it cannot be part of a chain; let another "
                 "task enqueue it, for example with current().follow_up"
             )
-        named = partial(task._arguments.named, call)
+        format_key = partial(task._arguments.format_key, call)
         key: str | None
         if debouncing.rule is None:
-            values = task._arguments.with_classes(named())
             scope, keys = [task._module, self.queue], self.app._codecs.keys
-            key = default_key(task.name, scope, values, task.serializer, keys[0] if keys else None)
-        elif (key := debouncing.rule.key(call.args, call.kwargs, named)) is None:
+            key = task._arguments.debounce_key(call, scope, keys[0] if keys else None)
+        elif (key := debouncing.rule.key(call.args, call.kwargs, format_key)) is None:
             return new
         delay_ms, max_ms = debouncing.times
         options = structs.replace(
@@ -636,15 +634,7 @@ class Task(Enqueueable[P, R]):
 
     def _encode_result(self, value: object) -> bytes | None:
         """Encode a result, or raise UnstorableResult. None stays None."""
-        bytes_max = self._declarer._codecs.result_bytes_max
-        stored = self._arguments.encode_result(value, bytes_max)
-        if stored is not None and len(stored) > bytes_max:
-            raise UnstorableResult(
-                self.name,
-                f"takes {len(stored)} bytes; at most {bytes_max} are kept: store it "
-                "elsewhere and return a reference",
-            )
-        return stored
+        return self._arguments.encode_result(value, self._declarer._codecs.result_bytes_max)
 
     def _decode_result(self, stored: bytes | None) -> R:
         """Decode a result by the return annotation, or raise UnreadableResult."""
