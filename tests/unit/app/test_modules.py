@@ -131,6 +131,13 @@ def test_packages_are_searched_for_their_tasks() -> None:
         load_app("bad_app")
 
 
+@pytest.mark.usefixtures("directory")
+def test_a_missing_package_is_attributed_to_autodiscover() -> None:
+    load_app("site_app").autodiscover(["shpo"])
+    with pytest.raises(AppNotFound, match=r"(?s)shpo.*autodiscover"):
+        load_app("site_app")
+
+
 def test_a_shared_task_needs_an_app_before_it_is_enqueued() -> None:
     shared = SharedTasks()
     task = shared.task(queue="shop")(function("shop"))

@@ -36,7 +36,8 @@ def load_app(target: str) -> App:
     try:
         discovered = list(_task_modules(app))
     except Exception as error:
-        raise AppNotFound(_import_error_message(target, error)) from None
+        note = "The error occurred while app.autodiscover(…) searched for task modules."
+        raise AppNotFound(f"{_import_error_message(target, error)}\n{note}") from None
     for module in discovered:
         _import(module)
     return app
