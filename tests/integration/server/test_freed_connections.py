@@ -6,7 +6,7 @@ import socket
 import ssl
 import struct
 import weakref
-from contextlib import suppress
+from contextlib import closing, suppress
 from uuid import UUID
 
 import msgpack
@@ -18,6 +18,7 @@ from tests.support.tls.certified import Authority
 from tornado.iostream import IOStream, StreamClosedError
 
 from raftq.consensus.peers.network import clear_traceback, write_out
+from raftq.consensus.peers.socket_stream import SocketStream
 from raftq.protocol.commands import Enqueue, NewTask
 from raftq.server.access.authentication import Access
 
@@ -96,3 +97,36 @@ async def test_a_failed_wait_for_a_write_is_freed_without_the_garbage_collector(
         clear_traceback(stream)
         await asyncio.sleep(0)
     assert "StreamClosedError" not in garbage
+
+
+@pytest.mark.parametrize("end", ["close", "reset", "bad_request", "failed_write"])
+@asynchronous
+async def test_a_native_connection_without_tls_is_freed_without_the_garbage_collector(end):
+    async with serving() as bench:
+        connections = bench.server.native.connections
+        with cyclic_garbage() as garbage:
+            client = await bench.native()
+            if end == "reset":
+                connection = client.writer.get_extra_info("socket")
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            elif end == "bad_request":
+                client.send("not a request")
+                assert await client.is_closed_by_server()
+            elif end == "failed_write":
+                next(iter(connections))._stream.socket.shutdown(socket.SHUT_WR)
+                client.send([0, 1, "give_up", [5_000, [7]]])
+                await until(lambda: not connections)
+            client.writer.transport.abort()
+            await until(lambda: not connections)
+        assert "NativeConnection" not in garbage
+
+
+@asynchronous
+async def test_a_reader_that_raises_is_freed_without_the_garbage_collector():
+    ours, theirs = socket.socketpair()
+    with theirs, closing(SocketStream(ours)) as stream, cyclic_garbage() as garbage:
+        theirs.send(b"not a number")
+        with suppress(ValueError):
+            await stream.read_while(int)
+        await asyncio.sleep(0)
+    assert "ValueError" not in garbage

@@ -8,6 +8,7 @@ import socket
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from copy import copy
 from typing import Final
 
 from tornado.iostream import StreamClosedError
@@ -68,6 +69,7 @@ class SocketStream:
         except Exception as error:
             if not reading.done():
                 reading.set_exception(error)
+            del reading  # Its error refers to this frame, which would be a reference cycle.
 
     def _receive(self, bytes_max: int) -> bytes:
         try:
@@ -128,6 +130,7 @@ class SocketStream:
         self.socket.close()
         for waiting in (self._reading, *(written for _, written in self._unsent)):
             if waiting is not None and not waiting.done():
-                waiting.set_exception(StreamClosedError(error))
+                # A copy has no traceback, whose frames would refer to this future.
+                waiting.set_exception(StreamClosedError(copy(error)))
                 waiting.exception()  # Mark it as retrieved: most writes are never awaited.
         self._unsent.clear()
