@@ -46,6 +46,7 @@ MOVED_MODULES = {
     "raftq.protocol.feed_cursors": "raftq.protocol.feeds",
     "raftq.protocol.grants": "raftq.protocol.auth.grants",
     "raftq.protocol.json_form": "raftq.protocol.wire.json_form",
+    "raftq.protocol.recall": "raftq.protocol.commands",
     "raftq.protocol.requests": "raftq.protocol.wire.requests",
     "raftq.protocol.roles": "raftq.protocol.auth.grants",
     "raftq.protocol.system_errors": "raftq.common.system_errors",
