@@ -150,13 +150,16 @@ class Service:
         self.audit = Audit(lambda: replica.wall_ms, self.history)
         self.firing = Firing(replica)
         self.queries = Queries(replica, self.history)
-        self._evicted = EvictedTasks(
+        evicted = EvictedTasks(
             replica,
             self.queries.lookups,
             self._propose,
             self._reserve.recall_error,
             self._explained,
         )
+        self.propose: Final = evicted.propose
+        """Admits a command on the leader and replicates it. If it raises a `RaftqError`, the
+        command was rejected and had no effect; see `admit`."""
         self._expiry = QueueExpiry(replica, self.waiters.is_polled, self.queries.workers)
         self._choices: LongReads[ChosenSweep] = LongReads(replica)
         self._preferred_leader = PreferredLeader(replica)
@@ -453,16 +456,6 @@ class Service:
         if rejection.has_reason(ErrorReason.NEEDS_UPGRADE):
             return naming_nodes_behind(rejection, self._cluster_status())
         return rejection
-
-    def propose(
-        self, command: ClientCommand, deadline: float, idempotency_key: IdempotencyKey | None = None
-    ) -> "asyncio.Future[Reply]":
-        """Admit a command on the leader and replicate it.
-
-        Raises:
-            RaftqError: The command was rejected and had no effect; see `admit`.
-        """
-        return self._evicted.propose(command, deadline, idempotency_key)
 
     def _propose(
         self, command: ClientCommand, deadline: float, idempotency_key: IdempotencyKey | None

@@ -97,7 +97,7 @@ class EvictedTasks:
     """For each running recall, the tasks whose erasure has been proposed since it began."""
 
     def propose(
-        self, command: ClientCommand, deadline: float, key: IdempotencyKey | None
+        self, command: ClientCommand, deadline: float, key: IdempotencyKey | None = None
     ) -> "asyncio.Future[Reply]":
         """Propose a command. Only one that meets an unknown task costs an asyncio task."""
         if type(command) in _WITH_IDS:

@@ -212,13 +212,9 @@ class _BoundedBody(HTTPMessageDelegate):
         authenticator, host = self.context.authenticator, self.client.host
         try:
             authenticator.reject_foreign_page(path, headers, host)
-        except Forbidden as error:
-            self._reject(error)
-            return False
-        try:
             authenticator.authenticate_request(path, headers.get("Authorization"), host)
-        except Forbidden as error:
-            self._reject(error, 401)
+        except Forbidden as error:  # Only a node without tokens rejects foreign pages.
+            self._reject(error, None if authenticator.tokens is None else 401)
             return False
         return True
 

@@ -377,10 +377,11 @@ class LeaseWaiters:
 
     def fail_all(self) -> None:
         """Fail every waiter with `NotLeader`, so that it is retried on the new leader."""
-        self._watchers.fail_all()
-        for waiter in self._waiting.values():
-            if not waiter.future.done():
-                waiter.future.set_exception(NotLeader("this node lost leadership"))
+        watches = [future for futures in self._watchers.by_key.values() for future in futures]
+        leases = [waiter.future for waiter in self._waiting.values()]
+        for future in (*watches, *leases):
+            if not future.done():
+                future.set_exception(NotLeader("this node lost leadership"))
 
 
 class Watchers(KeyedWaiters[str, LeaseCall]):
@@ -426,12 +427,6 @@ class Watchers(KeyedWaiters[str, LeaseCall]):
             if future.done() or self._is_servable(call):
                 left -= call.count
                 complete(future, Leased([]))
-
-    def fail_all(self) -> None:
-        for watchers in self.by_key.values():
-            for future in watchers:
-                if not future.done():
-                    future.set_exception(NotLeader("this node lost leadership"))
 
     def _wake_next(self, queue: str) -> None:
         del self._timers[queue]
