@@ -37,9 +37,11 @@ _REPLACED_ADVICE: Final = (
 
 
 def check_tries(journal: StepJournal, event: str) -> None:
-    """Diverge, or try a patch's other branch, if this run skipped a step that other code tried.
+    """Check that this run has retried each step that failed under another version of the code.
 
-    That step may have had an effect. `event` is what the task did instead, such as "returned".
+    A failed step may have had an effect, so skipping it is a divergence. If it may lie in the other
+    branch of a patch, the run instead stops, and is replayed with that branch. `event` is what the
+    task did, such as "returned".
     """
     for record in journal.replay.tries:
         if not record.is_called and journal.patches.is_from_other_code(record):
