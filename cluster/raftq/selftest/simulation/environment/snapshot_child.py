@@ -45,7 +45,7 @@ class SimBackground:
         self._store = store
         self._seconds = seconds
         self._child: _Child | None = None
-        self._outcome: bool | None = None
+        self._outcome: bool | None = False
         self._damage: CorruptRecord | None = None
         self._write: Callable[[], None] = lambda: None
         self.precondition: Callable[[Callable[[], None]], None] = lambda then: then()
@@ -79,8 +79,6 @@ class SimBackground:
     def poll(self) -> bool | None:
         if self._damage is not None:
             raise self._damage
-        if self._child is None:
-            return False
         return self._outcome
 
     def stop(self) -> None:

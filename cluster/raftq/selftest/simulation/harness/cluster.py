@@ -120,6 +120,11 @@ class SimCluster:
         node.on_bug = self._on_bug
         return node
 
+    def start_nodes(self) -> None:
+        """Start every member that is down."""
+        for node in self.nodes:
+            node.start_if_down()
+
     def new_node(self, name: str) -> SimNode:
         """Create a host with a node that waits to be added to the cluster."""
         node = self._node(name, (*(each.node_id for each in self.nodes), name))
@@ -191,8 +196,7 @@ class SimCluster:
     def run(self, act: Act, *, first_only: bool = False) -> Result:
         """Run a scenario, heal, drain and check. `first_only` stops at the first violation."""
         with simulating(self, self.observer.patches):
-            for node in self.nodes:
-                node.start()
+            self.start_nodes()
             for client in self.clients:
                 client.start()
             if self.play(lambda: act(self), lambda: first_only and has_violation(self)):

@@ -90,8 +90,7 @@ class SimInstallation:
     def new_group(self) -> SimCluster:
         """Start the cluster that will be added as the next group."""
         self.groups.append(cluster := self.new_cluster(f"g{len(self.groups)}"))
-        for node in cluster.nodes:
-            node.start()
+        cluster.start_nodes()
         return cluster
 
     def machine(self, name: str, program: Program) -> ClientMachine:
@@ -130,8 +129,7 @@ class SimInstallation:
             return result_of(*clusters)
 
     async def _play(self, act: Act) -> None:
-        for node in self.groups[0].nodes:
-            node.start()
+        self.groups[0].start_nodes()
         extra = [self.new_group() for _ in range(1, self.plan.groups)]
         for machine in self.machines:  # They start with one group, and must discover the others.
             machine.start()

@@ -41,12 +41,10 @@ class TaskOptionClients:
         for key, limit in _LIMITS.items():
             self.tasks.limits[key] = limit
             while not context.is_stopping():
-                try:
+                with suppress(RaftqError):
                     await context.client.set_limit(key, concurrency=limit)
-                except RaftqError:
-                    await context.pause(0.2)
-                else:
                     break
+                await context.pause(0.2)
 
     async def _enqueue(self, context: ClientContext) -> None:
         queue = context.random.choice(OPTION_QUEUES[:2])
@@ -54,12 +52,10 @@ class TaskOptionClients:
         if len(tasks) > 2:
             tasks[-1] = self._join(context, tasks[:-1])
         for _ in range(3):  # Retry with the same ids after an unknown outcome.
-            try:
+            with suppress(OutcomeUnknown):
                 await context.client.enqueue_many(queue, tasks)
-            except OutcomeUnknown:
-                await context.pause(0.1)
-            else:
                 return
+            await context.pause(0.1)
 
     def _new(self, context: ClientContext) -> NewTask:
         random = context.random

@@ -47,10 +47,8 @@ def _learners_count() -> list[Patch]:
         learners = tuple(learner for learner in members.learners if learner != node)
         return replace(quorum, counted=(*quorum.counted, *learners))
 
-    def never(self: Inside) -> None:
-        """Never promote learners, so that they keep counting as learners."""
-
-    return [(membership_module, "quorum_of", generous), (MemberChanges, "tick", never)]
+    # Never promote learners, so that they keep counting as learners.
+    return [(membership_module, "quorum_of", generous), *returning(MemberChanges, "tick", None)]
 
 
 @mutation(

@@ -275,7 +275,7 @@ async def require_leader(cluster: SimCluster, *, warm_up: float = 0.0) -> SimNod
 
 
 async def leaders(cluster: SimCluster, *, rounds: int, warm_up: float) -> AsyncIterator[SimNode]:
-    """After a warm-up, yield the leader at the start of each round. Stop if none is elected."""
+    """After a warm-up, yield the leader of each round. Abandon the scenario if there is none."""
     await asyncio.sleep(warm_up)
     for _ in range(rounds):
         yield await require_leader(cluster)

@@ -173,8 +173,7 @@ async def no_space(cluster: SimCluster) -> None:
     cluster.expect(is_elected, "starved", f"no leader was elected without {leader.name}")
     node.disk.files.capacity_bytes = None
     await asyncio.sleep(0.5)
-    for each in cluster.nodes:
-        each.start_if_down()
+    cluster.start_nodes()
     await caught_up(cluster, node)
 
 

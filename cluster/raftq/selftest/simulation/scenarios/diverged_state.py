@@ -97,8 +97,7 @@ async def resolved(cluster: SimCluster) -> None:
     for node in random.sample(cluster.nodes, random.randint(0, 2)):
         await asyncio.sleep(random.choice((0.0, random.uniform(0.0, 0.3))))
         node.lose_power(random)
-    for node in cluster.nodes:
-        node.start_if_down()
+    cluster.start_nodes()
     await wait_until(cluster, lambda: all(map(_is_rebuilt, cluster.nodes)), _REBUILD_SECONDS)
     for node in cluster.nodes:
         cluster.expect(_is_rebuilt(node), "unresolved", f"{node.name} lacks the chosen state")

@@ -196,8 +196,7 @@ async def restoring(installation: SimInstallation) -> None:
     restore(backup, restored)
     installation.groups[number] = restored
     installation.backups[number] = lost, backup.log_index
-    for node in restored.nodes:
-        node.start()
+    restored.start_nodes()
     await asyncio.sleep(random.uniform(0.0, 2.0))
     changed: Sequence[SimCluster] = installation.groups[1:] if number == HOME else [restored]
     for group in changed:

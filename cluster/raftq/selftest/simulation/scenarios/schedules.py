@@ -88,10 +88,8 @@ async def _inject_fault(cluster: SimCluster, leader: SimNode) -> list[asyncio.Ta
         leader.request_stop()
         return [asyncio.create_task(_restart(cluster, leader))]
     else:
-        if event == "power":
-            leader.lose_power(cluster.random.choice((Keep.NOTHING, Keep.EVERYTHING)))
-        else:
-            leader.kill()
+        keep = cluster.random.choice((Keep.NOTHING, Keep.EVERYTHING)) if event == "power" else None
+        leader.crash(keep)
         return [asyncio.create_task(bring_back(cluster, leader, 0.4))]
     return []
 

@@ -27,8 +27,7 @@ async def stale_acks(cluster: SimCluster, *, breaks: bool = False) -> None:
             return
         last_step = await _try(cluster, leader, breaks=breaks)
         cluster.world.note(f"the scenario got to: {last_step}")
-        for node in cluster.nodes:
-            node.start_if_down()
+        cluster.start_nodes()
         for client in cluster.clients:
             client.resume()
         cluster.network.heal()
