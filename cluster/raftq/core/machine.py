@@ -605,7 +605,7 @@ class Machine:
             next(iter(table.held.values()), None),
             table.limit_keys.wakes.next_ms(),
             table.queue_timers.next_ms(),
-            table.unique_keys.ends.next_ms(),
+            table.unique_keys.next_ms(),
             table.values.next_ms(),
         )
         return min([each for each in due_times if each is not None], default=None)

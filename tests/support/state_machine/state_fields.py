@@ -133,6 +133,7 @@ DERIVED = {
     "Values._seconds": lambda values, heap: values._by_second.keys() & heap,
     "StoredResponses._newest": _CACHE,
     "UniqueKeys._holders": _unordered,
+    "UniqueKeys.ends": lambda keys, heap: {(x.until_ms, key) for key, x in keys} & {*heap},
     "OrderKeys._lines": _unordered,
     "LimitKeys._keys": _unordered,
     "_KeyState.parked": _unordered,

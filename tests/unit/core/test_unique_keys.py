@@ -10,9 +10,9 @@ def test_replaced_holder_leaves_no_expiry_timer() -> None:
     keys = UniqueKeys()
     keys.take("k", Holder(1, UUID(int=1).bytes, until_ms=800))
     keys.take("other", Holder(2, UUID(int=2).bytes, until_ms=900))
-    assert keys.ends.next_ms() == 800
+    assert keys.next_ms() == 800
     keys.take("k", Holder(3, UUID(int=3).bytes))
-    assert keys.ends.next_ms() == 900
+    assert keys.next_ms() == 900
     assert keys.release_expired(900) == ["other"]
-    assert keys.ends.next_ms() is None
+    assert keys.next_ms() is None
     assert keys.get("k") is not None

@@ -31,7 +31,7 @@ def advance(table: Table, lease_advance_ms: int, wall_at_ms: int) -> None:
         _start(table, sequence)
         started += 1
         table.may_pause()
-    if table.limit_keys.wakes.heap or table.queue_timers.heap or table.unique_keys.ends.heap:
+    if table.limit_keys.wakes.heap or table.queue_timers.heap or table.unique_keys.ends:
         _free_limits(table)
     if table.to_notify:
         task_end.notify_relatives(table)
@@ -93,8 +93,7 @@ def _start(table: Table, sequence: int) -> None:
     task = table.tasks.get(sequence)
     if task.extras is None and task.durable is None:
         table.put_ready(task, at_front=False)
-        if sequence not in table.tasks.objects:  # `task` is only a copy of its row.
-            table.tasks.rows.make_ready(sequence)
+        table.tasks.started(sequence)
     else:
         readiness.place(table, task)
 

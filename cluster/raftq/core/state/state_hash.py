@@ -32,6 +32,11 @@ def fold_leases(value: int, tasks: Iterable[TaskRecord], deadline_ms: int) -> in
     return value
 
 
+def fold_move(value: int, sequence: int, state: int, token: int) -> int:
+    value = ((value ^ sequence) * PRIME & MASK ^ state) * PRIME
+    return (value ^ token) * PRIME & MASK
+
+
 def result_number(result: bytes | None) -> int:
     return 0 if result is None else 1 + crc32c(result)
 

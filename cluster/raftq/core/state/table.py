@@ -33,7 +33,7 @@ from raftq.core.state.order_keys import OrderKeys
 from raftq.core.state.refined_states import QueueCounts, is_retrying, is_waiting, needed_code
 from raftq.core.state.schedules import Schedules
 from raftq.core.state.signal_keys import SignalKeys
-from raftq.core.state.state_hash import FIRST, MASK, PRIME
+from raftq.core.state.state_hash import FIRST, MASK, PRIME, fold_move
 from raftq.core.state.stored_responses import LeaseRequests, StoredResponses
 from raftq.core.state.unique_keys import UniqueKeys
 from raftq.core.state.values import Values
@@ -291,7 +291,7 @@ class Table:
             self.waiting.update(task)
             if task.durable.has_raced_or_backed_off:
                 self.needing_code.update(task)
-        self.mix(task.sequence, STATE_NUMBERS[state], task.token)
+        self.hash = fold_move(self.hash, task.sequence, STATE_NUMBERS[state], task.token)
         self.note(state, task.queue, [task.id], [task.label])
         return queue
 

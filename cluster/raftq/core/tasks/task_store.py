@@ -17,7 +17,7 @@ from raftq.core.tasks.names import Names
 from raftq.core.tasks.packed_outcomes import PackedOutcomes
 from raftq.core.tasks.queue_index import QueueIndex
 from raftq.core.tasks.runs import runs_of
-from raftq.core.tasks.task import TaskRecord, is_untouched
+from raftq.core.tasks.task import READY, TaskRecord, is_untouched
 from raftq.core.tasks.tombstones import Tombstones
 from raftq.protocol.options import NewTask
 
@@ -263,6 +263,13 @@ class TaskStore:
             self.rows.remove_run(tasks[0].sequence, len(tasks), rows)
         if self.rows.sparse_chunks:
             self._unpack_sparse()
+
+    def started(self, sequence: int) -> None:
+        task = self.objects.get(sequence)
+        if task is None:
+            self.rows.make_ready(sequence)
+        else:
+            task.state = READY
 
     def _unpack_sparse(self) -> None:
         for task in self.rows.drain_sparse():
