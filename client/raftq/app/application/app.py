@@ -7,7 +7,7 @@ from datetime import datetime, tzinfo
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Final, Self, TypeVar, Unpack, cast, overload
+from typing import Any, Final, NamedTuple, Self, TypeVar, Unpack, cast, overload
 
 from raftq._aliases import released_names
 from raftq.app.application import schedules
@@ -62,6 +62,12 @@ _BUILTIN_EXCEPTIONS: Final = tuple(
     for kind in vars(builtins).values()
     if isinstance(kind, type) and issubclass(kind, Exception)
 )
+
+
+class _DiscoveryRule(NamedTuple):
+    packages: Sequence[str] | None
+    """None selects Django's installed apps."""
+    module: str
 
 
 @released_names(
@@ -152,8 +158,7 @@ class App(Declarations):
         self.backoff: Final = None if backoff is None else backoff_of(backoff)
         self._schedules: dict[str, DeclaredSchedule] = {}
         self.schedules: Final[Mapping[str, DeclaredSchedule]] = MappingProxyType(self._schedules)
-        self._discovery_rules: Final[list[tuple[Sequence[str] | None, str]]] = []
-        """The arguments of each call of `autodiscover`. None selects Django's installed apps."""
+        self._discovery_rules: Final[list[_DiscoveryRule]] = []
         self._builtin_tasks: Final[Mapping[str, Task[..., Any]]] = {
             JOIN: SyncTask(self, join, {"name": JOIN}, self.serializer),
             WHEN_FAILED: SyncTask(self, when_failed, {"name": WHEN_FAILED}, MsgpackSerializer()),
@@ -181,7 +186,7 @@ class App(Declarations):
             module: The name of the module in each package. Defaults to "tasks".
         """
         names = None if packages is None else tuple(strings("packages", packages))
-        self._discovery_rules.append((names, module))
+        self._discovery_rules.append(_DiscoveryRule(names, module))
 
     def _read(self, payload: bytes, queue: str | None = None) -> Invocation:
         """Decode a payload that was leased from `queue`.
