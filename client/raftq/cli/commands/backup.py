@@ -45,8 +45,7 @@ def take(
     http: Annotated[
         str,
         typer.Option(
-            show_default=False,
-            help="The HTTP address of the node to back up. By default a follower is chosen.",
+            help="The HTTP address of the node to back up. By default a follower is chosen."
         ),
     ] = "",
     consistency: Annotated[

@@ -1,6 +1,7 @@
 """`raftq call`: enqueue or schedule a call of an App's function."""
 
 import os
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final
 from uuid import UUID
 
@@ -26,7 +27,7 @@ from raftq.protocol.wire.scheduled_calls import marked
 if TYPE_CHECKING:
     from raftq.app.tasks.task import Task
 
-_PERIODIC: Final = "Periodic calls"
+_periodic_option: Final = partial(option, rich_help_panel="Periodic calls")
 
 
 def call(
@@ -59,21 +60,13 @@ def call(
     wait: Annotated[
         str | None, option("DURATION", "Wait up to this long and print the result.")
     ] = None,
-    every: Annotated[
-        str | None, option("DURATION", "An interval, such as 10m.", rich_help_panel=_PERIODIC)
-    ] = None,
+    every: Annotated[str | None, _periodic_option("DURATION", "An interval, such as 10m.")] = None,
     cron: Annotated[
-        str | None,
-        option("TIMES", "A cron expression, such as '30 8 * * *'.", rich_help_panel=_PERIODIC),
+        str | None, _periodic_option("TIMES", "A cron expression, such as '30 8 * * *'.")
     ] = None,
-    timezone: Annotated[
-        str, option("ZONE", "The time zone of --cron.", rich_help_panel=_PERIODIC)
-    ] = "UTC",
+    timezone: Annotated[str, _periodic_option("ZONE", "The time zone of --cron.")] = "UTC",
     schedule: Annotated[
-        str | None,
-        option(
-            "NAME", "The schedule's name. Defaults to the task's name.", rich_help_panel=_PERIODIC
-        ),
+        str | None, _periodic_option("NAME", "The schedule's name. Defaults to the task's name.")
     ] = None,
     jsonl: JsonLines = None,
     jsonl_from: FirstLine = None,

@@ -7,7 +7,7 @@ from typing import Annotated, Final
 import typer
 
 from raftq.cli import output
-from raftq.cli.options import Commands, CommonOptions, Yes, group_client
+from raftq.cli.options import Commands, CommonOptions, Yes, group_client, option
 from raftq.cli.survey import GroupReport, best_leader, survey_groups
 from raftq.cli.terminal import Toned
 from raftq.client import AsyncClient
@@ -33,9 +33,7 @@ async def add(
     ] = False,
     number: Annotated[
         int | None,
-        typer.Option(
-            metavar="N", help="A number that no group has ever had. A restored home group needs it."
-        ),
+        option("N", "A number that no group has ever had. A restored home group needs it."),
     ] = None,
 ) -> None:
     """Add a running, unused cluster as a group that shares the spread queues.

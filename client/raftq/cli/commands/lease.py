@@ -20,9 +20,7 @@ async def lease(
     client: AsyncClient,
     common: CommonOptions,
     queues: Annotated[list[str], typer.Argument(help="Queues, tried in this order.")],
-    worker: Annotated[
-        str, typer.Option(show_default=False, help="The worker name. Defaults to shell-PID.")
-    ] = "",
+    worker: Annotated[str, typer.Option(help="The worker name. Defaults to shell-PID.")] = "",
     count: Annotated[int, typer.Option(help="The maximum number of tasks.")] = 1,
     lease: Annotated[str, typer.Option(help="The duration of the lease.")] = "30s",
     wait: Annotated[str, typer.Option(help="How long to wait for a task.")] = "0",

@@ -19,14 +19,9 @@ def restore(
     cluster: Annotated[
         str, typer.Option(help="All members of the new cluster, as for raftqd: id=host:port,…")
     ],
-    node_id: Annotated[
-        str, typer.Option(show_default=False, help="The id of the node to restore.")
-    ] = "",
+    node_id: Annotated[str, typer.Option(help="The id of the node to restore.")] = "",
     data_dir: Annotated[
-        str,
-        typer.Option(
-            show_default=False, help="Its data directory, which must be empty or missing."
-        ),
+        str, typer.Option(help="Its data directory, which must be empty or missing.")
     ] = "",
     node: Annotated[
         list[str] | None,
@@ -35,7 +30,6 @@ def restore(
     cluster_id: Annotated[
         str,
         typer.Option(
-            show_default=False,
             help="The cluster id that was printed when the first node was restored. Omit it "
             "for the first node.",
         ),

@@ -11,7 +11,7 @@ from typing import Annotated
 
 import typer
 
-from raftq.cli.options import AsJson
+from raftq.cli.options import AsJson, option
 from raftq.common.interpreter import module_command
 
 
@@ -83,8 +83,7 @@ def chaos(
 def bench(
     context: typer.Context,
     case: Annotated[
-        list[str] | None,
-        typer.Option(help="Run only this case. May be repeated. See --list.", metavar="NAME"),
+        list[str] | None, option("NAME", "Run only this case. May be repeated. See --list.")
     ] = None,
     framework: Annotated[
         bool,
@@ -110,8 +109,7 @@ def bench(
     tasks: Annotated[int, typer.Option(min=1, help="Number of tasks in the backlog.")] = 1_000_000,
     payload_bytes: Annotated[int, typer.Option(min=1, help="Size of each payload.")] = 256,
     setting: Annotated[
-        list[str] | None,
-        typer.Option("--set", help="A node setting. May be repeated.", metavar="NAME=VALUE"),
+        list[str] | None, option("NAME=VALUE", "A node setting. May be repeated.", "--set")
     ] = None,
     directory: Annotated[
         Path | None,

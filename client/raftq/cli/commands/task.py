@@ -3,7 +3,7 @@
 from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, Final, TypeVar
 from uuid import UUID
 
 import msgspec
@@ -58,10 +58,8 @@ from raftq.protocol.wire.json_numbers import parse_exact
 from raftq.protocol.wire.marks import with_exact_text
 
 T = TypeVar("T")
-Ids = Annotated[
-    list[str] | None,
-    typer.Argument(metavar="TASK_ID", help="Task ids, or - to read them from stdin."),
-]
+_TASK_IDS: Final = typer.Argument(metavar="TASK_ID", help="Task ids, or - to read them from stdin.")
+Ids = Annotated[list[str] | None, _TASK_IDS]
 
 app = Commands(help="List, show, retry, restart and cancel tasks.")
 
@@ -167,8 +165,7 @@ def signal(
         typer.Argument(metavar="[VALUE]", help="A JSON value, or - to read it from stdin."),
     ] = None,
     idempotency_key: Annotated[
-        str | None,
-        typer.Option(metavar="KEY", help="Send nothing if a signal of this name had this key."),
+        str | None, option("KEY", "Send nothing if a signal of this name had this key.")
     ] = None,
 ) -> None:
     """Send a signal to a task: `raftq task signal TASK_ID approved '{"by": "Ada"}'`.
@@ -455,12 +452,7 @@ def release(where: Filters, options: BulkOptions, task_ids: Ids = None) -> None:
 
 
 @app.command()
-def erase(
-    common: CommonOptions,
-    task_ids: Annotated[
-        list[str], typer.Argument(metavar="TASK_ID", help="Task ids, or - to read them from stdin.")
-    ],
-) -> None:
+def erase(common: CommonOptions, task_ids: Annotated[list[str], _TASK_IDS]) -> None:
     """Permanently delete the call, result, errors and logs of finished tasks on every node.
 
     Cancel an unfinished or dead task first. Existing backups are not changed.
