@@ -129,7 +129,7 @@ def explain(error: CommandLineError) -> tuple[str, str]:
 
 def option_hint(option: str, known: Sequence[str]) -> str:
     """Return a hint for an option that is mistyped or belongs to another tool, or ""."""
-    from raftq.client.arguments.error_messages import translate_option_name
+    from raftq.protocol.vocabulary import translate_option_name
 
     word = option.lstrip("-")
     ours = "--" + spelling(_ELSEWHERE.get(word) or translate_option_name(word.replace("-", "_")))

@@ -87,8 +87,7 @@ NO_OPTIONS: Final = StepPolicy()
 
 
 def _seconds(timeout: Duration) -> float:
-    timeout_ms: int = above_zero(milliseconds(timeout))
-    return timeout_ms / 1_000
+    return above_zero(milliseconds(timeout)) / 1_000
 
 
 @dataclass(eq=False, repr=False)

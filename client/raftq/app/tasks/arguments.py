@@ -33,7 +33,7 @@ from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
 from raftq.app.serialization.stored_results import decode_kept, encode_kept, log_change
 from raftq.app.serialization.typed_values import TypedValues, value_type, with_class_tags
 from raftq.app.tasks.options import CALL_OPTIONS, documented_name
-from raftq.client.arguments.error_messages import translate_option_name
+from raftq.protocol.vocabulary import translate_option_name
 from raftq.protocol.wire.envelope import HIDDEN, MSGPACK
 
 _SHAPES_MAX: Final = 64

@@ -291,8 +291,7 @@ def _flag(value: object) -> bool:
 
 
 def _limit_ms(timeout: Duration | None) -> int | None:
-    limit_ms: int | None = None if timeout is None else above_zero(milliseconds(timeout))
-    return limit_ms
+    return None if timeout is None else above_zero(milliseconds(timeout))
 
 
 _POLICY_FIELDS: Final[Mapping[str, tuple[str, Callable[[Any], Any]]]] = {

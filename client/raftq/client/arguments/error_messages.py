@@ -13,8 +13,7 @@ from msgspec import Struct
 from raftq.client.arguments.times import in_words
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.fields import NAME_PATTERN
-from raftq.protocol.vocabulary import PATTERN_WORDS
-from raftq.protocol.vocabulary import translate_option_name as translate_option_name
+from raftq.protocol.vocabulary import PATTERN_WORDS, translate_option_name
 
 T = TypeVar("T")
 

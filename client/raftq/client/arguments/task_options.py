@@ -115,7 +115,7 @@ def given_options(keywords: Mapping[str, Any], keeps_none: Container[str] = ()) 
     return given
 
 
-def above_zero(value: Any) -> Any:
+def above_zero(value: int) -> int:
     """Return a number, or raise ValueError for 0, which on the wire means "not specified"."""
     if value == 0:
         raise ValueError("it must be more than 0; omit it to use the default")
@@ -134,8 +134,7 @@ def attempts_max(keywords: Mapping[str, Any]) -> int:
 
 
 def _positive_ms(duration: Duration) -> int:
-    duration_ms: int = above_zero(milliseconds(duration))
-    return duration_ms
+    return above_zero(milliseconds(duration))
 
 
 TASK_KEYWORDS: Final = frozenset(TaskKeywords.__annotations__)

@@ -230,9 +230,8 @@ async def _findings(directory: Directory, call: FindingsCall, timeout: float) ->
     old = [number for number, reply in replies.items() if _skips_slowdowns(reply)]
     notices = [coverage.notice, *(f"group {number}: {_NO_SLOWDOWNS}" for number in old)]
     coverage = structs.replace(coverage, notice="; ".join(filter(None, notices)))
-    return TaskFindings(
-        findings, coverage, all(x.checks_slowdowns for x in replies.values()), notes
-    )
+    checks_slowdowns = all(reply.checks_slowdowns for reply in replies.values())
+    return TaskFindings(findings, coverage, checks_slowdowns, notes)
 
 
 def _skips_slowdowns(reply: TaskFindings) -> bool:

@@ -37,11 +37,7 @@ _SHORT_SECONDS: Final = 1.0
 
 
 async def add(
-    directory: Directory,
-    addresses: Sequence[str],
-    force: bool,
-    timeout: float,
-    number: int | None = None,
+    directory: Directory, addresses: Sequence[str], force: bool, timeout: float, number: int | None
 ) -> GroupEntry:
     """List a cluster as joining, give it its number, copy the settings, and open it.
 

@@ -18,6 +18,7 @@ from raftq.protocol.errors import (
 )
 from raftq.protocol.replies import EnqueuedTask
 
+_Send = Callable[[float | None], Awaitable[list[EnqueuedTask]]]
 ATTEMPTS_MAX: Final = 8
 """The number of groups that one call tries."""
 _FIRST_TRY_SECONDS: Final = 2.0
@@ -28,7 +29,7 @@ async def send_to(
     directory: Directory,
     group: RaftGroup,
     queues: Collection[str],
-    send: Callable[[float | None], Awaitable[list[EnqueuedTask]]],
+    send: _Send,
     may_skip: bool,
 ) -> list[EnqueuedTask] | None:
     """Send tasks whose ids name `group`. With `may_skip`, None means to try another group.
@@ -57,9 +58,7 @@ async def send_to(
 
 
 async def _send_impatiently(
-    directory: Directory,
-    group: RaftGroup,
-    send: Callable[[float | None], Awaitable[list[EnqueuedTask]]],
+    directory: Directory, group: RaftGroup, send: _Send
 ) -> list[EnqueuedTask] | None:
     try:
         return await send(_FIRST_TRY_SECONDS)
