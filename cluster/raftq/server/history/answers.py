@@ -71,7 +71,7 @@ class Answers:
         self._history = history
         self._lookups = Lookups(replica, history)
         self._catch_up = catch_up
-        self._reads: LongReads[Any] = LongReads(replica)
+        self._reads: LongReads[HistoryReply] = LongReads(replica)
 
     async def answer(self, call: HistoryRead) -> HistoryReply:
         is_current = True
@@ -103,7 +103,7 @@ class Answers:
         # Memory still has some of the tasks that are missing from the history.
         recorded_until_ms = 0 if failure or coverage.gaps else now_ms
         try:
-            reply: HistoryReply = await self._reads.run(
+            return await self._reads.run(
                 lambda machine: _complete(
                     machine, call, stored, coverage, recorded_until_ms, self._replica.wall_ms
                 )
@@ -112,9 +112,8 @@ class Answers:
             if not isinstance(call, RecordCall):
                 raise
             return await self._evicted_record(call, is_current=is_current)  # Just evicted.
-        return reply
 
-    async def _evicted_record(self, call: RecordCall, *, is_current: bool) -> TaskReport:
+    async def _evicted_record(self, call: RecordCall, *, is_current: bool) -> HistoryReply:
         """Report on a task that is not in memory. `is_current` means this node has caught up."""
         stored = await self._lookups.record(call)
         if stored is None and not is_current:
@@ -126,10 +125,9 @@ class Answers:
         failure = SWITCHED_OFF if lacks_history else ""
         coverage = self._history.coverage(is_current=is_current, failure=failure)
         record = stored or _empty_answer(call, now_ms=0)
-        report: TaskReport = await self._reads.run(
+        return await self._reads.run(
             lambda machine: _report(machine, call, record, coverage, self._replica.wall_ms)
         )
-        return report
 
 
 def answer_from_memory(machine: Machine, call: HistoryRead, coverage: Coverage) -> HistoryReply:

@@ -26,7 +26,7 @@ from raftq.server.http import parameters, problems
 from raftq.server.http.handler import Handler, check_task_group, deadline_in, is_sent_within
 
 _TASK_FILTERS: Final = ("queue", "name")
-_RETRY_MS: Final = 1_000
+RECONNECT_MS: Final = 1_000
 """How long a browser waits before it reconnects."""
 CLIENT_MESSAGE_BYTES_MAX: Final = 1_024
 """A WebSocket client has nothing to send, but its library may send keep-alive messages."""
@@ -41,9 +41,7 @@ class _EventsHandler(Handler):
     _subscription: EventSubscriber | None = None
 
     def _event_filter(self) -> EventFilter:
-        tasks = parameters.task_filter(
-            lambda name: self.get_query_arguments(name) if name in _TASK_FILTERS else []
-        )
+        tasks = parameters.task_filter(self.get_query_arguments, _TASK_FILTERS)
         task_id = self.get_query_argument("task_id", None)
         return EventFilter(
             tasks.queue,
@@ -92,7 +90,7 @@ class EventStreamHandler(_EventsHandler):
             subscription.close()
 
     async def _stream_events(self, subscription: EventSubscriber) -> None:
-        text = b"retry: %d\n%b" % (_RETRY_MS, _sse(EventBatch([], subscription.position)))
+        text = b"retry: %d\n%b" % (RECONNECT_MS, _sse(EventBatch([], subscription.position)))
         try:
             while await self.send(text):
                 text = _sse(await subscription.next())

@@ -42,14 +42,12 @@ from raftq.protocol.steps import StepName
 from raftq.protocol.wire.json_form import messagepack_of
 from raftq.server.feeds.readers import PACED_FROM_BYTES
 from raftq.server.feeds.replies import first_slice, packed_bytes
-from raftq.server.http import parameters, problems, single_item_answers
+from raftq.server.http import events, parameters, problems, single_item_answers
 from raftq.server.http.handler import Handler, check_lease_group, check_task_group
 from raftq.server.http.leased_calls import CONVERTER
 
 _KEEP_ALIVE_MS: Final = 10_000
 """A silent stream gets a comment this often, so that proxies keep it open."""
-_RETRY_MS: Final = 1_000
-"""How long a browser waits before it reconnects."""
 _END_SUFFIX: Final = "-end"
 """Marks the id of the last event. A browser that reconnects with it is told to stop."""
 _SLICE_BYTES: Final = 8 * limits.KIB
@@ -215,7 +213,7 @@ class FeedStreamHandler(_ReadHandler):
             self.end_head()
             return
         with suppress(StreamClosedError):
-            await self._send(b"retry: %d\n\n" % _RETRY_MS)
+            await self._send(b"retry: %d\n\n" % events.RECONNECT_MS)
             self._limit_kernel_buffer()
             self.end(_problem(failure) if failure else await self._follow(task_id, cursor))
 

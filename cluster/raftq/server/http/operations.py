@@ -45,7 +45,7 @@ from raftq.protocol.fields import (
     WaitMs,
     WorkerName,
 )
-from raftq.protocol.history import RetryTask, TaskReport
+from raftq.protocol.history import PageSize, RetryTask, TaskReport
 from raftq.protocol.operations import OPERATIONS, HttpRoute, Operation
 from raftq.protocol.options import NewTask, TaskFilter
 from raftq.protocol.replies import (
@@ -54,7 +54,6 @@ from raftq.protocol.replies import (
     QueueStatus,
     Reply,
     Settled,
-    Swept,
     TaskPage,
     TaskPayload,
 )
@@ -277,15 +276,12 @@ class LeaseEndpoint(Endpoint):
         return await leases_answer(await handler.ask(call, Leased, body.timeout_ms))
 
 
-_SweepCount = Annotated[int, Meta(ge=1, le=limits.TASKS_PER_SWEEP_MAX)]
-
-
 class PurgeBody(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """POST /v1/queues/{queue}/purge; `dry_run` only counts the tasks."""
 
     after: Index = 0
     until: Index = 0
-    tasks_max: _SweepCount = limits.TASKS_PER_SWEEP_MAX
+    tasks_max: PageSize = limits.TASKS_PER_SWEEP_MAX
     dry_run: bool = False
     timeout_ms: TimeoutMs = limits.TIMEOUT_MS_DEFAULT
 
@@ -296,9 +292,6 @@ class SweepBody(PurgeBody, frozen=True):
     action: SweepAction
     filter: TaskFilter = TaskFilter()
     to_queue: QueueName | None = None
-
-
-_SWEPT_ANSWER: Final[type[Struct]] = form_of(Swept).kind
 
 
 class BulkActionEndpoint(Endpoint):
@@ -317,12 +310,13 @@ class BulkActionEndpoint(Endpoint):
         if not body.dry_run:
             sweep = Sweep(action, task_filter, body.after, body.until, body.tasks_max, to_queue)
             return self._render(await handler.execute(sweep, body.timeout_ms), values)
+        answer_kind = self.answer_kind()
         states = swept_states(action, task_filter)
         if not states:
-            return _SWEPT_ANSWER(0, None, None, None)
+            return answer_kind(0, None, None, None)
         call = TasksCall(structs.replace(task_filter, states=states), body.after, 0)
         page = await handler.ask(call, TaskPage, body.timeout_ms)
-        return _SWEPT_ANSWER(page.matched, page.next_after, None, None)
+        return answer_kind(page.matched, page.next_after, None, None)
 
 
 class CallAnswer(Struct, frozen=True, omit_defaults=True):

@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from decimal import Decimal, InvalidOperation
 from functools import cache
-from typing import Any, Final, TypeVar, get_args
+from typing import Any, Final, TypeAlias, TypeVar, get_args
 from uuid import UUID
 
 import msgspec
@@ -82,6 +82,7 @@ QUERY_KINDS: Final[Mapping[str, Any]] = {
 
 
 T = TypeVar("T")
+_ValuesOf: TypeAlias = Callable[[str], Sequence[str]]
 
 _UNTYPED_BYTES_MAX: Final = limits.MIB
 """A larger body is never decoded without a type, because it could expand to a GiB of objects."""
@@ -192,23 +193,21 @@ def task_id(text: str) -> TaskId:
         return parse_task_id(text)
 
 
-def history_fields(
-    call: type, names: Sequence[str], values_of: Callable[[str], Sequence[str]]
-) -> dict[str, Any]:
+def history_fields(call: type, names: Sequence[str], values_of: _ValuesOf) -> dict[str, Any]:
     """Parse the query string of a read of the history, whose parameters are the call's fields."""
     fields: dict[str, object] = {}
     if call is SearchCall:
         more = [name for name in names if name in FILTER and FILTER[name] not in SEARCH_FIELDS]
         names = [name for name in names if name not in more]
         if any(map(values_of, more)):
-            fields["more"] = task_filter(lambda name: values_of(name) if name in more else [])
+            fields["more"] = task_filter(values_of, more)
     fields |= _given_fields(names, values_of, is_search=True)
     query = _validated(fields, _query_type(call))
     return {name: getattr(query, name) for name in fields}
 
 
 def _given_fields(
-    names: Iterable[str], values_of: Callable[[str], Sequence[str]], *, is_search: bool
+    names: Iterable[str], values_of: _ValuesOf, *, is_search: bool
 ) -> dict[str, object]:
     """Convert query parameters to filter fields. `values_of` is empty for an absent parameter."""
     fields: dict[str, object] = {}
@@ -234,7 +233,7 @@ def _validated(fields: dict[str, object], kind: type[T]) -> T:
         raise InvalidRequest(f"malformed query: {in_words(error)}") from None
 
 
-def statistics_call(values_of: Callable[[str], Sequence[str]]) -> SortedStatisticsCall:
+def statistics_call(values_of: _ValuesOf) -> SortedStatisticsCall:
     names = [name for name in SortedStatisticsCall.__struct_fields__ if name != "scope"]
     return SortedStatisticsCall(**history_fields(SortedStatisticsCall, names, values_of))
 
@@ -244,10 +243,10 @@ def _query_type(call: Any) -> type[msgspec.Struct]:
     return msgspec.defstruct("Query", [(x.name, x.type, None) for x in structs.fields(call)])
 
 
-def task_filter(values_of: Callable[[str], Sequence[str]]) -> TaskFilter:
-    """Build a filter from a query string. `values_of` returns the values of one parameter.
+def task_filter(values_of: _ValuesOf, names: Iterable[str] = FILTER) -> TaskFilter:
+    """Build a filter from the query parameters `names`. `values_of` returns the values of each.
 
     Raises:
         InvalidRequest: A value is malformed or repeated.
     """
-    return _validated(_given_fields(FILTER, values_of, is_search=False), TaskFilter)
+    return _validated(_given_fields(names, values_of, is_search=False), TaskFilter)

@@ -50,17 +50,12 @@ _STATUS: Final[dict[type[RaftqError], int]] = {
     PayloadTooLarge: 413,
     RateLimited: 429,
     NoLeader: 503,
-    NotLeader: 503,
     NotReady: 503,
     ShuttingDown: 503,
     QueueFull: 503,
     DiskFull: 507,
 }
-CODES: Final = [
-    *(cls.code for cls in _STATUS if cls is not NotLeader),
-    OutcomeUnknown.code,
-    InternalError.code,
-]
+CODES: Final = [cls.code for cls in (*_STATUS, OutcomeUnknown, InternalError)]
 """Every code that a problem document can have. `not_leader` is reported as `no_leader`."""
 
 

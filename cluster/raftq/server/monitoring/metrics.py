@@ -47,9 +47,9 @@ class Metrics:
         problems: TaskProblems | None = None,
     ) -> None:
         self._registry = CollectorRegistry()
-        self._calls = Counter(
-            "raftq_requests", "Requests completed.", ["op", "code"], registry=self._registry
-        )
+        self._new_gauge = partial(Gauge, registry=self._registry)
+        new_counter = partial(Counter, registry=self._registry)
+        self._calls = new_counter("raftq_requests", "Requests completed.", ["op", "code"])
         self._durations = Histogram(
             "raftq_request_duration_seconds",
             "Time from receiving a request to its response, including long polls.",
@@ -57,20 +57,16 @@ class Metrics:
             buckets=_SECONDS,
             registry=self._registry,
         )
-        self.loop_lag = Gauge(
+        self.loop_lag = self._new_gauge(
             "raftq_event_loop_lag_seconds",
             "How late the event loop ran its last timer.",
-            registry=self._registry,
         )
-        self._rejections = Counter(
+        self._rejections = new_counter(
             "raftq_authentication_failures",
             "Clients rejected because of their token, host or origin.",
             ["listener", "reason"],
-            registry=self._registry,
         )
-        info = Gauge(
-            "raftq_build_info", "Always 1; see the label.", ["version"], registry=self._registry
-        )
+        info = self._new_gauge("raftq_build_info", "Always 1; see the label.", ["version"])
         info.labels(version).set(1)
         self._expiry: Gauge | None = None
         # `labels` validates its arguments and takes a lock, which is too slow for every call.
@@ -92,16 +88,15 @@ class Metrics:
 
     def add_certificate(self, which: str, read: Callable[[], float]) -> None:
         if self._expiry is None:
-            self._expiry = Gauge(
+            self._expiry = self._new_gauge(
                 "raftq_certificate_expiry_seconds",
                 "Seconds until a certificate of this node expires.",
                 ["certificate"],
-                registry=self._registry,
             )
         self._expiry.labels(which).set_function(read)
 
     def add_gauge(self, name: str, text: str, read: Callable[[], float]) -> None:
-        gauge = Gauge(name, text, registry=self._registry)
+        gauge = self._new_gauge(name, text)
         gauge.set_function(read)
 
     def add_counter(self, name: str, text: str, read: Callable[[], float]) -> None:
