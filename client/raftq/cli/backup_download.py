@@ -24,7 +24,7 @@ from raftq.client.transport.dialling import dial_blocking
 from raftq.client.transport.identity import ADDRESS_MAP_ADVICE, other_cluster
 from raftq.common.directories import sync_directory
 from raftq.protocol import limits
-from raftq.protocol.errors import NoLeader, NotReady, RaftqError, UnavailableError, error_from_code
+from raftq.protocol.errors import NoLeader, NotReady, UnavailableError, error_from_code
 from raftq.storage.inspect import inspect_path
 
 _PIECE_BYTES: Final = 256 * 1024
@@ -98,6 +98,7 @@ def open_private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)  # A backup contains every payload.
 
 
+@output.exit_on_error()
 def _try_until(
     target: BinaryIO,
     choose: Callable[[], Sources],
@@ -106,8 +107,7 @@ def _try_until(
     address: str,
 ) -> dict[str, object]:
     deadline = time.monotonic() + timeout
-    with output.exit_on_error():
-        credentials = client_settings(address, os.environ).dial_settings(os.environ)
+    credentials = client_settings(address, os.environ).dial_settings(os.environ)
     last = ""
     kind: type[UnavailableError] = NoLeader
     foreign: dict[str, str] = {}
@@ -126,14 +126,12 @@ def _try_until(
                 is_cut_short = isinstance(error, _NoResponse) and time.monotonic() >= deadline
                 if not (last and is_cut_short):
                     last, kind = f"{http}: {error}", error.kind
-            except RaftqError as error:
-                output.fail(error)
         if addresses and all(http in foreign for http in addresses):
             text = f"{addresses[0]} is advertised, but {foreign[addresses[0]]}"
             output.abort(text, f"{ADDRESS_MAP_ADVICE}, or pass --http", output.EXIT_FAILED)
         if time.monotonic() + _PAUSE_SECONDS >= deadline:
             last = last or "no reachable node reports an HTTP address"
-            output.fail(kind(f"no backup could be taken in time; last error: {last}"))
+            raise kind(f"no backup could be taken in time; last error: {last}")
         time.sleep(_PAUSE_SECONDS)
 
 

@@ -21,6 +21,11 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 Command = TypeVar("Command", bound=Callable[..., Any])
 
+
+def option(metavar: str, help: str, *names: str, **settings: Any) -> Any:
+    return typer.Option(*names, metavar=metavar, help=help, **settings)
+
+
 Addresses = Annotated[
     str,
     typer.Option(
@@ -34,22 +39,13 @@ Addresses = Annotated[
     ),
 ]
 Timeout = Annotated[
-    str,
-    typer.Option(
-        metavar="DURATION",
-        help="The request timeout, such as 500ms or 10s, not counting any --wait.",
-    ),
+    str, option("DURATION", "The request timeout, such as 500ms or 10s, not counting any --wait.")
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 Group = Annotated[
     int | None,
-    typer.Option(
-        metavar="N",
-        min=0,
-        show_default=False,
-        help="Use only this Raft group; 0 is the home group.",
-    ),
+    option("N", "Use only this Raft group; 0 is the home group.", min=0, show_default=False),
 ]
 
 
@@ -93,10 +89,6 @@ class GroupOptions(CommonOptions):
 @dataclass
 class StreamOptions(CommonOptions):
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON Lines.")] = False
-
-
-def option(metavar: str, help: str, *names: str, **settings: Any) -> Any:
-    return typer.Option(*names, metavar=metavar, help=help, **settings)
 
 
 async def group_client(client: "AsyncClient", number: int | None, timeout: str) -> "AsyncClient":

@@ -195,9 +195,8 @@ def _to_builtins(value: Any) -> Any:
         return [_to_builtins(item) for item in items]
     if not isinstance(value, Struct):
         return to_builtins(value)
-    given = to_builtins(value)
     is_options = "depends_on" in value.__struct_fields__
-    names = given if is_options else value.__struct_fields__
+    names = to_builtins(value) if is_options else value.__struct_fields__
     return _without_unset_reasons({name: _to_builtins(getattr(value, name)) for name in names})
 
 

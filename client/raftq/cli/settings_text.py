@@ -76,8 +76,6 @@ def _setting(name: str, value: object) -> object:
         return rate_text(value)
     if isinstance(value, Backoff):
         return backoff_text(value)
-    if isinstance(value, bool):
-        return "yes" if value else "no"
     if isinstance(value, dict):
         return weights_text(value)  # pyright: ignore[reportUnknownArgumentType]  # `fair_weights` is the only one.
     if name.endswith("_ms") and isinstance(value, int):
