@@ -136,7 +136,11 @@ def test_clocks_run_at_their_own_rate() -> None:
 
 def test_write_after_a_stall_does_not_arrive_before_the_stall_ends() -> None:
     pair = Pair()
-    pair.left_process.call_soon(pair.left_process.spend, 1.0)
+
+    def stall() -> None:
+        pair.left_process.spent += 1.0
+
+    pair.left_process.call_soon(stall)
     pair.left_process.call_soon(pair.left.write, b"late")
     pair.world.run(0.9)
     assert pair.received() == b""

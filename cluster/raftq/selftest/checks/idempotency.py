@@ -3,7 +3,6 @@
 from collections import Counter
 from collections.abc import Iterator
 from math import inf
-from typing import TypeAlias
 
 from raftq.protocol import limits
 from raftq.protocol.calls import LeaseCall
@@ -14,8 +13,6 @@ from raftq.protocol.replies import Leased
 from raftq.selftest.checks.timeline import Creation, Kind, TaskView, Timeline, end_ms
 from raftq.selftest.checks.violations import Violation
 from raftq.selftest.history import RecordedCall
-
-_Request: TypeAlias = tuple[str, str]
 
 
 def check_enqueues(timeline: Timeline) -> Iterator[Violation]:
@@ -78,11 +75,7 @@ def _spurious_conflicts(timeline: Timeline) -> Iterator[Violation]:
 
 def check_requests(timeline: Timeline) -> Iterator[Violation]:
     """A retried lease request gets the leases of the original request, and no others."""
-    requests: dict[_Request, list[RecordedCall]] = {}
-    for operation in timeline.lease_calls:
-        assert isinstance(operation.call, LeaseCall)
-        request = operation.call.worker, operation.call.request_id
-        requests.setdefault(request, []).append(operation)
+    requests = timeline.calls_by_request
     if not _all_are_remembered(timeline, len(requests)):
         return
     asked = Counter(worker for worker, _ in requests)

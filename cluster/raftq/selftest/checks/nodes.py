@@ -95,11 +95,10 @@ def check_applied(observations: ClusterObservations) -> Iterator[Violation]:
             text = _differ(first, event.node, event.at_ms, "were in different states after it")
             yield Violation("state-divergence", text)
     for loaded in observations.events_of(SnapshotInstalled):
-        if loaded.index in known:
-            first = known[loaded.index]
-            if first.state_hash != loaded.state_hash:
-                text = _differ(first, loaded.node, loaded.at_ms, "differ: the latter's snapshot")
-                yield Violation("state-divergence", text)
+        applied = known.get(loaded.index)
+        if applied is not None and applied.state_hash != loaded.state_hash:
+            text = _differ(applied, loaded.node, loaded.at_ms, "differ: the latter's snapshot")
+            yield Violation("state-divergence", text)
     yield from _machines_differ(observations)
 
 

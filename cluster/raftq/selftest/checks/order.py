@@ -25,14 +25,13 @@ _COMPARED_MAX: Final = 4
 
 @dataclass(slots=True, eq=False)
 class _Waiting:
-    """A task whose enqueue was invoked at `invoked_at_ms` and confirmed at `confirmed_at_ms`."""
+    """A task whose enqueue was invoked at `invoked_at_ms` and confirmed by `operation`."""
 
     task: TaskView
     queue: str
     priority: int
     operation: RecordedCall
     invoked_at_ms: float
-    confirmed_at_ms: float
 
 
 def _waiting_tasks(timeline: Timeline) -> list[_Waiting]:
@@ -48,9 +47,7 @@ def _waiting_tasks(timeline: Timeline) -> list[_Waiting]:
             continue
         invoked_at_ms = min(each.operation.invoked_at_ms for each in creations)
         call = created.operation
-        found.append(
-            _Waiting(task, created.queue, created.new.priority, call, invoked_at_ms, end_ms(call))
-        )
+        found.append(_Waiting(task, created.queue, created.new.priority, call, invoked_at_ms))
     return found
 
 
@@ -63,8 +60,8 @@ class _Line:
     """
 
     def __init__(self, tasks: list[_Waiting]) -> None:
-        self.tasks = sorted(tasks, key=lambda each: each.confirmed_at_ms)
-        self._confirmed_at_ms = [each.confirmed_at_ms for each in self.tasks]
+        self.tasks = sorted(tasks, key=lambda each: end_ms(each.operation))
+        self._confirmed_at_ms = [end_ms(each.operation) for each in self.tasks]
         self._positions = {each.task.id: position for position, each in enumerate(self.tasks, 1)}
         self._previous = list(range(len(self.tasks) + 1))
 

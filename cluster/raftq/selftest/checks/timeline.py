@@ -230,13 +230,13 @@ class Timeline:
         self.tasks: dict[bytes, TaskView] = {}
         self.grants: dict[int, ObservedLease] = {}
         self.lease_calls: list[RecordedCall] = []
+        self.calls_by_request: dict[tuple[str, str], list[RecordedCall]] = {}
         self.queue_reads: list[RecordedCall] = []
         self.clashes: list[tuple[ObservedLease, RecordedCall, LeasedTask]] = []
         """Responses that reuse a known token for a different lease."""
         self.blind: dict[int, list[SettlementItem]] = {}
         """Settlements that may have taken effect, with tokens that no response contained."""
         self._settlements: list[SettlementItem] = []
-        self._first_asked: dict[tuple[str, str], float] = {}
         for operation in self.operations:
             self._index(operation)
         times = [operation.invoked_at_ms for operation in self.operations]
@@ -269,8 +269,8 @@ class Timeline:
                 known = reply.tasks if isinstance(reply, Enqueued) else []
                 for new, answer in zip_longest(call.tasks, known[: len(call.tasks)]):
                     self._index_creation(Creation(operation, call.queue, new, answer))
-            case LeaseCall() as call:
-                self._index_lease(operation, call)
+            case LeaseCall():
+                self._index_lease(operation)
             case TaskCall(task_id=task_id):
                 self.task(task_id).reads.append(operation)
             case QueueCall():
@@ -294,11 +294,12 @@ class Timeline:
             if known is None or end_ms(creation.operation) < end_ms(known.operation):
                 task.acknowledged = creation
 
-    def _index_lease(self, operation: RecordedCall, call: LeaseCall) -> None:
+    def _index_lease(self, operation: RecordedCall) -> None:
         """Record a call's leases by token. Only a retry of the request may repeat a token."""
         self.lease_calls.append(operation)
-        request = (call.worker, call.request_id)
-        first_asked_ms = self._first_asked.setdefault(request, operation.invoked_at_ms)
+        request = _request(operation)
+        calls = self.calls_by_request.setdefault(request, [])
+        calls.append(operation)
         if not isinstance(operation.reply, Leased):
             return
         assert operation.ended_at_ms is not None
@@ -310,7 +311,7 @@ class Timeline:
                     leased.queue,
                     leased.token,
                     leased.attempt,
-                    first_asked_ms,
+                    calls[0].invoked_at_ms,
                     operation.ended_at_ms,
                 )
                 self.grants[leased.token] = grant

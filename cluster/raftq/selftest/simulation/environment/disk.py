@@ -193,7 +193,7 @@ class SimOffload:
         future: asyncio.Future[None] = self._process.create_future()
         latency = self._disk.sync_latency()
         if block_seconds > 0:
-            self._process.spend(min(latency, block_seconds))
+            self._process.spent += min(latency, block_seconds)
         if latency <= block_seconds:
             self._run(job, future, lambda resolve: resolve())
             if not self._process.is_alive:

@@ -198,7 +198,7 @@ class SimProcess(asyncio.AbstractEventLoop):
         self._is_scheduled = False
         self._busy_until = 0.0
         self.spent = 0.0
-        """The duration of the current iteration so far."""
+        """The duration of the current iteration so far. Add to it to block the process."""
         self._clock_reads = 0
         self._stall: tuple[int, float] | None = None
         self._context = copy_context()
@@ -221,10 +221,6 @@ class SimProcess(asyncio.AbstractEventLoop):
         self.is_alive = False
         self._never_run += self._ready  # Keep their coroutines alive until `close_coroutines`.
         self._ready.clear()
-
-    def spend(self, seconds: float) -> None:
-        """Block the process by making the current iteration longer."""
-        self.spent += seconds
 
     def stall_in(self, reads: int, seconds: float) -> None:
         """Stall in the middle of an iteration, at the `reads`-th clock read from now."""
@@ -295,20 +291,18 @@ class SimProcess(asyncio.AbstractEventLoop):
     def _run_iterations(self) -> None:
         """Run iterations until another event in the world is due."""
         world, ready = self.world, self._ready
-        self._is_scheduled = False
         while self.is_alive and not self.is_paused:
             self.spent = ITERATION_SECONDS
             self._clock_reads = 0
-            self._is_scheduled = True  # New callbacks belong to the next iteration.
-            for _ in range(len(ready)):
+            for _ in range(len(ready)):  # New callbacks belong to the next iteration.
                 self._run(ready.popleft())
                 if not self.is_alive:
                     break
-            self._is_scheduled = False
             self._busy_until = world.now + self.spent
             self.spent = 0.0
             if not ready or not world.skip_to(self._busy_until):
                 break
+        self._is_scheduled = False
 
     def _run(self, callback: Callback) -> None:
         call, context = callback.call, callback.context

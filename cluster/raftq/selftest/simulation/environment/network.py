@@ -108,14 +108,7 @@ class ConnectionEnd:
             if not self.is_closed and self.receiver is not None:
                 self.process.call_soon(self.receiver.on_data, data)
         while self._senders and self.in_flight_bytes <= SEND_BUFFER_BYTES:
-            self._complete_write(self._senders.popleft())
-
-    def _complete_write(self, sender: "asyncio.Future[None]") -> None:
-        def complete() -> None:
-            if not sender.done():
-                sender.set_result(None)
-
-        self.peer.process.call_soon(complete)
+            self.peer.process.call_soon(_complete_write, self._senders.popleft())
 
     def break_now(self) -> None:
         """Notify this end's process that the connection is closed."""
@@ -138,6 +131,11 @@ class ConnectionEnd:
         for when, _ in shifted:
             self.network.world.at(when, self.arrive)
         self._last_at = max(self._last_at, self.network.world.now) + seconds
+
+
+def _complete_write(sender: "asyncio.Future[None]") -> None:
+    if not sender.done():
+        sender.set_result(None)
 
 
 class SimStream:
@@ -307,9 +305,8 @@ class SimNetwork:
 
     def break_connections(self, first: str, second: str) -> None:
         for end in self.connections_between(first, second):
-            if not end.is_closed:
-                end.lose_suffix()
-                end.carry(None)
+            end.lose_suffix()
+            end.carry(None)
 
     def break_one_side(self, first: str, second: str, lag: float) -> None:
         """Break all connections for `first` now, while `second` gets the rest after `lag`."""

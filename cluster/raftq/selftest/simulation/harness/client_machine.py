@@ -54,10 +54,9 @@ class ClientMachine:
         task.add_done_callback(lambda done: self._on_end(process, done))
 
     def _on_end(self, process: SimProcess, task: "asyncio.Task[None]") -> None:
-        if process.is_alive:
-            self.is_finished = True
-            if not task.cancelled() and (error := task.exception()) is not None:
-                self.on_bug(process.name, f"the client failed: {type(error).__name__}: {error}")
+        self.is_finished = True
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.on_bug(process.name, f"the client failed: {type(error).__name__}: {error}")
 
     def pause(self) -> None:
         if self.process is not None:
