@@ -206,7 +206,7 @@ def _with_encoded_values(codecs: Codecs, call: Call) -> Call:
     def log(text: str) -> str:
         return texts.encode_log(codecs, text, limits.ATTEMPT_LOG_BYTES_MAX)
 
-    def encode_run_end(item: RunEnd) -> RunEnd:
+    def encode_run_end(item: RunEnd | WaitItem) -> RunEnd | WaitItem:
         """Encode the payload of a new round or the notes of waits. Other items stay the same."""
         if isinstance(item, AgainItem):
             return replace(item, payload=payloads.encode_inline(codecs, item.payload))
@@ -228,13 +228,11 @@ def _with_encoded_values(codecs: Codecs, call: Call) -> Call:
             return replace(call, value=value(call.value))
         case RecordFailures():
             return replace(call, failures=[*map(failure, call.failures)])
-        case StartWaits():
-            return replace(call, items=[replace(x, note=value(x.note)) for x in call.items])
         case ReportAttempts():
             reports = [replace(x, log=log(x.log), error=error(x.error)) for x in call.items]
             return replace(call, items=reports)
-        case EndRuns():
-            return replace(call, items=[*map(encode_run_end, call.items)])
+        case EndRuns() | StartWaits():
+            return replace(call, items=[encode_run_end(item) for item in call.items])
         case EndWait():
             return cast(EndWait, encode_run_end(call))
         case SetSchedule():  # It is never offloaded, because it would outlive the store's expiry.

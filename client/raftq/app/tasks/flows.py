@@ -51,8 +51,6 @@ class TaskSource(Placeable, Protocol[R_co]):
     @property
     def app(self) -> FlowProducer: ...
     @property
-    def queue(self) -> str: ...
-    @property
     def task_name(self) -> str: ...
     @property
     def _has_new_id(self) -> bool: ...
@@ -151,17 +149,15 @@ class Flow(ABC, Generic[J_co]):
 
     def _queues(self) -> list[str]:
         """Return the queue of each task."""
-        return [source.queue for source in self._sources()]
+        return [source._policy.queue for source in self._sources()]
 
     @overload
     def __or__(self, other: "Single[R]") -> "Chain[R]": ...
     @overload
     def __or__(self, other: "Group[Any]") -> "OpenChain": ...
     def __or__(self, other: "Flow[Any]") -> "Chain[Any] | OpenChain":
-        return OpenChain(self._parts()) | other
-
-    def _parts(self) -> "Sequence[Flow[Any]]":
-        return [self]
+        parts: Sequence[Flow[Any]] = self._work if isinstance(self, Chain) else [self]
+        return OpenChain(parts) | other
 
 
 class Single(Flow[Job[R_co]]):
@@ -296,9 +292,6 @@ class Chain(Single[R_co]):
 
     def __repr__(self) -> str:
         return f"<chain of {len(self._work)}>"
-
-    def _parts(self) -> Sequence[Flow[Any]]:
-        return self._work
 
     @property
     def app(self) -> FlowProducer:

@@ -31,6 +31,7 @@ from raftq.client.arguments.task_options import (
     check_expiry,
     debounce_times,
     given_options,
+    positive_ms,
     read_option,
     task_options,
 )
@@ -290,16 +291,12 @@ def _flag(value: object) -> bool:
     return value
 
 
-def _limit_ms(timeout: Duration | None) -> int | None:
-    return None if timeout is None else above_zero(milliseconds(timeout))
-
-
 _POLICY_FIELDS: Final[Mapping[str, tuple[str, Callable[[Any], Any]]]] = {
     "queue": ("queue", lambda name: name),
     "priority": ("priority", lambda number: number),
     "max_attempts": ("attempts_max", above_zero),
     "delay": ("delay_ms", milliseconds),
-    "timeout": ("timeout_ms", _limit_ms),
+    "timeout": ("timeout_ms", lambda timeout: None if timeout is None else positive_ms(timeout)),
     "not_before": ("not_before_ms", timestamp_ms),
     "depends_on": ("parents", task_ids),
     "spread": ("may_spread", _flag),

@@ -133,7 +133,7 @@ def attempts_max(keywords: Mapping[str, Any]) -> int:
     return attempts
 
 
-def _positive_ms(duration: Duration) -> int:
+def positive_ms(duration: Duration) -> int:
     return above_zero(milliseconds(duration))
 
 
@@ -148,14 +148,14 @@ _OPTIONS: Final[Mapping[str, tuple[str, Callable[[Any], Any]]]] = {
     "max_crashes": ("crashes_max", above_zero),
     "crashes_max": ("crashes_max", above_zero),
     "backoff": ("backoff", backoff_of),
-    "expires": ("expires_after_ms", _positive_ms),
+    "expires": ("expires_after_ms", positive_ms),
     "expires_at": ("expires_at_ms", timestamp_ms),
     "on_conflict": ("on_conflict", partial(one_of, OnConflict)),
-    "unique_for": ("unique_ms", _positive_ms),
+    "unique_for": ("unique_ms", positive_ms),
     "depends_on": ("depends_on", task_ids),
     "on_parent_failure": ("on_parent_failure", partial(one_of, OnParentFailure)),
-    "result_ttl": ("result_ttl_ms", _positive_ms),
-    "confirm_within": ("confirm_within_ms", _positive_ms),
+    "result_ttl": ("result_ttl_ms", positive_ms),
+    "confirm_within": ("confirm_within_ms", positive_ms),
 }
 """Maps a keyword to its field of `TaskOptions` and the parser of its value. A keyword that has the
 name and the type of its field needs no row."""
