@@ -32,7 +32,11 @@ def main(options: SimpleNamespace) -> int:
     """Return the exit status: 1 if a guarantee was violated, and 3 if no fault could run."""
     if options.groups and (options.workers or options.fault or options.names):
         raise UsageError("--groups: it has fixed faults; omit --workers, --fault and --list")
-    known = _worker_names() if options.workers else [*FAULTS, *PLANTED_VIOLATIONS]
+    known = [*FAULTS, *PLANTED_VIOLATIONS]
+    if options.workers:
+        from raftq.selftest.chaos.workers.run import NAMES
+
+        known = NAMES
     if unknown := set(options.fault or ()) - set(known):
         raise UsageError(f"--fault: there is no {min(unknown)!r}; see --list")
     if options.names:
@@ -54,12 +58,6 @@ def main(options: SimpleNamespace) -> int:
         return _run(options, directory, why_not)
     finally:
         shutil.rmtree(directory, ignore_errors=True)
-
-
-def _worker_names() -> list[str]:
-    from raftq.selftest.chaos.workers.run import NAMES
-
-    return NAMES
 
 
 def _run(options: SimpleNamespace, directory: Path, why_not: str | None) -> int:

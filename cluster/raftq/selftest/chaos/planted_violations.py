@@ -27,8 +27,7 @@ def lie_and_cut(arena: Arena, round_number: int) -> None:
     """Turn fsync into a no-op, then cut the power of all nodes."""
     arena.note("syncs lie from now on")
     for node in arena.nodes:
-        assert node.shim is not None
-        node.shim.set_sync(Sync.LIES)
+        node.required_shim.set_sync(Sync.LIES)
     arena.hold(2.0)
     power_cut_all(arena, round_number)
 

@@ -19,10 +19,9 @@ def _step(seconds: float, arena: Arena, round_number: int) -> None:
     """Step the leader's clock, or step a follower's clock and then kill the leader."""
     leader = arena.leader()
     node = leader if round_number % 2 == 0 else arena.followers()[0]
-    assert node.shim is not None
     for offset in (seconds, 0.0, seconds):
         arena.note(f"the clock of {node.id} is off by {offset:g} s")
-        node.shim.step_clock(offset)
+        node.required_shim.step_clock(offset)
         arena.hold(2.0)
     if leader is not node:
         kill_for(arena, [leader], seconds=2.5)

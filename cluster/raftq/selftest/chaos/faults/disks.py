@@ -60,8 +60,7 @@ def slow_syncs(arena: Arena, round_number: int) -> None:
     victims = ([leader], followers[:1], [leader, followers[0]])[round_number % 3]
     arena.note(f"syncs are slow on {', '.join(node.id for node in victims)}")
     for node in victims:
-        assert node.shim is not None
-        node.shim.slow_syncs(0.5)
+        node.required_shim.slow_syncs(0.5)
     arena.hold(5.0)
 
 
@@ -69,9 +68,8 @@ def slow_syncs(arena: Arena, round_number: int) -> None:
 def hung_disk(arena: Arena, round_number: int) -> None:
     """Make fsync hang on one node, which must step down if it leads, and report the problem."""
     node = arena.target(round_number)
-    assert node.shim is not None
     arena.note(f"the disk of {node.id} hangs")
-    node.shim.set_sync(Sync.HANGS)
+    node.required_shim.set_sync(Sync.HANGS)
     stepped_down = arena.wait_for(lambda: arena.cluster.leader() not in (None, node), 5.0)
     arena.expect(stepped_down, "stubborn", f"{node.id} still leads although its disk hangs")
 
@@ -81,7 +79,7 @@ def hung_disk(arena: Arena, round_number: int) -> None:
 
     arena.expect(arena.wait_for(reports_disk, 3.0), "unsaid", f"{node.id} does not report its disk")
     arena.hold(3.0)
-    node.shim.set_sync(Sync.HONEST)
+    node.required_shim.set_sync(Sync.HONEST)
     arena.hold(1.0)
 
 
@@ -89,14 +87,13 @@ def hung_disk(arena: Arena, round_number: int) -> None:
 def failing_syncs(arena: Arena, round_number: int) -> None:
     """Make fsync fail on one node, which must exit. With a loop disk, unsynced data is lost."""
     node = arena.target(round_number)
-    assert node.shim is not None
     arena.note(f"syncs fail on {node.id}")
     arena.may_exit.add(node.id)
-    node.shim.set_sync(Sync.FAILS)
+    node.required_shim.set_sync(Sync.FAILS)
     ended = arena.wait_for(lambda: not node.is_running, 5.0)
     arena.note(f"{node.id} has exited: {ended}")
     arena.expect(ended, "went-on", f"{node.id} keeps running after a failed sync")
-    node.shim.heal()
+    node.required_shim.heal()
     if node.disk is not None:
         node.power_off()
         node.power_on()

@@ -19,7 +19,7 @@ def returning_node(arena: Arena, _round: int) -> None:
     old = arena.followers()[0]
     arena.note(f"{old.id} is suspended, and replaced under its id")
     old.pause()
-    twin = TwinNode(arena.cluster, old, arena.network)
+    twin = TwinNode(old)
     twin.start()
     try:
         has_place = arena.wait_for(lambda: _is_healthy(arena, twin), _REPLACE_SECONDS)

@@ -150,8 +150,7 @@ def _kill_when(
 ) -> None:
     """Kill the first node in whose snapshot directory a file called `name` appears."""
     for node in nodes:
-        assert node.shim is not None
-        node.shim.slow_syncs(0.05)  # Keep the file around for long enough to be seen.
+        node.required_shim.slow_syncs(0.05)  # Keep the file around for long enough to be seen.
     found: list[ChaosNode] = []
 
     def shows_up() -> bool:
@@ -169,8 +168,7 @@ def _kill_when(
     else:
         node.kill_at_once()
     for other in nodes:
-        assert other.shim is not None
-        other.shim.heal()
+        other.required_shim.heal()
     node.start()
     arena.hold(1.0)
 

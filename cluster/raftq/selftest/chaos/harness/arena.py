@@ -5,7 +5,7 @@ import sqlite3
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 from typing import Final
@@ -21,7 +21,7 @@ from raftq.selftest.chaos.harness.node_history import (
     keep_final_state,
     read_history,
 )
-from raftq.selftest.chaos.harness.nodes import ChaosCluster, ChaosNode, Secrets, new_secrets
+from raftq.selftest.chaos.harness.nodes import ChaosCluster, ChaosNode, new_secrets
 from raftq.selftest.chaos.harness.poller import NodePoller, poll_status
 from raftq.selftest.chaos.harness.shim import Shim
 from raftq.selftest.checks import Violation
@@ -29,6 +29,7 @@ from raftq.selftest.history import History, now_ms, read_histories
 from raftq.selftest.observations import ClusterObservations
 from raftq.selftest.workload import Load
 
+_LOAD: Final = Load(pause=0.04, call_timeout=4.0, lease=1.5, delay_max=1.0)
 _POLL_SECONDS: Final = 0.02
 
 _READY_SECONDS: Final = 30.0
@@ -58,9 +59,7 @@ class RoundPlan:
     nodes: int = 3
     snapshot_entries: int = 400
     """Low, so that every round compacts the log several times."""
-    load: Load = field(
-        default_factory=lambda: Load(pause=0.04, call_timeout=4.0, lease=1.5, delay_max=1.0)
-    )
+    load: Load = _LOAD
     workers_apart: bool = False
     """Whether extra workers run in a separate process that faults can target."""
     is_secured: bool = False
@@ -116,12 +115,11 @@ class Arena:
                 stack.callback(shim.close)
             self.nodes.append(ChaosNode(self.cluster, number, self.network, disk, shim))
         self.cluster.nodes[:] = self.nodes
-        self.secrets: Secrets | None = None
         if self.plan.is_secured:
             hosts = {node.id: node.host for node in self.nodes}
-            self.secrets = new_secrets(self.directory / "secrets", hosts)
-        for node in self.nodes:
-            node.secrets = self.secrets
+            secrets = new_secrets(self.directory / "secrets", hosts)
+            for node in self.nodes:
+                node.secrets = secrets
         stack.callback(self._end_processes)
         self.poller = NodePoller(self.nodes, self.observations)
         stack.callback(self.poller.stop)
@@ -150,17 +148,16 @@ class Arena:
 
     def start_client(self, name: str, programs: str, site: ChaosNode) -> ClientProcess:
         """Start a client process in the network namespace of a node."""
-        prefix = [] if self.network is None else self.network.prefix(site.id)
         # List the local node first. The client tries the others when it is down.
         addresses = ",".join(
             node.native for node in sorted(self.nodes, key=lambda n: n is not site)
         )
         history = str(self.directory / f"{name}.history")
-        tls_ca = None if self.secrets is None else str(self.secrets.ca)
+        tls_ca = None if site.secrets is None else str(site.secrets.ca)
         spec = ClientSpec(
             name, programs, addresses, history, f"{self.seed}/{name}", self.plan.load, tls_ca
         )
-        client = ClientProcess(spec, prefix, self.secrets)
+        client = ClientProcess(spec, site.prefix, site.secrets)
         self._clients.append(client)
         return client
 

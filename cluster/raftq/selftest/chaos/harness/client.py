@@ -113,11 +113,9 @@ class ClientProcess:
         self._process.send_signal(signal.SIGCONT)
 
     def wait(self, seconds: float) -> bool:
-        try:
+        with suppress(subprocess.TimeoutExpired):
             self._process.wait(seconds)
-        except subprocess.TimeoutExpired:
-            return False
-        return True
+        return self._process.returncode is not None
 
     def close(self) -> None:
         if self.exit_code is None:

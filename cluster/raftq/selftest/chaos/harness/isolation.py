@@ -20,9 +20,7 @@ _INSIDE: Final = "RAFTQ_CHAOS_INSIDE"
 
 _TOOLS: Final = ("unshare", "nsenter", "ip", "mount", "umount", "mkfs.ext4")
 
-_TUN: Final = Path("/dev/net/tun")
-
-_LOOP: Final = Path("/dev/loop-control")
+_DEVICES: Final = (Path("/dev/net/tun"), Path("/dev/loop-control"))
 
 NAMED_NAMESPACES: Final = Path("/run/netns")
 
@@ -46,7 +44,7 @@ def why_not_isolated() -> str | None:
     missing = [tool for tool in _TOOLS if shutil.which(tool) is None]
     if missing:
         return f"not installed: {', '.join(missing)}"
-    for device in (_TUN, _LOOP):
+    for device in _DEVICES:
         if not device.exists():
             return f"this system has no {device}"
     tried = subprocess.run([*_UNSHARE, "true"], capture_output=True, text=True, check=False)

@@ -78,6 +78,7 @@ class ChaosNode(NodeProcess):
     ) -> None:
         super().__init__(cluster, number)
         self._network = network
+        self.prefix = [] if network is None else network.prefix(self.id)
         self.host = "127.0.0.1" if network is None else network.address(self.id)
         self._ports: Sequence[int] = cluster.ports[self.id] if network is None else _PORTS
         self.disk = disk
@@ -91,13 +92,17 @@ class ChaosNode(NodeProcess):
         if disk is not None:
             self.directory = disk.directory / "data"
 
+    @property
+    def required_shim(self) -> Shim:
+        assert self.shim is not None, "the fault must declare Need.SHIM"
+        return self.shim
+
     def _address(self, port_index: int) -> str:
         return f"{self.host}:{self._ports[port_index]}"
 
     def command(self) -> list[str]:
-        prefix = [] if self._network is None else self._network.prefix(self.id)
         flags = {} if self.secrets is None else self.secrets.flags(self.id)
-        return [*prefix, *super().command(), *(f"--{name}={flags[name]}" for name in flags)]
+        return [*self.prefix, *super().command(), *(f"--{name}={flags[name]}" for name in flags)]
 
     def get(self, path: str) -> tuple[int, bytes] | None:
         if self.secrets is None:
@@ -174,12 +179,10 @@ class ChaosNode(NodeProcess):
 class TwinNode(ChaosNode):
     """A second process with another node's id and host, and an empty data directory."""
 
-    def __init__(
-        self, cluster: LocalCluster, of: ChaosNode, network: NamespaceNetwork | None
-    ) -> None:
-        super().__init__(cluster, int(of.id.removeprefix("n")), network, None, None)
+    def __init__(self, of: ChaosNode) -> None:
+        super().__init__(of._cluster, int(of.id.removeprefix("n")), of._network, None, None)
         self.directory = of.directory.with_name(f"{of.id}-twin")
-        self.log = cluster.directory / f"{of.id}-twin.log"
+        self.log = of.log.with_name(f"{of.id}-twin.log")
         self.secrets = of.secrets
         self._ports = free_ports(3)
 

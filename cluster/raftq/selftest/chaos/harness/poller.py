@@ -37,13 +37,11 @@ class NodePoller:
         self._stopping = threading.Event()
         self._hashes: dict[int, tuple[str, str | None]] = {}
         self.violations: list[Violation] = []
-        self._threads = [
-            threading.Thread(target=self._watch, args=(node,), name=f"watch {node.id}")
-            for node in nodes
-        ]
+        self._threads: list[threading.Thread] = []
         for node in nodes:
             node.on_start = self._on_start
-        for thread in self._threads:
+            thread = threading.Thread(target=self._watch, args=(node,), name=f"watch {node.id}")
+            self._threads.append(thread)
             thread.start()
 
     def _on_start(self, node: ChaosNode) -> None:

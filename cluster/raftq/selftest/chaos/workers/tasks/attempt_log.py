@@ -54,14 +54,10 @@ class AttemptLogHook(Hook):
         _write(context, ENDED)
 
 
-def _run_of(context: Context) -> Run:
-    """Return the worker's record of an attempt, which the public context does not expose."""
-    run: Run = cast(Any, context._control)._run
-    return run
-
-
 def _write(context: Context, what: str) -> None:
     """Append a line with a single write, so that processes cannot interleave."""
+    # The public context does not expose the worker's record of the attempt.
+    run: Run = cast(Any, context._control)._run
     entry = AttemptLogEntry(
         time.time(),
         str(context.task_id),
@@ -70,7 +66,7 @@ def _write(context: Context, what: str) -> None:
         context.token,
         os.getpgrp(),
         what,
-        machine_seconds() > _run_of(context).held_until,
+        machine_seconds() > run.held_until,
     )
     with (worker_directory().parent / "journal").open("ab", buffering=0) as file:
         file.write(msgspec.json.encode(entry) + b"\n")
