@@ -55,7 +55,7 @@ _STATUS: Final[dict[type[RaftqError], int]] = {
     QueueFull: 503,
     DiskFull: 507,
 }
-CODES: Final = [cls.code for cls in (*_STATUS, OutcomeUnknown, InternalError)]
+CODES: Final = [cls.code for cls in _STATUS] + [OutcomeUnknown.code, InternalError.code]
 """Every code that a problem document can have. `not_leader` is reported as `no_leader`."""
 
 
