@@ -47,7 +47,6 @@ _READERS: Final = replace(
 _LIGHT: Final = replace(_PLAN, load=Load(producers=9, workers=1, runners=0, readers=0, pause=0.15))
 _CLOCKS: Final = replace(_PLAN, load=Load(delay_max=8.0), wall_error_ms=clocks.WALL_ERROR_MS)
 _BACKLOG: Final = Load(producers=6, workers=1, runners=0, readers=1, pause=0.03)
-_LARGE_RESULTS: Final = Load(large_results=0.3)
 _CALM: Final = Load(producers=1, workers=1, runners=0, readers=0)
 _COMPACTING: Final = SimPlan(settings=_BUSY_LOG)
 _CALM_COMPACTING: Final = replace(_COMPACTING, load=_CALM)
@@ -154,7 +153,7 @@ SCENARIOS: Final[dict[str, Scenario | groups.GroupScenario]] = {
     "large-results": Scenario(
         "results push finished tasks out of memory, while processes are killed",
         random_faults.crashes,
-        replace(_PLAN, load=_LARGE_RESULTS, limits={"RESULT_BYTES_KEPT_MAX": 5_000}),
+        replace(_PLAN, load=Load(large_results=0.3), limits={"RESULT_BYTES_KEPT_MAX": 5_000}),
     ),
     "freezes": Scenario(
         "nodes and workers freeze", random_faults.freezes, replace(_PLAN, load=Load(lease=1.0))
@@ -168,20 +167,14 @@ SCENARIOS: Final[dict[str, Scenario | groups.GroupScenario]] = {
     "mixed": Scenario(
         "everything at once",
         random_faults.mixed,
-        SimPlan(
-            settings=replace(_BUSY_LOG, snapshot_entries=120),
-            load=replace(_LARGE_RESULTS, large_results=0.1),
-        ),
+        SimPlan(settings=replace(_BUSY_LOG, snapshot_entries=120), load=Load(large_results=0.1)),
     ),
     "rejoin": Scenario("a follower rejoins without causing an election", leadership.rejoin, _IDLE),
     "deposed": Scenario("a leader is cut off from the others", leadership.deposed, _READERS),
     "lonely": Scenario(
         "as deposed, and one worker polls a deposed leader",
         leadership.deposed,
-        replace(
-            _PLAN,
-            load=Load(producers=1, workers=1, runners=0, readers=0, pause=0.1, work=0.01),
-        ),
+        replace(_PLAN, load=replace(_CALM, pause=0.1, work=0.01)),
     ),
     "slow-snapshots": Scenario(
         "followers need snapshots while they write their own",

@@ -160,8 +160,7 @@ async def rolling_restart(cluster: SimCluster) -> None:
             text = f"{node.name} took {seconds:.1f} s to hand over and to stop"
             cluster.expect(seconds < _STOP_SECONDS, "slow-stop", text)
             node.kill()
-            await pause(cluster, 0.1)
-            node.start()
+            await bring_back(cluster, node, 0.1)
         await asyncio.sleep(cluster.random.uniform(0.6, 1.5))
 
 

@@ -5,16 +5,15 @@ error.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from raftq.protocol.errors import Conflict, OutcomeUnknown, UnavailableError
+from raftq.protocol.errors import Conflict, UnavailableError
 from raftq.protocol.options import WorkerDescription
 from raftq.protocol.versions import Since
 from raftq.selftest.simulation.harness.cluster import SimCluster
-from raftq.selftest.simulation.scenarios.workloads import inject_node_faults, own_queue
+from raftq.selftest.simulation.scenarios.workloads import inject_node_faults, looping, own_queue
 from raftq.selftest.workload import ClientContext
 
 _UNUSED_SECONDS: Final = 1.0
@@ -27,24 +26,13 @@ async def topics(cluster: SimCluster) -> None:
     """Each binding gets each task once, each increment counts once, and no used queue expires."""
     programs = (_publish, _publish, _count, _count, _expire, _serve_without_polling)
     for number, program in enumerate(programs):
-        cluster.start_client(f"topical{number}", partial(_repeat, cluster, program))
+        loop = looping(cluster, partial(program, cluster), since=Since.TOPICS, mean_pause=0.05)
+        cluster.start_client(f"topical{number}", loop)
     await inject_node_faults(cluster)
 
 
-async def _repeat(
-    cluster: SimCluster,
-    program: Callable[[SimCluster, ClientContext, str], Awaitable[None]],
-    context: ClientContext,
-) -> None:
-    while not context.is_stopping():
-        await context.pause(0.05)
-        if cluster.entry_version >= Since.TOPICS:
-            with suppress(UnavailableError, OutcomeUnknown):
-                await program(cluster, context, own_queue(cluster))
-
-
-async def _publish(cluster: SimCluster, context: ClientContext, queue: str) -> None:
-    client = context.client
+async def _publish(cluster: SimCluster, context: ClientContext) -> None:
+    client, queue = context.client, own_queue(cluster)
     for name, pattern in (("all", "#"), ("all", "*.b"), ("few", "a.*"), ("gone", "#")):
         await client.bind(queue, f"{queue}.{pattern}", name=name)
     await client.unbind(queue, f"{queue}.#", name="gone")
@@ -62,7 +50,8 @@ async def _publish(cluster: SimCluster, context: ClientContext, queue: str) -> N
     cluster.expect(leased == wanted, "copies", f"{queue} has other tasks than were published")
 
 
-async def _count(cluster: SimCluster, context: ClientContext, key: str) -> None:
+async def _count(cluster: SimCluster, context: ClientContext) -> None:
+    key = own_queue(cluster)
     client, number, after = context.client, 0, 0
     while not context.is_stopping():
         number += 1
@@ -74,8 +63,9 @@ async def _count(cluster: SimCluster, context: ClientContext, key: str) -> None:
         await context.pause(0.03)
 
 
-async def _serve_without_polling(cluster: SimCluster, context: ClientContext, queue: str) -> None:
+async def _serve_without_polling(cluster: SimCluster, context: ClientContext) -> None:
     """Act as a busy worker, whose queue must neither expire nor be deleted under any leader."""
+    queue = own_queue(cluster)
     client, about = context.client, WorkerDescription(queues=[queue])
     announced_at = cluster.world.now
     await client.announce_worker(queue, about)
@@ -94,7 +84,8 @@ async def _serve_without_polling(cluster: SimCluster, context: ClientContext, qu
         announced_at = sent_at
 
 
-async def _expire(cluster: SimCluster, context: ClientContext, queue: str) -> None:
+async def _expire(cluster: SimCluster, context: ClientContext) -> None:
+    queue = own_queue(cluster)
     client, used_at = context.client, cluster.world.now
     await client.set_queue(queue, expires_unused=_UNUSED_SECONDS)
     task = await client.enqueue(queue, b"", delay="1h")

@@ -69,18 +69,25 @@ async def inject_node_faults(cluster: SimCluster) -> None:
         await pause(cluster, 0.5)
 
 
-def repeated(cluster: SimCluster, program: Program) -> Program:
-    """Return a program that runs another again and again, once all nodes support durable work."""
-    evictions = () if cluster.plan.settings.has_history else (ForgottenTask,)
+def looping(
+    cluster: SimCluster, program: Program, *ignored: type[Exception], since: int, mean_pause: float
+) -> Program:
+    """Return a program that repeats another, once all nodes support the entry version `since`."""
 
     async def run(context: ClientContext) -> None:
         while not context.is_stopping():
-            await context.pause(0.02)
-            if cluster.entry_version >= Since.DURABLE_STEPS:
-                with suppress(UnavailableError, OutcomeUnknown, *evictions):
+            await context.pause(mean_pause)
+            if cluster.entry_version >= since:
+                with suppress(UnavailableError, OutcomeUnknown, *ignored):
                     await program(context)
 
     return run
+
+
+def repeated(cluster: SimCluster, program: Program) -> Program:
+    """Return a program that runs another again and again, once all nodes support durable work."""
+    evictions = () if cluster.plan.settings.has_history else (ForgottenTask,)
+    return looping(cluster, program, *evictions, since=Since.DURABLE_STEPS, mean_pause=0.02)
 
 
 async def run_with_faults(cluster: SimCluster, name: str, programs: Sequence[Program]) -> None:
@@ -206,6 +213,4 @@ async def backlog(cluster: SimCluster) -> None:
         await asyncio.sleep(cluster.random.uniform(0.6, 1.4))
         node = some_up(cluster)
         if node is not None:
-            node.kill()
-            await asyncio.sleep(cluster.random.uniform(0.1, 0.5))
-            node.start_if_down()
+            await node.crash_for(cluster.random.uniform(0.1, 0.5))
