@@ -175,6 +175,17 @@ def filled_with(task_ids: list[bytes]) -> IdTable:
     return table
 
 
+def test_the_steps_of_a_fill_do_not_depend_on_the_hashes():
+    def steps(prefix):
+        task_ids = [prefix + number.to_bytes(15) for number in range(1_000)]
+        staged = StagedIds()
+        staged.add(range(1, 1_001), task_ids)
+        table = IdTable(lambda _sequence, _id: False, RECORDS_PER_BUCKET)
+        return list(table.fill(staged, lambda sequence: task_ids[sequence - 1]))
+
+    assert steps(b"a") == steps(b"b")
+
+
 @pytest.mark.parametrize("count", [0, 5, 3_000])
 def test_filled_table_finds_every_id_and_keeps_growing(count: int) -> None:
     task_ids = [CollidingId(b"a"), CollidingId(b"b"), *(b"%d" % each for each in range(count))]

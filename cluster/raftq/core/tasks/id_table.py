@@ -84,7 +84,9 @@ class IdTable:
         return len(self._tags)
 
     def fill(self, staged: StagedIds, id_of: Callable[[int], bytes]) -> Iterator[int]:
-        """Fill an empty table in steps, and yield the number of ids after each step.
+        """Fill an empty table in steps, and yield an equal share of the ids' count after each.
+
+        The true counts depend on the hash key, so pauses based on them could not be reproduced.
 
         Raises:
             ValueError: Two tasks have the same id.
@@ -94,7 +96,9 @@ class IdTable:
         all_tags = self._tags = [bytearray() for _ in range(buckets)]
         all_records = self._records = [array("Q") for _ in range(buckets)]
         mask = self._mask = (1 << (buckets - 1).bit_length()) - 1
+        unreported = staged.count
         while staged.partitions:
+            share = unreported // len(staged.partitions)
             partition = staged.partitions.pop()
             words = memoryview(partition).cast("Q")
             count = len(words) // 2
@@ -109,7 +113,8 @@ class IdTable:
                 all_tags[bucket].append(tag)
                 all_records[bucket].append(sequence << _REST_BITS | rest)
             self._count += count
-            yield count
+            unreported -= share
+            yield share
 
     def find(self, task_id: bytes) -> int:
         number = hash(task_id) & _HASH_MASK
