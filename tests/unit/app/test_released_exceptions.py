@@ -26,7 +26,6 @@ RELEASED = {
     "raftq.app.serialization.record_reader": "_AmbiguousValue",
     "raftq.app.serialization.slots": "ClassMismatch",
     "raftq.app.tasks.batch": "WrongBatchResult",
-    "raftq.celery.options": "IgnoredOptionWarning",
     "raftq.client.transport.dialling": "HttpPort",
     "raftq.codecs": "CodecError StoreUnavailable UndecodableValue",
     "raftq.common.text_files": "NotUtf8",
@@ -50,7 +49,11 @@ RELEASED = {
 """What a task can receive, also as a cause. If a class moves, set its `__module__` to this name."""
 each_exception = pytest.mark.parametrize(
     ("module", "name"),
-    [(module, name) for module, names in RELEASED.items() for name in names.split()],
+    [
+        *((module, name) for module, names in RELEASED.items() for name in names.split()),
+        # The quick suite runs without Celery.
+        pytest.param("raftq.celery.options", "IgnoredOptionWarning", marks=pytest.mark.slow),
+    ],
 )
 
 
