@@ -15,15 +15,17 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Container
+from collections.abc import Collection
 from types import CodeType, FrameType
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from raftq.client.frame_internals import garbage_collection_paused
 from raftq.client.thread_bridge import wait_for_lock
 from raftq.client.transport.clock import monotonic
 from raftq.client.transport.direct_connection import wait_until_readable
 
+Callers: TypeAlias = Collection[CodeType]
+"""The functions of raftq that call the code which may be interrupted."""
 _POLL_SECONDS: Final = 0.05
 """Bounds the delay of an interrupt in `acquire_within`."""
 
@@ -72,9 +74,7 @@ _set_async_exception.argtypes = [ctypes.c_ulong, ctypes.py_object]
 _set_async_exception.restype = ctypes.c_int
 
 
-def interrupt_thread(
-    thread_id: int, kind: type[BaseException], callers: Container[CodeType]
-) -> bool:
+def interrupt_thread(thread_id: int, kind: type[BaseException], callers: Callers) -> bool:
     """Raise an exception in a thread if that is safe, and return whether it was.
 
     If it was not, the caller should retry shortly.
@@ -119,7 +119,7 @@ def _let_threads_run() -> None:
         sys.setswitchinterval(interval)
 
 
-def _is_safe_to_interrupt(frame: FrameType, callers: Container[CodeType]) -> bool:
+def _is_safe_to_interrupt(frame: FrameType, callers: Callers) -> bool:
     """Return whether a thread can safely be interrupted at its innermost frame."""
     is_interruptible = frame.f_code in _INTERRUPTIBLE_WAITS
     at: FrameType | None = frame

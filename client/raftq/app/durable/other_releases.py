@@ -39,9 +39,9 @@ _REPLACED_ADVICE: Final = (
 def check_tries(journal: StepJournal, event: str) -> None:
     """Check that this run has retried each step that failed under another version of the code.
 
-    A failed step may have had an effect, so skipping it is a divergence. If it may lie in the other
-    branch of a patch, the run instead stops, and is replayed with that branch. `event` is what the
-    task did, such as "returned".
+    A failed step may have had an effect, so skipping it is a divergence. Otherwise, if the chosen
+    branch of a patch has called none of the steps that failed, the run stops, and is replayed with
+    the other branch. `event` is what the task did, such as "returned".
     """
     for record in journal.replay.tries:
         if not record.is_called and journal.patches.is_from_other_code(record):

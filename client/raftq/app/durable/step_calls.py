@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import ContextVar, copy_context
 from queue import Empty, SimpleQueue
-from types import CodeType, TracebackType
+from types import TracebackType
 from typing import Final, TypeAlias, cast
 from weakref import WeakValueDictionary
 
@@ -23,7 +23,7 @@ from raftq.app.errors import LimitReached, StepTimeout
 from raftq.app.errors.groups import drop_tracebacks
 from raftq.app.jobs.run_control import current_run
 from raftq.app.jobs.thread_contexts import run_in_context
-from raftq.client.interrupts import acquire_within, clear_in_thread, interrupt_thread
+from raftq.client.interrupts import Callers, acquire_within, clear_in_thread, interrupt_thread
 from raftq.client.transport.forks import after_fork
 from raftq.common import started_programs
 
@@ -104,7 +104,7 @@ class ThreadedCall:
             function that has begun runs to its end.
     """
 
-    def __init__(self, work: Call, callers: Sequence[CodeType]) -> None:
+    def __init__(self, work: Call, callers: Callers) -> None:
         self._callers = callers
         self._call = work
         self._context = copy_context()
@@ -254,7 +254,7 @@ def call(name: str, work: Call, timeout_seconds: float | None) -> object:
 
 
 async def acall(
-    name: str, work: Call, timeout_seconds: float | None, callers: Sequence[CodeType] = _CALLERS
+    name: str, work: Call, timeout_seconds: float | None, callers: Callers = _CALLERS
 ) -> object:
     """The equivalent of `call` that awaits an async function, and runs a plain one in a thread."""
     function, args, kwargs = work
