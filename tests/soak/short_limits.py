@@ -32,6 +32,7 @@ LIMITS = {
     "raftq.server.access.audit": {"_CHANGES_MAX": 100},
 }
 CLIENT_LIMITS = {"raftq.client.transport.task_ids": {"_GENERATION": 1_000}}
+CELERY_LIMITS = {"raftq.celery.chords": {"_CALLER_KEPT_SECONDS": 180}}
 
 
 def shorten(limits):

@@ -20,6 +20,7 @@ from raftq.protocol import limits
 _log = logging.getLogger(__name__)
 _KEPT_SECONDS_MIN = 7 * 86_400
 """A chord deletes its keys when it finishes, so their TTL can be much longer than a result's."""
+_CALLER_KEPT_SECONDS = 3_600
 
 
 class _MemberOutcome(NamedTuple):
@@ -46,7 +47,7 @@ class Chord:
     def _set(self, part: object, value: object, if_absent: bool = False) -> bool:
         stored = self._backend.encode(value)
         stored = stored.encode() if isinstance(stored, str) else stored
-        ttl = "1h" if part == "caller" else self._ttl  # The "caller" key outlives the chord.
+        ttl = _CALLER_KEPT_SECONDS if part == "caller" else self._ttl  # It outlives the chord.
         return self._client.set_value(self._key(part), stored, ttl=ttl, if_absent=if_absent)
 
     def _get(self, *parts: object) -> list[Any]:
