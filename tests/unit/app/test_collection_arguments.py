@@ -19,6 +19,7 @@ from pathlib import Path
 
 import dramatiq
 import pytest
+from freezegun import freeze_time
 from tests.tidy.public_api import PUBLIC_MODULES
 
 import raftq
@@ -129,7 +130,8 @@ class World:
             outcomes.append(use(raftq.current()))
 
         self.app.durable(awaiting if inspect.iscoroutinefunction(use) else blocking).enqueue()
-        self.testing.run_pending()
+        with freeze_time(real_asyncio=True):  # Records contain times, which must not differ.
+            self.testing.run_pending()
         return outcomes
 
     def ajoin(self, jobs):

@@ -101,7 +101,7 @@ class ThreadedCall:
     Args:
         callers: Once the call is abandoned, `StepInterrupted` is raised in the code that these
             functions call; see `interrupt_thread`. Without any, the call is not *stoppable*: a
-            function that has begun runs to its end.
+            function that has started runs to its end.
     """
 
     def __init__(self, work: Call, callers: Callers) -> None:
