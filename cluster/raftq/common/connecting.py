@@ -22,6 +22,7 @@ FRESH_RESULT_SECONDS: Final = 0.25
 """How long to wait for a fresh result when a cached one is available."""
 HEAD_START_SECONDS: Final = 0.15
 """How long each address of a host is tried before the next one is tried in parallel."""
+_NO_SUCH_FAMILY: Final = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
 
 _Answer: TypeAlias = list[str] | OSError
 _Attempts: TypeAlias = "dict[asyncio.Task[socket.socket], str]"
@@ -147,12 +148,14 @@ async def connect(addresses: Sequence[str], port: int) -> tuple[socket.socket, s
                     return attempt.result(), address
                 except OSError as error:
                     failures.append(error)
+                    del attempt  # It would form a cycle with the error's traceback.
+        # Prefer the IPv4 error to one that only reports that this machine has no IPv6.
+        raise min(failures, key=lambda error: error.errno in _NO_SUCH_FAMILY)
     finally:
+        failures.clear()  # Their tracebacks refer to this frame.
         for attempt in running:
             attempt.cancel()
             attempt.add_done_callback(_close)
-    # Prefer the IPv4 error to one that only reports that this machine has no IPv6.
-    raise min(failures, key=lambda error: error.errno in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL))
 
 
 async def _attempt(address: str, port: int) -> socket.socket:

@@ -7,6 +7,7 @@ import time
 import pytest
 import sqlalchemy as sa
 from tests.support.asyncs import until
+from tests.support.cycles import cyclic_garbage
 from tests.support.replays import Down, run_out
 
 from raftq import App, InvalidStep, current
@@ -40,6 +41,18 @@ def run_task(engine, function):
         run_out(testing, job)
         with engine.connect() as db:
             return job.result(), db.scalar(sa.text("SELECT count(*) FROM entries"))
+
+
+def test_a_transactional_step_leaves_its_run_in_no_reference_cycle(engine):
+    def task():
+        return current().step("debit", transactional(engine, debit))
+
+    app = App()
+    with app.testing() as testing, cyclic_garbage() as garbage:
+        job = app.durable(task).enqueue()
+        run_out(testing, job)
+        assert job.result() == "paid"
+    assert "DurableOperation" not in garbage
 
 
 @pytest.mark.parametrize(("conflicts", "expected"), [(9, ("paid", 1)), (10, ("failed", 0))])

@@ -95,6 +95,7 @@ async def operate(
         raise
     finally:
         journal.calls.close(operation, outcome)
+        operation.settle = None  # Its transaction refers to the operation.
         if driver.turns is not None:
             driver.turns.leave(operation)
             operation.task = None  # Its exception or its context would refer to the operation.

@@ -82,9 +82,7 @@ class RaftGroup:
                 )
             return await self.transport.call(call, timeout)
         except RaftqError as error:
-            if (named := self.named(error)) is error:
-                raise
-            raise named from None
+            raise self.named(error) from error.__cause__
 
     def named(self, error: RaftqError) -> RaftqError:
         """Return an error that names this group, if that helps the caller.

@@ -112,9 +112,7 @@ class ClientBase:
                 if not self._may_need_groups(call, error):
                     raise
             except (UnavailableError, OutcomeUnknown) as error:
-                if (named := directory.home.named(error)) is error:
-                    raise
-                raise named from None
+                raise directory.home.named(error) from error.__cause__
         if directory.has_groups and is_routed(call):
             reply = await self._route(directory, call, limit, reply)
         if type(reply) is TaskStatus:

@@ -240,6 +240,7 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None  # Free the TLS buffers, even if a traceback keeps this object.
+        self._on_notification = lambda method, params: None  # The callback refers to this object.
         self._end("the connection to the node broke before the reply arrived")
 
     def data_received(self, data: bytes) -> None:

@@ -11,6 +11,7 @@ import asyncio
 import math
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from copy import copy
 from dataclasses import dataclass
 from operator import attrgetter
 from random import Random
@@ -177,6 +178,7 @@ class ClusterTransport:
         else:
             is_new, key_source = first.is_new, first.key_source
         attempts = given_up = 0
+        # These have no tracebacks, which would keep this frame and the payload in a cycle.
         last: RaftqError | None = None
         errors: dict[Address, RaftqError] = {}
         ends_at = deadline
@@ -204,6 +206,7 @@ class ClusterTransport:
                     ends_at = min(deadline, self._give_up_at(call, began_at))
                 reply = await self._attempt(address, call, ends_at, wait_ends_at, given_up, key)
             except UnavailableError as error:
+                error.with_traceback(None)
                 if last is None or loop.time() < ends_at:
                     last = error  # A timeout caused by the deadline is less informative.
                     errors[address] = error
@@ -227,7 +230,7 @@ class ClusterTransport:
                     self._window.back_off(ticket)
                 may_have_happened = may_have_happened or type(call) not in CHANGES_NOTHING
                 if may_have_happened or last is None or loop.time() + EARLY_SECONDS < ends_at:
-                    last = errors[address] = error
+                    last = errors[address] = error.with_traceback(None)
                 has_timed_out = isinstance(error, CommitTimeout)
                 if not (has_timed_out and self._is_busy_leader(address, began_at)):
                     self._endpoints.failed(address)
@@ -365,6 +368,7 @@ class ClusterTransport:
             raise
         finally:
             timeouts.untrack(future)
+            del future  # Its exception refers to this frame, so both would keep the payload alive.
 
     async def _connected(self, address: Address, deadline: float) -> Connection:
         """Return a connection. Concurrent calls to one address share the connection attempt."""
@@ -511,4 +515,4 @@ def _at_deadline(last: RaftqError, may_have_happened: bool) -> RaftqError:
         )
     if isinstance(last, OutcomeUnknown) and not may_have_happened:
         return NoLeader(f"no node answered before the deadline ({last.message})")
-    return last
+    return copy(last)  # The caller's frame refers to `last`, which must not get a traceback.
