@@ -39,7 +39,7 @@ _GAP_AFTER: Final = {
     **dict.fromkeys(("enqueued", "requeued", "again"), "delayed"),
 }
 """The kind of the period that follows each end of a run."""
-_KIND_OF_STEP: Final = {StepKind.VALUE: "step", StepKind.SLEEP: "sleep", StepKind.TASKS: "join"}
+_KIND_OF_WAIT: Final = {StepKind.SLEEP: "sleep", StepKind.TASKS: "join"}
 _LISTED_MS_MIN: Final = 1_000
 _LISTED_SHARE_MIN: Final = 0.1
 """A later time in the queue has its own row if it is that long, or that share of the whole."""
@@ -286,22 +286,25 @@ class _Life:
                 yield Bar("attempt", name, *times, attempt.end, attempt=index)
 
     def step_rows(self) -> Iterator[Bar]:
-        """Yield a row for each step. A wait without a timing began when it suspended a run."""
+        """Yield a row for each recorded step, sleep, signal wait and join."""
         runs_by_wait = {run.wait: run for run in self._runs if run.wait and run.end != "backoff"}
         for index, step in enumerate(self._steps.steps):
-            kind = _KIND_OF_STEP.get(step.kind, "signal")
-            began_at_ms, ended_at_ms = self._times_of(step)
-            is_wait = step.kind is not StepKind.VALUE
-            suspended_run = runs_by_wait.get(step.name) if is_wait else None
-            timing = self._timings.get((step.position, step.at_ms))
-            if timing is not None and is_wait:
-                began_at_ms = timing.began_at_ms  # A wait can span runs, so it is not clamped.
-            elif suspended_run is not None and suspended_run.ended_at_ms is not None:
-                kind, began_at_ms = suspended_run.end, min(suspended_run.ended_at_ms, step.at_ms)
-            row = Bar(kind, step.name, began_at_ms, ended_at_ms, _outcome(step), step=index)
-            # The value of a wait for the first of several tasks is the id of that task.
-            row.task = step.value if step.kind is StepKind.TASKS and step.value else None
-            yield row
+            if step.kind is StepKind.VALUE:
+                yield Bar("step", step.name, *self._times_of(step), _outcome(step), step=index)
+            else:
+                yield self._wait_row(index, step, runs_by_wait.get(step.name))
+
+    def _wait_row(self, index: int, wait: RecordedStep, suspended_run: _Run | None) -> Bar:
+        """Return a wait's row, from its recorded start or else from the end of `suspended_run`."""
+        kind = _KIND_OF_WAIT.get(wait.kind, "signal")
+        began_at_ms, ended_at_ms = self._times_of(wait)
+        if (timing := self._timings.get((wait.position, wait.at_ms))) is not None:
+            began_at_ms = timing.began_at_ms  # A wait can span runs, so it is not clamped.
+        elif suspended_run is not None and suspended_run.ended_at_ms is not None:
+            kind, began_at_ms = suspended_run.end, min(suspended_run.ended_at_ms, wait.at_ms)
+        # The value of a wait for the first of several tasks is the id of that task.
+        task = wait.value if wait.kind is StepKind.TASKS and wait.value else None
+        return Bar(kind, wait.name, began_at_ms, ended_at_ms, _outcome(wait), step=index, task=task)
 
     def failure_rows(self) -> Iterator[Bar]:
         """Yield a row for each failed step, whose outcome shows what a replay would do with it."""

@@ -10,7 +10,7 @@ from tests.support.compatibility import released
 from tests.support.fork_server import Program
 
 from raftq.cli.call_arguments import json_or_text
-from raftq.cli.commands.task import _signal_data
+from raftq.cli.commands.task import _encode_json_signal
 from raftq.protocol.wire.envelope import call_payload
 
 PROGRAM = Path(released.__file__).with_name("released_programs") / "generated_table.py"
@@ -92,7 +92,7 @@ def test_a_released_worker_reads_exact_numbers_and_aliased_arguments(releases, t
     program.write_text(WORKER)
     aliased = subprocess.check_output([sys.executable, program], text=True, timeout=60).strip()
     exact = call_payload("pay", [json_or_text("19.90"), json_or_text("0.50")], {}).hex()
-    signal = _signal_data("0.50").hex()
+    signal = _encode_json_signal("0.50").hex()
     with releases[released.THIRD_COMMIT].start(program, exact, aliased, signal) as process:
         printed, _ = process.communicate(timeout=60)
     assert printed.splitlines() == ["0.5", "[Decimal('19.9'), 0.5]", "[User(number=3)]"]

@@ -119,10 +119,10 @@ MUTATIONS = {
         deploy(AT_ONCE, replaced("version"), Step("later")),
     ),
     "a wait is not widened": Mutation(
-        _returning(added_signals, "with_oldest_signal"), deploy(AT_ONCE, _WIDENED)
+        _returning(added_signals, "prefer_older_signal"), deploy(AT_ONCE, _WIDENED)
     ),
     "older code takes an added signal": Mutation(
-        _returning(added_signals, "check_is_known"), deploy((OLD, *ROLLBACK), _WIDENED)
+        _returning(added_signals, "diverge_if_other_signal"), deploy((OLD, *ROLLBACK), _WIDENED)
     ),
     "an optional field changes a child": Mutation(
         _replacing(task, "without_defaults", lambda value, encode: encode(value)),

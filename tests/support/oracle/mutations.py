@@ -162,12 +162,12 @@ def the_signals_of_a_step_share_one_key(original, send, _key, *args):
     return original(send, current().idempotency_key, *args)
 
 
-@_replacing(durable_waits, "_combined")
+@_replacing(durable_waits, "_combined_request")
 def waits_always_happen_one_at_a_time(_original, *_args):
     return None
 
 
-@_replacing(durable_waits, "_combined")
+@_replacing(durable_waits, "_combined_request")
 def a_listener_takes_the_cancellation(original, *args):
     item = original(*args)
     return item and structs.replace(item, name=item.waits[0].name)

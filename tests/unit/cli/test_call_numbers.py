@@ -12,7 +12,7 @@ from tests.support.values.value_routes import task_of
 from raftq.app.serialization.serializer import MsgpackSerializer
 from raftq.app.serialization.stored_results import signal_type
 from raftq.cli.call_arguments import GivenArguments, as_annotated, json_or_text
-from raftq.cli.commands.task import _signal_data
+from raftq.cli.commands.task import _encode_json_signal
 from raftq.cli.json_lines import Line
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.wire.edited_calls import Replacement, edited_payload
@@ -66,7 +66,9 @@ def edited_for_a_retry(annotation, text):
 
 
 def signalled(annotation, text):
-    return signal_type(MsgpackSerializer(), annotation).decode(_signal_data(text), "signal", "")
+    return signal_type(MsgpackSerializer(), annotation).decode(
+        _encode_json_signal(text), "signal", ""
+    )
 
 
 ARGUMENT_ROUTES = [word_with_app, line_with_app, word_without_app, edited_for_a_retry]

@@ -196,7 +196,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             RateLimited: On an event loop, the task is 4 MiB ahead of the rate or of the cluster.
         """
         try:
-            emitting.emit(self._emitter, name, value)
+            emitting.emit(self._journal_for_emit(), name, value)
         except RaftqError as error:
             self._report(error)
             raise
@@ -204,7 +204,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
     async def aemit(self, name: str, value: object = None) -> None:
         """Async version of `emit`. It yields to the event loop only when it has to wait."""
         try:
-            await emitting.aemit(self._emitter, name, value)
+            await emitting.aemit(self._journal_for_emit(), name, value)
         except RaftqError as error:
             self._report(error)
             raise
@@ -217,19 +217,18 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         if not self._running_step and (journal.attempt.is_strict or journal.recorder.step_count):
             journal.state.reject(error)
 
-    @property
-    def _emitter(self) -> StepJournal:
-        """The journal through which `emit` writes. This raises where emitting is not allowed."""
+    def _journal_for_emit(self) -> StepJournal:
+        """Return the run's journal, or raise InvalidRequest if the calling code may not emit."""
         run = self._run
-        if run is not None and (journal := run._journal) is not None and journal.feed.writer:
-            return journal  # The feed is already open.
+        if run is not None and run._journal is not None and run._journal.feed.writer:
+            return run._journal  # A run with an open feed may always emit.
         self._reject_in_batch("emit")
         if run is None:
             raise InvalidRequest("emit needs a task that an App's worker runs on its own")
         if run._is_check:
             raise InvalidRequest("the check of a prepared task cannot emit; emit in the task")
-        # The feed of an earlier run is opened just before the function begins, and is not open yet.
-        if run._caller is None or run._feed_position:
+        has_unloaded_feed = run._feed_position > 0  # It is loaded just before the function begins.
+        if run._caller is None or has_unloaded_feed:
             raise InvalidRequest("a hook cannot emit before the task's function has begun")
         return self._journal
 

@@ -19,7 +19,7 @@ from raftq.protocol.steps import RecordedStep, StepKind
 _GENERATED: Final = re.compile(r"signal:(.*?)(?:#\d+)?")
 
 
-def listed_in(name: str) -> set[str]:
+def signals_in_name(name: str) -> set[str]:
     """Return the signals in a generated step name, and none for any other name."""
     generated = _GENERATED.fullmatch(name)
     return set(generated[1].split("|")) if generated else set()
@@ -27,7 +27,7 @@ def listed_in(name: str) -> set[str]:
 
 def _can_end(step: RecordedStep, signals: Sequence[str]) -> bool:
     """Return whether the record of an unnamed wait could be that of a wait for these signals."""
-    listed = listed_in(step.name)
+    listed = signals_in_name(step.name)
     events = listed if step.kind is StepKind.TIMEOUT else {step.signal}
     return bool(listed) and not events.isdisjoint(signals)
 
@@ -42,7 +42,7 @@ def recorded_name(journal: StepJournal, name: str, signals: Sequence[str]) -> st
     for record in replay.due_calls(is_branch=is_branch):
         if record.name == name:
             return name
-        step, listed = record.stored, listed_in(record.name)
+        step, listed = record.stored, signals_in_name(record.name)
         earlier_names = (older.name for older in replay.older if older.position < record.position)
         if listed and replay.has_record(name) and name in earlier_names:
             return name  # A lower version recorded this wait under `name`, before `record`.
@@ -57,27 +57,30 @@ def recorded_name(journal: StepJournal, name: str, signals: Sequence[str]) -> st
             if not replay.has_record(name):
                 journal.calls.claim(name)  # Later waits then get the same numbers in both releases.
             return record.name
-        if had_more and not is_branch:
-            check_is_known(journal, step, signals)  # A record of `name` may be a later wait's.
+        if had_more and not is_branch:  # A record of `name` may be a later wait's.
+            diverge_if_other_signal(journal, step, signals)
     return name
 
 
-def adopted_name(journal: StepJournal, signals: Sequence[str]) -> str | None:
-    """For a wait without a record, return the name of the oldest unclaimed record that ends it.
+def find_substitute(journal: StepJournal, signals: Sequence[str]) -> str | None:
+    """Return the name of the oldest unclaimed record that can end a wait which has no record.
 
-    A strict task diverges if, for example, it waits for "a" and first finds "b" in "signal:a|b".
+    Suppose that another release has recorded "signal:a|b", and this code waits only for "a". If
+    that wait received "a" or timed out, this one uses its record. After "b", a strict task ends.
     """
     unclaimed = [x for x in journal.replay.unread_steps() if not journal.calls.is_claimed(x.name)]
     for step in sorted(unclaimed, key=lambda step: step.position):
         if _can_end(step, signals):
             return step.name
-        if listed_in(step.name) > set(signals):
-            check_is_known(journal, step, signals)
+        if signals_in_name(step.name) > set(signals):
+            diverge_if_other_signal(journal, step, signals)
     return None
 
 
-def check_is_known(journal: StepJournal, step: RecordedStep, signals: Sequence[str]) -> None:
-    """Keep older code from taking a signal that it lacks for one of its own."""
+def diverge_if_other_signal(
+    journal: StepJournal, step: RecordedStep, signals: Sequence[str]
+) -> None:
+    """End a strict task if, for example, it waits for "a" and the record has the signal "b"."""
     if step.signal not in signals and journal.attempt.is_strict and journal.replay.is_checked(step):
         journal.signals.unknown = step.signal
         journal.state.diverge(f"step {step.name!r} has received the other signal {step.signal!r}")
@@ -90,7 +93,7 @@ def note_wait(journal: StepJournal, note: Note, item: WaitItem) -> None:
     wait for one of them, its rival. `run.first` and waits with other names store their signals.
     """
     signals = set(item.signals)
-    if item.is_first or signals != listed_in(item.name):
+    if item.is_first or signals != signals_in_name(item.name):
         note.signals = item.signals
     elif signals:
         waits = [operation.wait for operation in list(journal.calls.open) if operation.wait]
@@ -107,7 +110,7 @@ def check_timeout(journal: StepJournal, item: WaitItem, record: StepRecord) -> N
             journal.state.diverge(f"step {step.name!r} has the timeout of another wait")
 
 
-async def with_oldest_signal(
+async def prefer_older_signal(
     journal: StepJournal, driver: StepDriver, signals: Sequence[str], record: StepRecord
 ) -> None:
     """Update `record`, which has woken the task, if this release waits for additional signals.
@@ -118,7 +121,7 @@ async def with_oldest_signal(
     # An earlier attempt may have acted on the outcome without recording anything.
     if record.position != journal.replay.last_position or attempt.number > 1:
         return
-    old_signals = set(record.note.signals or ()) or listed_in(record.name)
+    old_signals = set(record.note.signals or ()) or signals_in_name(record.name)
     are_old_signals_known = record.note.signals is not None or bool(old_signals)
     if isinstance(step, RecordedStep) and are_old_signals_known and old_signals < set(signals):
         added = sorted(set(signals) - old_signals)

@@ -16,6 +16,7 @@ from raftq.app.serialization.secrets import SecretMask
 from raftq.app.tasks.drafts import Producer
 from raftq.common.asyncio_internals import running_loop
 from raftq.protocol.fields import TASK_NAME_PATTERN
+from raftq.protocol.versions import Since
 
 _log: Final = logging.getLogger(__name__)
 _NAME: Final = re.compile(TASK_NAME_PATTERN)
@@ -60,6 +61,13 @@ class DurableAttempt:
         if (deadline := self.control.deadline) is not None:
             self.control.extend(math.ceil(10 * (deadline - self._limited_since)) / 10)
         self._limited_since = time.monotonic()
+
+    @property
+    def nodes_version_min(self) -> int:
+        """The entry version that the nodes have at least, according to the flags of the lease."""
+        if self.keeps_feeds:
+            return Since.FEEDS
+        return Since.STEP_FAILURES if self.keeps_failures else 0
 
     @property
     def is_strict(self) -> bool:

@@ -24,8 +24,9 @@ from raftq.app.errors import CancelRequested, InvalidStep, Suspended
 from raftq.app.errors.groups import leaves
 from raftq.app.tasks.drafts import in_parts
 from raftq.app.tasks.task import Invocation
-from raftq.protocol.commands import AgainItem, CancelledItem, EndRuns, SuspendItem
+from raftq.protocol.commands import AgainItem, CancelledItem, SuspendItem
 from raftq.protocol.errors import RaftqError
+from raftq.protocol.versions import Since
 
 _OTHER_TRIES_MAX: Final = 10
 """A large cancelled TaskGroup must not use up the task's limit of failures."""
@@ -241,7 +242,7 @@ def again(
         raise InvalidStep(
             f"run.again cannot be used inside step {step.name!r}; return it from the task itself"
         )
-    journal.state.require_nodes_with(EndRuns, "run.again")
+    journal.state.require_nodes_since(Since.ROUNDS, "run.again")
     journal.state.has_called_again = True
     return NextRound(args, kwargs)
 

@@ -27,7 +27,8 @@ from raftq.app.errors import InvalidStep, NotRunning
 from raftq.app.jobs.feed_buffer import FeedBuffer
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest, LeaseLost, PayloadTooLarge, RequestError
-from raftq.protocol.feeds import Emit, FeedEntry
+from raftq.protocol.feeds import FeedEntry
+from raftq.protocol.versions import Since
 
 _ENTRY_OVERHEAD_BYTES: Final = 16
 """What an entry counts towards the limits, in addition to its value and its names."""
@@ -221,7 +222,7 @@ class RunFeed:
 
     def open(self) -> FeedWriter:
         """Start the feed of a task that has never emitted."""
-        self._state.require_nodes_with(Emit, "emit")
+        self._state.require_nodes_since(Since.FEEDS, "emit")
         with _opening:  # The task's threads may emit their first items together.
             self.writer = self.writer or FeedWriter(self._attempt, 0, {}, {})
         return self.writer

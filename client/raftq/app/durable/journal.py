@@ -20,9 +20,9 @@ from raftq.app.durable.signals import Signals
 from raftq.app.durable.state import RunState
 from raftq.app.durable.turns import Turns
 from raftq.app.errors.groups import drop_tracebacks
-from raftq.protocol.commands import RecordStep
 from raftq.protocol.options import NewTask
 from raftq.protocol.steps import StepList
+from raftq.protocol.versions import Since
 
 
 class DurableRun(LeasedRun, Protocol):
@@ -60,7 +60,7 @@ class StepJournal:
         """Read what earlier runs have recorded. `version` is 0 unless the task is strict."""
         self.attempt.begin(version, run._caller)
         if version:
-            self.state.require_nodes_with(RecordStep, "@app.durable")
+            self.state.require_nodes_since(Since.STEP_FAILURES, "@app.durable")
             if isinstance(self.attempt.caller, asyncio.Task):
                 asyncio_order.install()
         if run.has_steps:

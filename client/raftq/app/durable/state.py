@@ -17,9 +17,7 @@ from raftq.app.errors import CodecError, InvalidStep, Suspended
 from raftq.app.errors.groups import leaves
 from raftq.protocol.commands import AgainItem, CancelledItem, SuspendItem
 from raftq.protocol.errors import LeaseLost, RaftqError, UnknownTask
-from raftq.protocol.operations import LOGGED
 from raftq.protocol.upgrades import needs_newer_nodes, nodes_too_old
-from raftq.protocol.versions import Since
 
 T = TypeVar("T")
 UPGRADE_POLL_SECONDS: Final = 10.0
@@ -141,15 +139,13 @@ class RunState:
         except (LeaseLost, UnknownTask) as error:
             self.abandon(error.message)
 
-    def require_nodes_with(self, command: type, feature: str) -> None:
-        """Stop the run until an upgrade, unless the lease shows that the nodes have `command`."""
-        # The lease's feature flags give a lower bound of the nodes' version.
-        nodes_version = Since.STEP_FAILURES if self._attempt.keeps_failures else 0
-        nodes_version = Since.FEEDS if self._attempt.keeps_feeds else nodes_version
-        if any(gate.version > nodes_version for gate in LOGGED[command].gates):
-            if self.is_closed:  # The caller is a hook, and nothing would catch `Suspended`.
-                raise nodes_too_old(feature)
-            self.halt_if_too_old(nodes_too_old(feature))
+    def require_nodes_since(self, version: int, feature: str) -> None:
+        """Requeue the task if the nodes are too old for a feature, as in (Since.FEEDS, "emit")."""
+        if self._attempt.nodes_version_min >= version:
+            return
+        if self.is_closed:  # The caller is a hook, and nothing would catch `Suspended`.
+            raise nodes_too_old(feature)
+        self.halt_if_too_old(nodes_too_old(feature))
 
     def halt_if_too_old(self, error: BaseException) -> None:
         """Wait for an upgrade, instead of recording a failure that every replay would repeat."""

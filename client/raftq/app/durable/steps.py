@@ -22,10 +22,11 @@ from raftq.client.arguments.rates import BackoffText, backoff_of
 from raftq.client.arguments.task_options import above_zero, read_option
 from raftq.client.arguments.times import Duration, milliseconds
 from raftq.protocol import limits
-from raftq.protocol.commands import RecordFailures, WaitItem
+from raftq.protocol.commands import WaitItem
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.options import Backoff
 from raftq.protocol.steps import StepKind
+from raftq.protocol.versions import Since
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -123,7 +124,7 @@ class StepCall:
         function = _checked_function(self.name, call[0])
         self.value_type: Final = step_type(journal.attempt.app.serializer, self.name, function)
         if policy.attempts_max is not None:
-            journal.state.require_nodes_with(RecordFailures, "a step with max_attempts")
+            journal.state.require_nodes_since(Since.STEP_FAILURES, "a step with max_attempts")
 
     def run(self) -> Coroutine[Any, Any, rules.Outcome]:
         """Find the name under which the step is recorded, and return its operation."""

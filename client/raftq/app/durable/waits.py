@@ -35,17 +35,10 @@ from raftq.app.jobs.job import Job
 from raftq.app.serialization.stored_results import described_type, signal_type
 from raftq.client.arguments.times import Duration, in_words, milliseconds, timestamp_ms
 from raftq.protocol import limits
-from raftq.protocol.commands import (
-    AnyWaitItem,
-    ClosingWaitItem,
-    EndRuns,
-    StartWaits,
-    SuspendItem,
-    WaitItem,
-    waits_of,
-)
+from raftq.protocol.commands import AnyWaitItem, ClosingWaitItem, SuspendItem, WaitItem, waits_of
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.steps import ChildOutcome, RecordedStep, StepKind
+from raftq.protocol.versions import Since
 
 V = TypeVar("V")
 _NAMES_CHARACTERS_MAX: Final = 100
@@ -92,7 +85,7 @@ async def for_signal(
     if is_closing:
         if timeout is None:
             raise InvalidStep("a wait with close=True needs a timeout, at which the task closes")
-        journal.state.require_nodes_with(EndRuns, "a wait with close=True")
+        journal.state.require_nodes_since(Since.ROUNDS, "a wait with close=True")
     name = (
         _signal_step_name(journal, signals) if step is None else journal.attempt.checked_name(step)
     )
@@ -148,7 +141,7 @@ async def first(
         raise InvalidStep(f"step {name!r} needs a signal's name or a job to wait for")
     ids = journal.children.awaited_ids(name, jobs)
     item = WaitItem(journal.attempt.token, name, *_limit(timeout), signals, ids, is_first=True)
-    journal.state.require_nodes_with(StartWaits, "run.first")
+    journal.state.require_nodes_since(Since.STEP_FAILURES, "run.first")
     ended = await _receive(journal, driver, item, annotation, is_named=True)
     if isinstance(ended, ReceivedSignal):
         return ended
@@ -169,11 +162,11 @@ async def _receive(
     kinds = [StepKind.SIGNAL, StepKind.TIMEOUT]
     if item.is_first:
         kinds.append(StepKind.TASKS)
-    adopt = None if is_named else partial(added_signals.adopted_name, journal, item.signals)
+    adopt = None if is_named else partial(added_signals.find_substitute, journal, item.signals)
     ended = await _wait(journal, driver, item, kinds, annotation, adopt)
     name, number = ended.name, 1
     while ended.kind is StepKind.SIGNAL:
-        added_signals.check_is_known(journal, ended, item.signals)
+        added_signals.diverge_if_other_signal(journal, ended, item.signals)
         kind = signal_type(journal.attempt.app.serializer, annotation)
         value = await journal.signals.value_of(driver, ended, item.signals, kind, number > 1)
         if value is not SKIPPED:
@@ -201,7 +194,7 @@ async def _wait(
 
     async def revise(record: StepRecord) -> None:
         added_signals.check_timeout(journal, item, record)
-        await added_signals.with_oldest_signal(journal, driver, item.signals, record)
+        await added_signals.prefer_older_signal(journal, driver, item.signals, record)
 
     _check_may_wait(journal)
     journal.signals.expected[item.name] = item, annotation
@@ -293,61 +286,37 @@ async def suspend(
                 "first, or use the async methods, which wait for it"
             )
         if not await journal.recorder.record_failures(driver, journal.failures.held()):
-            await _stop_or_receive(journal, driver, operation, item)
+            await _suspend_unless_signal_arrived(journal, driver, operation, item)
     return operation.new_step
 
 
-async def _stop_or_receive(
+async def _suspend_unless_signal_arrived(
     journal: StepJournal, driver: StepDriver, chosen: DurableOperation, item: WaitItem
 ) -> None:
-    """Suspend the task for its open waits, unless an unread signal ends one of them now."""
-    state, turns = journal.state, driver.turns
-    if turns is not None:  # An async task can wait in several branches.
-        waits = turns.open_waits()
-    elif item.is_backoff:
-        waits = []
-    else:
-        waits = [chosen]
+    """Raise `Suspended`, unless a signal has already arrived. Then resume the wait that it ends.
+
+    `chosen` has the turn to suspend the task, and `item` is its request. In an async task, the
+    signal may end the wait of another branch instead.
+    """
+    turns = driver.turns
+    own_waits = [] if item.is_backoff else [chosen]
+    waits = own_waits if turns is None else turns.open_waits()
     if not item.is_backoff and not _awaited(journal, waits):
         journal.attempt.warn("suspended_in_background", step=item.name, advice=_BACKGROUND_ADVICE)
     position = journal.recorder.next_position()
-    combined = _combined(journal, waits, position)
-    # `item` is the request for `chosen` alone. It lacks the other waits and the signal's type.
-    is_item_incomplete = not item.is_backoff and (len(waits) > 1 or bool(chosen.signal_type))
-    suspension: SuspendItem
-    if combined is not None and is_item_incomplete:
-        suspension = combined
-    elif journal.attempt.keeps_failures:  # Nodes that keep failures also accept these fields.
-        suspension = structs.replace(item, position=position, note=notes.encode(chosen.note))
+    combined = _combined_request(journal, waits, position)
+    # Only the combined request has fields for further waits and for the type of a signal.
+    if combined is not None and not item.is_backoff and (len(waits) > 1 or chosen.signal_type):
+        suspension: SuspendItem = combined
     else:
-        suspension = _for_older_nodes(item)
+        suspension = _single_request(journal, item, chosen.note, position)
     stop = Stop(f"the task is suspended at {suspension.name!r}", suspension)
-    if combined is None or not any(journal.signals.arrivals(x.signals) for x in combined.waits):
-        state.halt(stop)  # No signal can be received now. This raises `Suspended`.
-    await _receive_signal(journal, driver, waits, combined, stop)
 
+    step = await _take_arrived_signal(journal, driver, combined, stop)
+    have_waits_changed = turns is not None and turns.open_waits() != waits
+    if step is None or have_waits_changed or journal.state.has_ended:
+        journal.state.halt(stop)  # If a signal was taken, the next run finds its record.
 
-def _for_older_nodes(item: WaitItem) -> SuspendItem:
-    """Drop the fields that `WaitItem` adds to `SuspendItem`, because older nodes reject them."""
-    field_count = len(SuspendItem.__struct_fields__)
-    return SuspendItem(*structs.astuple(item)[:field_count])
-
-
-async def _receive_signal(
-    journal: StepJournal,
-    driver: StepDriver,
-    waits: Sequence[DurableOperation],
-    combined: AnyWaitItem,
-    stop: Stop,
-) -> None:
-    """End one of `waits` with an unread signal and resume it, or else halt the run with `stop`."""
-    state, turns = journal.state, driver.turns
-    # Stop if the request fails or another branch continues. A replay finds what was recorded.
-    with state.stopping_if_disturbed(stop):
-        step = await journal.recorder.end_wait(driver, combined)
-    is_disturbed = state.has_ended or (turns is not None and turns.open_waits() != waits)
-    if step is None or step.kind is not StepKind.SIGNAL or is_disturbed:
-        state.halt(stop)
     journal.attempt.restart_time_limit()
     winner = next(operation for operation in waits if operation.name == step.name)
     winner.new_step, winner.position = step, step.position
@@ -355,7 +324,26 @@ async def _receive_signal(
         turns.resume_wait(winner)
 
 
-def _combined(
+async def _take_arrived_signal(
+    journal: StepJournal, driver: StepDriver, request: AnyWaitItem | None, stop: Stop
+) -> RecordedStep | None:
+    """If a wait in `request` has an unread signal, record that as its step and return the step."""
+    if request is None or not any(journal.signals.arrivals(x.signals) for x in request.waits):
+        return None
+    with journal.state.stopping_if_disturbed(stop):  # For example, if the request fails.
+        step = await journal.recorder.end_wait(driver, request)
+    return step if step is not None and step.kind is StepKind.SIGNAL else None
+
+
+def _single_request(journal: StepJournal, item: WaitItem, note: Note, position: int) -> SuspendItem:
+    """Return the request for one wait. Older nodes accept only the fields of `SuspendItem`."""
+    if journal.attempt.keeps_failures:
+        return structs.replace(item, position=position, note=notes.encode(note))
+    field_count = len(SuspendItem.__struct_fields__)
+    return SuspendItem(*structs.astuple(item)[:field_count])
+
+
+def _combined_request(
     journal: StepJournal, operations: Sequence[DurableOperation], position: int
 ) -> AnyWaitItem | None:
     """Return one request that the earliest event ends, or None to wait for each one in turn."""

@@ -107,15 +107,22 @@ async def complete_call(
     return packed
 
 
-def read_call(app: CallReader, run: Run, packed: Envelope, takes_results: bool) -> Invocation:
-    """Decode a complete call, and give `run` the task's secrets, log setting and backoff.
+def prepare_run(app: CallReader, run: Run, packed: Envelope, takes_results: bool) -> Invocation:
+    """Decode a complete call, and give `run` the task's secrets, log setting and backoff."""
+    invocation = _invocation_of(app, run, packed, takes_results)
+    run.secrets, run.keeps_log = invocation.secrets, invocation.task._keeps_logs
+    if invocation.has_backoff:
+        run.pause_ms = default_retry_delay  # The cluster applies the call's own backoff.
+    elif (options := invocation.task._policy.fixed) is not None and options.backoff is not None:
+        # A task that was enqueued by name does not carry its declared backoff.
+        run.pause_ms = partial(pause_ms, options.backoff)
+    return invocation
 
-    Raises:
-        UnknownTaskName, UnreadablePayload, InvalidArguments: This App cannot decode it.
-        RunFailed: No App could decode it.
-    """
+
+def _invocation_of(app: CallReader, run: Run, packed: Envelope, takes_results: bool) -> Invocation:
+    """Decode a call. Raise one of `UNREADABLE` if another App may succeed, or else `RunFailed`."""
     try:
-        invocation = app._read_packed(packed, run.queue)
+        return app._read_packed(packed, run.queue)
     except InvalidArguments as error:
         if takes_results and error.argument:
             raise failed(error) from error  # The task does not accept its parent's result.
@@ -127,13 +134,6 @@ def read_call(app: CallReader, run: Run, packed: Envelope, takes_results: bool) 
         raise
     except BaseException as error:  # For example, a validator panics in a Rust extension.
         raise failed(error) from error
-    run.secrets, run.keeps_log = invocation.secrets, invocation.task._keeps_logs
-    if invocation.has_backoff:
-        run.pause_ms = default_retry_delay  # The cluster applies the call's own backoff.
-    elif (options := invocation.task._policy.fixed) is not None and options.backoff is not None:
-        # A task that was enqueued by name does not carry its declared backoff.
-        run.pause_ms = partial(pause_ms, options.backoff)
-    return invocation
 
 
 def make_context(

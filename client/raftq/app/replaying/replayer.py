@@ -283,7 +283,7 @@ class _DryRun:
         """Compare the called wait with the pending one and its made-up ending, and end the run."""
         journal = self._journal
         if ending.kind is StepKind.SIGNAL:
-            added_signals.check_is_known(journal, ending, called.signals)
+            added_signals.diverge_if_other_signal(journal, ending, called.signals)
         self._compare_waits(pending, called)
         self._fate = "may die"  # The task may still call the skipped records after its wait.
         rules.check_skipped(journal, f"reached its wait {pending.name!r}")

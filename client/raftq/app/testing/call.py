@@ -35,7 +35,7 @@ from raftq.app.execution.app_attempts import (
     encode_success,
     limit_seconds,
     make_context,
-    read_call,
+    prepare_run,
     resolve_prepared,
 )
 from raftq.app.execution.bisection import Bisection
@@ -140,8 +140,9 @@ class InlineAttempt:
         self.task, self.run.name = self._app._resolve_task(packed), packed.name
         if self.has_ended:
             return
+        takes_results = self._extras.takes is not None
         try:
-            self.invocation = read_call(self._app, self.run, packed, self._extras.takes is not None)
+            self.invocation = prepare_run(self._app, self.run, packed, takes_results)
         except RunFailed as failure:
             self._error, self._ending = failure.__cause__, failure
 

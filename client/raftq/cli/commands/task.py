@@ -172,7 +172,7 @@ def signal(
 
     A signal that the task does not wait for yet is kept until it does.
     """
-    data = b"" if value is None else _signal_data(value)
+    data = b"" if value is None else _encode_json_signal(value)
 
     async def send(client: AsyncClient) -> tuple[Wait | None, bool]:
         wait = None
@@ -195,25 +195,25 @@ def signal(
         output.notify(f"the signal is kept, because the task was not waiting for it{other}")
 
 
-def _signal_data(text: str) -> bytes:
-    """Encode a JSON argument as a signal's value, with all digits of its numbers if they fit."""
-    # Falling back to a string would let a typing error in an object wake the task for good.
+def _encode_json_signal(text: str) -> bytes:
+    """Convert JSON to MessagePack, and attach its text if a float would lose digits, as in 0.50."""
     try:
         given = given_bytes(text)
-        value, exact = msgspec.json.decode(given), parse_exact(given)
+        with_floats, with_all_digits = msgspec.json.decode(given), parse_exact(given)
     except (msgspec.DecodeError, RecursionError, UnicodeError) as error:
+        # Do not send it as a string: a mistyped object would end the wait, which cannot be undone.
         output.abort(
             f"invalid value: {error}", """write JSON, such as 42, '"text"' or '{"a": 1}'"""
         )
-    data = messagepack_of(value, "the value")
-    _, exact_text = json_argument(exact)
-    if exact_text is None:
-        return data
-    exact_data = with_exact_text(data, exact_text)
-    if len(data) <= limits.SIGNAL_BYTES_MAX < len(exact_data):
+    rounded = messagepack_of(with_floats, "the value")
+    _, exact_text = json_argument(with_all_digits)
+    if exact_text is None:  # No number has lost a digit.
+        return rounded
+    exact = with_exact_text(rounded, exact_text)
+    if len(rounded) <= limits.SIGNAL_BYTES_MAX < len(exact):  # It fits only without the text.
         output.notify("the value is large, so its numbers are floats; write a Decimal as a string")
-        return data
-    return exact_data
+        return rounded
+    return exact
 
 
 @app.command()

@@ -18,7 +18,7 @@ from raftq.app.execution.app_attempts import (
     decode_call,
     encode_stop,
     encode_success,
-    read_call,
+    prepare_run,
     readable_reason,
     resolve_prepared,
 )
@@ -152,7 +152,7 @@ class AppWorker:
                     "the task is for another framework's worker", delay, is_known=True
                 )
             completed = await complete_call(self._app, self._client, run, packed)
-            invocation = read_call(self._app, run, completed, packed.extras.takes is not None)
+            invocation = prepare_run(self._app, run, completed, packed.extras.takes is not None)
             execute = self._executors[invocation.task.execution]
             try:
                 if isinstance(invocation.task, BatchTask):
