@@ -48,7 +48,7 @@ def _renamed(declaration, failure="none"):
     return edit("rename", declaration, step, replace(step, is_renamed=True))
 
 
-def _without_delay(*args, original=other_releases._wait_for):
+def _without_delay(*args, original=other_releases._wait_for_newer_code):
     return replace(original(*args), timeout_ms=1)
 
 
@@ -98,7 +98,7 @@ MUTATIONS = {
         _returning(other_releases, "stop_if_unreproduced"), deploy(ROLLBACK, replaced("version"))
     ),
     "a task is left without a delay": Mutation(
-        _replacing(other_releases, "_wait_for", _without_delay),
+        _replacing(other_releases, "_wait_for_newer_code", _without_delay),
         deploy(ROLLBACK, replaced("version")),
     ),
     "a release is ignored": Mutation(

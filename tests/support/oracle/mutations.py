@@ -191,7 +191,7 @@ def tries_are_not_counted(_original, _recorder, _stored):
     pass
 
 
-@_replacing(steps.StepCall, "_retry")
+@_replacing(steps.StepCall, "_suspend_if_retried")
 async def the_last_try_is_not_final(original, call, step, error):
     await original(call, step, error)
     step.note.is_final = False

@@ -54,7 +54,7 @@ async def end_run(run: DurableRun, error: BaseException | None) -> bool:
         if error is None:
             await _check_return(journal, driver)
         await _close(journal, driver, error)
-        _stop_instead_of_failing(run, journal, error)
+        _stop_instead_of_failing(journal, error)
         if journal.replay.late_names:
             has_returned = error is None and state.stop is None
             other_releases.warn_if_replaced(journal, has_returned=has_returned)
@@ -68,24 +68,25 @@ async def end_run(run: DurableRun, error: BaseException | None) -> bool:
         state.close()
         run.has_new_steps = journal.recorder.has_new_steps
     if state.stop is not None:
-        if state.stop.error is not None and not _is_interrupt(error):
+        if _is_interrupt(error):
+            return False
+        if state.stop.error is not None:
             raise state.stop.error
-        return _stop_replaces_outcome(journal, error)
+        _warn_if_swallowed(journal, state.stop, error)
+        return True
     if state.fatal is not None and state.fatal is not error:
         raise state.fatal from state.fatal.__cause__
     return False
 
 
-def _stop_instead_of_failing(
-    run: DurableRun, journal: StepJournal, error: BaseException | None
-) -> None:
+def _stop_instead_of_failing(journal: StepJournal, error: BaseException | None) -> None:
     """Request a stop if the task needs another replay or newer nodes, or has been cancelled."""
     state = journal.state
     if journal.attempt.is_strict and state.stop is None and not _is_interrupt(error):
         other_releases.stop_if_unreproduced(journal, error)
     if error is not None and state.fatal is None:
         if state.has_cancel_request and _is_cancel_request(error):
-            state.request_stop(Stop("the task is cancelled", CancelledItem(run.token)))
+            state.request_stop(Stop("the task is cancelled", CancelledItem(journal.attempt.token)))
         elif stop := stop_for_upgrade(error):
             state.request_stop(stop)
 
@@ -139,9 +140,13 @@ async def _record_escapes(
 ) -> None:
     """Decide which failed steps run again after `error`, and send that with any unsent records."""
     escaped_wait = None
-    if journal.state.stop is None and journal.state.fatal is None:
-        if error is None:
-            return
+    if journal.state.stop is not None or journal.state.fatal is not None:  # It replaces `error`.
+        for failure in journal.failures.held():
+            if failure.error is journal.state.fatal:  # Store it, so operators see the step.
+                journal.recorder.forget(failure.stored, has_dependents=False)
+    elif error is None:
+        return  # The task has succeeded.
+    else:
         verdict = verdict_of(journal, error)
         has_handled_time_limit = journal.attempt.is_strict and journal.state.has_stepped_after_limit
         run._is_final = verdict.is_final or has_handled_time_limit
@@ -152,10 +157,6 @@ async def _record_escapes(
             _record_other_tries(journal, verdict)
         escaped_wait = failures.escaped_wait(journal.calls.last_step, error)
         journal.signals.advise_and_mark_escaped(journal.calls.last_step)
-    else:
-        for failure in journal.failures.held():
-            if failure.error is journal.state.fatal:  # Store it, so operators see the step.
-                journal.recorder.forget(failure.stored, has_dependents=False)
     try:
         await journal.recorder.record_failures(driver, [], escaped_wait)
     except RaftqError as rejection:  # It must not hide the task's own error.
@@ -196,23 +197,19 @@ def _explain_retry_decision(journal: StepJournal, verdict: Verdict, error: BaseE
             error.add_note(text)
 
 
-def _stop_replaces_outcome(journal: StepJournal, error: BaseException | None) -> bool:
-    """Return True unless `error` is an interrupt. Warn if the function swallowed `Suspended`."""
-    assert journal.state.stop is not None
-    if _is_interrupt(error):
-        return False
+def _warn_if_swallowed(journal: StepJournal, stop: Stop, error: BaseException | None) -> None:
+    """Warn if the function caught `Suspended`, and then returned or raised something else."""
     if journal.state.is_left_to_newer_code:
-        return True  # This stop was requested after the function ended, so nothing swallowed it.
+        return  # This stop was requested after the function ended, so nothing swallowed it.
     is_suspended = error is not None and all(isinstance(leaf, Suspended) for leaf in leaves(error))
     is_swallowed = journal.state.has_unwound_caller and not is_suspended
-    if isinstance(journal.state.stop.suspension, SuspendItem) and is_swallowed:
+    if isinstance(stop.suspension, SuspendItem) and is_swallowed:
         journal.attempt.warn(
             "suspension_swallowed",
-            step=journal.state.stop.suspension.name,
+            step=stop.suspension.name,
             ended_with="a result" if error is None else type(error).__qualname__,
             advice="let raftq.Suspended propagate; the task is suspended anyway",
         )
-    return True
 
 
 def _is_cancel_request(error: BaseException) -> bool:

@@ -289,10 +289,10 @@ class Verdict:
 
     @property
     def is_final(self) -> bool:
-        return any(
-            state is FailureState.SETTLED or (state is FailureState.ESCAPED and x.note.is_final)
-            for x, state in self.states
-        )
+        """Whether the task is dead: a failure is settled, or a step's last try has escaped."""
+        is_settled = any(state is FailureState.SETTLED for _, state in self.states)
+        escaped = [failure for failure, state in self.states if state is FailureState.ESCAPED]
+        return is_settled or any(failure.note.is_final for failure in escaped)
 
     def first_step(self, wanted: FailureState) -> str | None:
         return next((x.stored.name for x, state in self.states if state is wanted), None)

@@ -67,7 +67,7 @@ def stop_if_unreproduced(journal: StepJournal, error: BaseException | None) -> N
     if is_first_report and _stop_for_next_trial(journal):
         return
     state.is_left_to_newer_code = True
-    state.request_stop(Stop(f"the task needs {needed}", _wait_for(journal, needed)))
+    state.request_stop(Stop(f"the task needs {needed}", _wait_for_newer_code(journal, needed)))
     if is_first_report:
         text = journal.attempt.secrets.text(f"{type(cause).__qualname__}: {cause}")
         journal.attempt.warn("newer_code_needed", needs=needed, error=text, advice=_NEWER_ADVICE)
@@ -112,11 +112,11 @@ def _needed_code(journal: StepJournal) -> str | None:
     return journal.signals.unknown and f"signal {journal.signals.unknown!r}"
 
 
-def _wait_for(journal: StepJournal, code: str) -> WaitItem:
-    """Return a backoff, or the wait that records an operator's release."""
+def _wait_for_newer_code(journal: StepJournal, code: str) -> WaitItem:
+    """Return a backoff, or a wait for the signal if an operator has let older code continue."""
     token, position = journal.attempt.token, journal.recorder.next_position()
     recorded_at_ms = max(x.stored.at_ms for x in (*journal.replay.records, *journal.replay.tries))
-    # An older release was meant for a state that newer code has since left.
+    # An earlier signal was meant for a state that newer code has since left.
     if any(at_ms >= recorded_at_ms for at_ms in journal.signals.arrivals([RELEASE_SIGNAL])):
         name, note = f"{RELEASE_SIGNAL}:{position}", notes.encode(Note(is_release=True))
         return WaitItem(token, name, signals=[RELEASE_SIGNAL], position=position, note=note)

@@ -215,8 +215,19 @@ class StepRecorder:
         self._markers.pop(name, None)
 
     def forget(self, stored: FailedStep, *, has_dependents: bool) -> None:
-        """Let a failed step run again. The next `record_failures` sends this."""
-        note = self._origin_of(stored)
+        """Let a failed step run again. The next `record_failures` sends this.
+
+        Its note gets the *origin*: the version and the patches of the code that tried it. The
+        cluster keeps every failure with a note, so a known or trivial origin is omitted.
+        """
+        call, note = notes.decode(stored.note), Note()
+        origin = stored.name, call.version, tuple(call.patches or ())
+        declares_change = call.version > 1 or self._has_patches or call.patches or call.formerly
+        if declares_change and origin not in self._origins:
+            self._origins.add(origin)
+            note = Note(
+                call.version, is_loose=call.is_loose, formerly=call.formerly, patches=call.patches
+            )
         if has_dependents:
             note.forgotten_at = self.next_position()
         encoded = b"" if note == Note() else notes.encode(note)
@@ -226,22 +237,6 @@ class StepRecorder:
         """Note a step without an outcome, so that no patch replaces it."""
         stored = FailedStep(step.name, self.next_position(), text, False, notes.encode(step.note))
         self.forget(stored, has_dependents=False)
-
-    def _origin_of(self, stored: FailedStep) -> Note:
-        """Return a note with the version and the patches of the code that tried a failed step.
-
-        The cluster keeps every failure that has a note. To save space, the note is empty if the
-        step already has it, or if the task has declared no version, patch or renaming.
-        """
-        call = notes.decode(stored.note)
-        origin = stored.name, call.version, tuple(call.patches or ())
-        declares_change = call.version > 1 or self._has_patches or call.patches or call.formerly
-        if origin in self._origins or not declares_change:
-            return Note()
-        self._origins.add(origin)
-        return Note(
-            call.version, is_loose=call.is_loose, formerly=call.formerly, patches=call.patches
-        )
 
     def add_unsent(self, stored: FailedStep) -> None:
         """Let the next `record_failures` send a record, such as a failed try of a step."""

@@ -176,7 +176,7 @@ class StepCall:
         if check is not None:
             check()
         if error is not None:
-            await self._retry(step, error)
+            await self._suspend_if_retried(step, error)
             return error
         if inspect.iscoroutine(value):
             value.close()
@@ -190,7 +190,7 @@ class StepCall:
             journal.state.has_stepped_after_limit = True
         return recorded
 
-    async def _retry(self, step: DurableOperation, error: Exception) -> None:
+    async def _suspend_if_retried(self, step: DurableOperation, error: Exception) -> None:
         """Suspend the task for the step's backoff, or return if the task receives the exception."""
         journal, policy, tries = self.journal, self.policy, len(step.tries) + 1
         if policy.attempts_max is None:
