@@ -697,10 +697,10 @@ def test_time_limit_reaches_a_thread_only_before_the_commit(
 
 def test_stale_run_that_reads_a_later_fence_does_not_start(app, testing, sqlite, monkeypatch):
     """The first run stalls before it reads the row, and a second one fails in the meantime."""
-    read, calls = transactions._Transaction._ask, []
+    read, calls = transactions._Transaction._query, []
 
     async def stall(transaction, *arguments):
-        monkeypatch.setattr(transactions._Transaction, "_ask", read)
+        monkeypatch.setattr(transactions._Transaction, "_query", read)
         with testing.client() as client:
             client.requeue(transaction._journal.attempt.token)
         with ThreadPoolExecutor(1) as other:
@@ -712,7 +712,7 @@ def test_stale_run_that_reads_a_later_fence_does_not_start(app, testing, sqlite,
         if len(calls) == 1:
             raise Down
 
-    monkeypatch.setattr(transactions._Transaction, "_ask", stall)
+    monkeypatch.setattr(transactions._Transaction, "_query", stall)
     monkeypatch.setattr("raftq.app.testing.call.InlineControl.is_lost", False)
     job = saga(app, transactional(sqlite, fail_once))
     assert (outcome(testing, job), len(calls), entries(sqlite)) == ("Down", 1, [])

@@ -202,7 +202,7 @@ async def the_last_try_is_not_final(original, call, step, error):
 
 @_replacing(digests, "pair_jobs")
 def children_are_matched_by_position(_original, planned, _recorded):
-    return range(len(planned)), True
+    return range(len(planned))
 
 
 @_replacing(StepJournal, "idempotency_key")
@@ -240,7 +240,7 @@ def cancellations_are_replayed_in_the_order_of_their_timers(_original, _turns, _
     return False
 
 
-@_replacing(Stalls, "_remaining")
+@_replacing(Stalls, "_seconds_left")
 def a_late_step_is_in_time_in_a_replay(_original, _stalls, _call):
     return 0.0
 

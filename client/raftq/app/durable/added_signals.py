@@ -28,8 +28,9 @@ def signals_in_name(name: str) -> set[str]:
 def _can_end(step: RecordedStep, signals: Sequence[str]) -> bool:
     """Return whether the record of an unnamed wait could be that of a wait for these signals."""
     listed = signals_in_name(step.name)
-    events = listed if step.kind is StepKind.TIMEOUT else {step.signal}
-    return bool(listed) and not events.isdisjoint(signals)
+    if step.kind is StepKind.TIMEOUT:
+        return not listed.isdisjoint(signals)
+    return bool(listed) and step.signal in signals
 
 
 def recorded_name(journal: StepJournal, name: str, signals: Sequence[str]) -> str:

@@ -162,13 +162,13 @@ def _sorted_encoding(value: object) -> bytes:
     return _encode(value)
 
 
-def pair_jobs(planned: _Jobs, note: Note) -> tuple[Sequence[int], bool]:
-    """Return the index of the recorded job for each planned one, and whether all match exactly."""
+def pair_jobs(planned: _Jobs, note: Note) -> Sequence[int] | None:
+    """Return the index of the recorded job for each planned one, or None unless all match."""
     if note.all_children == of_outlines(planned):
-        return range(len(planned)), True
+        return range(len(planned))
     pairs = find_jobs(planned, (), note)
     is_match = len(pairs) == len(planned) == len(note.children or ())
-    return [pairs[at] for at in sorted(pairs)], is_match
+    return [pairs[at] for at in sorted(pairs)] if is_match else None
 
 
 def find_jobs(planned: _Jobs, calls: _Jobs, note: Note) -> dict[int, int]:

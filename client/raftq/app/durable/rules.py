@@ -365,7 +365,7 @@ def _hold_as_failure(
     journal.failures.hold(operation, error, note)
 
 
-def returned(outcome: T | BaseException) -> T:
+def unwrap(outcome: T | BaseException) -> T:
     """Return a value, or raise an exception with the context in which it was first raised."""
     if not isinstance(outcome, BaseException):
         return outcome

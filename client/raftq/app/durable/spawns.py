@@ -73,17 +73,15 @@ async def spawn(
         all_children=digests.of_outlines(children),
         child_calls=digests.of_calls(calls),
     )
-    step = rules.returned(
+    step = rules.unwrap(
         await rules.operate(journal, driver, name, (StepKind.VALUE,), note, perform)
     )
     recorded = _recorded_ids(journal, step, is_group=is_group)
     jobs, indexes = match or (jobs, _match_children(journal, step, children, calls, is_group))
     # These jobs have other ids in a replay, and only supply the types of the results.
     models = chain(jobs, repeat(jobs[-1] if jobs else journal.attempt.app.job(_NO_ID)))
-    started = [
-        job._with_id(ids[0], ids[1:])
-        for ids, job in zip(map(recorded.__getitem__, indexes), models, strict=False)
-    ]
+    member_ids = [recorded[index] for index in indexes]
+    started = [job._with_id(ids[0], ids[1:]) for ids, job in zip(member_ids, models, strict=False)]
     journal.children.note_spawned(name, step.value)
     return cast(J, started if is_group else started[0])
 
@@ -107,8 +105,8 @@ def _match_record(
         )
     except Exception:
         return None  # Drafting reports what is wrong with an argument.
-    indexes, is_match = digests.pair_jobs(outlines, record.note)
-    if not (is_match and all(last_tasks)):  # A nested group has no last task.
+    indexes = digests.pair_jobs(outlines, record.note)
+    if indexes is None or not all(last_tasks):  # A nested group has no last task.
         return None
     jobs = {last: last._task.job(_NO_ID) for last in set(last_tasks)}
     return [jobs[last] for last in last_tasks], indexes
@@ -126,8 +124,7 @@ def _match_children(
     note = notes.decode(step.note)
     if note.children is None:  # The record has no digests, so jobs are matched by position.
         return range(len(decode_ids(step.value)))
-    indexes, is_match = digests.pair_jobs(planned, note)
-    if is_match:
+    if (indexes := digests.pair_jobs(planned, note)) is not None:
         return indexes
     count = len(note.children)
     pairs = digests.find_jobs(planned[:count], calls[:count], note)
@@ -147,10 +144,12 @@ def _match_children(
 
 
 def _is_uniform(planned: _Outlines, pairs: dict[int, int]) -> bool:
-    """Return whether no member has moved, and all or none of the calls of each task differ."""
-    names = [*map(digests.task_names, planned)]
-    changed = {name for at, name in enumerate(names) if at not in pairs}
-    return all(at == index and names[at] not in changed for at, index in pairs.items())
+    """Return whether a changed declaration, such as a new queue, can explain the unpaired jobs."""
+    names = [digests.task_names(outlines) for outlines in planned]
+    changed = {name for index, name in enumerate(names) if index not in pairs}
+    unchanged = {names[index] for index in pairs}
+    has_moved_member = any(index != recorded_index for index, recorded_index in pairs.items())
+    return not has_moved_member and changed.isdisjoint(unchanged)  # It affects all calls of a task.
 
 
 def _check_plan(name: str, plan: DraftBatch[Any], jobs: Sequence[object]) -> None:

@@ -66,7 +66,8 @@ class Stalls:
         """Return how long to delay the next outcome (None: a new operation) for earlier calls."""
         expected, unreached = self._expected, self._replay.unreached  # The earliest record is last.
         while expected and (head is None or expected[-1].order < head.order):
-            if expected[-1] in unreached and (seconds := self._remaining(_call_of(expected[-1]))):
+            record = expected[-1]
+            if record in unreached and (seconds := self._seconds_left(_call_of(record))):
                 return seconds
             expected.pop()  # It was called, or else it is overdue, which `rules` reports.
         if head is None or head.record is None or head.record.is_cancellation:
@@ -84,7 +85,7 @@ class Stalls:
             may_race = call.is_branch or head.note.is_branch  # A race needs two asyncio tasks.
             if is_called or not may_race:
                 late.pop()
-            elif seconds := self._remaining(call):
+            elif seconds := self._seconds_left(call):
                 return seconds
             else:
                 late.clear()  # The call is overdue and the order is lost, so stop stalling.
@@ -94,7 +95,7 @@ class Stalls:
     def seconds_for_cancellation(self, expected_at: float) -> float:
         return max(max(expected_at, self._returned_at) + OVERDUE_SECONDS - time.monotonic(), 0.0)
 
-    def _remaining(self, call: LateCall) -> float:
+    def _seconds_left(self, call: LateCall) -> float:
         """Return how much longer the task may take to make a call."""
         if not call.is_branch and self._root_operations:
             return 0.0  # The coroutine that made the call is waiting for another operation.

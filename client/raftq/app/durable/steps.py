@@ -146,7 +146,7 @@ class StepCall:
 
     def value(self, outcome: rules.Outcome) -> Any:
         """Return the step's value, or raise its exception."""
-        return self.value_type.decode(rules.returned(outcome).value, "step", self.name)
+        return self.value_type.decode(rules.unwrap(outcome).value, "step", self.name)
 
     def encode(self, value: object) -> bytes:
         attempt, bytes_max = self.journal.attempt, self.journal.recorder.value_bytes_max

@@ -193,13 +193,10 @@ class _Transaction:
         If it has committed, the run stops instead, and the next one receives the value.
         """
         self._step, self._has_given_up, journal = step, True, self._journal
-        if (
-            journal.attempt.is_unwanted
-            or journal.state.stop is not None
-            or journal.state.fatal is not None
-            or journal.observer is not None  # `raftq replay` must not write to the database.
-        ):
+        if journal.attempt.is_unwanted or journal.state.stop or journal.state.fatal is not None:
             return  # The task can no longer act.
+        if journal.observer is not None:
+            return  # `raftq replay` must not write to the database.
         step.is_running = True
         try:
             await self._fence()
@@ -221,12 +218,12 @@ class _Transaction:
     ) -> tuple[object, Exception | None]:
         """Commit, retrying on conflicts. Return (encoded value, None) or (None, error).
 
-        `_run_function` sets `_committed`, as do `_read` and `_fence` if they find a committed row.
+        `_run_function` sets `_committed`, as does a read or a fence that finds a committed row.
         """
         tries = 0
         while True:
             self._journal.state.check_may_continue()
-            row = await self._with_retries(self._read)
+            row = await self._with_retries(self._read_and_note_commit)
             if self._committed is not None:
                 return self._committed, None
             error = await self._run_function(call, row, timeout_seconds)
@@ -296,14 +293,14 @@ class _Transaction:
             self._is_fenced = True
 
     async def _write_fence(self) -> None:
-        row = await self._read()
+        row = await self._read_and_note_commit()
         if self._committed is None:
-            await self._ask(self._database.write, self._replacing(row, None))
+            await self._query(self._database.write, self._replacing(row, None))
 
-    async def _read(self) -> StepRow | None:
-        """Return the row that this run may replace, or take its value if it has one."""
+    async def _read_and_note_commit(self) -> StepRow | None:
+        """Return the row that this run may replace, or set `_committed` if it has a value."""
         status = self._status = self._status or await self._check_lease()
-        row: StepRow | None = await self._ask(self._database.read, self._row_id)
+        row: StepRow | None = await self._query(self._database.read, self._row_id)
         if row is not None and row.value is not None:
             _check_is_same_task(row, status)
             self._committed = self._journal.attempt.app._codecs.decode_inline(row.value)
@@ -360,7 +357,7 @@ class _Transaction:
         if is_comparable and row.arguments != self._arguments and not self._step.note.is_loose:
             self._journal.state.diverge(f"step {row.step!r} has committed with other arguments")
 
-    async def _ask(self, method: Callable[..., object], argument: object) -> Any:
+    async def _query(self, method: Callable[..., object], argument: object) -> Any:
         timeout_seconds = None if self._driver.turns is None else _ROW_SECONDS_MAX
         call: Call = (method, (argument,), {})
         answer, error = await self._driver.call(self._step.name, call, timeout_seconds)

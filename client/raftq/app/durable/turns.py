@@ -147,7 +147,7 @@ class Turns:
         """Whether an `asyncio.wait` has timed out since the latest call or return."""
         self._has_waited_after_stop = False
         self._deferred: set[asyncio.Task[Any] | None] = set()
-        """The asyncio tasks whose cancellation came early; see `_is_early`."""
+        """The asyncio tasks whose cancellation came early; see `_is_cancelled_early`."""
         self._is_at_rest = False
         self._is_stalled = False
         self._received_until = self._iterations = 0
@@ -222,10 +222,12 @@ class Turns:
         self._received_until = max(self._received_until, operation.position)
         return True
 
-    def _is_next(self, outcome: DurableOperation | None) -> bool:
-        if len(self._tickets) > 1 or self._deferred or not (self._is_at_rest or self._rest.check()):
+    def _is_next(self, returning: DurableOperation | None) -> bool:
+        """Return whether the only open operation may return now or, for None, begin now."""
+        if len(self._tickets) > 1 or self._deferred:
             return False
-        return not self._stalls.seconds_before(outcome)
+        is_at_rest = self._is_at_rest or self._rest.check()
+        return is_at_rest and not self._stalls.seconds_before(returning)
 
     async def wait(self, operation: DurableOperation, turn: Turn) -> None:
         """Wait for an operation's turn, or until the run has ended.
@@ -246,11 +248,11 @@ class Turns:
             try:
                 return await ticket.granted
             except asyncio.CancelledError as error:
-                if not self._is_early(operation, error):
+                if not self._is_cancelled_early(operation, error):
                     raise
                 self._deferred.add(operation.task)
 
-    def _is_early(self, operation: DurableOperation, error: BaseException) -> bool:
+    def _is_cancelled_early(self, operation: DurableOperation, error: BaseException) -> bool:
         """Return whether a replayed operation is cancelled earlier than in the original run.
 
         For example, `asyncio.timeout` expires in a slow replay of a step that was once in time. The
@@ -290,7 +292,9 @@ class Turns:
         self._active_at = time.monotonic()
         self._late_ms = 0
         if self._tickets and not self._loop.is_closed():
-            self._cancel_together(operation.record)
+            record = operation.record
+            self._replayed_moment = record.note.cancelled_after if record else None
+            self._deliver_cancellations_at(self._replayed_moment)
             self._schedule()
         else:
             self._cancel_callback()
@@ -302,9 +306,8 @@ class Turns:
         """The value for `Note.cancelled_after`."""
         return self._received_until, self._iterations
 
-    def _cancel_together(self, record: StepRecord | None) -> None:
-        """Deliver the deferred cancellations recorded in the same loop iteration as `record`."""
-        self._replayed_moment = moment = record.note.cancelled_after if record else None
+    def _deliver_cancellations_at(self, moment: tuple[int, int] | None) -> None:
+        """Deliver the deferred cancellations that were recorded in one event-loop iteration."""
         if moment is None or not self._deferred:
             return
         for _, _, ticket in sorted(self._outcomes):

@@ -68,7 +68,7 @@ async def sleep(
 ) -> None:
     if duration is None:
         raise InvalidStep(f"the sleep {name!r} needs a duration or a datetime, but got None")
-    item = WaitItem(journal.attempt.token, journal.attempt.checked_name(name), *_limit(duration))
+    item = WaitItem(journal.attempt.token, journal.attempt.checked_name(name), *_expiry(duration))
     await _wait(journal, driver, item, (StepKind.SLEEP,))
 
 
@@ -90,7 +90,7 @@ async def for_signal(
         _signal_step_name(journal, signals) if step is None else journal.attempt.checked_name(step)
     )
     kind = ClosingWaitItem if is_closing else WaitItem
-    item = kind(journal.attempt.token, name, *_limit(timeout), signals=signals)
+    item = kind(journal.attempt.token, name, *_expiry(timeout), signals=signals)
     received = await _receive(journal, driver, item, annotation, is_named=step is not None)
     assert isinstance(received, ReceivedSignal)
     return received
@@ -109,7 +109,7 @@ async def join(
     name = journal.attempt.checked_name(name)
     ids = journal.children.awaited_ids(name, jobs)
     awaited = [id_ for id_ in ids if id_ not in journal.children.joined]
-    item = WaitItem(journal.attempt.token, name, *_limit(timeout), tasks=awaited)
+    item = WaitItem(journal.attempt.token, name, *_expiry(timeout), tasks=awaited)
     if awaited or journal.replay.has_record(name):
         await _wait(journal, driver, item, (StepKind.TASKS, StepKind.TIMEOUT))
     else:
@@ -140,7 +140,7 @@ async def first(
     if not (signals or jobs):
         raise InvalidStep(f"step {name!r} needs a signal's name or a job to wait for")
     ids = journal.children.awaited_ids(name, jobs)
-    item = WaitItem(journal.attempt.token, name, *_limit(timeout), signals, ids, is_first=True)
+    item = WaitItem(journal.attempt.token, name, *_expiry(timeout), signals, ids, is_first=True)
     journal.state.require_nodes_since(Since.STEP_FAILURES, "run.first")
     ended = await _receive(journal, driver, item, annotation, is_named=True)
     if isinstance(ended, ReceivedSignal):
@@ -199,7 +199,7 @@ async def _wait(
     _check_may_wait(journal)
     journal.signals.expected[item.name] = item, annotation
     call = rules.operate(journal, driver, item.name, kinds, Note(), perform, adopt, revise=revise)
-    ended = rules.returned(await call)
+    ended = rules.unwrap(await call)
     may_raise = ended.kind is StepKind.TIMEOUT or ended.kind is StepKind.TASKS
     may_raise_in_branch = may_raise and driver.turns and not journal.attempt.is_caller
     if may_raise_in_branch and (task := asyncio.current_task()):
@@ -254,7 +254,7 @@ def _abbreviated(text: str) -> str:
     return f"{text[:_NAMES_CHARACTERS_MAX]}~{digest}"
 
 
-def _limit(limit: Duration | datetime | None) -> tuple[int | None, int]:
+def _expiry(limit: Duration | datetime | None) -> tuple[int | None, int]:
     """Return the `timeout_ms` and `until_ms` of a wait."""
     if limit is None:
         return None, 0
@@ -364,8 +364,10 @@ def _combined_request(
 
 
 def _awaited(journal: StepJournal, waits: Sequence[DurableOperation]) -> Sequence[DurableOperation]:
+    """Omit the waits in background asyncio tasks, which nothing awaits."""
+
     def is_awaited(task: Any) -> bool:
-        """raftq's own callbacks on an asyncio task have an empty context."""
+        """Awaiting a task adds a callback with a context. raftq's own have an empty one."""
         return any(context for _, context in done_callbacks(task))
 
     if not isinstance(journal.attempt.caller, asyncio.Task):
