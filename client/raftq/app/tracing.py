@@ -141,7 +141,7 @@ def _links(context: Context) -> list[Link]:
         if origin.is_valid:
             _, sent = by_origin.setdefault((origin.trace_id, origin.span_id), (origin, []))
             sent.append(attempt)
-    return [
+    return [  # A link has an attempt's attributes only if no other attempt shares that link.
         Link(origin, _attempt_attributes(sent[0]) if len(sent) == 1 else None)
         for origin, sent in by_origin.values()
     ]

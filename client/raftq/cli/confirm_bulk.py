@@ -265,7 +265,7 @@ def _noting_outage(outages: dict[int, RaftqError], group: int) -> Generator[None
     try:
         yield
     except UnavailableError as error:
-        if "group" not in error.facts:
+        if "group" not in error.facts:  # An error names its group only if there are several.
             raise
         outages[group] = error
 

@@ -89,7 +89,7 @@ def _last_value(keyword: str, values: list[object]) -> object:
     if len(set(values)) > 1:
         name = _SHORTENED.get(keyword, keyword).replace("_", "-")
         problem = f"--{name} is given {len(values)} times"
-        if keyword in _NEVER_REPEATED:
+        if keyword in _NEVER_REPEATED:  # Released versions allow repeating the other options.
             output.abort(f"{problem}; give it once", "run the command once for each value")
         output.notify(f"{problem}; only the last value applies")
     return values[-1]

@@ -269,7 +269,7 @@ def _entry_findings(group: GroupReport, home: GroupReport) -> Iterator[Finding]:
 
 def _abandoned_findings(group: GroupReport, add: str, retire: str) -> Iterator[Finding]:
     """Report a force-retired group that still answers. `add` and `retire` are shell commands."""
-    if group.unfinished is not None:
+    if group.unfinished is not None:  # None means that its queues could not be read.
         tasks = output.counted(group.unfinished, "task")
         text = f"it was retired by force, but is running; it has {tasks} that no worker will run"
         if group.unfinished:

@@ -189,13 +189,12 @@ class AsyncClient(
         timeout: Duration = 10.0,
         follower: SubscriptionManager | None = None,
     ) -> Self:
-        """Create a client on a custom transport, such as the in-memory broker of
-        `raftq.testing`."""
+        """Create a client on a custom transport, such as `raftq.testing`'s in-memory broker."""
         client = cls.__new__(cls)
         home = RaftGroup(HOME, Endpoints([], random, loop_time), calls)
         directory = Directory(home, None, random, loop_time)
         client._initialize(directory, timeout, TaskIds(wall_ms, random))
-        client._manager = follower
+        client._manager = follower  # It provides the event subscriptions.
         return client
 
     async def __aenter__(self) -> "AsyncClient":

@@ -202,8 +202,8 @@ class SubscriptionManager:
         self._open: dict[EventStream, None] = {}
         """Modified only by atomic operations, because the loops may run on different threads."""
         self._is_closed = False
-        self._group: tuple[Directory, int] | None = None
-        self._children = WeakValueDictionary[int, SubscriptionManager]()
+        self._group: tuple[Directory, int] | None = None  # Where to look up an extra group's nodes.
+        self._children = WeakValueDictionary[int, SubscriptionManager]()  # From `for_group`.
 
     def for_group(self, directory: Directory, number: int) -> "SubscriptionManager":
         """Return a new manager for the nodes of one Raft group. It is closed with this one."""
@@ -322,7 +322,7 @@ class EventStream:
         self.loop: asyncio.AbstractEventLoop | None = None
         """The link must be closed on this loop, but any thread may collect the iterator."""
         self._address: Address = ("", 0)
-        self._cluster = ""
+        self._cluster = ""  # The id of the cluster so far. A failover must stay in that cluster.
 
     @property
     def is_ended(self) -> bool:

@@ -46,7 +46,7 @@ class Events:
         self._wanted = wanted
         self._timeout = timeout
         self._directory = directory
-        self._has_only_home_position = after is not None
+        self._resumes_from_log_index = after is not None
         self._starts = dict(positions or {})
         self._default_start = _LOG_START if positions else None
         """Where a group without a position starts. None means now."""
@@ -225,7 +225,7 @@ class Events:
 
     def _add_streams(self, groups: list[int]) -> None:
         """Create the missing streams of these extra groups, each at its start position."""
-        if groups and self._has_only_home_position and not self._has_begun:
+        if groups and self._resumes_from_log_index and not self._has_begun:
             raise InvalidRequest(
                 "a log index is a position in the home group only, but these events also come from "
                 "other groups; resume from `positions`, or with --after 0:17,1:42"

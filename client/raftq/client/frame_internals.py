@@ -40,7 +40,7 @@ def garbage_collection_paused() -> Generator[None]:
             yield
             return
         try:
-            _is_paused = True
+            _is_paused = True  # So that a child that is forked now enables the collector again.
             gc.disable()
             yield
         finally:

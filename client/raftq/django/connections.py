@@ -101,7 +101,7 @@ def _reused_caches() -> Generator[None]:
 
     Django keeps them in a context variable, so each attempt would otherwise connect again.
     """
-    if running_loop() is not None:
+    if running_loop() is not None:  # On an event loop, the attempts of one thread overlap.
         yield
         return
     registry = open_caches()

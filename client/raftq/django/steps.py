@@ -130,7 +130,7 @@ class _Database:
 
         guard = TransactionGuard(own.vendor, _rows(self._using).model._meta.db_table, query)
         for connection in connections.all():
-            # `execute_wrapper` removes the last wrapper, which may be one that was added later.
+            # Avoid Django's `execute_wrapper()`: it removes the last wrapper, even a later one.
             connection.execute_wrappers.append(check)
             stack.callback(connection.execute_wrappers.remove, check)
         return guard

@@ -248,8 +248,8 @@ def _read_row(handle: Handle, row_id: UUID) -> StepRow | None:
 def _write_row(handle: Handle, change: RowWrite) -> None:
     connection, row = _connection_of(handle), change.row
     if connection.dialect.name == "postgresql":
-        connection.exec_driver_sql(POSTGRESQL_LIMITS)
-    if change.replaces is None:
+        connection.exec_driver_sql(POSTGRESQL_LIMITS)  # A frozen worker must not keep the lock.
+    if change.replaces is None:  # Compare-and-swap: expect no row, or else this revision.
         try:
             connection.execute(_table.insert(), structs.asdict(row))
         except IntegrityError:

@@ -166,7 +166,7 @@ class Spreading(Placement):
         # A draft that a task makes may become its follow-up, which must be in its group.
         if (run := current_run.get()) is not None:
             return moved_to(new_id, token_group(run.token))
-        # A long delay would keep an extra group from draining. Tasks are counted when sent.
+        # `tasks=0`: a draft counts toward its group's share of new tasks only when it is sent.
         group = HOME if _is_far(call) else self._choose([call._policy.queue], tasks=0)
         return moved_to(new_id, group)
 

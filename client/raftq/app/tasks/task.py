@@ -294,7 +294,7 @@ class Enqueueable(Generic[P, R]):
             timeout_ms=(policy.timeout_ms or 0) if "timeout" in overrides else None,
             takes=None if chained is None else chained.takes,
             has_backoff="backoff" in overrides,
-            is_padded=True,
+            is_padded=True,  # Another producer may repeat this id; see `_payload`.
         )
         skipped = 0 if chained is None else chained.skipped  # Arguments that parents fill in.
         call = CallArguments(args, kwargs, skipped)
@@ -328,11 +328,11 @@ class Enqueueable(Generic[P, R]):
         return structs.replace(policy.fixed or TaskOptions(), **changes)
 
     def _outline_call(self, new: NewTask) -> Raw:
-        """Return an outline without declared defaults. Stored digests depend on its format."""
+        """Outline a call without defaults, which may change. Stored digests need this format."""
         task, overrides = self._task, self._overrides
         args, kwargs = task._decode_arguments(new.payload)
         keys = {key: getattr(new.options, key, None) for key in KEYS if key in overrides}
-        places = [*enumerate(args), *sorted(kwargs.items())]
+        places = [*enumerate(args), *sorted(kwargs.items())]  # Each is (position or name, value).
         given = [(at, without_defaults(value, task.serializer.encode)) for at, value in places]
         name = f"{task._module}.{task.name}"
         return Raw(msgpack.encode((name, overrides.get("queue", ""), keys, given)))

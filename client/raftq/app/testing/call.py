@@ -288,7 +288,7 @@ class InlineControl:
         while (pending := buffer.next_batch()) is not None:
             batch, last_position = pending
             error = buffer.take_reply(self._cluster.write_feed(batch), last_position)
-            if error is not None:
+            if error is not None:  # The buffer keeps a rejection, or the batch after an outage.
                 return
 
     def follow_up(self, tasks: Sequence[tuple[str, NewTask]]) -> None:
@@ -390,7 +390,7 @@ class InlineCall:
         limited = Limited(aperform(self.invocation, self.context))
 
         def interrupt(kind: type[BaseException]) -> bool:
-            limited.is_at_limit = kind is LimitReached
+            limited.is_at_limit = kind is LimitReached  # If so, the cancellation raises that.
             loop.call_soon_threadsafe(task.cancel)
             return True
 

@@ -166,7 +166,7 @@ def enqueue(
         client.new_task(b"", **keywords)  # An invalid option is reported once, not for every line.
 
         def make(line: Line, line_id: UUID) -> tuple[str, NewTask]:
-            line.parse()
+            line.parse()  # This only validates the JSON. The payload is the original text.
             own: TaskKeywords = {**keywords, "id": line_id}
             return queue, client.new_task(line.text, **own)
 

@@ -156,7 +156,7 @@ def _url_file(compose: bool) -> str:
 
 def _setup_commands(directory: Path, node: str, host: str, compose: bool) -> list[str]:
     """Return the shell commands that copy a node's archive to its host, unpack it and start it."""
-    target = f"[{host}]" if ":" in host else host
+    target = f"[{host}]" if ":" in host else host  # scp needs brackets around an IPv6 address.
     ca_key, parent = shlex.quote(f"{directory}/ca.key"), shlex.quote(str(directory.parent))
     return [
         shlex.join(["scp", f"{directory}/{host}.tar", f"{target}:"]),

@@ -124,13 +124,13 @@ class GroupLeases:
 
     def __post_init__(self) -> None:
         self._last_tier = max(len(self._tiers) - 1, 0)
-        self._groups: Mapping[int, Sequence[str]] = {}
+        self._groups: Mapping[int, Sequence[str]] = {}  # The last result of `_wanted_sources`.
         self._sources: dict[tuple[int, int], _Source] = {}
         """By group and tier, in the order of their turns."""
-        self._demand: Demand | None = None
-        self._changed = asyncio.Event()
-        self._demanded = asyncio.Event()
-        self._error: BaseException | None = None
+        self._demand: Demand | None = None  # The request that `lease` is serving.
+        self._changed = asyncio.Event()  # Wakes `lease`, for example when a call has ended.
+        self._demanded = asyncio.Event()  # Wakes calls whose leases wait for the next demand.
+        self._error: BaseException | None = None  # A call's first error, which `lease` raises.
         self._calls: set[asyncio.Task[None]] = set()
         self._requeues: set[asyncio.Task[None]] = set()
 

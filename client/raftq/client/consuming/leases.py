@@ -512,5 +512,5 @@ def settling_method(client: AsyncClient, item: Settlement) -> _Send:
             return client.requeue_many
         case _ if isinstance(item, RunEnd):
             return client.end_runs
-        case _:
+        case _:  # A `SuspendItem`.
             return client.suspend_many

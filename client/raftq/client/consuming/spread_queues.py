@@ -68,8 +68,8 @@ class SpreadQueues:
         """The extra groups that have the settings of the queues, and so can be leased from."""
         self._missed_pauses: dict[int, Collection[str]] = {}
         """The queues that each extra group would still run, although they are paused."""
-        self._pollers: dict[tuple[str, ...], GroupLeases] = {}
-        self._home_polls: list[asyncio.Timeout] = []
+        self._pollers: dict[tuple[str, ...], GroupLeases] = {}  # By the queues that they lease.
+        self._home_polls: list[asyncio.Timeout] = []  # Ended when an extra group is prepared.
         self._is_starting = True
         self._has_news = asyncio.Event()
         """Set to make `run` look for new groups at once."""
@@ -204,10 +204,10 @@ class SpreadQueues:
             return
         if group.view is None:  # It usually has the settings, and then the home group may be down.
             await directory.read(group, _CALL_SECONDS)
-        if self._find_missed_pauses(group):  # Usually only this worker's view is outdated.
+        if self._record_missed_pauses(group):  # Usually only this worker's view is outdated.
             with suppress(RaftqError):  # The lease calls report what is wrong.
                 await directory.read(group, _CALL_SECONDS)
-            self._find_missed_pauses(group)
+            self._record_missed_pauses(group)
         missing = self._queues.intersection(directory.home.queues).difference(group.queues)
         if missing and not (group.view and group.view.is_retired):
             # A restored group runs tasks once it has one copy, and their follow-ups need the rest.
@@ -216,7 +216,7 @@ class SpreadQueues:
             await from_all([group.call(copy, _CALL_SECONDS) for copy in copies])
             await directory.read(group, _CALL_SECONDS)
 
-    def _find_missed_pauses(self, group: RaftGroup) -> bool:
+    def _record_missed_pauses(self, group: RaftGroup) -> bool:
         """Record the queues whose pause has not reached `group`; return whether there are any."""
         home_table, paused = self._directory.home.view, list[str]()
         for original in home_table.queues if home_table is not None else ():

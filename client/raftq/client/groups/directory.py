@@ -116,10 +116,10 @@ class Directory:
         """The shared view that was last taken over or published."""
         self._borrowed: str | None = None
         """The installation of another client's table, until the home group confirms that table."""
-        self._needs_confirmation = False
+        self._needs_confirmation = False  # Whether `confirm` has yet to ask the home group.
         self._dropped: list[RaftGroup] = []
         """Borrowed groups that turned out to belong to another installation."""
-        self._home_silent_at = self._probe_requested_at = -math.inf
+        self._read_failed_at = self._probe_requested_at = -math.inf
         """When reading the table last failed, and when `_renew_table` last requested a read."""
         if self._view_key:
             self.home.endpoints.on_groups_changed = lambda: self.keep_fresh(all_groups=False)
@@ -297,7 +297,7 @@ class Directory:
         if self._borrowed is None:
             return
         home = self.home
-        if installation == self._borrowed:
+        if installation == self._borrowed:  # The home group has confirmed the borrowed table.
             for extra_group in self.all[1:]:
                 extra_group.endpoints.identity.installation = installation or ""
             home.endpoints.has_groups = True
@@ -331,7 +331,7 @@ class Directory:
             return False
         try:  # A closed group rejects new tasks itself, and still answers retries correctly.
             return not (await self.read(group, min(timeout, _PROBE_SECONDS))).is_retired
-        except RaftqError:
+        except RaftqError:  # Without an answer, assume that it was never closed.
             return True
 
     async def _renew_table(self, age_max_seconds: float, timeout: float) -> None:
@@ -342,24 +342,25 @@ class Directory:
             home.probe_at, self._probe_requested_at = min(home.probe_at, now), now
             self.keep_fresh(all_groups=False)
         if home.seen_at < now - age_max_seconds:
-            await self._wait_for_table(age_max_seconds, timeout, began_at=now)
+            await self._wait_for_table(now - age_max_seconds, timeout, began_at=now)
 
-    async def _wait_for_table(
-        self, age_max_seconds: float, timeout: float, began_at: float
-    ) -> None:
-        """Wait for a recent table. If the home group does not answer, the old one stays in use."""
+    async def _wait_for_table(self, read_since: float, timeout: float, began_at: float) -> None:
+        """Wait briefly until the table's last read (`home.seen_at`) is no older than `read_since`.
+
+        Otherwise the old table stays in use, because calls must work while the home group is down.
+        """
         home = self.home
         is_down = home.is_failing and began_at - home.health_at < _STALE_SECONDS
         full_wait_seconds = _CONFIRM_FAILING_SECONDS if is_down else _PROBE_SECONDS
         deadline = began_at + min(timeout, full_wait_seconds)
-        while home.seen_at < began_at - age_max_seconds:
-            if self._home_silent_at >= began_at - abandoned.TRUST_SECONDS:
-                return  # After one call has waited in vain, none waits for `TRUST_SECONDS`.
+        while home.seen_at < read_since:
+            if self._read_failed_at >= began_at - abandoned.TRUST_SECONDS:
+                return  # A read has just failed, so waiting again would only delay every call.
             if (seconds_left := deadline - self._clock()) <= 0:
-                if timeout >= full_wait_seconds:  # A shorter wait proves nothing to other calls.
-                    self._home_silent_at = deadline
+                if timeout >= full_wait_seconds:  # A shorter wait does not prove an outage.
+                    self._read_failed_at = deadline
                 return
-            home.probe_at = min(home.probe_at, began_at)  # Makes a probe due.
+            home.probe_at = min(home.probe_at, began_at)  # So that `keep_fresh` starts a probe.
             self.keep_fresh(all_groups=False)
             probe = home.probe
             if probe is not None and probe.get_loop() is asyncio.get_running_loop():
@@ -378,7 +379,7 @@ class Directory:
                 await self.read(group, _PROBE_SECONDS)
         except RaftqError:  # The calls that need this group report its errors.
             if group is self.home:  # The process may have been suspended since `due_at`.
-                self._home_silent_at = min(self._clock(), due_at)
+                self._read_failed_at = min(self._clock(), due_at)
             self.failed(group)
             if group is self.home and group.view is None and group.endpoints.has_groups:
                 with suppress(RaftqError):  # One node can list the others without a majority.

@@ -105,10 +105,10 @@ class StepMethods(ClientBase):
     ) -> None:
         """Record failed steps of a leased task whose lease has `keeps_failures` set.
 
-        A failure replaces the one stored at its position, unless that would turn `is_replayed` back
-        on, as a delayed duplicate could. A failure with neither `is_replayed` nor a note is only
-        informational, and replaces the informational failures that earlier calls stored under its
-        step name. The call is idempotent.
+        A replay raises a failure again if it has `is_replayed`. A failure replaces the one stored
+        at its position, unless that would turn this flag back on, as a delayed duplicate could. A
+        failure with neither the flag nor a note is only informational, and replaces such failures
+        that earlier calls stored under its step name. The call is idempotent.
 
         Args:
             token: The lease's fencing token.
@@ -167,10 +167,11 @@ class StepMethods(ClientBase):
     async def widen_wait(
         self, token: int, name: str, signals: Sequence[str], *, timeout: Duration | None = None
     ) -> RecordedStep:
-        """Give an ended wait the outcome that it would have had with more signals, and return it.
+        """End the wait `name` again as if it had also listed `signals`, and return its step.
 
-        If the step `name` is the task's latest record, the oldest unread one of `signals` that
-        preceded its signal, task or timeout replaces that. A displaced signal is unread again.
+        Suppose that signal B arrived before signal A, a task or a timeout ended the wait. If B is
+        the oldest unread one of `signals`, it becomes the outcome, and A is unread again. Nothing
+        changes if the task has recorded anything since the wait.
         The call is idempotent. Use it only if the lease has `combines_waits` set.
 
         Raises:

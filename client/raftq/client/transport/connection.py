@@ -152,6 +152,7 @@ class Connection(asyncio.Protocol):
         return future
 
     def _batch_for(self, kind: type[Call], prefix: bytes) -> PendingBatch:
+        """Return a batch with free space for single-item calls whose encoding has this prefix."""
         batch = self._batches.get(prefix)
         if batch is None or batch.is_full:
             if batch is not None:
