@@ -118,9 +118,9 @@ class NewBlock:
         """Store the block and return its size. What a text search reads is encoded separately."""
         numeric = self.enqueued, self.began, self.tokens, self.indexes, self.finished
         unsearched = _Others([*self.sequences], [*self.results], *map(compact, numeric))
-        overrides = compact(self.overrides)
+        overrides = compact(self.overrides)  # Each has a task's own priority, delay and options.
         keys = [keys_text(decode_overrides(item).options) if item else "" for item in overrides]
-        content = (
+        content = (  # These are the columns `ids`, `searched`, `others` and `overrides`.
             b"".join(self.ids),
             encode(_Searched(compact(self.workers), calls, compact(keys))),
             encode(unsearched),
@@ -315,15 +315,15 @@ def _text_filter(query: TextQuery) -> Callable[..., set[int] | None]:
     needles = [(term, Needle.of(term)) for term in [*names, *query.terms]]
 
     def candidates_in(task_name: str, count: int, encoded: bytes | None) -> set[int] | None:
-        """Keep the tasks that have each term in their name, call, keys or worker."""
+        """Return the positions of tasks with every term in their name, call, keys or worker."""
         if encoded is None:  # The query has no terms.
             return None
         searched, positions = _decode_searched(encoded), {*range(count)}
         for term, needle in needles:
             if not positions or needle.shown in fold(task_name):
-                continue  # No task is left, or all of them have the term.
+                continue  # No task is left, or the name that they all share has the term.
             found = searched.calls.find(needle, count, searched.keys)
-            if (pattern := term.worker_pattern) is not None:
+            if (pattern := term.worker_pattern) is not None:  # A number never matches a worker.
                 workers = {worker for worker in {*searched.workers} if pattern.search(fold(worker))}
                 if workers:
                     found |= {at for at in positions if value_at(searched.workers, at) in workers}

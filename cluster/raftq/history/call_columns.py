@@ -66,12 +66,12 @@ class Needle(NamedTuple):
         return cls(shown, raw, number_pattern(term))
 
     def is_in_shown(self, text: str) -> bool:
-        """Return whether `repr` output may contain the needle. False positives are allowed."""
+        """Return whether `repr` output may contain `shown`, a search word. False hits are fine."""
         folded = fold(text)
         if "\\" not in text:
             return self.shown in folded and self._has_number(folded)
-        # Escapes would hide matches. In '\x0042', 42 looks like part of a longer number, so skip
-        # `_has_number`. Bytes show "café" as b'caf\xe9', so accept its ASCII part, `raw`.
+        # `_has_number` keeps 42 from matching 1420, but would also miss it in '\x0042', so skip it.
+        # Bytes show "café" as b'caf\xe9', so the word's ASCII part, `raw`, is a match too.
         is_escaped = not self.shown.isascii() and self.raw is not None and self.raw in folded
         return is_escaped or self.shown in folded
 

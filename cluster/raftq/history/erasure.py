@@ -90,14 +90,14 @@ def needs_scrub(db: sqlite3.Connection) -> bool:
 
 def begin_scrub(db: sqlite3.Connection) -> None:
     """Note the start of a scrub, and delete error groups whose names still quote an erased task."""
-    # Older versions cleared only the `last_error` of such a group.
+    # An erasure by an older version cleared `last_error`, but left the message in the group's name.
     for rowid, group in db.execute(
         "SELECT errors.rowid, error_group FROM errors JOIN erasures ON id = last_task "
         "WHERE last <= erasures.at AND last_error = ''"
     ).fetchall():
         if quotes_message(group):
             db.execute("DELETE FROM errors WHERE rowid = ?", (rowid,))
-    request_scrub(db)  # This deletes the previous note.
+    request_scrub(db)  # This only deletes the previous note, which the next line replaces.
     db.execute("INSERT INTO notes VALUES (?, ?)", (_SCRUB, b"begun"))
 
 

@@ -139,6 +139,7 @@ def check_file(db: sqlite3.Connection) -> Iterator[None]:
         for table in _column_types():
             yield from _check_table(db, table)
         measured_tables = {name for (name,) in db.execute("SELECT name FROM usage")}
+        # `usage` needs a size for each measured table, and no real rowid counter exceeds 2**48.
         bad_rowids = db.execute("SELECT 1 FROM sqlite_sequence WHERE seq NOT BETWEEN 0 AND 1 << 48")
         if measured_tables != set(MEASURED_COLUMNS) or bad_rowids.fetchall():
             raise Damaged("a counter is missing or impossible")
@@ -165,12 +166,12 @@ def _check_table(db: sqlite3.Connection, table: str) -> Iterator[None]:
 
 
 def _index_condition(db: sqlite3.Connection, table: str) -> str:
-    """Return SQL for whether a row, which the caller aliases as `old`, is in all of its indexes."""
+    """Return SQL that is true if a lookup through each index finds the row aliased as `old`."""
     conditions = [_TASK_IS_INDEXED if table in ("tasks", "blocks") else "1"]
     for index, is_partial in db.execute(
         "SELECT name, partial FROM pragma_index_list(?)", (table,)
     ).fetchall():
-        if index in database.own_names():
+        if index in database.own_names():  # An index that an operator added is not checked.
             rows = db.execute("SELECT name FROM pragma_index_info(?)", (index,))
             columns = [name for (name,) in rows]
             same = " AND ".join(f"{column} = old.{column}" for column in [*columns, "rowid"])

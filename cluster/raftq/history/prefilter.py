@@ -60,7 +60,8 @@ def _column_test(word: str, column: str) -> tuple[str, list[str]]:
         return f"instr({column}, ?)", [digits]  # Digits have no case, so they need no LIKE.
     is_not_ascii = f"length({column}) < length(CAST({column} AS BLOB))"  # Or it has a NUL.
     if not word.isascii() and len(ascii_run) < _SELECTIVE_CHARACTERS:
-        return f"{is_not_ascii} OR instr({column}, '\\')", []  # An escape can stand for non-ASCII.
+        # "été" has too little ASCII to search for, so accept any non-ASCII text and any escape.
+        return f"{is_not_ascii} OR instr({column}, '\\')", []
     like = f"{column} LIKE ?"
     if column != "call":  # LIKE and GLOB stop at a NUL character, which only a call escapes.
         like += f" OR instr({column}, char(0))"

@@ -155,13 +155,12 @@ def _is_tail(minutes: Sequence[Minute], change: int, slow_bucket: int) -> bool:
     Attempts are counted when they end. If calls of 1 second and of 5 minutes start together, the
     long calls appear last and look like a slowdown. In a real one, slow attempts also start later.
     """
-    quick_until_ms = minutes[change].at_ms + MINUTE_MS - _OVERLAP_MS
-    # Count the slow attempts, except those so long that they began before `quick_until_ms`.
-    began_later = sum(
-        _slow_count(times, slow_bucket)
-        - _slow_count(times, max(slow_bucket, bucket_of(at_ms - quick_until_ms)))
-        for at_ms, times in minutes[:change]
-    )
+    quick_until_ms = minutes[change].at_ms + MINUTE_MS - _OVERLAP_MS  # The last quick minute ends.
+    began_later = 0
+    for at_ms, times in minutes[:change]:
+        # An attempt that ended at `at_ms` and ran this long began before `quick_until_ms`.
+        began_earlier = _slow_count(times, max(slow_bucket, bucket_of(at_ms - quick_until_ms)))
+        began_later += _slow_count(times, slow_bucket) - began_earlier
     return began_later < _LATER_ATTEMPTS_MIN
 
 

@@ -70,7 +70,7 @@ TASK_COLUMNS: Final = ", ".join(StoredTask.__struct_fields__)
 
 def from_outcome(shared: Shared, row: OutcomeRow, summary: CallSummary) -> StoredTask:
     """Build a task's row from its outcome and the fields that it shares with similar tasks."""
-    call, own_id, parameter_names = summary
+    call, own_id, parameter_names = summary  # `own_id` is the id from Celery or Dramatiq.
     task = StoredTask(
         name=shared.name or "",
         queue=shared.queue,
@@ -93,7 +93,7 @@ def from_outcome(shared: Shared, row: OutcomeRow, summary: CallSummary) -> Store
         own_id=own_id,
         keys=NAMES_SEPARATOR + parameter_names if parameter_names else None,
     )
-    if row.details:
+    if row.details:  # This is a full encoded status, which simple tasks do not have.
         _fill_search_columns(task, decode_status(row.details))
     elif row.overrides:  # Priority, delay and options have no columns, so store a full status.
         status = task.status(decode_overrides(row.overrides))

@@ -110,7 +110,7 @@ def with_timeline(db: sqlite3.Connection, call: RecordCall, record: StoredRecord
         return record
     events, spawns, is_cut = _events(db, call.task_id, sequence)
     children: list[Relative] = []
-    missing = 0  # Children without a row or over the limit count, but not those out of scope.
+    missing = 0  # A child is missing if it has no row or is over the limit, not if out of scope.
     for spawn in spawns:
         sequences = spawn.sequences[: limits.CHILDREN_COUNTED_MAX - len(children)]
         children += _relatives(db, sequences, call.scope, spawn.step)

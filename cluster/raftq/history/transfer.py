@@ -142,8 +142,8 @@ def _without_erased_errors(writer: Writer, rows: list[list[Any]]) -> Iterator[li
         _step, _at, _name, _queue, group, _count, _first_ms, last_ms, task_id, *_ = row
         if not writer.is_about_erased(task_id, last_ms):
             yield row
-        elif not erasure.quotes_message(group):
-            yield [*row[:-1], ""]
+        elif not erasure.quotes_message(group):  # A group named after the message is dropped.
+            yield [*row[:-1], ""]  # Keep the count, but clear `last_error`.
 
 
 def _merge_larger(

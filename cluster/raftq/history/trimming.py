@@ -153,18 +153,18 @@ class Trimmer:
         return True
 
     def _trim_largest(self) -> _Steps:
-        """Trim the largest task state or table. Recount if the counters are far from the total."""
+        """Run one round on the largest category, which is a task state or a table."""
         states, tables = self._sizes()
         counted = sum([*states.values(), *tables.values()])
         if not self._status.size_bytes / 8 < counted < self._status.size_bytes * 2:
-            self._recount()
+            self._recount()  # Counters so far from the database's real size may be damaged.
             states, tables = self._sizes()
         sizes = states | tables
         category = max(sizes, key=sizes.__getitem__)
         if category not in tables:  # It is a task state, such as "done".
             return (yield from self._trim_tasks(category))
         goal, removed = sizes[category] // _ROUNDS_PER_CATEGORY + 1, 0
-        if category == "results":  # Frequent tasks with expired results are removed first.
+        if category == "results":  # Spare readable results: first remove tasks with expired ones.
             removed = yield from self._trim_busy_tasks(goal)
         if removed < goal:
             removed += yield from self._trim_table(category, sizes[category], goal - removed)
@@ -213,6 +213,7 @@ class Trimmer:
         goal, removed = sum(sizes.values()) // _ROUNDS_PER_CATEGORY + 1, 0
         excess = _excess(sizes, goal) if sizes else {}
         for name, kind in excess:  # First remove only tasks with expired results.
+            # The scan gives up after it has had to spare an eighth of the kind's bytes.
             share, skip_budget = excess[name, kind], sizes[name, kind] // 8
             freed = yield from self._trim_kind(kind, share, skip_budget, keep_results=True)
             excess[name, kind] -= freed

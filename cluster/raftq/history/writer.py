@@ -201,15 +201,16 @@ class Writer:
             self.apply_reported_errors(task.sequence for task in tasks if task.own_id is not None)
 
     def copy_outcomes(self, sequences: Sequence[int]) -> None:
-        """Copy outcomes to the rows of workflows and schedules, which may outlive the tasks."""
+        """Copy outcomes to workflow `members` and schedule `ticks`, which may outlive the tasks."""
         db, bounds = self._db, (min(sequences), max(sequences))
         outcome = "FROM tasks JOIN kinds USING (kind) WHERE sequence = :sequence"
         for table, columns, values in (
+            # `idx` is the log index of the last change. A task may join a workflow after it ends.
             ("members", "idx, state", "max(idx, created), state"),
             ("ticks", "idx, state, finished, error", "idx, state, finished, ifnull(error, '')"),
         ):
             exists = f"SELECT 1 FROM {table} WHERE sequence BETWEEN ? AND ? LIMIT 1"
-            if db.execute(exists, bounds).fetchone():
+            if db.execute(exists, bounds).fetchone():  # One lookup can save an update per task.
                 db.executemany(
                     f"UPDATE {table} SET ({columns}) = (SELECT {values} {outcome}) "
                     f"WHERE sequence = :sequence AND EXISTS (SELECT 1 {outcome})",
@@ -263,7 +264,7 @@ class Writer:
 
     def _erase_as_cause(self, task_id: bytes, index: int, *, is_workflow_known: bool) -> None:
         """Remove the copies of a task's error from the tasks that its failure has cancelled."""
-        candidates = (
+        candidates = (  # If rows of its workflow may be missing, all cancelled tasks are searched.
             "sequence IN (SELECT sequence FROM members WHERE workflow IN "
             "(SELECT workflow FROM members WHERE id = :id))"
             if is_workflow_known

@@ -67,6 +67,7 @@ def ensure_certificates(api: KubernetesApi, plan: Plan, now: datetime) -> bytes:
         data = {_CA_CERTIFICATE: ca.certificate, _CA_KEY: ca.key}
         ca_secret = _store(api, plan, plan.ca_secret, secret=None, data=data)
     ca = CertifiedKey(_value(ca_secret, _CA_CERTIFICATE), _value(ca_secret, _CA_KEY))
+    # Clients and new groups must trust the same CAs as the first (home) group already does.
     trusted = ca.certificate if home_secret is None else _value(home_secret, _CA_CERTIFICATE)
     for group in plan.groups:
         secret = api.secret(group.secret)

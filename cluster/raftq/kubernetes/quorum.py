@@ -19,7 +19,7 @@ probation of a node with a new volume."""
 
 def await_quorum(api: KubernetesApi, node: str, members: Collection[str]) -> None:
     """Delay a pod's stop until the quorum can spare it. The preStop hook limits the wait."""
-    stop_at = time.monotonic() + _SERVICE_SECONDS
+    stop_at = time.monotonic() + _SERVICE_SECONDS  # The Service needs time to remove the pod.
     while time.monotonic() < stop_at:
         try:
             ready = api.ready_pods(members)
@@ -30,7 +30,7 @@ def await_quorum(api: KubernetesApi, node: str, members: Collection[str]) -> Non
             # `ready` maps a pod to its deletion timestamp, so "" means that it is ready and stays.
             awaited = [name for name in members if name != node and ready.get(name) != ""]
             print(f"raftq: the quorum needs {node}, so it waits for {' or '.join(awaited)}")
-            stop_at = time.monotonic() + _SETTLE_SECONDS
+            stop_at = time.monotonic() + _SETTLE_SECONDS  # Stay long enough for an election.
         time.sleep(_SERVICE_SECONDS)
 
 

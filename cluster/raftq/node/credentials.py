@@ -148,6 +148,7 @@ class NodeCredentials:
             self._reload_certificates()
 
     def _reload_certificates(self) -> None:
+        # Note the files' versions first, so that polling retries bad files only once they change.
         self._read_versions = _certificate_versions(self._config)
         try:
             loaded = load_certificates(self._config)

@@ -51,8 +51,8 @@ class DiskWatch:
     state: Callable[[], Machine] | None = None
 
     def __post_init__(self) -> None:
-        self._check_at = -1.0
-        self._hand_over_at = -1.0
+        self._check_at = -1.0  # This is when to measure the disk next; -1 means at once.
+        self._hand_over_at = -1.0  # A leader with a full disk may transfer leadership from then on.
         self._is_full = False
         self._spare_bytes = 0
         self.free_bytes: int | None = None
@@ -155,13 +155,13 @@ class NodeMemory:
     state: Callable[[], Machine] | None = None
 
     def __post_init__(self) -> None:
-        self._free = (0, 0)
+        self._free = (0, 0)  # This caches `_free_heap_and_pools` until `_check_heap_at`.
         self._check_heap_at = -1.0
         self._proc = self.system / "proc"
         self._statm = self._proc / "self/statm"
         self._limit_files = _cgroup_limit_files(self.system)
-        self._allowed = self._children_bytes = 0
-        self._slow_check_at = -1.0
+        self._allowed = self._children_bytes = 0  # The memory limit and the child processes' use.
+        self._slow_check_at = -1.0  # This is when to read those two again; -1 means at once.
 
     def used_and_allowed(self) -> Iterator[tuple[int, int]]:
         """Yield (used, limit) for the address space, the data segment and resident memory."""
@@ -190,6 +190,7 @@ class NodeMemory:
         if self.state is None:
             return 0
         # The forked snapshot process touches every reference count, which copies the object's page.
+        # Mapped files, idle modules and large buffers (`bulk_bytes`) stay shared.
         copied_bytes = resident - file_backed - _UNTOUCHED_BYTES - self.state().bulk_bytes
         worst_case_bytes = 2 * resident + _HISTORY_BYTES  # The child copies every page.
         if worst_case_bytes > self._allowed * limits.MEMORY_SHORT_PERCENT // 100:
@@ -212,7 +213,7 @@ class NodeMemory:
 
         # Neither can use the other's free memory, so only the smaller amount is surely available.
         unavailable_bytes = mapped_bytes - min(free_in_heap, free_in_pools)
-        # Rescale: 92% unavailable counts as 85% used, where a shortage begins, and 96% as 93%.
+        # This estimate should signal a shortage at 92%, not 85%: map 92% to 85%, and 96% to 93%.
         excess_bytes = unavailable_bytes - limit_bytes * _MAPPED_SHORT_PERCENT // 100
         single_allocator_estimate = shortage_bytes + 2 * excess_bytes
         return max(combined_estimate, single_allocator_estimate)
@@ -229,9 +230,9 @@ class NodeMemory:
         return self._free
 
     def _measure_children(self, spare_bytes: float) -> int:
-        """Return the child processes' private memory, or their larger RSS if memory is plentiful.
+        """Return the child processes' RSS if it fits easily, or else their exact private memory.
 
-        For an exact figure the kernel walks the page tables, which takes 20 ms per GiB.
+        RSS also counts shared pages, but walking the page tables instead takes 20 ms per GiB.
         """
         resident_bytes: dict[str, int] = {}
         with suppress(OSError):  # The event loop's thread starts all children.

@@ -174,7 +174,7 @@ class _Total:
     def _complete_rows(self) -> Iterator[NameStatistics]:
         """Merge the groups' sorted rows, and yield the sum for each task name."""
         buffers = self._rows.values()
-        # Stop when a group with a further page runs out of rows: that page may have the next name.
+        # A group in `_cursors` has another page. If its rows run out, the next name may be there.
         while any(buffers) and all(self._rows[group] for group in self._cursors):
             name = min(rows[0][0] for rows in buffers if rows)  # Each row begins with its name.
             current, previous = Counts(), Counts()

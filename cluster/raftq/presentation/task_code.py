@@ -28,6 +28,7 @@ def code_of(
     """Return the code versions and applied patches in the records' notes, or None without any.
 
     A note is a worker's metadata on a record. An empty or unreadable one has version 0 (unknown).
+    A patch is a named code change, which is applied if `run.patched(name)` returned True.
     """
     encoded_notes = {record.note for records in (steps, failures, waits) for record in records}
     notes = dict.fromkeys(encoded_notes, _Note())
@@ -38,7 +39,7 @@ def code_of(
         except (msgspec.DecodeError, ValueError, RecursionError):
             continue
     versions = sorted({note.version for note in notes.values()} - {0})
-    # `run.patched` leaves a marker step, and later notes hold its answers, which take precedence.
+    # A patch's marker step means True, but the answers recorded in notes take precedence.
     markers = [step.name for step in steps if step.name.startswith(PATCH_PREFIX)]
     is_applied_by_patch = {name.removeprefix(PATCH_PREFIX): True for name in markers}
     for note in [step.note for step in steps] + [wait.note for wait in waits]:

@@ -210,11 +210,12 @@ class _Life:
         return periods
 
     def _open_current_phase(self, periods: list[Bar], last_run: _Run) -> None:
-        """Put an unfinished task's open-ended phase at the end of `periods`, or in `_open_wait`."""
+        """Make the last of `periods` show what an unfinished task waits for now, without an end."""
         kind, name = _current_kind(self._status, self._steps.wait, last_run)
         if periods and periods[-1].kind == kind:  # The last period continues.
             periods[-1].ended_at_ms = None
-        elif periods and periods[-1].kind == "unknown":  # Without a start, it can only be a row.
+        elif periods and periods[-1].kind == "unknown":  # It is not known when the wait began.
+            # A phase needs a start, so `phase_rows` shows this wait as a row instead.
             outcome = "waiting" if kind in _WAITS else ""
             self._open_wait = Bar(kind, name, began_at_ms=None, ended_at_ms=None, outcome=outcome)
         else:  # The phase begins at the end of the timeline.
@@ -273,7 +274,7 @@ class _Life:
     # ------------------------------------------------------------ rows
 
     def attempt_rows(self) -> Iterator[Bar]:
-        """Yield a row for each attempt. A task that waited shows its success only if it logged."""
+        """Yield a row for each attempt, except a success after waits that has no log to show."""
         has_waited = any(run.wait for run in self._runs)
         numbers = attempt_numbers(self._attempts)
         for index, attempt in enumerate(self._attempts):
@@ -299,7 +300,7 @@ class _Life:
         kind = _KIND_OF_WAIT.get(wait.kind, "signal")
         began_at_ms, ended_at_ms = self._times_of(wait)
         if (timing := self._timings.get((wait.position, wait.at_ms))) is not None:
-            began_at_ms = timing.began_at_ms  # A wait can span runs, so it is not clamped.
+            began_at_ms = timing.began_at_ms  # Undo the clamp to one run, as a wait spans several.
         elif suspended_run is not None and suspended_run.ended_at_ms is not None:
             kind, began_at_ms = suspended_run.end, min(suspended_run.ended_at_ms, wait.at_ms)
         # The value of a wait for the first of several tasks is the id of that task.

@@ -219,7 +219,7 @@ class FeedOrigin(NamedTuple):
 
 
 def parse_cursor(after: object) -> tuple[int, FeedOrigin]:
-    """Return the position and the origin of a cursor. A plain position has an unknown origin."""
+    """Split a cursor such as "5-0-17-a3" into position 5 and its feed. "5" matches any feed."""
     match = _CURSOR.fullmatch(str(after)) if isinstance(after, int | str) else None
     if match is None:
         raise InvalidRequest(

@@ -120,10 +120,10 @@ class TaskStore:
             self._unpack_sparse()
 
     def restore_rows(self, sequences: list[int], rows: bytes) -> packed_rows.Columns | None:
-        """Copy rows of a dump, with the effect of `restore` for each, and return their columns.
+        """Restore many packed rows of a dump at once, as `restore` would, and return their columns.
 
-        Call `index_restored_rows` before any other method. If a row is invalid or out of order,
-        or if ids have already been indexed, this changes nothing and returns None.
+        Their ids are only staged, so call `index_restored_rows` before any other method. If a row
+        is invalid or out of order, or any id is indexed, this changes nothing and returns None.
         """
         is_ascending = all(map(lt, [self._last_restored, *sequences], sequences))
         if len(self.ids) or not is_ascending:
@@ -141,7 +141,7 @@ class TaskStore:
         for queue_number, positions in columns.queues:
             for first, count in runs_of(sequences[positions]):
                 self.by_queue.add(self._queue_names[queue_number], first, count)
-        self._unpack_sparse()
+        self._unpack_sparse()  # Tasks in nearly empty chunks of rows become objects.
         return columns
 
     def index_restored_rows(self) -> Iterator[int]:

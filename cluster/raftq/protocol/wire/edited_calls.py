@@ -167,19 +167,11 @@ def edited_payload(
 
 
 def _with_marks(new: Any, old: bytes, old_json: Any, is_replaced: bool) -> tuple[bytes, bool]:
-    """Encode a JSON value with the marks (class tags, unset fields) of the value it replaces.
+    """Encode the JSON value `new` with the marks of `old`. Also return whether they are equal.
 
-    An object keeps its class while it has the same keys. Unless `is_replaced` is true, an unset
-    field stays unset while it has the same value.
-
-    Args:
-        new: The JSON value.
-        old: The stored value.
-        old_json: The JSON form of the stored value.
-        is_replaced: Whether the whole argument was replaced instead of edited.
-
-    Returns:
-        The encoded value, and whether it equals the old one.
+    `old` is the stored value, and `old_json` its JSON form. A `User(id=1)` that is edited to
+    `{"id": 2}` stays a `User`, but with other keys it becomes a plain map. An unset field stays
+    unset while it keeps its value, unless the whole argument `is_replaced` instead of edited.
     """
     class_name, inner = untag(old)
     if class_name is not None:

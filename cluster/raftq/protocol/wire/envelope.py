@@ -312,7 +312,7 @@ def extension_value(code: int, data: memoryview) -> object:
     if code == OBJECT_EXTENSION:
         _module, _name, fields = _untagged(data)
         return fields
-    wraps_one_value = 0 < code < OBJECT_EXTENSION
+    wraps_one_value = 0 < code < OBJECT_EXTENSION  # For example, a set, a Decimal or a UUID.
     return _untagged(data) if wraps_one_value else bytes(data)
 
 

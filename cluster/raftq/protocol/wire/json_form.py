@@ -255,10 +255,10 @@ def _json_fields(
         return _bytes_in_request(name, path) if is_request else _bytes_in_answer(field, path)
     form = _form_of_type(field.type, is_request)
     spec: tuple[Any, ...] = (name, form.kind)
-    if path in _NONE_IF_DRY_RUN:
+    if path in _NONE_IF_DRY_RUN:  # It is always present, but null in a bulk action's dry run.
         spec = (name, form.kind | None)
     elif path in _ONLY_IF_SET or (path in _GENERATED_BY_NODE and is_request):
-        spec = (name, form.kind | None, None)
+        spec = (name, form.kind | None, None)  # With the default None, the JSON may omit it.
     elif is_request and field.default is not NODEFAULT:
         spec = (name, form.kind, field.default)
     elif is_request and not field.required:
