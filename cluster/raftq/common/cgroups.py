@@ -9,7 +9,7 @@ def cgroup_directories(system: Path, controller: str) -> Iterator[Path]:
     """Yield the directories of this process's cgroup and its ancestors, for cgroup v1 and v2."""
     with suppress(OSError):
         for line in (system / "proc/self/cgroup").read_text().splitlines():
-            _, controllers, group = line.split(":", 2)
+            _, controllers, group = line.split(":", 2)  # Only cgroup v1 lists controllers.
             if not controllers or controller in controllers.split(","):
                 root = system / "sys/fs/cgroup" / (controller if controllers else "")
                 own = Path(group.lstrip("/"))

@@ -154,8 +154,7 @@ class _LoopRun:
         """Whether the attempt was blocking the loop when it was interrupted."""
         self._was_cancelled = False
         self._can_escalate = False
-        """Whether the attempt has only received `LimitReached` so far, and can still be
-        cancelled."""
+        """Whether the attempt has received only `LimitReached`, and can still be cancelled."""
         self._was_forced = False
         self.programs: list[started_programs.Program] = []
         """The subprocesses that the attempt had started when it was cancelled."""

@@ -398,7 +398,7 @@ class ProcessExecutor(TaskExecutor):
     def __post_init__(self) -> None:
         self._slots = asyncio.Semaphore(self.size)
         self._waiting = 0
-        """The number of children that are waiting for other tasks."""
+        """The number of children that wait for other tasks, and may lend their slots meanwhile."""
         self._owed = 0
         """The number of lent slots to reclaim. That many releases are skipped."""
         self._idle: list[ChildProcess] = []
@@ -406,7 +406,7 @@ class ProcessExecutor(TaskExecutor):
         self._stopping: set[asyncio.Task[None]] = set()
         self.started_total = 0
         self._backoff_seconds = 0.0
-        self._next_try_at = 0.0
+        self._next_try_at = 0.0  # After a failed start, no child is started before this time.
         self._startup_error = ""
         """The startup error that was logged last."""
 

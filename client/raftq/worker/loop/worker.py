@@ -365,7 +365,7 @@ class Worker:
             await slots.acquire()
             request = self._new_request()
             leases = None
-            while leases is None:
+            while leases is None:  # Retry the same request until the cluster answers it.
                 leases = await request.send([queue.name], queue.size, 0, True, queue.wait_ms)
             await self._on_batch(leases, request.first_sent_at, slots.release)
             await asyncio.sleep(0)  # Let the batch start before requesting another.

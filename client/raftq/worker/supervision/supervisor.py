@@ -215,8 +215,7 @@ class Supervisor:
         self._starts[process.number] = loop.call_later(delay, self._start, process)
 
     def _start_rest(self) -> None:
-        """Start the other processes once one has loaded the App, so that an error is printed
-        once."""
+        """Start the other processes after one has loaded the App, so an error is printed once."""
         for process in self._processes:
             if not process.is_running and process.number not in self._starts:
                 self._start(process)
@@ -311,7 +310,7 @@ class Supervisor:
         successor.follows_retirement, successor.is_registered = True, process.is_registered
         self._processes[self._processes.index(process)] = successor
         self._draining.append(process)
-        self._backoffs[process.number] = _BACKOFF_SECONDS
+        self._backoffs[process.number] = _BACKOFF_SECONDS  # Reset it: a retirement is no crash.
         self._start(successor)
 
     # ------------------------------------------------------------ processes that hang

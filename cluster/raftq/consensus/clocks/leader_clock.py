@@ -55,16 +55,16 @@ class LeaderClock:
 
     def __post_init__(self) -> None:
         self._held_jumps: dict[str, int] = {}
-        """The jumps that other voters are holding back; only those that are not 0."""
+        """How far each other voter's host clock has jumped from the time it reports, if at all."""
         self.steps = ClockSteps(self._monotonic, lambda: self.carried_ms, self._held_back_ms)
         self._reached: tuple[int, float] | None = None
         """The latest applied wall time, and the monotonic milliseconds at which it was applied."""
         self._readings: dict[str, tuple[float, float]] = {}
         """For each voter, the bounds of its wall clock minus this node's monotonic clock."""
         self._first_reading_at = 0.0
-        self._ticked_at: float | None = None
-        self._grace_ms = 0.0
-        self._pending_ms = 0.0
+        self._ticked_at: float | None = None  # None unless this node leads.
+        self._grace_ms = 0.0  # What remains of `GRACE_MS`.
+        self._pending_ms = 0.0  # Lease time that has passed and is in no entry yet.
 
     def start(self) -> None:
         """Start leading, which starts the grace period."""

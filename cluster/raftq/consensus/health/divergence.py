@@ -155,10 +155,7 @@ class DivergenceDetector:
         self.compare_generations()
 
     def compare_generations(self) -> None:
-        """Update `is_outdated`, and discard the hash comparisons of earlier generations.
-
-        A generation starts whenever an operator ends a dispute by choosing one node's state.
-        """
+        """Update `is_outdated`, and discard the hash comparisons of earlier generations."""
         own_generation = self.generation
         has_newer_peer = any(peer.generation > own_generation for peer in self._peers.values())
         self.is_outdated = has_newer_peer and self._has_data()

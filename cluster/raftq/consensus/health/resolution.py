@@ -131,9 +131,9 @@ class Resolution:
     stop_with: Callable[[BaseException], None]
 
     def __post_init__(self) -> None:
-        self._task: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[None] | None = None  # Writes or fetches the new generation.
         self._could_not_write = False
-        self._exit_at: float | None = None
+        self._exit_at: float | None = None  # When a node marked as diverged stops awaiting peers.
         self.ignores_raft = self.marker.read() is not None
         """Whether the files must not change, because they have yet to be preserved."""
         self.problem = ""

@@ -64,7 +64,7 @@ class Leadership:
     divergence: DivergenceDetector
 
     def __post_init__(self) -> None:
-        self._founded_at = -inf
+        self._founded_at = -inf  # When this node founded a new, empty cluster.
         self.is_leader = False
         """Whether this node is the leader, has caught up, and may propose."""
         self.has_stopped = False
@@ -295,8 +295,8 @@ class Leadership:
     def followers_passed(self, index: int) -> bool:
         """Return whether the log can be compacted up to an index without stranding a follower.
 
-        A follower that is behind the whole log needs a snapshot anyway, and gets none while one is
-        being written. The compaction and that follower would wait for each other forever.
+        A follower that is behind the whole log is ignored. It needs a snapshot anyway and gets none
+        while one is being written, so it and the compaction would wait for each other forever.
         """
         if not self.engine.is_leader:
             return True

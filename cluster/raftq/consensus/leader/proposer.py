@@ -88,9 +88,9 @@ class Proposer:
         self._entry_bytes: dict[int, int] = {}
         """The size of each entry in flight."""
         self._deferred: list[tuple[_Waiting, Granted]] = []
-        """Granted leases whose payloads are loaded after a later entry. Their calls cannot just be
-        retried, because the state recognizes only the latest requests of each worker."""
-        self._number = 0
+        """Granted leases beyond `ENTRY_LEASED_BYTES_MAX`, whose payloads load after a later entry.
+        A retry cannot replace this: the state recognizes only each worker's latest requests."""
+        self._number = 0  # Counts the proposed entries, and provides the keys of `_in_flight`.
         self._sent_at = deque([-inf] * _ENTRIES_TIMED, _ENTRIES_TIMED)
 
     @property

@@ -108,10 +108,10 @@ class TcpLinks:
         self._peers: dict[str, Sequence[tuple[str, int]]] = {}
         self._links: dict[str, _Link] = {}
         self._dialers: dict[str, asyncio.Task[None]] = {}
-        self._ending: set[asyncio.Task[None]] = set()
+        self._ending: set[asyncio.Task[None]] = set()  # Cancelled dialers that have yet to finish.
         self._receiver: LinkReceiver | None = None
         self._link_log = LinkLog()
-        self._is_corked = False
+        self._is_corked = False  # Whether a caller will `flush`, so `send` need not schedule it.
         self._unflushed: list[_Link] = []
 
     @property

@@ -66,10 +66,11 @@ class MessageRouter:
         self._snapshot_sender = SnapshotSender(self._boot_id)
         self._transfers: dict[str, Transfer] = {}
         self._paused: dict[str, float] = {}
-        """The end times of the pauses, in the order in which they started."""
+        """When replication to each paused peer resumes, in the order in which the pauses began."""
         self._ignored_parts: dict[str, SnapshotPart] = {}
-        """An invalid part of each ignored snapshot. Its sender waits for a heartbeat response,
-        which this node sends only after such a message has identified that peer as the leader."""
+        """By peer, an emptied part of a snapshot that was ignored during an install or a dispute.
+        It is replayed before the peer's next heartbeat, only to identify the peer as the leader.
+        Otherwise this node would not send the heartbeat response that ends the peer's transfer."""
         self._installing: PausableJob[None] = PausableJob()
         """Installs a snapshot. The engine is in the middle of a message meanwhile and cannot take
         another, so this node appears stalled to its peers."""

@@ -773,6 +773,7 @@ class RaftReplica:
         """Repeat the writes for which the disk had no space, if there are any."""
         if self.log.journal.lacks_space:
             self.commit.start()
+        # The writes below are synchronous, so a stalled disk would block the event loop.
         if now >= self._space_retry_at and not self.health.is_stalled:
             self._space_retry_at = now + SPACE_RETRY_SECONDS
             self._disk.vote.ensure_copy()

@@ -72,7 +72,7 @@ class Snapshotter:
         self._writing: SnapshotMeta | None = None
         self._last_sequence = 0  # Of the newest task in the snapshot that is being written.
         self._written: ChunkIndex | None = None  # The new file, until payloads are read from it.
-        self._unread_heads: Iterator[None] = iter(())  # Each step reads a head of `_written`.
+        self._unread_heads: Iterator[None] = iter(())  # Each step indexes a record of `_written`.
         self._durable_since: float | None = None  # When the wait for the followers began.
         self._identity = (0, 0)  # The last index and term of the snapshot offered to followers.
         self._is_cancelled = False

@@ -150,7 +150,7 @@ def sweep(table: Table, command: Sweep) -> Swept | Rejected:
 
 
 def _sweep_chosen(table: Table, command: ChosenSweep) -> Swept:
-    """Apply a bulk action to the chosen tasks that still match the rest of its filter."""
+    """Apply a bulk action to the tasks that the leader's text search found, if they still match."""
     is_match, changed = matcher(command.filter, version=table.entry_version), 0
     for sequence in command.sequences:
         table.work += 1

@@ -88,8 +88,7 @@ def _position_for(
 ) -> LinePosition | None:
     """Return the position that `new`, which is due at once, inherits from `older`, or None.
 
-    A line holds the ready tasks of one queue, priority and fair key. In the same line, `new` takes
-    the place of `older`, or the front if `older` had reached it and was parked by its limit key.
+    In the same line, `new` takes the place of `older`, or the front if `older` has been parked.
     Another line has no equivalent place. There only an overdue call goes to the front, because
     calls that alternate between lines would otherwise never run.
     """
@@ -108,12 +107,12 @@ def _position_for(
 
 
 def take_position(table: Table, task: TaskRecord, position: LinePosition) -> None:
-    """Hash a new call and make it ready at the position that it inherits."""
+    """Fold a new call into the state hash, and make it ready at the position that it inherits."""
     extras = _extras_of(task)
     table.hash = fold_new_object(table.hash, task, extras.options)
     extras.line_number, task.ready_at_ms = position.line_number, position.ready_at_ms
     table.mix(position.line_number, position.ready_at_ms)
-    if not position.is_in_line:
+    if not position.is_in_line:  # The replaced call was parked, or in another line.
         readiness.place(table, task, at_front=True)
         return
     # The inherited number is still in the line, so the task becomes ready without being added.

@@ -35,7 +35,7 @@ def begin_change(table: Table, task: TaskRecord) -> tuple[Durable, int]:
     table.work += 20
     if task.durable is not None:
         return task.durable, task.durable.size_bytes
-    table.tasks.own(task)
+    table.tasks.own(task)  # A packed row cannot hold durable state, so store the object.
     task.durable = Durable()
     return task.durable, 0
 

@@ -237,7 +237,8 @@ def _place_run(table: Table, batch: _Batch, begin: int, end: int) -> None:
         fair_key = (options and options.fair_key) or ""
         queue.push_back(batch.first + begin, new.priority, len(ids), fair_key)
         table.became_ready[queue.name] = None
-    if state is READY and options is None:  # Plain tasks start a new event, as in all releases.
+    # `note` may extend the previous event. Ready plain tasks start a new one, as in all releases.
+    if state is READY and options is None:
         table.events.append(Event(state, queue.name, ids, labels))
     else:
         table.note(state, queue.name, ids, labels)
@@ -388,7 +389,7 @@ def _link_to_parents(
 def _wait_for_each(
     table: Table, extras: TaskExtras, parent_sequences: list[int], known_parents: _KnownParents
 ) -> bool:
-    """Add a child's pending parents to `waits_for`. Return False if a failed one rules it out."""
+    """Add a child's pending parents to `waits_for`. Return False if one cancels it permanently."""
     for sequence in parent_sequences:
         # Read one parent at a time, because `own`, which unpacks its row, may unpack others too.
         parent = table.tasks.get(sequence)

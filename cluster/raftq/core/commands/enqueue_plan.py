@@ -73,7 +73,10 @@ def plan(
 
 
 def needs_plan(table: Table, queue: str, tasks: Sequence[NewTask]) -> bool:
-    """Return whether tasks with new ids may be rejected, deduplicated or affected by others."""
+    """Return whether tasks with new ids must go through `plan`, instead of enqueue's fast path.
+
+    The fast path cannot reject, deduplicate or block a task, or start it at a timestamp.
+    """
     known = table.queues.get(queue)
     if (known is None and len(table.queues) >= limits.QUEUES_MAX) or is_limited(table, known):
         return True
@@ -83,7 +86,7 @@ def needs_plan(table: Table, queue: str, tasks: Sequence[NewTask]) -> bool:
             return True
         if (options := new.options) is None:
             continue
-        # An enqueue with options must notify finished tasks' relatives, which the fast path skips.
+        # An enqueue with options also processes pending `to_notify` work; the fast path does not.
         if table.to_notify or _error_in(options) or not is_independent(options, table.wall_now_ms):
             return True
         if (key := options.unique_key) is not None:

@@ -413,7 +413,7 @@ def _unconstrained_object(table: Table, line_number: int) -> TaskRecord | None:
     if task is None or task.state is not READY:  # This is the call that was replaced.
         return None
     if task.crashes or task.durable is not None or line_number in table.feeds.by_sequence:
-        return None
+        return None  # It may need isolation, or a worker that can replay what it has recorded.
     if task.extras is not None and (task.extras.options.limit_key or task.extras.debounce):
         return None
     return task if task_allows_prefetch(table, task) else None

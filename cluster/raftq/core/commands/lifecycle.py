@@ -129,7 +129,7 @@ def widen_wait(table: Table, command: WidenWait) -> Recorded | Rejected:
         record_positions = [*(durable.failures or ()), *[each.position for each in durable.steps]]
         table.work += len(record_positions) // 5
         event = durable.overtaking
-        if event is None:
+        if event is None:  # No signal was overtaken.
             return Recorded(step, is_new=False)
         has_later_record = step is not durable.steps[-1] or max(record_positions) > step.position
         if has_later_record:

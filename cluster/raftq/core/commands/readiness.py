@@ -41,19 +41,20 @@ def place(table: Table, task: TaskRecord, *, at_front: bool = False) -> None:
 def time_out(table: Table, task: TaskRecord, durable: Durable) -> None:
     """End a suspended task's wait because its deadline, `task.not_before_at_ms`, has passed.
 
-    The timeout or sleep is recorded as a step, with the number of unread signals that preceded it.
-    If newer code also waits for such a signal, `widen_wait` replaces the timeout with that signal.
-    A backoff records no step. Neither does a wait without a timeout, so the replay repeats it.
+    A timeout or sleep is recorded as a step, but a step's backoff is not. A wait without a timeout
+    gets here after `DELAY_MS_MAX`, and records nothing either, so the replay waits again.
     """
     if durable.wait is None:
         return
     table.durable.size_bytes -= durable.size_bytes  # The new size is added at the end.
     if durable.open_waits and (first_to_expire := durable.next_timer()):
-        open_waits.narrow(table, task, durable, first_to_expire)
+        open_waits.narrow(table, task, durable, first_to_expire)  # It becomes `durable.wait`.
     wait = durable.wait
     if wait.has_timeout and not wait.is_backoff:
         is_sleep = not (wait.signals or wait.tasks)
         kind = StepKind.SLEEP if is_sleep else StepKind.TIMEOUT
+        # If a wait for signal A times out while B is unread, newer code that waits for A or B must
+        # receive B instead. `Overtaking` counts such signals for `widen_wait`.
         overtaking = Overtaking(_signals_in_time(durable, wait)) if durable.signals else None
         table.add_step(task, durable.step_of_wait(kind, table.wall_now_ms), overtaking)
     durable.clear_wait()

@@ -54,8 +54,9 @@ def release_held(table: Table) -> None:
         del table.held[task_id]
         task = table.tasks.get(table.tasks.find(task_id))
         has_parents = task.extras is not None and task.extras.parents
-        is_still_needed = task.is_kept or task.lease or has_parents  # A kept task is in retention.
-        if is_final(task) and not is_still_needed:
+        # Retention evicts a task that `is_kept`. It starts once the lease and the links have ended.
+        is_evicted_later = task.is_kept or task.lease or has_parents
+        if is_final(task) and not is_evicted_later:
             task_end.evict(table, [task])
         table.work += 2
         table.may_pause()

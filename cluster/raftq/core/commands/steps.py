@@ -125,7 +125,7 @@ def _failure_changes(
         earlier = changes.get(failure.position) or stored.get(failure.position)
         if earlier is None:
             changes[failure.position] = structs.replace(failure, at_ms=table.wall_now_ms)
-        elif earlier.is_replayed or not failure.is_replayed:
+        elif earlier.is_replayed or not failure.is_replayed:  # This undoes no withdrawal.
             changes[failure.position] = structs.replace(failure, at_ms=earlier.at_ms)
     if names := {each.name for each in failures if _is_informational(each)}:
         table.work += len(stored) // 20

@@ -295,8 +295,8 @@ def _notify(table: Table, child: TaskRecord, extras: TaskExtras, parent: TaskRec
 def _wait_again(table: Table, child: TaskRecord, parent: TaskRecord) -> None:
     """Make the next attempt of a child wait for a failed parent that has been retried.
 
-    A child that is leased, dead or suspended is blocked when it is placed next. A child that is
-    blocked by another parent, unconfirmed or in its check queue (`home_queue` is set) stays too.
+    A waiting child is blocked now, unless another parent, a missing confirmation or its check queue
+    (`home_queue`) holds it back. A leased, dead or suspended one is blocked when it is next placed.
     """
     extras = child.extras
     assert extras is not None

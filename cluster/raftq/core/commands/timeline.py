@@ -12,7 +12,7 @@ from raftq.protocol.timeline import RunEnded, StepRan
 def note_run(
     table: Table, task: TaskRecord, began_at_ms: int, worker: str, end: str, wait: str = ""
 ) -> None:
-    """Report a lease that ends. Call this before the task's start time changes."""
+    """Report a lease that ends. Call this while `not_before_at_ms` still shows when it was due."""
     due_at_ms, now_ms = due_since_ms(task), table.wall_now_ms
     ready_at_ms = max(due_at_ms, task.ready_at_ms)
     run = RunEnded(due_at_ms, ready_at_ms, began_at_ms, now_ms, worker, end, wait)

@@ -22,8 +22,7 @@ Item = TypeVar("Item")
 def _in_order(heap: Sequence[Item]) -> Iterator[Item]:
     """Yield the entries of a `heapq` list in ascending order, without changing the list.
 
-    The first k entries cost O(k log k), whatever the size of the heap. Queries use this to skip
-    obsolete timers, because only a log entry may remove them.
+    The first k entries cost O(k log k), whatever the size of the heap.
     """
     candidates = [(heap[0], 0)] if heap else []  # A second heap, of (entry, position in `heap`).
     while candidates:

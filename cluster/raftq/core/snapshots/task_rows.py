@@ -178,6 +178,7 @@ def as_stored(durable: Durable) -> Durable:
 
 
 def durable_row(durable: Durable) -> DurableRow:
+    """Convert durable state to the tuple of snapshot formats 7 and 8, which lack newer fields."""
     wait, children = durable.wait, durable.children
     return (
         [(each.name, each.kind, each.at_ms, each.value, each.signal) for each in durable.steps],

@@ -205,9 +205,9 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
                 event.signals_before -= 1
 
     def restore_signal(self, at: int, signal: UnreadSignal) -> None:
-        """Make a signal unread again, and count it if it precedes a cancellation request.
+        """Make a signal unread again at index `at`, and keep its order with a cancellation request.
 
-        It must precede an undelivered request, because no wait could have received it otherwise.
+        An undelivered request is always newer, or the wait would have received the request instead.
         """
         self.signals = (*self.signals[:at], signal, *self.signals[at:])
         request = self.cancellation
