@@ -323,9 +323,8 @@ def _visible_reply(
         case GroupTable():
             return structs.replace(reply, queues=[x for x in reply.queues if grant.covers(x.queue)])
         case replies.Why():
-            return structs.replace(
-                reply, reasons=[_reason(grant, machine, x) for x in reply.reasons]
-            )
+            redacted = [_reason(grant, machine, reason) for reason in reply.reasons]
+            return structs.replace(reply, reasons=redacted)
         case _:
             return reply
 

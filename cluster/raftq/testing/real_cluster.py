@@ -57,10 +57,10 @@ def _start_watchdog(cluster: LocalCluster) -> "subprocess.Popen[str]":
 def _run_watchdog(directory: str, *first_pids: str) -> None:
     """Remove the nodes of a test session that was killed.
 
-    `python -m raftq.testing.real_cluster DIRECTORY PID…` reads stdin until it is closed. Unless the
-    session has stopped it first, it then kills the nodes and deletes the directory.
+    This runs as `python -m raftq.testing.real_cluster DIRECTORY PID…`. A restarted node has a new
+    pid, so the nodes are looked up in /proc. `first_pids` is the fallback for systems without it.
     """
-    sys.stdin.read()
+    sys.stdin.read()  # It returns when the session dies. A normal end kills this process first.
     for process in _nodes(directory) if _PROCESSES.is_dir() else map(int, first_pids):
         with suppress(ProcessLookupError, PermissionError):
             os.killpg(process, signal.SIGKILL)

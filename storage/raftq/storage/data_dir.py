@@ -229,7 +229,7 @@ class DataDir:
             self._identity, self._is_deferred = identity, True
 
     def _try_to_store(self, identity: Identity) -> bool:
-        """Write the identity durably. Return False if the disk is full."""
+        """Write the identity durably, replacing any deferred write. Return False on a full disk."""
         try:
             store_identity(self._files, self.path, identity)
         except NoSpace:

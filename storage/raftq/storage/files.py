@@ -329,7 +329,7 @@ def replace_file(files: Files, path: Path, content: bytes, *, beside: Path | Non
 
 
 def renew_file(files: Files, path: Path, content: bytes, *, beside: Path | None = None) -> None:
-    """Make an existing file durable by writing it again, because it may be only in the page cache.
+    """Make an existing file durable by rewriting it: fsync skips pages whose earlier sync failed.
 
     A full disk has no space for a copy, so the file is then written in place. That cannot tear it
     if `content` is its present content, or a prefix of that.

@@ -85,17 +85,17 @@ class Journal:
         self._lacks_space = False
         self._start_segment(segment_sequence, header)
 
-    def _start_segment(self, sequence: int, header: bytes) -> None:
+    def _start_segment(self, segment_sequence: int, header: bytes) -> None:
         """Create the first segment of this run, or leave that to `begin_sync` on a full disk."""
         self._job = job = SyncJob(
             self._files,
             self.directory,
-            None,
-            sequence=0,
+            file=None,
+            sequence=0,  # This counts the changes to sync, and there are none yet.
             wrote_bytes=0,
-            next_segment=(segment_name(sequence), header),
+            next_segment=(segment_name(segment_sequence), header),
             dropped=None,
-            extent=Extent(self._first_segment, sequence),
+            extent=Extent(self._first_segment, segment_sequence),
         )
         with suppress(NoSpace):
             job.run()

@@ -82,7 +82,8 @@ class _Line:
     ) -> _Waiting | None:
         """Find a task that was confirmed before `since_ms` and has no lease below `token`."""
         for waiting in islice(self.newest_first(since_ms), _COMPARED_MAX):
-            if not tokens.may_hide_one(tokens.floor(waiting.invoked_at_ms), token):
+            token_before_enqueue = tokens.floor(waiting.invoked_at_ms)
+            if not tokens.may_hide_one(token_before_enqueue, token):  # Clients saw all in between.
                 return waiting
         return None
 

@@ -172,7 +172,7 @@ def _gates_of_fields(command: ClientCommand) -> Iterator[VersionGate]:
         yield VersionGate(Since.BULK_FILTERS, f"choosing tasks by {criteria[0]}")
     if isinstance(command, EndRuns) and any(isinstance(x, AnyWaitItem) for x in command.items):
         yield OPEN_WAITS
-    # Clients batch the tasks of many callers, so these keep the default, unretried `Conflict`.
+    # These raise `Conflict`: retries of `NotReady` would stall a batch with other callers' tasks.
     if any(options.name is not None for options in _options(command)):
         yield VersionGate(Since.TASK_NAMES, "naming a task")
     if _has_debounce(command):

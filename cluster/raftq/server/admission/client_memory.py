@@ -76,7 +76,7 @@ class ClientMemory:
         if is_poll:
             keys_or_feeds = getattr(call, "keys", getattr(call, "cursors", ()))
             size_bytes += _WATCHED_BYTES * len(keys_or_feeds)
-        if self._exceeds(self.call_bytes):
+        if self._exceeds(self.call_bytes):  # This applies a smaller budget while memory is short.
             factor = _overdraft_factor(call, request_bytes, is_poll=is_poll)
             if self.call_bytes >= factor * self.budget_bytes:
                 raise _exhausted("running and waiting calls")
@@ -134,6 +134,7 @@ class Buffer:
         self.resize(size_bytes)
 
     def resize(self, size_bytes: int) -> None:
+        """Charge the new size to the budget, without a check. The first `SMALL_BYTES` are free."""
         memory, counted_bytes = self._memory, max(size_bytes - SMALL_BYTES, 0)
         if self._disconnect is not None:  # It is None once the buffer is closed.
             memory.buffered_bytes += counted_bytes - self.counted_bytes

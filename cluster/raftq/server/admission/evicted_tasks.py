@@ -347,9 +347,9 @@ def _forward_outcome(
     source: "asyncio.Future[Reply]",
     correct: Callable[[], Coroutine[Any, Any, Reply]] | None,
 ) -> None:
-    """Give `answer` the outcome of `source`, or of `correct` if that names an unknown task.
+    """Give `answer` the outcome of `source`, or of `correct()` if `source` reports `UnknownTask`.
 
-    `answer` owns the asyncio task of `correct`.
+    Cancelling `answer` cancels whichever of the two is running.
     """
 
     def on_done(done: "asyncio.Future[Reply]") -> None:

@@ -58,8 +58,8 @@ class LeaseGate:
     def __post_init__(self) -> None:
         self.is_active = False
         self._windows: defaultdict[str, dict[int, str]] = defaultdict(dict)
-        """By queue and sequence number, the kind of place that a task has taken."""
-        self._places: dict[str, Counter[str]] = {}
+        """By queue and sequence number, each task's kind of place: awaited, started or fresh."""
+        self._places: dict[str, Counter[str]] = {}  # By queue, the places taken of each kind.
         self._task_bytes: dict[str, int] = {}
         """By queue, a moving average of the size of its durable tasks."""
         self._allowances: dict[str, _Allowance] = {}
@@ -187,9 +187,10 @@ class LeaseGate:
         self._serve_again()
 
     async def _evict_outcomes(self) -> None:
-        """Evict finished tasks from memory, before they expire if the history has copies.
+        """Evict finished tasks from memory: even unexpired ones, if the history has copies.
 
-        Any log entry evicts the expired ones. Rejected requests write none, hence the no-op.
+        Otherwise propose a no-op. Expired tasks are evicted only when a log entry is applied, and
+        a leader that rejects every request for lack of memory appends none.
         """
         is_short = self._memory_left(limits.MEMORY_SHORT_PERCENT) < 0
         has_copies = self._history is not None and self._history.has_recent_outcomes()

@@ -108,9 +108,9 @@ class Reserve:
         return self.shortage() if self.memory_left(limits.MEMORY_FRESH_PERCENT) < 0 else None
 
     def check_unpacking(self, tasks: Iterable[TaskRecord | None]) -> None:
-        """Reject a bulk action if memory is nearly used up and all its tasks fit packed rows.
+        """Reject a bulk action if memory is nearly used up and all its tasks are untouched.
 
-        Even cancelling such a task unpacks it, which takes more memory than it frees.
+        Such tasks are stored as compact rows. Even cancelling one unpacks it into a larger object.
         """
         is_full = self.memory_left(limits.MEMORY_FRESH_PERCENT) < 0
         if is_full and {is_untouched(task) for task in tasks if task} == {True}:  # False if empty.

@@ -97,7 +97,7 @@ def cursor_error(machine: Machine, call: FeedCall, owner: FeedOwner) -> Conflict
 
 
 def part_of(machine: Machine, owner: FeedOwner, chunks: Sequence[FeedChunk]) -> FeedPart:
-    """Build a reply from consecutive chunks. No chunks move the reader to the feed's end."""
+    """Build a reply from consecutive chunks. Without any, the reader skips to the feed's end."""
     after = chunks[0].after if chunks else owner.position
     last_position = chunks[-1].position if chunks else owner.position
     return FeedPart(

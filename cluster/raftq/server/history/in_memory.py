@@ -132,7 +132,7 @@ def _with_ids(machine: Machine, ids: list[bytes], before: int) -> Iterator[TaskR
     for sequence in sorted(id_at, reverse=True):
         # Read it again, because it can finish while the caller yields to the event loop.
         task = machine.record_of(id_at[sequence])
-        if task is not None and 0 < task.sequence == sequence < before:  # The id was not reused.
+        if task is not None and task.sequence == sequence < before:  # The id was not reused.
             yield task
 
 

@@ -56,9 +56,8 @@ def not_found(machine: Machine, task_id: TaskId) -> RaftqError:
     if machine.was_forgotten(task_id):
         return ForgottenTask("the task finished, but its outcome has been evicted")
     if (group := machine.groups.other_group(task_id)) is not None:
-        return InvalidRequest(
-            other_group_error(task_id, group).message, reason=ErrorReason.OTHER_GROUP
-        )
+        message = other_group_error(task_id, group).message
+        return InvalidRequest(message, reason=ErrorReason.OTHER_GROUP)
     return UnknownTask(NO_SUCH_TASK)
 
 

@@ -218,10 +218,10 @@ class _EntryReader:
                 pass
 
     def _add_to_timeline(self, task: TaskRecord, event: TimelineEvent) -> None:
+        """Record an event. All events of one task in this log entry share one change."""
         if (change := self._timelines.get(task.sequence)) is None:
-            change = messages.TimelineEvents(
-                task.id, task.sequence, task.queue, [], task.label.name
-            )
+            name = task.label.name
+            change = messages.TimelineEvents(task.id, task.sequence, task.queue, [], name)
             self._timelines[task.sequence] = change
             self._changes.append(change)
         change.events.append(event)
@@ -232,7 +232,7 @@ class _EntryReader:
             return
         self._add_to_timeline(task, ChildrenStarted(step, [child.sequence for child in children]))
         self._add_member(task, parents=[])
-        for child in children:  # A child with dependencies is added again, with one more link.
+        for child in children:  # `_add_member` skips a task that is in the graph, so pop it first.
             dependencies = self._members.pop(child.sequence, [])
             self._add_member(child, [-task.sequence, *dependencies])  # Negative means "started by".
             self._count_work(2)

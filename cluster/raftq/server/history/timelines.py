@@ -103,8 +103,7 @@ def _with_calls(machine: Machine, relatives: list[Relative]) -> list[Relative]:
 
 def _is_same_task(task: TaskRecord, relative: Relative) -> bool:
     """The id may have been used again, even in a queue that the caller must not see."""
-    is_same_enqueue = (task.queue, task.enqueued_at_ms) == (relative.queue, relative.enqueued_at_ms)
-    return bool(task.sequence) and is_same_enqueue
+    return (task.queue, task.enqueued_at_ms) == (relative.queue, relative.enqueued_at_ms)
 
 
 def _with_states(machine: Machine, relatives: list[Relative]) -> list[Relative]:
@@ -115,7 +114,7 @@ def _with_states(machine: Machine, relatives: list[Relative]) -> list[Relative]:
             pause()  # Yield to the event loop.
         if relative.state:
             completed.append(relative)
-        elif (task := machine.record_of(relative.id)) is None or not task.sequence:
+        elif (task := machine.record_of(relative.id)) is None:
             completed.append(structs.replace(relative, state="unknown"))
         else:
             completed.append(_relative(task, relative.step))

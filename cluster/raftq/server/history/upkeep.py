@@ -67,7 +67,7 @@ class Upkeep:
             try:
                 _, status = await history.ask_peer(peer, GetStatus(), None)
             except NoHistory:
-                continue
+                continue  # This peer keeps no history, so it cannot fill a gap.
             except HistoryUnavailable:
                 return  # This peer may still have the missing entries.
             lost = common_gaps(lost, status.gaps)

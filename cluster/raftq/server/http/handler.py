@@ -89,7 +89,7 @@ class ClientConnection:
     def close_after(self, seconds: float) -> None:
         """Set the deadline at which the connection is closed, replacing the previous one.
 
-        Each request does so three times, so a timer that is due earlier is kept and rearms itself.
+        This runs three times per request. To save work, an earlier timer is kept and rearms itself.
         """
         self._deadline = self._loop.time() + seconds
         if self._deadline < (self._timer.when() if self._timer else inf):

@@ -28,8 +28,9 @@ def oldest_ready_age_ms(replica: Replica, queue: str) -> int:
 def stalled_since_ms(machine: Machine, queues: Iterable[str]) -> dict[str, int]:
     """Return when each queue with both ready and leased tasks last made progress.
 
-    That is its newest lease, or its oldest ready task's due time if later: a worker leases whenever
-    an attempt ends, even by a failure or a wait. Rate-limited and paused tasks do not count.
+    A new lease is progress, because a worker leases whenever an attempt ends, even by a failure or
+    a wait. If the newest lease began at 10:00 but no task was ready until 10:05, it returns 10:05.
+    Tasks held back by a concurrency limit count as ready; rate-limited and paused ones do not.
     """
     due_since_ms = {
         queue: machine.oldest_due_at_ms(queue) or machine.wall_now_ms

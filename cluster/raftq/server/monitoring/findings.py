@@ -100,7 +100,7 @@ class TaskProblems:
     async def _search_slowdowns(self) -> tuple[_Slowdowns, str]:
         """Return the slowdowns, and why the search failed if it did.
 
-        Dashboards and scrapes reuse the outcome, even a timeout, for a multiple of its duration.
+        To limit the load, a slower search is cached for longer, even if it timed out.
         """
         clock = asyncio.get_running_loop().time
         async with self._searching:

@@ -219,7 +219,7 @@ def _of_history(history: History, findings: list[TaskFinding], now_ms: int) -> I
         ),
         "gaps": (
             "Periods after the start of the history of which this node has no records.",
-            sum(bool(gap.from_ms) for gap in history.gaps()),
+            sum(bool(gap.from_ms) for gap in history.gaps()),  # 0 is the gap before the start.
         ),
         "results_cut": (
             "Whether the size limit removed a result before its TTL ended, in the last hour.",

@@ -482,9 +482,8 @@ def _read_feed(machine: Machine, cache: FeedCache, call: FeedRead) -> FeedReply:
     if owner is None:
         raise not_found(machine, call.task_id)
     if not isinstance(call, FeedCall):  # It is a `FeedHeadCall`.
-        return feed_replies.head_of(
-            machine, call, owner, feed_replies.stored_latest(machine, owner)
-        )
+        latest_values = feed_replies.stored_latest(machine, owner)
+        return feed_replies.head_of(machine, call, owner, latest_values)
     if error := feed_replies.cursor_error(machine, call, owner):
         raise error
     return feed_replies.part_of(machine, owner, cache.read(owner.id, owner.sequence, call.after))

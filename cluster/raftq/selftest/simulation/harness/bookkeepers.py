@@ -98,9 +98,9 @@ class Bookkeeper:
 
     async def _wake_polls(self) -> None:
         """Make a task ready while a poll waits for it, then requeue it while another poll waits."""
-        if self.is_paused is not False:
+        if self.is_paused is not False:  # None means unknown, and a paused queue grants no lease.
             return
-        before, self.waiting = self.waiting, None
+        before, self.waiting = self.waiting, None  # The task count stays unknown if a call fails.
         new = await self.context.client.enqueue(self.queue, b"kept", delay=_LATER_SECONDS)
         first = await self._lease_during(self.context.client.edit(UUID(bytes=new.id), delay=0))
         last = await self._lease_during(self.context.client.requeue(first.token))

@@ -318,7 +318,7 @@ class SimCluster:
 def _check_recovered(node: SimNode) -> Iterator[Violation]:
     """Kill a node, and check that replaying its files restores its state."""
     replica = node.replica
-    if replica is None or node.disk.has_rotted:
+    if replica is None or node.disk.has_rotted:  # It is down, or a fault has damaged its files.
         return
     node.world.run(node.world.now + _SYNC_SECONDS, lambda: _is_on_disk(replica))
     applied, machine = replica.engine.applied_index, replica.machine
@@ -326,9 +326,8 @@ def _check_recovered(node: SimNode) -> Iterator[Violation]:
     try:
         state = replay_directory(node.disk.files, node.path, applied)
     except StorageError as error:
-        yield Violation(
-            "unrecovered", f"the data directory of {node.name} cannot be replayed: {error}"
-        )
+        text = f"the data directory of {node.name} cannot be replayed: {error}"
+        yield Violation("unrecovered", text)
         return
     replayed, had = (state.index, *_hashes(state.machine)), (applied, *_hashes(machine))
     if replayed != had:

@@ -260,13 +260,12 @@ class Observer:
         ]
 
     def _run_out(self, run_out: Inside, table: Table, task: TaskRecord) -> None:
-        """Record that a lease expired."""
+        """Record on which node a lease expired, and call `run_out`, the function being patched."""
         process = self.world.current
         if process is not None:
             node = process.name.partition(".")[0]
-            self.observations.events.append(
-                LeaseExpired(self.world.now_ms, node, task.id, task.token)
-            )
+            event = LeaseExpired(self.world.now_ms, node, task.id, task.token)
+            self.observations.events.append(event)
         run_out(table, task)
 
     def _set_time_back(self, set_time_back: Inside, table: Table, command: SetTimeBack) -> object:

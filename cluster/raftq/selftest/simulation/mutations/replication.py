@@ -204,6 +204,7 @@ def _snapshot_once() -> list[Patch]:
     """Remove both safeguards against sending a follower the same snapshot twice."""
 
     def keep_hint(send_ack: Inside, self: Inside, peer: str, ack: AppendEntriesResponse) -> None:
+        """Keep requesting the index from before the snapshot, which an ack normally clears."""
         hints = dict(self._conflict_hints)
         send_ack(self, peer, ack)
         self._conflict_hints = hints

@@ -65,7 +65,7 @@ class Order:
         listed = await context.client.steps(task_id)
         names = {self.note(step).name for step in listed.steps}
         if known and not names and (await context.client.task(task_id)).state is TaskState.DONE:
-            raise LeaseLost("another worker has finished the task")
+            raise LeaseLost("another worker has finished the task")  # That removes its steps.
         self.expect(names >= set(known), "step-lost", f"{listed} lacks one of {known}")
         return listed
 

@@ -24,7 +24,11 @@ async def held_backlog(cluster: SimCluster) -> None:
 
 
 async def _wake_a_task(cluster: SimCluster, context: ClientContext) -> None:
-    """Check that a woken task is leased soon, although more urgent new tasks are ahead of it."""
+    """Check that a woken task is leased soon, although more urgent new tasks are ahead of it.
+
+    Each pass suspends the task that was leased last until it has the signal "go". Only `task` has
+    it, so it wakes at once and queues behind the backlog. A backlog task stays suspended.
+    """
     client, queue = context.client, own_queue(cluster)
     task = await client.enqueue(queue, b"")
     leases = [await lease_one(context, queue)]
@@ -32,12 +36,12 @@ async def _wake_a_task(cluster: SimCluster, context: ClientContext) -> None:
     await client.enqueue_many(queue, backlog)
     await client.signal(task.id, "go")
     for _ in range(_POLLS):
-        for lease in leases:  # Only `task` has the signal and wakes; backlog tasks stay suspended.
+        for lease in leases:
             await client.suspend_many([SuspendItem(lease.token, "wait", signals=["go"])])
         leases = await client.lease(queue, worker=queue, lease=600, wait=0.4, takes_failures=True)
         if leases and leases[0].task_id == task.id:
             await client.ack(leases[0].token, b"result")
-            await context.pause(0.3)  # The leader may evict it meanwhile.
+            await context.pause(0.3)  # Let the leader evict it, which must not lose its result.
             status = await client.task(task.id)
             cluster.expect(status.result == b"result", "result-lost", f"{status} lacks its result")
             return

@@ -28,7 +28,7 @@ async def recalls(cluster: SimCluster) -> None:
     """An evicted task can be joined and depended on, unless it was erased."""
     clients = _RecallClients(cluster)
     await run_with_restarts(cluster, [clients.run_task] * 3)
-    # The last restart loads a snapshot of a busy period, whose holds end before the run does.
+    # A follower that loads recalled tasks from a snapshot must evict them when its peers do.
     await the_leader(cluster)
     await asyncio.sleep(1.0)
     if (leader := await the_leader(cluster)) is not None:

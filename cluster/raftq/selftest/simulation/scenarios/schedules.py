@@ -49,11 +49,10 @@ async def _update_schedules(context: ClientContext) -> None:
     number = 0
     while not context.is_stopping():
         number += 1
+        payload = b"%d" % number
         for name, seconds in _EVERY_SECONDS.items():
             with suppress(UnavailableError, OutcomeUnknown):
-                await context.client.set_schedule(
-                    name, name, b"%d" % number, every=seconds, missed="all"
-                )
+                await context.client.set_schedule(name, name, payload, every=seconds, missed="all")
         await context.pause(_SET_AGAIN_SECONDS)
 
 
