@@ -183,7 +183,7 @@ class Turns:
         spin. Its first return is allowed, so that the function can cancel its asyncio tasks.
         """
         if not self._state.has_ended or sys.exception() is not None:
-            return
+            return  # Cleanup code that is handling an exception may wait any number of times.
         if any(not task.cancelled() and isinstance(task.exception(), Suspended) for task in done):
             if self._has_waited_after_stop:
                 self._state.check_is_open()  # The run has ended, so this raises.
@@ -200,7 +200,7 @@ class Turns:
         ticket, order = self._tickets[operation], operation.order
         if ticket.order != order:  # Otherwise it is already queued there.
             ticket.order = order
-            if operation.record is None:
+            if operation.record is None:  # Its new record may name a call that replays must await.
                 self._stalls.note_outcome(operation)
             heapq.heappush(self._outcomes, (order, ticket.number, ticket))
 
@@ -213,7 +213,8 @@ class Turns:
     def try_return(self, operation: DurableOperation) -> bool:
         """Take the turn to return at once and return True, if nothing else can come first.
 
-        This spares a sequential task the `wait`. A recorded cancellation must wait to be repeated.
+        This is the fast path of `wait`. If the original run cancelled the operation, it does not
+        apply, because the operation must stay open until the task cancels it again.
         """
         if (operation.record and operation.record.is_cancellation) or not self._is_next(operation):
             return False
@@ -277,7 +278,7 @@ class Turns:
             # different iteration. The two timers now coincide, as replayed steps take no time.
             return True
         head = self._next_outcome()
-        earlier = None if head is None else head.operation.record
+        earlier = None if head is None else head.operation.record  # It has yet to return.
         return earlier is not None and earlier is not record and self._replay.is_binding(earlier)
 
     def leave(self, operation: DurableOperation) -> None:

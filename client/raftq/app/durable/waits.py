@@ -357,7 +357,7 @@ def _combined_request(
         # `CancelRequested` is raised from the main wait, so prefer one that the task awaits.
         main = (_awaited(journal, operations) or operations)[0]
         return AnyWaitItem(journal.attempt.token, main.name, position=position, waits=waits)
-    if len(waits) > 1 and not all(wait.tasks for wait in waits):  # Joins lose no time in sequence.
+    if len(waits) > 1 and not all(wait.tasks for wait in waits):  # Awaited tasks run concurrently.
         names = f"{waits[0].name}, {waits[1].name}"
         journal.attempt.warn("waits_in_sequence", steps=names, advice=_SEQUENCE_ADVICE)
     return None

@@ -262,7 +262,7 @@ async def with_failure(client: AsyncClient, run: Run, trigger: Envelope) -> Enve
     """
     options = (await client.task(run.task_id)).options
     assert options is not None
-    last_task_id = options.depends_on[0]
+    last_task_id = options.depends_on[0]  # The trigger's only parent is the workflow's last task.
     status = await _finished_status(client, last_task_id)
     if status.state is TaskState.DONE:
         return trigger
@@ -274,7 +274,7 @@ async def check_still_failed(client: AsyncClient, run: Run, last_task_id: bytes)
     """Let a failure callback run only if its workflow is still failed. Cancel it after success.
 
     Raises:
-        RequeueTask: The workflow has been retried. The requeue also ends a cancelled lease.
+        RequeueTask: The workflow is running again, or the cancelled callback must end its lease.
     """
     try:
         status = await _finished_status(client, last_task_id)

@@ -42,7 +42,7 @@ class Bisection(Generic[T]):
             yield [self._take_probe()] if is_probing else self._parts.popleft()
 
     def _take_probe(self) -> T:
-        """Remove and return one item. Successive probes are spread evenly over all parts."""
+        """Remove one item to run alone, as a test for an outage. Probes cover all parts evenly."""
         self._probes += 1
         fraction = (self._probes * _PROBE_STEP) % 1  # Golden-ratio steps: 0.62, 0.24, 0.85, …
         position = int(fraction * sum(map(len, self._parts)))

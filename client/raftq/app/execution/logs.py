@@ -82,7 +82,7 @@ def restore_root_logger(token: int) -> None:
         return
     with _lock:
         if saved is _saved:  # Otherwise another thread has just restored it.
-            # A thread without a context has no token, so any attempt's end removes its entry.
+            # `_UNKNOWN_ATTEMPT` is a task's thread whose attempt is unknown, so any end counts.
             saved.tokens -= {token, _UNKNOWN_ATTEMPT}
             if not saved.tokens:
                 _ROOT.handlers, _saved = saved.handlers, None
@@ -122,7 +122,7 @@ class LogRouting:
         self._app_threads = set(threading.enumerate())
         mask_log_records()  # The App may have replaced the record factory.
         if not _has_output(_ROOT.handlers):
-            # From now on, `basicConfig` or `addHandler` in a task does not displace it.
+            # As a mere fallback, it would be displaced by a task's `basicConfig` or `addHandler`.
             _ROOT.addHandler(self._default)
         self._startup_handlers = list(_ROOT.handlers)
         # Task logs are the application's, so they follow a root that is more verbose than raftq.
@@ -241,8 +241,8 @@ def _ancestry(logger: logging.Logger) -> Iterator[logging.Logger]:
 def _spelled_out(record: logging.LogRecord) -> logging.LogRecord:
     """Return a record whose message includes its fields, which most formatters would omit."""
     event = record.getMessage()
-    sentences, shown, below = _split(_extra_fields(record, with_ids=True))
-    fields_text = "\n    ".join([f"{sentences}  {shown}".rstrip(), *below])
+    sentences, inline_fields, lines_below = _split(_extra_fields(record, with_ids=True))
+    fields_text = "\n    ".join([f"{sentences}  {inline_fields}".rstrip(), *lines_below])
     spelled = copy.copy(record)
     spelled.msg, spelled.args = f"{event.replace('%', '%%')}%s", (fields_text,)
     vars(spelled).setdefault("event", event)

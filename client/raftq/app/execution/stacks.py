@@ -160,7 +160,7 @@ def _sample(context: Context, strands: list[_Strand]) -> StackSample | None:
         text=context.secrets.text(text).encode(errors="replace").decode(),  # No lone surrogates.
         steps=step_names[:STEPS_MAX],
         has_time_limit=context._control.deadline is not None or are_steps_limited,
-        position=hash((*step_names, *sorted(app_stacks))),
+        position=hash((*step_names, *sorted(app_stacks))),  # A change counts as progress.
     )
 
 

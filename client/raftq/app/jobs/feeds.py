@@ -1,4 +1,8 @@
-"""Reading the feed of a task: `job.feed` and `job.latest`."""
+"""Reading the feed of a task: `job.feed` and `job.latest`.
+
+The feed of a debounced call continues with that of its *replacement*, the newer call. If the old
+call has entries of its own, a marker that discards them takes the position in between.
+"""
 
 import asyncio
 from collections.abc import (
@@ -200,11 +204,7 @@ class JobFeed:
 
 
 class _FeedReader:
-    """Reads a feed page by page, and tracks its position.
-
-    The feed of a debounced call that was replaced continues with that of its replacement. If the
-    call has entries of its own, a marker that discards them takes the position in between.
-    """
+    """Reads a feed page by page, and tracks its position."""
 
     def __init__(
         self,
@@ -347,7 +347,7 @@ class _FeedReader:
         return await self._request(lambda _, limit: client.task(self._task_id, timeout=limit))
 
     async def _start_in_replacement(self, client: AsyncClient) -> bool:
-        """Like `_follow_replacement`, but raise Conflict if the cursor is of an unrelated feed."""
+        """Move the caller's cursor to a replacement, if any. A foreign cursor raises Conflict."""
         task_id = self._task_id
         if not await self._follow_replacement(client):
             return False

@@ -588,14 +588,12 @@ def with_key(
     codecs: Codecs,
     *content: bytes,
 ) -> Sender[R]:
-    """Bind an idempotency key to `send`, so that a signal from a step arrives once.
+    """Bind an idempotency key to `send`, so that a retried step does not repeat its signals.
 
-    Inside a step, a missing `key` is derived from the step and from `content`, which is the
-    signal's target, name and value. Otherwise `key` is passed on unchanged.
-
-    The key stands for the step, the target, the name, the value, and the count of such signals in
-    this call of the function. A signal whose value changes between calls therefore arrives again.
-    Without the value, a call that skips a signal would lose the next one.
+    A given `key` is used as it is. Inside a step, a missing one is derived from the step and from
+    `content`, which is the signal's target, name and value. Numbering the signals would not be
+    enough: if attempt 1 sends A and its retry sends only B, B must not reuse A's key. The cost is
+    that a signal arrives again if its value differs in the retry, as a timestamp would.
     """
     run = current_run.get()
     step = None if run is None else run._running_step
@@ -603,16 +601,16 @@ def with_key(
         return lambda client: send(client, key)
 
     digest = key_from_caller(run.idempotency_key.encode(), *content).id
-    step_state = step.sent_signals  # It holds a count for each digest, and caches "sequence".
     if codecs.keys:  # A plain hash would confirm a guess of an encrypted value.
         digest = codecs.keys[0].digest(digest)
-    with _COUNTING:  # Identical signals of one step are numbered, so that each of them arrives.
+    step_state = step.sent_signals  # It holds a count for each digest, and caches "sequence".
+    with _COUNTING:  # A step that sends A twice needs two keys. Its retry counts from 1 again.
         occurrence = step_state.get(digest, 0) + 1
         step_state[digest] = occurrence
 
     async def send_with_derived_key(client: AsyncClient) -> R:
         # The task's sequence number separates its keys from those of a later task with this id.
-        is_id_reusable = run.task_id.version != 7  # Generated ids are UUIDv7.
+        is_id_reusable = run.task_id.version != 7  # Generated ids are UUIDv7, and never recur.
         if is_id_reusable and "sequence" not in step_state:
             with suppress(UnknownTask):  # `client` is for another cluster than this task's.
                 step_state["sequence"] = (await client.task(run.task_id)).sequence

@@ -182,7 +182,7 @@ def _without_secret_details(
         if follows_secret:  # A digest of the arguments would let a reader test guesses.
             note.arguments = None
             note.function = 0  # This digest includes the arguments of a partial.
-        if follows_secret or any_task_has_secrets:
+        if follows_secret or any_task_has_secrets:  # These digests cover the children's arguments.
             note.children, note.all_children, note.child_calls = None, b"", b""
         if note.exception:
             error = msgspec.msgpack.decode(zlib.decompress(note.exception), type=Error)

@@ -84,7 +84,7 @@ async def fetch_records(client: AsyncClient, codecs: Codecs, status: TaskStatus)
 async def _fetch_call_and_steps(
     client: AsyncClient, status: TaskStatus
 ) -> tuple[envelope.Envelope, StepList]:
-    """Fetch a task's call and the steps that belong to the same round."""
+    """Fetch a call and its steps, of one round: `run.again` replaces the call and clears steps."""
     call = await fetch_call(client, status.id)
     steps = StepList(status.id)
     with suppress(UnknownMethod):  # The nodes are older than durable steps.

@@ -259,7 +259,7 @@ class _DryRun:
         if record is None:
             self._stop_at_new_operation(operation)
         called_wait, signal_type = journal.signals.expected.get(operation.name, (None, None))
-        if called_wait:
+        if called_wait:  # The operation is a wait, and not a step.
             if not is_secret(signal_type):
                 self._report.public_signals.add(record.name)  # Its value may be saved to a file.
             if pending and record.name == pending.name and isinstance(record.stored, RecordedStep):
@@ -285,7 +285,7 @@ class _DryRun:
         if ending.kind is StepKind.SIGNAL:
             added_signals.diverge_if_other_signal(journal, ending, called.signals)
         self._compare_waits(pending, called)
-        self._fate = "may die"  # The task may still call the skipped records after its wait.
+        self._fate = "may die"  # Not "would die": it may call the skipped records after its wait.
         rules.check_skipped(journal, f"reached its wait {pending.name!r}")
         self._check_new_operations()
         journal.state.abandon("the replay has reached the task's wait")

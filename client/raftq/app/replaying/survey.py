@@ -81,7 +81,7 @@ class DeploymentSurvey:
 
         try:
             async with asyncio.TaskGroup() as group:
-                # In the other order, producers could extend the listing forever.
+                # A listing from the oldest task might never end while producers keep enqueuing.
                 async for status in self._client.tasks(newest_first=True, **where):
                     await capacity.acquire()
                     async with self._replayer.slots:  # Do not read far ahead of the replays.

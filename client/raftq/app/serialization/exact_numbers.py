@@ -55,6 +55,7 @@ def _fit_number(slot: Slot, number: Any) -> object:
         return float(number) if type(number) is not float and float(number) == number else number
     if _is_for_decimal(slot):
         return repr(number) if type(number) is float else number
+    # A float above 2**53 - 1 may be a rounded integer, whereas a Decimal or Fraction is exact.
     limit = _STORED_INTEGER_MAX if isinstance(number, Decimal | Fraction) else FLOAT_INTEGER_MAX
     is_whole = math.isfinite(number) and abs(number) <= limit and int(number) == number
     return int(number) if is_whole and allows_int(slot) else number
@@ -66,7 +67,7 @@ def _fit_json_number(slot: Slot, number: JsonNumber) -> object:
         return number.text
     if float in slot.classes or not (Fraction in slot.classes or allows_int(slot)):
         return float(number)
-    digits = Decimal(number.text)  # Its `adjusted()` is the exponent in scientific notation.
+    digits = Decimal(number.text)  # `adjusted()` is its exponent. Huge ones are slow to expand.
     exact = Fraction(digits) if abs(digits.adjusted()) < _EXPONENT_MAX else None
     if exact is not None and Fraction in slot.classes:
         return str(exact)

@@ -119,7 +119,7 @@ def _marked(slot: Slot, value: Any, dumped: Any, form: ModelForm) -> object:
 
 def _marked_container(slot: Slot, value: object, dumped: object, form: ModelForm) -> object:
     """Add marks to the items of a dumped list or dict, unless they do not match `value`."""
-    pairs = _pairs(value, dumped)  # If this is empty, the items are returned unmarked.
+    pairs = _pairs(value, dumped)  # It is empty if a custom serializer has changed the shape.
     if not isinstance(dumped, dict):
         return [_marked(slot.item(at), *pair, form) for at, pair in enumerate(pairs)] or dumped
     entries = cast("dict[object, object]", dumped)
@@ -251,7 +251,7 @@ class _Preparation:
         return self.record(slot, kind, node, may_omit)
 
     def _container(self, slot: Slot, node: Any, may_omit: bool) -> object:
-        """Convert each item of a list or a dict, and drop any class tag around it."""
+        """Prepare a list or dict for validation. `may_omit` lets records drop unset defaults."""
         if isinstance(node, Tagged):
             return self._container(slot, node.value, may_omit)
         if isinstance(node, list):

@@ -65,10 +65,10 @@ def _stored_fields(kind: Any, owner: Any, with_types: bool) -> tuple[StoredField
     may_read_schema = with_types or is_complete(owner)
     aliases = field_keys(owner).get(kind, {}) if owner is not None and may_read_schema else {}
     hints = type_hints(kind) if with_types else {}
-    names = field_names(kind) or list(getattr(kind, "_fields", ()))
+    names = field_names(kind) or list(getattr(kind, "_fields", ()))  # Named tuples have `_fields`.
     if is_typed_dict(kind):
         names = list(kind.__annotations__)
-    keys: list[str] = list(getattr(kind, "__struct_encode_fields__", names))
+    keys: list[str] = list(getattr(kind, "__struct_encode_fields__", names))  # A Struct may rename.
     return tuple(
         # An alias is (written key, paths to read). Without one, the only path is `(key,)`.
         StoredField(name, hints.get(name, Any), *aliases.get(name, (key, ((key,),))))

@@ -120,9 +120,8 @@ class TypedValues:
     ) -> tuple[object, bytes, ValueChange | None] | None:
         """Try other encodings of a value that did not survive its first round trip.
 
-        Returns:
-            The first form that decodes to `value`, or at least not to `first_decoded` (`MISSING` if
-            decoding failed), with its bytes and its remaining change. None if there is none.
+        Return (form, bytes, remaining change) for the first form that decodes to `value`, or else
+        None. A partial repair also counts: any result but `first_decoded` (`MISSING` on failure).
         """
         if isinstance(self.serializer, MsgpackSerializer):
             with suppress(Exception):  # The caller reports the original problem.

@@ -134,7 +134,8 @@ class Arguments:
     def debounce_key(self, call: CallArguments, scope: list[str | None], key: Key | None) -> str:
         """Return a key that only the calls of one task with equal arguments share.
 
-        The cluster shows it, so with encryption it depends on `key` and cannot confirm a guess.
+        `scope` is the task's module and queue. The cluster shows the result, so the encryption
+        `key`, if any, is mixed in: a plain hash would confirm a guess of the arguments.
         """
         encoded: dict[str, bytes] = {}
         for name, value in self.named(call).items():

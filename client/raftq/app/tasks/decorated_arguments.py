@@ -5,6 +5,7 @@ parameters that they name, but positional ones start at an unknown offset: 0 if 
 `session=`, and 1 if it passes the session first. An argument is therefore masked if it is secret at
 any offset. The producer takes the first of `offsets` that accepts the caller's values, and stores
 the names of those parameters in the payload, so that the worker decodes by the same ones.
+In a workflow, a parent's result may also precede `call.args`. `call.skipped` is then 1, not 0.
 """
 
 import inspect
@@ -144,17 +145,17 @@ class _ShiftedArguments(_WrapperArguments):
     def offsets(self, call: CallArguments) -> list[int]:
         """Return the indexes of the parameters at which `args` may start, the best match first.
 
-        The call `f(7)` of `f(session, user_id)` has offset 1 if a decorator injects `session`.
+        The call `f(7)` of `f(session, user_id: int)` lacks one argument, so the decorator is
+        assumed to inject `session`: offset 1. Only annotations can show that an offset is wrong.
         """
         untyped_counts = self._untyped_counts(call)
         fully_typed = [offset for offset, count in untyped_counts.items() if count == 0]
-        # Assume that the decorator supplies the leading parameters that the call lacks.
         assumed = self._leading_offset(untyped_counts, call)
-        if assumed == call.skipped:  # The call lacks nothing, so prefer it as it is written.
+        if assumed == call.skipped:  # Nothing seems to be injected, so prefer the call as written.
             if assumed in fully_typed:
                 return [assumed]
             return [assumed, *fully_typed]
-        # An offset with more unannotated arguments would accept invalid values.
+        # Drop the offsets that check fewer arguments, or `f("x")` would be valid as a `session`.
         untyped_max = untyped_counts[assumed]
         offsets = [offset for offset, count in untyped_counts.items() if count <= untyped_max]
         # Fully typed offsets come first, and the assumed offset wins a tie.
@@ -213,7 +214,7 @@ class _ShiftedArguments(_WrapperArguments):
     def _converted_values(
         self, offsets: Collection[int], args: Sequence[object]
     ) -> dict[int, list[object]]:
-        """Map each offset at which `args` are valid to those that decoding would convert."""
+        """Map each offset that accepts `args` to the arguments that a round trip would change."""
         converted: dict[int, list[object]] = {}
         for offset in offsets:
             with suppress(InvalidArguments):
@@ -239,14 +240,15 @@ class _ShiftedArguments(_WrapperArguments):
         return next((value for value in equal if self._serializer.encode(value) == stored), best)
 
     def format_key(self, call: CallArguments, template: str) -> str:
-        """Format a key. It cannot name an injected parameter, which rules out some readings."""
+        """Fill in a key such as "user-{user_id}" at the first offset that supplies its fields."""
         named = self.named(call)
         offsets = self._converted_values(self._untyped_counts(call), call.args)
-        keys: dict[str, Mapping[str, object]] = {}
+        keys: dict[str, Mapping[str, object]] = {}  # A reading is one offset's arguments by name.
         for reading in (named, *map(super().named, map(call.at, offsets))):
             with suppress(LookupError, AttributeError, TypeError, ValueError):
                 keys.setdefault(template.format_map(reading), reading)
         best = next(iter(keys.values()), named)
+        # If the offset is in doubt or a wrapper renames arguments, a field could hold a secret.
         if len(keys) > 1 or any(self._possible_secrets.values()):
             places = self.secret_places(call)
             secrets = [id(call.args[place]) for place in places if isinstance(place, int)]
