@@ -196,6 +196,7 @@ class BucketStore:
             raise _unavailable(self, action, reason[:_REASON_CHARACTERS_MAX]) from None
 
     def _request_in_helper(self, method: str, arguments: tuple[object, ...]) -> object:
+        """Make a request in a reusable helper process, because obstore hangs after a fork."""
         idle = self._idle_helpers.get()
         try:
             helper = idle.pop()

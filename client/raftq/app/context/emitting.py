@@ -108,7 +108,7 @@ def _checked_name(journal: StepJournal, name: object) -> str:
             f"invalid item name {name!r}: expected a string of 1 to 128 characters without control "
             "characters"
         )
-    return journal.attempt.secrets.text(str.__str__(name))[:128]
+    return journal.attempt.secrets.text(str.__str__(name))[:128]  # Masking can lengthen it.
 
 
 def _is_encodable(text: str) -> bool:

@@ -58,7 +58,7 @@ def recorded_name(journal: StepJournal, name: str, signals: Sequence[str]) -> st
             if not replay.has_record(name):
                 journal.calls.claim(name)  # Later waits then get the same numbers in both releases.
             return record.name
-        if had_more and not is_branch:  # A record of `name` may be a later wait's.
+        if had_more and not is_branch:  # Check now: a record of `name` may be a later wait's.
             diverge_if_other_signal(journal, step, signals)
     return name
 
@@ -102,9 +102,9 @@ def note_wait(journal: StepJournal, note: Note, item: WaitItem) -> None:
 
 
 def check_timeout(journal: StepJournal, item: WaitItem, record: StepRecord) -> None:
-    """Diverge if the record is the timeout of a different wait with this name in other code."""
+    """Diverge if other code recorded a timeout under this name that cannot be this wait's."""
     step, old_signals = record.stored, set(record.note.signals or ())
-    if isinstance(step, RecordedStep) and step.kind is StepKind.TIMEOUT:
+    if isinstance(step, RecordedStep) and step.kind is StepKind.TIMEOUT:  # Or a cancel request.
         cannot_expire = item.timeout_ms is None and not (item.until_ms or step.is_cancel_request)
         had_other_signals = bool(old_signals) and old_signals.isdisjoint(item.signals)
         if (cannot_expire or had_other_signals) and journal.patches.is_from_other_code(record):
@@ -119,12 +119,12 @@ async def prefer_older_signal(
     If the old code waited for "a", this code also accepts "b", and "b" arrived first, "b" wins.
     """
     step, attempt = record.stored, journal.attempt
-    # An earlier attempt may have acted on the outcome without recording anything.
+    # Keep an outcome that a later record, or an earlier attempt without one, may have acted on.
     if record.position != journal.replay.last_position or attempt.number > 1:
         return
     old_signals = set(record.note.signals or ()) or signals_in_name(record.name)
     are_old_signals_known = record.note.signals is not None or bool(old_signals)
     if isinstance(step, RecordedStep) and are_old_signals_known and old_signals < set(signals):
         added = sorted(set(signals) - old_signals)
-        if journal.signals.arrivals(added) and attempt.combines_waits:
+        if journal.signals.arrivals(added) and attempt.combines_waits:  # Older nodes lack this.
             record.stored = await journal.recorder.widen_wait(driver, step.name, added)

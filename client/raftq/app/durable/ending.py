@@ -55,7 +55,7 @@ async def end_run(run: DurableRun, error: BaseException | None) -> bool:
             await _check_return(journal, driver)
         await _close(journal, driver, error)
         _stop_instead_of_failing(journal, error)
-        if journal.replay.late_names:
+        if journal.replay.late_names:  # Steps were inserted where a lower version had passed.
             has_returned = error is None and state.stop is None
             other_releases.warn_if_replaced(journal, has_returned=has_returned)
         # Abandoned without an error, as after a lost lease: like a crash, it sends nothing more.
@@ -99,7 +99,7 @@ async def _check_return(journal: StepJournal, driver: StepDriver) -> None:
         with suppress(InvalidStep, Suspended):  # Both are also kept in `journal.state`.
             other_releases.check_tries(journal, "returned")
     if journal.feed.writer is not None and not journal.state.has_ended:
-        journal.feed.skip_records(journal.calls.open)
+        journal.feed.skip_records(journal.calls.open)  # Emit the items that the replay held back.
 
 
 async def _check_nothing_is_skipped(journal: StepJournal, driver: StepDriver) -> None:
@@ -139,7 +139,7 @@ async def _record_escapes(
     run: DurableRun, journal: StepJournal, driver: StepDriver, error: BaseException | None
 ) -> None:
     """Decide which failed steps run again after `error`, and send that with any unsent records."""
-    escaped_wait = None
+    escaped_wait = None  # The wait whose error ends the attempt. A manual retry restarts it.
     if journal.state.stop is not None or journal.state.fatal is not None:  # It replaces `error`.
         for failure in journal.failures.held():
             if failure.error is journal.state.fatal:  # Store it, so operators see the step.
@@ -149,7 +149,7 @@ async def _record_escapes(
     else:
         verdict = verdict_of(journal, error)
         has_handled_time_limit = journal.attempt.is_strict and journal.state.has_stepped_after_limit
-        run._is_final = verdict.is_final or has_handled_time_limit
+        run._is_final = verdict.is_final or has_handled_time_limit  # If so, it is not retried.
         _explain_retry_decision(journal, verdict, error)
         for stored, has_dependents in verdict.forgotten_records():
             journal.recorder.forget(stored, has_dependents=has_dependents)

@@ -344,12 +344,11 @@ def _with_consequences(
 ) -> list[StepFailure]:
     """Return the `forgotten` failures, whose steps run again, and the failures that followed.
 
-    These are later failures of the same steps, and later cancellations, as of TaskGroup siblings.
+    These are later failures of the same steps, and later cancellations, such as a TaskGroup's.
     """
     earliest_by_step: dict[str, float] = {}  # Failures are numbered in order of receipt.
-    for failure in forgotten:
-        name = failure.stored.name
-        earliest_by_step[name] = min(failure.number, earliest_by_step.get(name, inf))
+    for failure in forgotten:  # They are in that order.
+        earliest_by_step.setdefault(failure.stored.name, failure.number)
     earliest = min(earliest_by_step.values(), default=inf)
     return [
         failure
@@ -378,13 +377,17 @@ class _Search:
                 self._by_error[error_id] = [*earlier, failure] if is_outer else [failure]
 
     def causes_of(self, error: BaseException, *groups: BaseException) -> list[StepFailure]:
-        """Return the nearest step failures in the chain of `error`, which is nested in `groups`."""
+        """Return the nearest step failures in the chain of `error`, which is nested in `groups`.
+
+        If the handler of the failed step "pay" raises `Declined`, this returns that step's failure.
+        The search ends at an *origin*: an error of a step or other operation, or an interruption.
+        """
         causes: list[StepFailure] = []
         visited: set[int] = set()
         fallback_contexts = [group.__context__ for group in reversed(groups)]
 
         def follow(pending: list[BaseException]) -> bool:
-            """Add to `causes`, and return whether an operation or an interruption was reached."""
+            """Add the failures in these chains to `causes`. Return whether there was an origin."""
             has_other_origin = False
             while pending:
                 chained = pending.pop()
@@ -394,9 +397,9 @@ class _Search:
                 step_failures = self._by_error.get(id(chained), [])
                 if step_failures and not step_failures[0].is_cancellation:
                     causes.extend(step_failures)
-                elif isinstance(chained, asyncio.CancelledError):
+                elif isinstance(chained, asyncio.CancelledError):  # Several steps may share it.
                     causes.extend(self._cancelled_together(step_failures))
-                else:
+                else:  # No step raised it, so continue with its cause or context.
                     context = self._context_of(chained)
                     if (cause := _replaced_by(chained, context)) is not None:
                         pending += leaves(cause)
@@ -406,7 +409,7 @@ class _Search:
             return bool(causes) or has_other_origin
 
         has_origin = follow([error])
-        # If a `from` clause or a group's member led to no operation, try what was being handled.
+        # If a `from` clause or a group's member led to no origin, try what was being handled.
         while fallback_contexts and not has_origin:
             handled = fallback_contexts.pop()
             if isinstance(handled, Exception):
@@ -416,9 +419,9 @@ class _Search:
     def _context_of(self, error: BaseException) -> BaseException | None:
         """Return the exception in whose handler `error` was raised.
 
-        A cancellation or a failed branch resumes nested coroutines with `throw`. If one of them
-        then raises, Python overwrites `__context__` with whatever an outer coroutine is handling.
-        So this picks the known exception that shares the deepest traceback frame with `error`.
+        Suppose that the handler of A awaits a coroutine, which catches B and raises `error`. If B
+        arrived by `throw`, as from a timeout or a failed asyncio task, Python sets `__context__` to
+        A. This returns B, the known exception that shares the deepest traceback frame with `error`.
         """
         context, received = error.__context__, self._received
         if context is None or not received:
@@ -431,7 +434,8 @@ class _Search:
             cause = depths.deepest(context, *cancellations)
             return cause if isinstance(cause, asyncio.CancelledError) else asyncio.CancelledError()
 
-        # The handler is in the deepest frame that any other exception has reached.
+        # The handler is in the deepest frame that any other exception has reached. `_thrown` has
+        # cancellations and errors of asyncio tasks, with the frames that were waiting for each.
         thrown = [x for x in reversed(self._thrown) if error not in leaves(x.error)]
         paths_taken = [path for x in thrown for path in (_frames_of(x.error), x.waiting_frames)]
         handler_path = max([_frames_of(context), *paths_taken], key=depths.of_frames)
@@ -439,7 +443,7 @@ class _Search:
 
         # The handler has caught the exception that reached its frame.
         if depths.of_error(context) == handler_depth:
-            # A timeout around branches has no frames, so start at the newest cancellation.
+            # A timeout around asyncio tasks leaves no frames, so start at the newest cancellation.
             newest_first = list(dropwhile(lambda x: not x.is_cancellation, newest_first))
         candidates = [x.error for x in thrown] + [x.error for x in newest_first]
         uncancelled = [x for x in candidates if not isinstance(x, asyncio.CancelledError)]
@@ -471,8 +475,8 @@ class _Search:
             if has_gap or not failure.is_cancellation:
                 break
             together.append(failure)
-            if failure.operation.has_ended_at_rest:
-                break  # The timer cancelled this one first.
+            if failure.operation.has_ended_at_rest:  # A timer or I/O cancelled it, not an outcome.
+                break  # So it is the first one that this timeout cancelled.
         return together
 
 

@@ -144,7 +144,7 @@ class FeedWriter:
         """Append the held items, because the replay has skipped the remaining records."""
         held, held_bytes = list(self._held), self._held_bytes
         self.drop_held()
-        if held_bytes > limits.FEED_BYTES_MAX:
+        if held_bytes > limits.FEED_BYTES_MAX:  # `hold` has not kept the items beyond this limit.
             raise InvalidStep(
                 f"the replay has emitted more than {limits.FEED_BYTES_MAX} bytes outside of steps, "
                 "and has then skipped recorded steps: emit these items inside a step"
@@ -155,19 +155,15 @@ class FeedWriter:
     # ------------------------------------------------------------ markers
 
     def discard_unrecorded(self, recorded_steps: Collection[str], last_call: int) -> None:
-        """Discard the items of earlier runs whose code has no record, and so emits them again.
-
-        A nested step counts as recorded if its outermost step is. Stretch N is the code after the
-        Nth call of an operation, and counts as recorded if a later call is.
-        """
+        """Discard the items of earlier runs whose code has no record, and so emits them again."""
         step_keys = {name: key for name, (key, _) in self._parts.items() if isinstance(name, str)}
         recorded_digests = set(map(_digest, recorded_steps)) if step_keys else set[str]()
         for name, key in step_keys.items():
-            outermost_digest, _, _ = key.partition(":")
+            outermost_digest, _, _ = key.partition(":")  # Its record covers its nested steps.
             if name not in recorded_steps and outermost_digest not in recorded_digests:
                 self.discard_step(name)
         stretches = [part for part in self._parts if isinstance(part, int) and part >= last_call]
-        if stretches:
+        if stretches:  # Stretch N follows the Nth call, so no recorded call follows these.
             first_position = min(self._parts.pop(stretch)[1] for stretch in stretches)
             self._mark(None, first_position, [str(stretch) for stretch in stretches])
 
@@ -242,13 +238,13 @@ class RunFeed:
             self._replay_end = None  # This was the last recorded call, so later items are new.
 
     def skip_records(self, open_operations: Iterable[DurableOperation]) -> None:
-        """End a replay early. Its held items and unrecorded calls then count as new."""
+        """End a replay before its last record. Held items and unrecorded calls count as new."""
         self._replay_end, stretch = None, self.stretch
         for operation in list(open_operations):
             if operation.record is None and operation.outer is None and not operation.note.call:
                 self.note_call(operation)  # Calls get no number during a replay.
         if self.writer is not None:
-            self.writer.release_held(stretch)
+            self.writer.release_held(stretch)  # They keep the stretch before those new calls.
 
     async def flush(self, driver: StepDriver) -> None:
         """Wait until the cluster has the items so far."""

@@ -65,7 +65,7 @@ def stop_if_unreproduced(journal: StepJournal, error: BaseException | None) -> N
     state.divergence = shortened(TEMPORARY_DIVERGENCE_PREFIX + reason)
     is_first_report = journal.recorder.has_unsent  # Otherwise an earlier run has reported it.
     if is_first_report and _stop_for_next_trial(journal):
-        return
+        return  # Another branch may match the records, and then no newer code is needed.
     state.is_left_to_newer_code = True
     state.request_stop(Stop(f"the task needs {needed}", _wait_for_newer_code(journal, needed)))
     if is_first_report:
@@ -113,10 +113,10 @@ def _needed_code(journal: StepJournal) -> str | None:
 
 
 def _wait_for_newer_code(journal: StepJournal, code: str) -> WaitItem:
-    """Return a backoff, or a wait for the signal if an operator has let older code continue."""
+    """Return a backoff, or a wait that takes an operator's signal to let older code continue."""
     token, position = journal.attempt.token, journal.recorder.next_position()
     recorded_at_ms = max(x.stored.at_ms for x in (*journal.replay.records, *journal.replay.tries))
-    # An earlier signal was meant for a state that newer code has since left.
+    # Ignore a signal from before the latest record, because newer code has continued since then.
     if any(at_ms >= recorded_at_ms for at_ms in journal.signals.arrivals([RELEASE_SIGNAL])):
         name, note = f"{RELEASE_SIGNAL}:{position}", notes.encode(Note(is_release=True))
         return WaitItem(token, name, signals=[RELEASE_SIGNAL], position=position, note=note)

@@ -80,16 +80,15 @@ class Patches:
         if latest is not None:
             return latest.patches.get(name, True)  # A marker itself means True.
         if tries or replay.has_records_ahead(has_open_operations=has_open_operations):
-            return False
+            return False  # An earlier run passed this point without the patch.
         self.unmarked.append(name)  # The next new operation records its marker.
         return True
 
     def _note_doubt(self, name: str, latest: StepRecord | None, tries: list[StepRecord]) -> None:
         """Note if records after the `latest` answer leave it unknown which branch the task took.
 
-        Code without this `run.patched` call may have made them. The patch is *doubtful* if trial
-        replays can find the branch. The records of a lower version allow no trial, so a patch that
-        was True before them is *undecidable*.
+        Code without this patch may have made them, so it is doubtful, and trials find the branch. A
+        lower version's records allow no trial: a patch that was True before them is *undecidable*.
         """
         replay, since = self._replay, latest.position if latest else 0
         # A wrong trial must diverge before it runs a step, which unchecked records do not ensure.

@@ -206,8 +206,8 @@ class StepRecorder:
 
     async def _record_marker(self, driver: StepDriver, name: str) -> None:
         """Record a marker atomically with the held failures that a replay needs to reach it."""
-        position, operation = self._markers[name]
-        call = operation.note
+        position, operation = self._markers[name]  # `operation` is the call after `run.patched`.
+        call = operation.note  # The marker copies the timing and the answers of that call.
         note = Note(call.version, is_branch=call.is_branch, after=call.after, before=operation.name)
         note.late_ms, note.patches = call.late_ms, call.patches
         marker = structs.replace(operation, name=name, note=note, position=position, began_at=0.0)
@@ -252,7 +252,7 @@ class StepRecorder:
         while self._markers and not (self._state.has_failed or self._state.fatal):
             await self._record_marker(driver, next(iter(self._markers)))
         divergence = self._new_divergence
-        has_failures = bool(held or self._unsent or escaped_wait)
+        has_failures = bool(held or self._unsent or escaped_wait)  # A wait's error counts too.
         if not has_failures and divergence is None:
             return has_markers
         if not self._attempt.keeps_failures:

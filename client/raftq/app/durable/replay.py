@@ -56,16 +56,17 @@ class Replay:
     """The records of a task. A name has one for each call: its failures, and then its value."""
 
     def __init__(self, recorded: StepList, version: int) -> None:
-        self.restarts: Final = recorded.restarts
+        self.restarts: Final = recorded.restarts  # Counts restarts from a step, and new rounds.
         self.has_pending_cancel: Final = recorded.is_cancel_requested and not any(
             step.is_cancel_request for step in recorded.steps
         )
-        self._furthest: StepRecord | None = None
+        self._furthest: StepRecord | None = None  # The latest binding record received so far.
         self._pending: dict[str, deque[StepRecord]] = {}
         """By name, the records that this run has not received yet."""
         failures = [StepRecord(step, notes.decode(step.note)) for step in recorded.failures]
         values = [StepRecord(step, notes.decode(step.note)) for step in recorded.steps]
-        # The positions at which the task may have acted on a failure that is now forgotten.
+        # A *forgotten* failure is not raised again, so a replay may skip the steps of its handler.
+        # These are the positions that such steps may have.
         forgotten = [
             range(failure.position + 1, failure.note.forgotten_at + 1)
             for failure in failures
@@ -83,7 +84,7 @@ class Replay:
         self.released_until: Final = max(
             [record.position for record in values if record.note.is_release], default=-1
         )
-        """The position at which an operator has let older code continue. Nothing before binds."""
+        """Where an operator's *release* let older code continue. No earlier record is binding."""
         self.tries: Final = [
             record
             for record in failures
@@ -95,10 +96,10 @@ class Replay:
             x.name.removeprefix(PATCH_PREFIX): x for x in values if x.note.before
         }
         self.trial: Final = next((x for x in failures if x.name == PATCH_PREFIX), None)
-        """`patches.py` explains both."""
+        """The answers of `run.patched` to try next, stored as a failure; see `patches.py`."""
         has_declared_change = bool(self.markers) or self.newest_version() > 1
         self.version: Final = max(version, 1) if has_declared_change else version
-        """A lenient task is strict once newer code has declared a change."""
+        """An `@app.task` has 0, but counts as strict once newer code has declared a change."""
         self.older: Final = [
             record
             for record in self.records
@@ -107,6 +108,7 @@ class Replay:
         ]
         """The records of a strict task that would be binding if this version had made them."""
         self.late_names: Final = [record.name for record in ordered if record.note.is_late]
+        """The operations that were inserted at a point that a lower version had passed."""
         self._renamed: Final = {
             x.note.formerly: x.name for x in (*self.tries, *ordered) if x.note.formerly
         }
@@ -124,7 +126,7 @@ class Replay:
             if (mark := record.note.malformed)
             and (mark is Malformed.SKIPPED or record.position == self.last_position)
         }
-        """By wait, the mark of its signal. An escape counts until the task records more."""
+        """By wait, whether its unreadable signal was skipped or, as the last record, escaped."""
         numbered = [record for record in ordered if record.note.call and not record.is_optional]
         self.last_called: Final = max(numbered, key=lambda record: record.note.call, default=None)
         """The record whose operation was called last."""

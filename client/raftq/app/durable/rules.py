@@ -323,8 +323,7 @@ def _hold_interruption(
 ) -> None:
     """Stop the run if an interrupted operation requires it, or else hold the error as a failure."""
     if journal.attempt.is_unwanted:
-        reason = "the worker has stopped the attempt"
-        journal.state.request_stop(Stop(reason, is_abandoned=True))
+        journal.state.request_stop(Stop("the worker has stopped the attempt", is_abandoned=True))
     if operation.wait is not None and operation.new_step is not None:
         journal.state.request_stop(Stop("a wait was interrupted after it had taken a signal"))
     cause = journal.state.fatal or (journal.state.stop and journal.state.stop.error)
@@ -359,7 +358,7 @@ def _hold_as_failure(
     if is_cancelled:  # A replay needs to know when to expect the cancellation.
         turns = journal.async_driver().turns
         assert turns is not None
-        after = turns.moment
+        after = turns.moment  # The highest position received, and the event-loop iteration.
         note = structs.replace(note, cancelled_ms=journal.attempt.elapsed_ms, cancelled_after=after)
     operation.position = journal.recorder.next_position()
     journal.failures.hold(operation, error, note)
@@ -405,10 +404,10 @@ class Boundary(Struct):
     def _is_outcome(self, error: RaftqError) -> bool:
         """Return whether every replay raises this error too, so that a handler may act on it.
 
-        An error in `failures.received` may be raftq's own, but `_perform` has already rejected it.
+        A step's failure may be raftq's own error, but `_perform` has then called `state.reject`.
         """
         return (
             isinstance(error, WaitTimeout | TaskFailed | InvalidArguments)
-            or error in self._journal.signals.raised.values()
+            or error in self._journal.signals.raised.values()  # A signal was malformed.
             or any(failure.error is error for failure in reversed(self._journal.failures.received))
         )

@@ -130,7 +130,7 @@ def _match_children(
     pairs = digests.find_jobs(planned[:count], calls[:count], note)
     are_all_paired = len(pairs) == len(planned) == count
     if not are_all_paired:
-        # Without `child_calls`, only a higher version can declare that a change is compatible.
+        # In an old record without `child_calls`, a task's new queue looks like other members.
         may_be_same = len(planned) == count and not note.child_calls and _is_uniform(planned, pairs)
         if journal.replay.is_checked(step):  # False for the record of a lower version, for example.
             journal.state.diverge(f"step {step.name!r} was recorded with other child tasks")

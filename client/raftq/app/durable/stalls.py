@@ -63,15 +63,16 @@ class Stalls:
         self._returned_at = time.monotonic()
 
     def seconds_before(self, head: DurableOperation | None) -> float:
-        """Return how long to delay the next outcome (None: a new operation) for earlier calls."""
+        """Return how long `head`, or a new operation if None, must wait for earlier calls."""
         expected, unreached = self._expected, self._replay.unreached  # The earliest record is last.
+        # If A once returned before `head`, wait for A's call. Drop each record that needs no wait.
         while expected and (head is None or expected[-1].order < head.order):
             record = expected[-1]
             if record in unreached and (seconds := self._seconds_left(_call_of(record))):
                 return seconds
             expected.pop()  # It was called, or else it is overdue, which `rules` reports.
         if head is None or head.record is None or head.record.is_cancellation:
-            return 0.0
+            return 0.0  # A new outcome has no recorded order, and `Turns` times cancellations.
         return self._seconds_for_late_calls(head) if self._late else 0.0
 
     def _seconds_for_late_calls(self, head: DurableOperation) -> float:
@@ -98,11 +99,11 @@ class Stalls:
     def _seconds_left(self, call: LateCall) -> float:
         """Return how much longer the task may take to make a call."""
         if not call.is_branch and self._root_operations:
-            return 0.0  # The coroutine that made the call is waiting for another operation.
-        seconds = call.late_ms / 1_000
+            return 0.0  # The root cannot make this call while it awaits another operation.
+        seconds = call.late_ms / 1_000  # The original run's age at a late call, or else 0.
         if self._is_strict:
             seconds += OVERDUE_SECONDS
-        elif seconds:
+        elif seconds:  # Other tasks may skip the call, so they wait only for a late one, briefly.
             seconds = min(seconds + _LENIENT_SECONDS, OVERDUE_SECONDS)
         return max(self._returned_at + seconds - time.monotonic(), 0.0)
 

@@ -91,7 +91,7 @@ class RunState:
 
     @contextmanager
     def stopping_if_disturbed(self, stop: Stop) -> Generator[None]:
-        """Stop the run if the block raises, or if the task tries to continue during it."""
+        """Stop the run if the block raises, or if the task calls another operation meanwhile."""
         self._tentative_stop = stop  # `check_may_continue` applies it.
         try:
             yield

@@ -167,7 +167,7 @@ class ThreadedCall:
 
     def _enable_interrupts(self) -> None:
         """Register this thread as the one to interrupt, or raise if the call is abandoned."""
-        if self._callers:  # An interrupt must spare the subprocesses of earlier calls.
+        if self._callers:  # It can be interrupted, which must spare earlier calls' subprocesses.
             earlier = started_programs.started_by_thread(threading.get_native_id(), 0)
             self._earlier_pids = [program.pid for program in earlier]
             _stoppable.add(self)

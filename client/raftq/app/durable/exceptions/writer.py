@@ -1,7 +1,7 @@
 """Converts an exception and the values that it refers to into their stored form.
 
-`Opaque` stands for a value that is left out, and `_OMITTED` is stored as that. A *copyable*
-object is plain data, which the reader can rebuild.
+`Opaque` stands for a value that is left out, and `_OMITTED` is stored as that. A *copyable* object
+is plain data, which the reader can rebuild. `depth` counts the objects between error and value.
 """
 
 import re
@@ -55,7 +55,7 @@ class Detail(NamedTuple):
 
 
 class ErrorWriter:
-    """Writes one record. `depth` counts the objects between the exception and a value."""
+    """Writes one record, within the size limits in `detail`."""
 
     def __init__(self, detail: Detail) -> None:
         self._detail = detail
@@ -155,16 +155,16 @@ class ErrorWriter:
             return stored.Binary(value)
         if kind is str:
             return _text(value)
-        # The `diag` of psycopg's errors is in native memory, and reading it has no side effects.
-        if _is_libpq_result(kind):  # psycopg 3 accepts this dict in the place of the result.
+        # Copy psycopg's error details (`error.diag`) out of native memory. That has no side effect.
+        if _is_libpq_result(kind):  # psycopg 3 can also read them from a dict of code: value.
             fields = [part for code in _LIBPQ_FIELDS for part in (code, value.error_field(code))]
             return stored.Builtin("dict", [self._value(part, depth) for part in fields])
         if (kind.__module__, kind.__name__) == ("psycopg2.extensions", "Diagnostics"):
             return Opaque({key: self._value(text, depth) for key, text in _state_of(value).items()})
-        if (kind := real_class(kind)) in stored.BUILTINS:
+        if (kind := real_class(kind)) in stored.BUILTINS:  # A date of freezegun counts as a date.
             if kind in (list, tuple, set, frozenset, dict) and len(value) > self._detail.items:
                 return Opaque()
-            # At depth 0 it is the exception's own attribute, and not that of a request or client.
+            # Omit credentials in objects such as a request, but not in the error's own attributes.
             parts = stored.BUILTINS[kind].split(_without_credentials(value) if depth else value)
             return stored.Builtin(kind.__name__, [self._value(part, depth) for part in parts])
         if _is_a(kind, type | ModuleType | FunctionType | Unstored):
