@@ -347,6 +347,16 @@ async def test_a_finished_task_outside_the_window_is_found_soon(
 
 
 @in_virtual_time
+async def test_a_timeout_reports_the_state_of_the_task_that_it_names(monkeypatch):
+    monkeypatch.setattr(waiting, "_WINDOW", 1)
+    prepared = Prepared()
+    jobs = await prepared.app.aenqueue_many([prepared.task.draft(each) for each in range(2)])
+    prepared.done(jobs[1].id)  # It is outside the window, and is never polled.
+    with pytest.raises(ResultTimeout, match=f"{jobs[0].id} did not finish in time; it is ready"):
+        await prepared.app.agather(jobs, timeout=0)
+
+
+@in_virtual_time
 async def test_the_window_grows_while_tasks_are_unfinished(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -190,8 +190,9 @@ class OutcomeWaiter:
 
     def timeout_error(self) -> ResultTimeout:
         unfinished = [*self._polls.values(), *self._next]
-        task_id = UUID(bytes=unfinished[0])
-        state = self._states.get(task_id.bytes) or next(reversed(self._states.values()), None)
+        with_known_state = [task_id for task_id in unfinished if task_id in self._states]
+        task_id = UUID(bytes=(with_known_state or unfinished)[0])
+        state = self._states.get(task_id.bytes)
         text = f"task {task_id} did not finish in time; it is {state}"
         if not self._access.is_live:
             text += ", and nothing runs by itself while testing: use run_pending or advance"
