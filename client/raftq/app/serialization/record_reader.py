@@ -98,15 +98,14 @@ class RecordReader:
             raise ClassMismatch(str(error)) from None
 
     def _decoder(self, annotation: Any) -> Decode:
-        key = annotation
         try:
-            if key in self._decoders:
-                return self._decoders[key]
+            if annotation in self._decoders:
+                return self._decoders[annotation]
         except TypeError:  # The annotation is unhashable, for example with a dict as metadata.
-            key = id(annotation)
+            return self._new_decoder(annotation)
         # A recursive type finds this entry while its own decoder is being created.
-        self._decoders[key] = lambda stored: decode(stored)
-        decode = self._decoders[key] = self._new_decoder(annotation)
+        self._decoders[annotation] = lambda stored: decode(stored)
+        decode = self._decoders[annotation] = self._new_decoder(annotation)
         return decode
 
     def _new_decoder(self, annotation: Any) -> Decode:
@@ -116,8 +115,8 @@ class RecordReader:
         if len(slot.types) > 1:
             return self._union_decoder(annotation, slot)
         (only,) = slot.types
-        if slot.records:
-            return self._record(only)
+        if slot.records:  # The bare class is hashable, so its cache entry ends a recursion.
+            return self._record(only) if annotation == only else self._decoder(only)
         metadata = get_args(annotation)[1:] if get_origin(annotation) is Annotated else ()
         return self._container_decoder(
             only, [note for note in metadata if isinstance(note, msgspec.Meta)]
