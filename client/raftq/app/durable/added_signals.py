@@ -67,7 +67,7 @@ def find_substitute(journal: StepJournal, signals: Sequence[str]) -> str | None:
     """Return the name of the oldest unclaimed record that can end a wait which has no record.
 
     Suppose that another release has recorded "signal:a|b", and this code waits only for "a". If
-    that wait received "a" or timed out, this one uses its record. After "b", a strict task ends.
+    that wait received "a" or timed out, this one uses its record. After "b", the replay diverges.
     """
     unclaimed = [x for x in journal.replay.unread_steps() if not journal.calls.is_claimed(x.name)]
     for step in sorted(unclaimed, key=lambda step: step.position):

@@ -2,7 +2,8 @@
 
 Whatever a task has acted on is recorded, and every replay sees it again. `operate` replays the
 record of a call if there is one. Otherwise it checks that the replay has not diverged, records the
-failures that the task has seen, and only then lets the new operation begin.
+failures that the task has seen, and only then lets the new operation begin. Until then, a
+failure is *held* in memory. A *strict* task is one with `@app.durable`, which fails if it diverges.
 """
 
 import asyncio
@@ -208,7 +209,7 @@ def check_arguments(journal: StepJournal, operation: DurableOperation, record: S
 
 
 def _discard(journal: StepJournal, record: StepRecord, why: str) -> NoReturn:
-    """Discard a failure that cannot be replayed: end a strict task, or run the step again."""
+    """If a failure cannot be replayed, end a strict task, or let a new run repeat the step."""
     assert isinstance(record.stored, FailedStep)
     journal.state.check_may_continue()
     if journal.attempt.is_strict:

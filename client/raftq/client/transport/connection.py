@@ -61,7 +61,7 @@ class Connection(asyncio.Protocol):
     ) -> None:
         self._hello_params = hello_params
         self._loop = asyncio.get_running_loop()
-        self._on_notification = on_notification
+        self._on_notification: Callable[[str, list[object]], None] = on_notification
         self._on_lost = on_lost
         self._unpacker = codec.new_reply_unpacker()
         self._transport: asyncio.Transport | None = None

@@ -123,7 +123,7 @@ class TaskStore:
         """Restore many packed rows of a dump at once, as `restore` would, and return their columns.
 
         Their ids are only staged, so call `index_restored_rows` before any other method. If a row
-        is invalid or out of order, or any id is indexed, this changes nothing and returns None.
+        is invalid or out of order, or the index is not empty, this only returns None.
         """
         is_ascending = all(map(lt, [self._last_restored, *sequences], sequences))
         if len(self.ids) or not is_ascending:
