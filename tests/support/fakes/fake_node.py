@@ -10,12 +10,15 @@ import ssl
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from random import Random
 from types import TracebackType
 from typing import TypeAlias, TypeVar
+from unittest.mock import patch
 
 import msgspec
 from tests.support.fakes.skipped_waits import SkippingLoop
 
+from raftq.client.transport import retries
 from raftq.protocol.calls import (
     AddMember,
     AnnounceWorker,
@@ -368,6 +371,16 @@ class FakeCluster:
         return HelloReply(1, node_id, self.cluster_id, self.leader, nodes)
 
 
+def _repeatable_backoff():
+    """Give the client's retries the same jitter in every run of a test.
+
+    Otherwise the last retry sometimes starts a millisecond before the deadline. Its reply is then
+    too late, and a write reports an unknown outcome instead of the node's rejection.
+    """
+    seeded, original = Random(0), retries.backoff_seconds
+    return patch.object(retries, "backoff_seconds", lambda attempts, _: original(attempts, seeded))
+
+
 def run(main: Callable[[], Awaitable[T]], *, skips_waits: bool = True) -> T:
     """Run a test's coroutine, and fail if the loop logs an error.
 
@@ -383,7 +396,8 @@ def run(main: Callable[[], Awaitable[T]], *, skips_waits: bool = True) -> T:
         await asyncio.sleep(0)
         return result
 
-    with asyncio.Runner(loop_factory=SkippingLoop if skips_waits else None) as runner:
+    loop_factory = SkippingLoop if skips_waits else None
+    with _repeatable_backoff(), asyncio.Runner(loop_factory=loop_factory) as runner:
         result = runner.run(watched())
     assert problems == [], problems
     return result
