@@ -136,6 +136,7 @@ class Admission(Enum):
     """It is rejected if only the reserve remains."""
     ACK = auto()
     """This and the following ones may use the reserve, each by its own rule in `Reserve`."""
+    FOLLOW_UPS = auto()
     STEP = auto()
     FEED = auto()
     VALUE = auto()

@@ -40,6 +40,7 @@ from raftq.protocol.commands import (
     Suspend,
     SuspendItem,
     Sweep,
+    new_tasks,
 )
 from raftq.protocol.errors import DiskFull, QueueFull, RateLimited, UnavailableError
 from raftq.protocol.feeds import Emit
@@ -139,6 +140,12 @@ class Reserve:
                 if not isinstance(item, SuspendItem):
                     sizes[item.token] -= machine.durable_bytes_of(item.token) + _TINY_BYTES
         self._check_sizes(sizes, machine)
+
+    def _check_follow_ups(self, command: ClientCommand, machine: Machine) -> None:
+        """Admit tasks that continue accepted work, although no ack carries them."""
+        size_bytes = sum([len(task.payload) + _OVERHEAD_BYTES for task in new_tasks(command)])
+        if (error := self.shortage()) and not self._fits([_SMALL_BYTES + size_bytes]):
+            raise error
 
     def _check_step(self, command: StepCommand, machine: Machine) -> None:
         if self.spare_bytes() < limits.DISK_RESERVE_BYTES:
@@ -256,6 +263,7 @@ class Reserve:
         Admission.NEW_TASKS: None,  # `admit` has decided on these two.
         Admission.NO_RESERVE: None,
         Admission.ACK: _check_ack,
+        Admission.FOLLOW_UPS: _check_follow_ups,
         Admission.STEP: _check_step,
         Admission.FEED: _check_feeds,
         Admission.VALUE: _check_value,
