@@ -75,7 +75,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: setup
-          image: raftq:0.3.0
+          image: raftq:0.4.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -199,7 +199,7 @@ spec:
               type: RuntimeDefault
           containers:
             - name: setup
-              image: raftq:0.3.0
+              image: raftq:0.4.0
               imagePullPolicy: IfNotPresent
               securityContext:
                 allowPrivilegeEscalation: false

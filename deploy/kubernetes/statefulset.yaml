@@ -101,7 +101,7 @@ spec:
         # This creates the data directory at the node's first start, and records that in a ConfigMap.
         # From then on it rejects an empty volume.
         - name: claim-volume
-          image: raftq:0.3.0
+          image: raftq:0.4.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -135,7 +135,7 @@ spec:
               readOnly: true
       containers:
         - name: raftqd
-          image: raftq:0.3.0
+          image: raftq:0.4.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false

@@ -9,21 +9,21 @@ NATIVE_PROTOCOL_VERSION: Final = 1
 PEER_PROTOCOL_VERSION: Final = 1
 """A peer sends this in its hello. Nodes with different versions do not connect."""
 
-ENTRY_VERSION: Final = 11
+ENTRY_VERSION: Final = 12
 """The newest log entry version. A node stops instead of applying an unknown one. During an upgrade,
 old and new nodes apply the same entries and must reach the same state, so the effect of an entry of
 an existing version must never change."""
-ENTRY_VERSIONS_READABLE: Final = (2, 3, 4, 5, 6, 7, 8, 9, 10, 11)
+ENTRY_VERSIONS_READABLE: Final = (2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12)
 
 DATA_FORMAT_VERSION: Final = 1
 """It is written when a data directory is created, and checked before anything else is read."""
 
-SNAPSHOT_FORMAT_VERSION: Final = 12
-SNAPSHOT_FORMATS_READABLE: Final = (3, 4, 5, 6, 7, 8, 9, 10, 11, 12)
+SNAPSHOT_FORMAT_VERSION: Final = 13
+SNAPSHOT_FORMATS_READABLE: Final = (3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13)
 
-BACKUP_FORMAT_VERSION: Final = 12
+BACKUP_FORMAT_VERSION: Final = 13
 """A backup holds the same state as a snapshot of the same version, and may be read years later."""
-BACKUP_FORMATS_READABLE: Final = (3, 4, 5, 6, 7, 8, 9, 10, 11, 12)
+BACKUP_FORMATS_READABLE: Final = (3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13)
 
 STATE_FORMATS: Final[Mapping[int, int]] = dict(
     zip(ENTRY_VERSIONS_READABLE, SNAPSHOT_FORMATS_READABLE, strict=True)

@@ -28,7 +28,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: raftq
-          image: raftq:0.3.0
+          image: raftq:0.4.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
