@@ -138,6 +138,15 @@ def test_a_rolling_upgrade_keeps_the_mounts_of_an_override_and_token_changes(pro
     project.compose("run", "--rm", "-T", "own-client")
 
 
+def test_a_rolling_upgrade_of_the_previous_release_needs_no_further_step(project):
+    with released(project, "5416ceb9"):
+        project.compose("up", "--detach")
+        project.wait_healthy()
+        enqueued = project.compose("run", "--rm", "-T", "raftq", "enqueue", "mail", "hello")
+    restart(project, NODES)
+    assert project.raftq("status", enqueued.split()[-1])["state"] == "ready"
+
+
 def test_a_fourth_node_that_extends_the_first_keeps_its_own_key(project):
     if project.compose("version", "--short").startswith("1."):
         pytest.skip("Compose 1 cannot extend a service that has dependencies")

@@ -7,7 +7,6 @@ import sys
 import pytest
 from tests.support.compatibility.released import (
     COMMIT,
-    FOURTH_COMMIT,
     RELEASES,
     UpgradableNode,
     unpack,
@@ -105,14 +104,18 @@ def test_job_fails_if_the_cluster_is_down_or_lacks_topics(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "commit", [FOURTH_COMMIT, *(pytest.param(x, marks=pytest.mark.extended) for x in RELEASES[:3])]
+    "commit", [*(pytest.param(x, marks=pytest.mark.extended) for x in RELEASES[:3]), *RELEASES[3:]]
 )
 def test_released_version_declares_its_app_and_passes_the_probes(node, tmp_path, commit):
     image, has_topics = Image(tmp_path, commit), commit != COMMIT
     done = image.declare(node.native, "on='orders'" if has_topics else "")
-    assert done.returncode == 0 and "changed schedules" in done.stdout, done.stderr
+    assert done.returncode == 0, done.stderr
+    is_before_0_3 = commit in RELEASES[:4]  # Those cannot declare, and have no health file.
+    assert ("changed schedules" in done.stdout) == is_before_0_3
     with Client(node.native) as client:
         assert (len(client.schedules()), len(client.bindings())) == (1, has_topics)
+    assert image.failing_probes() == ([] if is_before_0_3 else ["startup"])
+    image.health.write_text("ready\n")
     assert image.failing_probes() == []
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from tests.fixtures.released_1a067a8b import live_app as live
 from tests.fixtures.released_8a254926 import durable_app as shop
+from tests.fixtures.released_5416ceb9 import deployed_app as deployed
 from tests.integration.worker.command import WorkerCommand
 from tests.support.compatibility import recorded_time
 from tests.support.compatibility.released_state import DIRECTORY, unpack_nodes
@@ -26,6 +27,9 @@ STATE_HASHES = {
     "released_8a254926/durable": "3ff9c2d7a271cfe5",
     "released_1a067a8b/durable": "30fb580c125469f5",
     "released_1a067a8b/live": "e7f7e6b5911ebf96",
+    "released_5416ceb9/durable": "170e45a4698df46c",
+    "released_5416ceb9/live": "04f9dd8a3d8d6531",
+    "released_5416ceb9/deployed": "280a941a13d96333",
 }
 
 
@@ -66,7 +70,8 @@ def test_waiting_joining_and_dead_tasks_continue(archive, tmp_path, monkeypatch)
         assert {name: jobs[name].result(SECONDS) for name in expected} == expected
 
 
-def test_encrypted_sagas_races_loops_and_feeds_continue(tmp_path, monkeypatch):
+@pytest.mark.parametrize("archive", [name for name in STATE_HASHES if name.endswith("live")])
+def test_encrypted_sagas_races_loops_and_feeds_continue(archive, tmp_path, monkeypatch):
     expected = {
         "saga": "closed before after",
         "race": ["fast before", "slow before"],
@@ -74,9 +79,24 @@ def test_encrypted_sagas_races_loops_and_feeds_continue(tmp_path, monkeypatch):
         "loop": "ended",
         "cleans_up": "released before",
     }
-    with resumed("released_1a067a8b/live", live, tmp_path, monkeypatch):
+    with resumed(archive, live, tmp_path, monkeypatch):
         jobs = {name: getattr(live, name).job(name) for name in expected}
         for job in jobs.values():
             job.signal("go")
         assert {name: job.result(SECONDS) for name, job in jobs.items()} == expected
         assert [item.value for item in jobs["loop"].feed()] == ["1 before", "2 before", "3 after"]
+
+
+def test_patched_tasks_limited_tasks_and_saved_schedules_continue(tmp_path, monkeypatch):
+    with resumed("released_5416ceb9/deployed", deployed, tmp_path, monkeypatch):
+        jobs = [*map(deployed.order.job, ["old", "new"]), deployed.cleaned_up.job("cleaned-up")]
+        for job in jobs:
+            job.signal("go")
+        assert [job.result(SECONDS) for job in jobs] == [
+            "unpatched invoice unpatched after",
+            "patched card patched after",
+            "patched",
+        ]
+        exports = [deployed.export.job(f"export-{number}") for number in range(3)]
+        assert [job.result(SECONDS) for job in exports] == ["a after", "a after", "b after"]
+        assert [saved.arguments() for saved in deployed.app.saved_schedules()] == [{"tenant": "c"}]

@@ -50,7 +50,7 @@ def test_a_release_and_the_present_version_read_each_other(releases, present, co
     readable = {name: each for name, each in old.items() if each["own"] is not None}
     assert len(readable) > len(old) * 0.8
     changed = sum(each["stored"] != present[name]["stored"] for name, each in readable.items())
-    assert changed == 0 if commit == released.FOURTH_COMMIT else changed > 20
+    assert changed > 20 if commit in COMMITS[:3] else changed == 0
     for name, each in readable.items():
         assert new[name]["foreign"] == each["own"], name
         typed = old[name.replace(" without a type", "")]

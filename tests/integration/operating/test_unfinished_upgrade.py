@@ -67,6 +67,15 @@ def test_nodes_that_are_behind_are_named_by_their_formats(tmp_path):
         wait_until_named([n1, n2])
 
 
+def test_a_node_of_the_previous_release_is_named_until_it_is_upgraded(tmp_path):
+    with old_cluster(tmp_path, *[released.FIFTH_COMMIT] * 2) as cluster:
+        n1, n2 = cluster.nodes
+        upgrade(n1)
+        wait_until_named(cluster.nodes, n2="0.3.0 with log format 11")
+        upgrade(n2)
+        wait_until_named(cluster.nodes)
+
+
 @contextmanager
 def working(directory, cluster, monkeypatch):
     shutil.copy(tasks.__file__, directory)
