@@ -36,6 +36,7 @@ from raftq.protocol.commands import (
     Command,
     DeleteQueue,
     EvictOutcomes,
+    EvictRecorded,
     FoundCluster,
     RecallTasks,
     RequeueItem,
@@ -64,6 +65,7 @@ SINCE: Final = {
     **dict.fromkeys(OF_OPEN_WAITS, 11),
     ChosenLease: 11,
     EvictOutcomes: 11,
+    EvictRecorded: 12,
 }
 """The entry version that introduced each command."""
 RECORDINGS: Final = sorted(FIXTURES.glob("entries_*.bin"))

@@ -335,7 +335,7 @@ class Machine:
 
     def is_recorded(self, queue: QueueName) -> bool:
         """Return whether a queue has a history. By default a temporary queue has none."""
-        return bool(self._table.history_ms.get(queue, queue not in self._table.expiring_queues))
+        return self._table.is_recorded(queue)
 
     def newest(self, wanted: TaskFilter, before: int) -> NewestSearch:
         """Return one bounded part of a search, downwards from a sequence number."""

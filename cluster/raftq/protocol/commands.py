@@ -598,8 +598,18 @@ class RecallTasks(Struct, array_like=True, frozen=True, tag=70, forbid_unknown_f
 class EvictOutcomes(Struct, array_like=True, frozen=True, tag=69, forbid_unknown_fields=True):
     """Evict the oldest outcomes, as if `limits.RESULTS_KEPT_MAX` were 0 (version 11).
 
-    Only the leader proposes it, while its memory is short.
+    Only the leader proposes it, while its memory is short and `EvictRecorded` is unavailable.
     """
+
+
+class EvictRecorded(Struct, array_like=True, frozen=True, tag=29, forbid_unknown_fields=True):
+    """Evict the oldest outcomes that the history holds, and skip the others (version 12).
+
+    Only the leader proposes it, while its memory is short. Its history may lack the tasks that
+    finished up to `after_ms`.
+    """
+
+    after_ms: Timestamp
 
 
 WAITING: Final = (TaskState.SCHEDULED, TaskState.BLOCKED, TaskState.READY)
@@ -679,6 +689,7 @@ Command: TypeAlias = (
     | ReleaseResults
     | RecallTasks
     | EvictOutcomes
+    | EvictRecorded
 )
 
 

@@ -127,3 +127,4 @@ class Since:
     MEMORY_COMMANDS: Final = 11  # The commands `ChosenLease` and `EvictOutcomes`.
     BACKGROUND_ACKS: Final = 11
     RELEASE_SIGNAL: Final = 11
+    RECORDED_OUTCOMES: Final = 12  # The command `EvictRecorded`.

@@ -35,6 +35,7 @@ from raftq.protocol.commands import (
     EnqueuePart,
     EnqueueParts,
     EvictOutcomes,
+    EvictRecorded,
     Extend,
     ExtendItem,
     Fail,
@@ -667,6 +668,7 @@ def _durable_commands(options, *often):
     return weighted(*usual, enqueues_of(tasks), _step_leases, _step_leases, *control, *often)
 
 
+_early_evictions = st.builds(EvictRecorded, st.sampled_from([0, 0, START_AT_MS + 700]))
 DURABLE: Final[dict[str, st.SearchStrategy[Command]]] = {
     "steps": _durable_commands(
         st.one_of(*THEMES.values()), _step_leases, OF_STEPS[Suspend], *[*OF_STEPS.values()] * 2
@@ -690,7 +692,9 @@ DURABLE: Final[dict[str, st.SearchStrategy[Command]]] = {
     "chosen leases": _durable_commands(
         st.one_of(*THEMES.values(), _debounced), *[_chosen_leases] * 4, *OF_STEPS.values()
     ),
-    "evictions": _durable_commands(_dependent, reports, recalls, st.just(EvictOutcomes())),
+    "evictions": _durable_commands(
+        _dependent, reports, recalls, st.just(EvictOutcomes()), _early_evictions
+    ),
     "resuming": _durable_commands(_dependent, deaths, deaths, _retries),
     "debounce": _durable_commands(
         weighted(*[_debounced] * 5, _misused), enqueues_of(tasks_with(_debounced)), reports
@@ -756,6 +760,7 @@ KINDS: Final[Kinds] = {
     FoundCluster: founding,
     RecallTasks: recalls,
     EvictOutcomes: st.just(EvictOutcomes()),
+    EvictRecorded: _early_evictions,
     Emit: emits,
     SetTimeBack: st.builds(SetTimeBack, st.sampled_from([START_AT_MS - 700, START_AT_MS + 700])),
     StepTime: st.builds(

@@ -32,6 +32,7 @@ from raftq.protocol.commands import (
     EnqueuePart,
     EnqueueParts,
     EvictOutcomes,
+    EvictRecorded,
     Extend,
     ExtendItem,
     Fail,
@@ -266,6 +267,7 @@ STORIES: Final[Mapping[type[Command], Story]] = {
     SetResult: Story([], SetResult("k", 0, b"1", if_absent=True), [SetResult("k", 0, b"2")]),
     # Only leaders propose it, and no client waits for the response.
     EvictOutcomes: Story([_TASK], EvictOutcomes(), hears=Done(False, 3)),
+    EvictRecorded: Story([_TASK], EvictRecorded(0), hears=Done(False, 3)),
     ReleaseResults: Story([SetResult("k", 0, b"1")], ReleaseResults(0, 9), hears=Done(False, 3)),
     # A leader never repeats it, and each one extends the holds of stored tasks.
     RecallTasks: Story([_TASK], RecallTasks([task_id(2)]), hears=Done(True, 3)),

@@ -6,6 +6,7 @@ time.
 """
 
 from collections.abc import Sequence
+from itertools import takewhile
 from typing import assert_never
 
 from tests.support.state_machine.model import (
@@ -44,6 +45,7 @@ from raftq.protocol.commands import (
     EnqueuePart,
     EnqueueParts,
     EvictOutcomes,
+    EvictRecorded,
     Extend,
     Fail,
     FireSchedule,
@@ -135,6 +137,8 @@ class SlowModel:
                 _forget_outcomes(world, 0)
                 _drop_tombstones(world)
                 return Done(before != [task.number for task in world.outcomes], world.index)
+            case EvictRecorded():
+                return Done(_evict_recorded(world, command.after_ms), world.index)
             case ChosenLease():
                 return leases.lease(world, command.lease, command.sequences)
             case Lease():
@@ -335,6 +339,24 @@ def _forget_outcomes(world: World, kept_max: int) -> None:
             records.evict(world, oldest)
         else:
             return
+
+
+def _evict_recorded(world: World, after_ms: int) -> bool:
+    def is_recorded(task: SlowTask) -> bool:
+        queue = world.queue(task.queue)
+        return queue.is_recorded and task.finished_at_ms > max(after_ms, queue.recorded_since_ms)
+
+    def is_old(task: SlowTask) -> bool:
+        return world.wall_now_ms - task.finished_at_ms >= limits.RETRY_MEMORY_MS
+
+    recorded = [*filter(is_recorded, world.outcomes)]
+    usual = [each for each in recorded if each.keep_ms == limits.RESULT_RETENTION_MS]
+    others = [each for each in recorded if each.keep_ms != limits.RESULT_RETENTION_MS]
+    others.sort(key=lambda each: (forgotten_at_ms(each), each.number))
+    tasks = [*takewhile(is_old, usual), *filter(is_old, others)][: limits.DUE_PER_ENTRY_MAX]
+    for task in tasks:
+        records.evict(world, task)
+    return bool(tasks)
 
 
 def _is_too_much(world: World, kept: list[SlowTask], oldest: SlowTask, kept_max: int) -> bool:

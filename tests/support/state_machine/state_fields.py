@@ -61,6 +61,7 @@ DERIVED = {
     "Table._free_numbers": lambda _, heap: sorted(heap),
     "Table.expiring_queues": _unordered,
     "Table.history_ms": _unordered,
+    "Table.recorded_since_ms": _unordered,
     "Table.resumable": lambda _, tasks: sorted(tasks),
     "TaskStore.objects": lambda store, _: {task.sequence: task for task in store},
     "TaskStore.by_token": _by_token,

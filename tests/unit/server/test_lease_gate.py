@@ -6,7 +6,6 @@ from tests.support.fakes import fake_replica
 from tests.support.fakes.poll_bench import Bench
 from tests.support.state_machine.machines import task_id
 
-from raftq.history.messages import IndexGap
 from raftq.protocol import limits
 from raftq.protocol.calls import ReplayLeaseCall
 from raftq.protocol.commands import (
@@ -15,6 +14,7 @@ from raftq.protocol.commands import (
     Checkpoint,
     Enqueue,
     EnqueuePart,
+    EvictRecorded,
     Fail,
     FailItem,
     Signal,
@@ -22,8 +22,6 @@ from raftq.protocol.commands import (
     SuspendItem,
 )
 from raftq.protocol.options import NewTask, TaskOptions
-from raftq.server.history.link import HistoryConfig
-from raftq.server.history.local import History
 from raftq.server.waiting.lease_waiters import LeaseWaiters
 
 WINDOW = 3
@@ -37,7 +35,7 @@ def small_window(monkeypatch):
 
 class FakeHistory:
     def __init__(self, has_outcomes=True, is_behind=False):
-        self.has_recent_outcomes = lambda: has_outcomes
+        self.early_eviction = lambda: EvictRecorded(0) if has_outcomes else None
         self.is_catching_up = lambda: is_behind
 
 
@@ -183,14 +181,10 @@ async def test_excess_outcomes_are_evicted_although_no_client_can_write(monkeypa
 
 
 @pytest.mark.parametrize(
-    ("has_history", "version", "age_ms", "retained"),
-    [(True, 11, 30_000, 0), (False, 11, 30_000, 10), (True, 10, 30_000, 10), (True, 11, 0, 10)],
+    ("has_history", "age_ms", "retained"), [(True, 30_000, 0), (False, 30_000, 10), (True, 0, 10)]
 )
 @in_virtual_time
-async def test_outcomes_leave_memory_early_only_for_the_history(
-    monkeypatch, has_history, version, age_ms, retained
-):
-    monkeypatch.setattr(fake_replica, "ENTRY_VERSION", version)
+async def test_outcomes_leave_memory_early_only_for_the_history(has_history, age_ms, retained):
     leader = Leader(50)
     leader.ack(await leader.take(count=10))
     machine = leader.replica.machine
@@ -210,16 +204,3 @@ async def test_leases_wait_for_a_history_that_is_catching_up():
     assert leader.waiters.waiting == 1
     history.is_catching_up = lambda: False
     assert len((await poll).leases) == WINDOW
-
-
-@in_virtual_time
-async def test_a_history_with_a_problem_or_a_recent_gap_takes_no_outcomes(tmp_path):
-    replica = Leader().replica
-    assert not History(replica, None).has_recent_outcomes()
-    history = History(replica, HistoryConfig(tmp_path, limits.DAY_MS, limits.MIB))
-    history.status.gaps.append(IndexGap(1, 2, 0, replica.wall_ms))
-    assert not history.has_recent_outcomes()
-    replica.wall_ms += limits.RESULT_RETENTION_MS + 1
-    assert history.has_recent_outcomes()
-    history.status.problem = "the disk is full"
-    assert not history.has_recent_outcomes()

@@ -43,6 +43,7 @@ from raftq.protocol.commands import (
     Enqueue,
     EnqueueParts,
     EvictOutcomes,
+    EvictRecorded,
     Extend,
     Fail,
     FireSchedule,
@@ -247,6 +248,8 @@ def execute(table: Table, command: Command) -> AppliedReply:
             return lease.lease(table, command.lease, command.sequences)
         case EvictOutcomes():
             return Done(task_end.evict_old(table, kept_max=0), table.index)
+        case EvictRecorded():
+            return Done(task_end.evict_recorded(table, command.after_ms), table.index)
         case RecallTasks():
             return recall.recall_tasks(table, command)
         case RetryTask():

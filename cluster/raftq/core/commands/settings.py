@@ -38,10 +38,13 @@ def change_settings(table: Table, command: SetQueue) -> Done | Rejected:
     queue = table.queue_of(command.queue)
     changes = structs.asdict(command.changes)
     new = {name: value for name, value in changes.items() if value is not UNSET}
+    was_recorded = table.is_recorded(queue.name)
     if "expires_unused_ms" in new:
         is_changed |= _set_expiry(table, queue.name, new.pop("expires_unused_ms"))
     if "history_ms" in new:
         is_changed |= _set_history(table, queue.name, new.pop("history_ms"))
+    if not was_recorded:
+        _note_start_of_history(table, queue.name)
     settings = structs.replace(queue.settings, **new)
     if settings == queue.settings:
         return Done(is_changed, table.index)
@@ -79,6 +82,12 @@ def _set_history(table: Table, queue: str, history_ms: int | None) -> bool:
     return True
 
 
+def _note_start_of_history(table: Table, queue: str) -> None:
+    """Note the time if a queue that had no history now has one."""
+    if table.is_recorded(queue) and table.entry_version >= Since.RECORDED_OUTCOMES:
+        table.recorded_since_ms[queue] = table.wall_now_ms
+
+
 def delete_queue(table: Table, name: str) -> Done | Rejected:
     queue = table.queues.get(name)
     if queue is None or queue.is_deleted:
@@ -99,8 +108,11 @@ def delete_queue(table: Table, name: str) -> Done | Rejected:
     queue.bucket = queue.enqueue_bucket = None
     queue.is_deleted = True
     table.mix_string(name)
+    was_recorded = table.is_recorded(name)
     _set_expiry(table, name, None)
     _set_history(table, name, None)
+    if not was_recorded:
+        _note_start_of_history(table, name)
     table.groups.revisions.pop(name, None)
     for binding in table.bindings.of_queue(name):
         table.bindings.remove(binding)

@@ -1,6 +1,7 @@
 """Finishes tasks: releases their keys, notifies their relatives and retains their outcomes."""
 
 from collections.abc import Sequence
+from functools import cache
 from itertools import groupby
 from typing import Final
 
@@ -11,7 +12,7 @@ from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.state.effects import AttemptEnded, StepsDropped, Timed
 from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Durable
-from raftq.core.tasks.packed_outcomes import OUTCOMES_PER_BLOCK
+from raftq.core.tasks.packed_outcomes import NEVER_MS, OUTCOMES_PER_BLOCK
 from raftq.core.tasks.task import (
     CANCELLED,
     DEAD,
@@ -402,6 +403,24 @@ def evict_old(table: Table, kept_max: int) -> bool:
             table.evicted_ids.add(ids)
             table.mix(crc32c(b"".join(ids)))
     return left < limits.DUE_PER_ENTRY_MAX
+
+
+def evict_recorded(table: Table, after_ms: int) -> bool:
+    """Evict the oldest outcomes that the history holds, and return whether there were any."""
+
+    @cache
+    def recorded_after_ms(queue: str) -> int:
+        if not table.is_recorded(queue):
+            return NEVER_MS
+        return max(after_ms, table.recorded_since_ms.get(queue, 0))
+
+    until_ms = table.wall_now_ms - limits.RETRY_MEMORY_MS
+    table.work += len(table.outcomes) // 10
+    tasks = table.outcomes.pop_finished(recorded_after_ms, until_ms, limits.DUE_PER_ENTRY_MAX)
+    for at in range(0, len(tasks), limits.FORGOTTEN_AT_ONCE):
+        evict(table, tasks[at : at + limits.FORGOTTEN_AT_ONCE])
+        table.may_pause()
+    return bool(tasks)
 
 
 def evict(table: Table, tasks: Sequence[TaskRecord]) -> None:

@@ -60,6 +60,7 @@ def _shift_all(table: Table, by_ms: int) -> None:
         queue.invalidate_front()
     table.shift_rates(by_ms)
     table.outcomes.set_back(0, -by_ms)
+    table.recorded_since_ms = {x: at_ms + by_ms for x, at_ms in table.recorded_since_ms.items()}
     table.shift_holds(by_ms)
     table.unique_keys.set_back(-by_ms, after_sequence=0)
     # Reads may run during the pauses. Values move before the time does, so none appears expired.
@@ -165,6 +166,7 @@ def set_time_back(table: Table, command: SetTimeBack) -> Done:
     if step.by_ms <= 0:
         return Done(False, table.index)
     table.outcomes.set_back(step.to_ms, step.by_ms)
+    table.recorded_since_ms = {x: step.moved(at_ms) for x, at_ms in table.recorded_since_ms.items()}
     table.shift_holds(-step.by_ms)
     last_older = 0
     for task in table.tasks:

@@ -218,6 +218,12 @@ class QueueHistoryChunk(Struct, array_like=True, frozen=True, tag=38):
     rows: list[tuple[str, int]]
 
 
+class RecordedSinceChunk(Struct, array_like=True, frozen=True, tag=70):
+    """The queues whose history was switched on again, each with the time of that."""
+
+    rows: list[tuple[str, int]]
+
+
 class ResultKeysChunk(Struct, array_like=True, frozen=True, tag=39):
     """The values that may be released to the history, oldest first. It follows the values."""
 
@@ -349,6 +355,7 @@ Chunk: TypeAlias = (
     | HeldChunk
     | FeedsChunk
     | SignalKeysChunk
+    | RecordedSinceChunk
     | CountChunk
     | PayloadRows
 )

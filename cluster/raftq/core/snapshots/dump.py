@@ -154,6 +154,7 @@ def _dump_optional(table: Table) -> Iterator[chunks.Chunk]:
         for keys in list(_sized(values.results, len)) or [[]]:
             yield chunks.ResultKeysChunk(values.first_result_index, values.released_index, keys)
     yield from map(chunks.QueueHistoryChunk, _parts(sorted(table.history_ms.items())))
+    yield from map(chunks.RecordedSinceChunk, _parts(sorted(table.recorded_since_ms.items())))
     objects = table.tasks.all_objects()
     durable = ((task.sequence, task.durable) for task in objects if task.durable is not None)
     for rows in _sized(durable, lambda row: row[1].size_bytes):

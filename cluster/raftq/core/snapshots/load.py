@@ -176,6 +176,8 @@ def _load_chunk(table: Table, chunk: chunks.Chunk) -> None:
             table.groups = chunk.groups
         case chunks.QueueHistoryChunk():
             table.history_ms.update(chunk.rows)
+        case chunks.RecordedSinceChunk():
+            table.recorded_since_ms.update(chunk.rows)
         case chunks.ExpectedStepChunk():
             table.expected_step_ms = chunk.step_ms
         case chunks.FixedStartsChunk():

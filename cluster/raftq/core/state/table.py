@@ -110,6 +110,8 @@ class Table:
     groups: Groups = field(default_factory=Groups)
     history_ms: dict[str, int] = field(default_factory=dict[str, int])
     """The queues that have a retention of history of their own."""
+    recorded_since_ms: dict[str, int] = field(default_factory=dict[str, int])
+    """When the history of a queue was switched on again. It lacks the earlier outcomes."""
     finished: list[Finished] = field(default_factory=list[Finished])
     history_events: list[HistoryEvent] = field(default_factory=list[HistoryEvent])
     """Both lists collect what the current entry adds to the history."""
@@ -241,9 +243,14 @@ class Table:
             "results of its tasks have expired"
         )
 
+    def is_recorded(self, queue: str) -> bool:
+        """Return whether a queue has a history. By default a temporary queue has none."""
+        return bool(self.history_ms.get(queue, queue not in self.expiring_queues))
+
     def evict_queue(self, queue: ReadyQueue) -> None:
         """Remove a queue that nothing refers to, and free its number."""
         del self.queues[queue.name]
+        self.recorded_since_ms.pop(queue.name, None)
         self.tasks.eviction_candidates.discard(queue.name)
         self.queue_names[queue.number] = ""
         heappush(self._free_numbers, queue.number)

@@ -4,8 +4,9 @@ An evicted task leaves a tombstone, so that retried requests still get the right
 """
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
-from heapq import heapify, heappop, heappush
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from heapq import heapify, heappop, heappush, nsmallest
+from itertools import chain, islice, takewhile
 from typing import Final
 
 from raftq.core.tasks import packed_outcomes
@@ -144,6 +145,45 @@ class KeptOutcomes:
                     self._refill()
             self.result_bytes -= outcome_bytes(task)
             popped.append(task)
+        return popped
+
+    def pop_finished(
+        self, after_ms: Callable[[str], int], until_ms: int, count_max: int
+    ) -> list[TaskRecord]:
+        """Remove and return up to `count_max` outcomes that finished after their queue's time.
+
+        Earlier ones are skipped and keep their order, so they still expire on time. Those that
+        finished after `until_ms` stay, and the first of them ends the search of the FIFO queue.
+        """
+        popped = self._pop_from_fifo(after_ms, until_ms, count_max)
+        if len(popped) < count_max:
+            due = [x for x in self._timed if after_ms(x[2].queue) < x[2].finished_at_ms <= until_ms]
+            if timed := {x: task for _, x, task in nsmallest(count_max - len(popped), due)}:
+                self._timed = [row for row in self._timed if row[1] not in timed]
+                heapify(self._timed)
+                popped += timed.values()
+        self.result_bytes -= sum(map(outcome_bytes, popped))
+        return popped
+
+    def _pop_from_fifo(
+        self, after_ms: Callable[[str], int], until_ms: int, count_max: int
+    ) -> list[TaskRecord]:
+        def outside_blocks(tasks: Iterable[TaskRecord]) -> Iterator[tuple[int, int, int]]:
+            later = (task for task in tasks if task.finished_at_ms > after_ms(task.queue))
+            return ((0, task.sequence, task.finished_at_ms) for task in later)
+
+        in_blocks = self._blocks.finished_after(after_ms)
+        rows = chain(outside_blocks(self._oldest), in_blocks, outside_blocks(self._newest))
+        old_rows = islice(takewhile(lambda row: row[2] <= until_ms, rows), count_max)
+        block_of = {sequence: block for block, sequence, _ in old_rows}
+        popped = [task for task in self._oldest if task.sequence in block_of]
+        for block in dict.fromkeys(filter(None, block_of.values())):
+            popped += self._blocks.take(block, block_of)
+        popped += [task for task in self._newest if task.sequence in block_of]
+        self._oldest = deque(task for task in self._oldest if task.sequence not in block_of)
+        self._newest = [task for task in self._newest if task.sequence not in block_of]
+        self.can_pack = len(self._newest) >= self._pack_at
+        self._refill()
         return popped
 
 

@@ -8,7 +8,7 @@ docs/decisions/task-storage.md.
 """
 
 from array import array
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from struct import Struct
 from typing import Final, TypeAlias
 
@@ -19,6 +19,10 @@ NEWEST_AS_OBJECTS: Final = 256
 """The newest outcomes are not packed, because clients usually read a result at once."""
 PACKED_RESULT_BYTES_MAX: Final = 4_096
 """Next to a larger result, an object costs too little to justify copying the result."""
+NEVER_MS: Final = 2**63
+"""No task finishes after this time."""
+_REPACKED_MIN: Final = 16
+"""Fewer tasks take less memory as objects than as a block."""
 
 _ROW: Final = Struct("<16sQQIBHqqqqBIh")
 """Id, sequence, token, payload CRC, priority, attempts_max, the times of start, enqueue, finish and
@@ -26,6 +30,8 @@ retention, the position in `_Block.kinds`, and the result's offset and length (-
 _Fields: TypeAlias = tuple[bytes, int, int, int, int, int, int, int, int, int, int, int, int]
 _RETENTION: Final = Struct("<16xQ39xq7x")
 """Only the sequence number and the retention time of a row."""
+_FINISH: Final = Struct("<16xQ31xq8xB6x")
+"""Only the sequence number, the finish time and the kind of a row."""
 _TIMES: Final = Struct("<qqq")
 _TIMES_AT: Final = Struct("<16sQQIBH").size
 _ACK: Final = SettledBy.ACK
@@ -76,7 +82,8 @@ class _Locations:
                 del self._pages[number], self._users[number]
 
     def remove(self, key: int) -> None:
-        self._pages[key >> _PAGE_BITS][key & _PAGE_MASK] = 0
+        if (page := self._pages.get(key >> _PAGE_BITS)) is not None:
+            page[key & _PAGE_MASK] = 0
 
     def get(self, key: int) -> int:
         """Return a key's location, or 0, which is in no block."""
@@ -217,7 +224,7 @@ class PackedOutcomes:
         """The tasks of each block in order, by block number. None stands for a packed task."""
         self._blocks: dict[int, _Block] = {}
         """The blocks that have rows."""
-        self._oldest = self._next = 1
+        self._next = 1
         self._sequences = _Locations()
         self._tokens = _Locations()
         self.retained = 0
@@ -234,9 +241,12 @@ class PackedOutcomes:
     def push(self, tasks: Sequence[TaskRecord]) -> None:
         """Append a block of up to 256 outcomes. Nothing may change these objects afterwards."""
         number, self._next = self._next, self._next + 1
+        self._store(number, tasks, _packable(tasks))
+
+    def _store(self, number: int, tasks: Sequence[TaskRecord], packed: list[TaskRecord]) -> None:
         self.retained += len(tasks)
         objects, by_token = self._objects, self._by_token
-        if packed := _packable(tasks):
+        if packed:
             block = self._blocks[number] = _Block(packed)
             sequences, tokens = [x.sequence for x in packed], [x.token for x in packed]
             block.sequence_pages = self._sequences.add(sequences, number << _ROW_BITS)
@@ -252,11 +262,52 @@ class PackedOutcomes:
 
     def pop(self) -> list[TaskRecord]:
         """Remove the oldest block, and return its tasks as stored objects."""
-        number, self._oldest = self._oldest, self._oldest + 1
+        number = next(iter(self._slots))
         tasks = self._unpack(number)
         del self._slots[number]
         self.retained -= len(tasks)
         return tasks
+
+    def finished_after(self, after_ms: Callable[[str], int]) -> Iterator[tuple[int, int, int]]:
+        """Yield (block, sequence, finish time) of the tasks that finished after their queue's time.
+
+        The oldest come first, and no task is unpacked.
+        """
+        for number, slots in self._slots.items():
+            block = self._blocks.get(number)
+            since = [] if block is None else [after_ms(queue) for queue, _ in block.kinds]
+            if block is None or min(since) == NEVER_MS:
+                for task in filter(None, slots):
+                    if task.finished_at_ms > after_ms(task.queue):
+                        yield number, task.sequence, task.finished_at_ms
+                continue
+            rows = _FINISH.iter_unpack(block.used_rows())
+            for slot in slots:
+                if slot is None:
+                    sequence, at_ms, kind = next(rows)
+                    if at_ms > since[kind]:
+                        yield number, sequence, at_ms
+                elif slot.finished_at_ms > after_ms(slot.queue):
+                    yield number, slot.sequence, slot.finished_at_ms
+
+    def take(self, number: int, sequences: Container[int]) -> list[TaskRecord]:
+        """Remove some tasks of a block, and return them as stored objects. The rest stay packed."""
+        slots = self._slots[number]
+        tasks = self._unpack(number)
+        self.retained -= len(tasks)
+        # A task that was an object stays one, because something may refer to it.
+        unpacked = [task for task, slot in zip(tasks, slots, strict=True) if slot is None]
+        packed = [task for task in unpacked if task.sequence not in sequences]
+        if rest := [task for task in tasks if task.sequence not in sequences]:
+            self._store(number, rest, packed if len(packed) >= _REPACKED_MIN else [])
+        else:
+            del self._slots[number]
+        taken = [task for task in tasks if task.sequence in sequences]
+        if number in self._blocks:  # Their old locations would refer to other rows.
+            for task in taken:
+                self._sequences.remove(task.sequence)
+                self._tokens.remove(task.token)
+        return taken
 
     def own(self, task: TaskRecord) -> None:
         """Replace a packed task's row with the copy that was just read from it.

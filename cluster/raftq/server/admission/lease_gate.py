@@ -22,7 +22,7 @@ from typing import Final, Literal, NamedTuple
 from raftq.consensus.contract import Replica
 from raftq.core.tasks.task import LEASED, READY, TaskRecord, has_progressed
 from raftq.protocol import limits
-from raftq.protocol.commands import WAITING, EvictOutcomes, Requeue, RequeueItem
+from raftq.protocol.commands import WAITING, Requeue, RequeueItem
 from raftq.protocol.errors import RaftqError
 from raftq.protocol.versions import Since
 from raftq.server.history.local import History
@@ -193,10 +193,9 @@ class LeaseGate:
         a leader that rejects every request for lack of memory appends none.
         """
         is_short = self._memory_left(limits.MEMORY_SHORT_PERCENT) < 0
-        has_copies = self._history is not None and self._history.has_recent_outcomes()
-        may_evict_early = is_short and has_copies and self._is_upgraded()
+        eviction = self._history.early_eviction() if is_short and self._history else None
         deadline = asyncio.get_running_loop().time() + limits.TIMEOUT_MS_DEFAULT / 1_000
-        await self._replica.propose(EvictOutcomes() if may_evict_early else _NO_OP, deadline)
+        await self._replica.propose(eviction or _NO_OP, deadline)
 
     def _is_upgraded(self) -> bool:
         return self._replica.machine.entry_version >= Since.MEMORY_COMMANDS

@@ -24,8 +24,10 @@ from raftq.history.messages import (
     encode,
 )
 from raftq.protocol import limits
+from raftq.protocol.commands import EvictOutcomes, EvictRecorded
 from raftq.protocol.errors import Conflict, ErrorReason, InvalidRequest, RaftqError
 from raftq.protocol.history import Coverage, Gap, HistoryCall, HistoryContent, RecordCall
+from raftq.protocol.versions import Since
 from raftq.protocol.wire.codec import MALFORMED
 from raftq.server.history.link import HistoryConfig, HistoryLink, HistoryUnavailable
 from raftq.server.history.recorder import Recorder
@@ -76,11 +78,20 @@ class History:
     def is_catching_up(self) -> bool:
         return self.link is not None and self.link.is_catching_up
 
-    def has_recent_outcomes(self) -> bool:
-        """Return whether it is being written, and has no gap within the default result TTL."""
-        since_ms = self._replica.wall_ms - limits.RESULT_RETENTION_MS
-        has_gap = any(gap.until_ms >= since_ms for gap in self.status.gaps)
-        return self.link is not None and not (self.link.problem or has_gap)
+    def early_eviction(self) -> EvictRecorded | EvictOutcomes | None:
+        """Return a command that evicts only outcomes which this history holds, if there is one."""
+        if self.link is None or self.link.problem:
+            return None
+        machine = self._replica.machine
+        after_ms = max([gap.until_ms for gap in self.status.gaps], default=0)
+        if machine.entry_version >= Since.RECORDED_OUTCOMES:
+            return EvictRecorded(after_ms)
+        # The older command cannot skip an outcome, so the history must have them all.
+        is_whole = after_ms < self._replica.wall_ms - limits.RESULT_RETENTION_MS and all(
+            map(machine.is_recorded, [*machine.history_ms, *machine.expiring_queues])
+        )
+        is_known = machine.entry_version >= Since.MEMORY_COMMANDS
+        return EvictOutcomes() if is_whole and is_known else None
 
     async def ask(self, request: Request, kind: Any, seconds: float = READ_SECONDS) -> Any:
         """Return an answer of type `kind`. Unless `status` lacks them, it has all applied entries.

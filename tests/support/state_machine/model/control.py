@@ -278,6 +278,7 @@ def set_queue(world: World, command: SetQueue) -> Done | Rejected:
     changes = {
         name: value for name, value in structs.asdict(command.changes).items() if value is not UNSET
     }
+    was_recorded = queue.is_recorded
     unused_ms = changes.pop("expires_unused_ms", queue.expires_unused_ms)
     if unused_ms != queue.expires_unused_ms:
         queue.expires_unused_ms, is_new = unused_ms, True
@@ -286,6 +287,8 @@ def set_queue(world: World, command: SetQueue) -> Done | Rejected:
     if history_ms != queue.history_ms:
         queue.history_ms, is_new = history_ms, True
         world.step()
+    if queue.is_recorded and not was_recorded:
+        queue.recorded_since_ms = world.wall_now_ms
     before = queue.settings
     queue.settings = structs.replace(before, **changes)
     if queue.settings != before:
@@ -308,6 +311,8 @@ def delete_queue(world: World, name: str) -> Done | Rejected:
     moves.notify_children(world)
     set_queue(world, SetQueue(name, QueueChanges(**structs.asdict(QueueSettings()))))
     queue.is_deleted = True
+    if not queue.is_recorded:
+        queue.recorded_since_ms = world.wall_now_ms
     queue.expires_unused_ms = queue.history_ms = None
     world.bindings = {key: each for key, each in world.bindings.items() if each.queue != name}
     world.step()

@@ -213,6 +213,7 @@ class SlowQueue:
     settings: QueueSettings = field(default_factory=QueueSettings)
     expires_unused_ms: int | None = None
     history_ms: int | None = None
+    recorded_since_ms: int = 0
     is_deleted: bool = False
     enqueued: int = 0
     """Tasks ever enqueued into it, with those moved here and without those moved away."""
@@ -220,6 +221,10 @@ class SlowQueue:
     """The final states of evicted tasks."""
     starts: SlowBucket = field(default_factory=SlowBucket)
     intake: SlowBucket = field(default_factory=SlowBucket)
+
+    @property
+    def is_recorded(self) -> bool:
+        return self.expires_unused_ms is None if self.history_ms is None else self.history_ms > 0
 
 
 @dataclass
