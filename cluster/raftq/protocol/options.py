@@ -88,7 +88,7 @@ DEBOUNCE_PREFIX: Final = "debounce:"
 """A debounced task is stored and shown with this and its debounce key as its order key."""
 
 
-class TaskOptions(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+class TaskOptions(Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True):
     """The less common options of a task.
 
     A task expires if it has not been leased by `expires_at_ms` or within `expires_after_ms` of its

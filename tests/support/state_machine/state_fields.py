@@ -69,6 +69,7 @@ DERIVED = {
     "TaskStore.rows": _PACKING,
     "TaskStore.packed_outcomes": _PACKING,
     "TaskStore._blocks": _PACKING,
+    "TaskStore._options": _CACHE,
     "TaskStore._last_restored": "It is used only while a snapshot is loaded.",
     "TaskStore._other_references": _unordered,
     "TaskStore.eviction_candidates": "Any superset of the queues that can be evicted will do.",
@@ -135,7 +136,8 @@ DERIVED = {
     "StoredResponses._newest": _CACHE,
     "UniqueKeys._holders": _unordered,
     "UniqueKeys.ends": lambda keys, heap: {(x.until_ms, key) for key, x in keys} & {*heap},
-    "OrderKeys._lines": _unordered,
+    "OrderKeys._holders": _unordered,
+    "OrderKeys._blocked": _unordered,
     "LimitKeys._keys": _unordered,
     "_KeyState.parked": _unordered,
     "Schedules._entries": _unordered,
@@ -176,7 +178,7 @@ class StateComparison:
         """Return plain data. An object becomes a dictionary, and a dictionary a list of pairs."""
         if type(value) in _PLAIN or isinstance(value, Enum):
             return value
-        if isinstance(value, set):
+        if isinstance(value, set | frozenset):
             return sorted(value)
         if isinstance(value, dict):
             return [(key, self._copy(item)) for key, item in value.items()]

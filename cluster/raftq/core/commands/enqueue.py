@@ -372,7 +372,7 @@ def _link_to_parents(
     table.history_events.append(Linked(task, parents))
     sequences = [parent.sequence for parent in parents]
     if are_known and FINISHED_STATES.isdisjoint([parent.state for parent in parents]):
-        extras.waits_for.update(sequences)
+        extras.wait_for(sequences)
     elif not _wait_for_each(table, extras, sequences, known_parents):
         return False
     child = task.sequence
@@ -397,7 +397,7 @@ def _wait_for_each(
         known_parents[parent.id] = parent
         policy = extras.options.on_parent_failure
         if _is_waited_for(parent, policy) or task_end.may_resume(table, parent, extras):
-            extras.waits_for.add(sequence)
+            extras.wait_for([sequence])
         elif parent.state is not DONE and policy is not OnParentFailure.RUN:
             return False
     return True

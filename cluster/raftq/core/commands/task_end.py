@@ -18,6 +18,7 @@ from raftq.core.tasks.task import (
     DEAD,
     DONE,
     LEASED,
+    NO_SEQUENCES,
     Blocked,
     LeaseRecord,
     TaskExtras,
@@ -126,7 +127,7 @@ def _cancel_permanently(table: Table, task: TaskRecord, extras: TaskExtras) -> N
     table.work += 10
     table.mix(task.sequence)
     _drop_contents(table, task, None)
-    extras.waits_for.clear()
+    extras.waits_for = NO_SEQUENCES
     release_keys(table, task, table.queues[task.queue])
 
 
@@ -152,7 +153,7 @@ def _end_extras(table: Table, task: TaskRecord, extras: TaskExtras, state: TaskS
     extras.confirm_by_ms = 0
     # A task that died in its check queue still waits for its parents.
     if state is not DEAD and not extras.is_resumable:
-        extras.waits_for.clear()
+        extras.waits_for = NO_SEQUENCES
     if extras.debounce is not None:
         table.debounced.update(task)
     table.set_wait_timer(task)
@@ -283,7 +284,7 @@ def _notify(table: Table, child: TaskRecord, extras: TaskExtras, parent: TaskRec
     runs_anyway = extras.options.on_parent_failure is OnParentFailure.RUN
     has_finished = parent.state is DONE or (runs_anyway and parent.state in FINISHED_STATES)
     if has_finished:
-        extras.waits_for.remove(parent.sequence)
+        extras.stop_waiting_for(parent.sequence)
         table.mix(child.sequence, parent.sequence)
     if extras.is_resumable:
         if not has_failed_parent(table, child):
@@ -302,7 +303,7 @@ def _wait_again(table: Table, child: TaskRecord, parent: TaskRecord) -> None:
     extras = child.extras
     assert extras is not None
     was_held_back = bool(extras.waits_for or extras.confirm_by_ms or extras.home_queue)
-    extras.waits_for.add(parent.sequence)
+    extras.wait_for([parent.sequence])
     table.mix(child.sequence, parent.sequence)
     if not was_held_back and child.state in WAITING and not is_suspended(child):
         table.take_out(child)

@@ -160,4 +160,5 @@ class FairLine:
         self.present = present
         if key not in self._shares:
             self._absent[key] = virtual
-            heappush(self._absent_heap, (virtual, key))
+            if virtual > present:  # Any other key has tasks, so it is about to join.
+                heappush(self._absent_heap, (virtual, key))

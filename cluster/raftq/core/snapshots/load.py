@@ -1,12 +1,14 @@
 """Loads a state from a dump. A damaged dump raises an error instead of giving a different state."""
 
 from collections import Counter, OrderedDict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final, TypeAlias
+
+from msgspec.structs import replace
 
 from raftq.core.queues.ready_queue import LinePart
 from raftq.core.snapshots import chunks
-from raftq.core.snapshots.task_rows import durable_of
+from raftq.core.snapshots.task_rows import TaskRow, durable_of
 from raftq.core.state.table import Table
 from raftq.core.state.unique_keys import Holder
 from raftq.core.tasks.durable import shared
@@ -109,7 +111,8 @@ def _link_parents(table: Table) -> None:
             extras = table.tasks.objects[sequence].extras
             if extras is None:
                 raise ValueError(f"task {sequence} is listed as a child but has no parents")
-            extras.parents.append(parent.sequence)
+            extras.parents = parents = extras.parents or []
+            parents.append(parent.sequence)
     for task in table.to_notify:
         if not has_relatives_to_notify(task):
             raise ValueError(f"task {task.sequence} has no relatives to notify")
@@ -124,13 +127,12 @@ def _load_chunk(table: Table, chunk: chunks.Chunk) -> None:
         case chunks.NamesChunk(rows=names):
             table.tasks.names.restore(names)
         case chunks.LabelledTasksChunk(rows=rows, labels=labels):
-            for row, label in zip(rows, labels, strict=True):
-                task = row.task(table.queues[row.queue].name)
+            for task, label in zip(_tasks_of(table, rows), labels, strict=True):
                 task.label = table.tasks.names.label_of(*label)
                 _index(table, task)
         case chunks.TasksChunk(rows=rows):
-            for row in rows:
-                _index(table, row.task(table.queues[row.queue].name))
+            for task in _tasks_of(table, rows):
+                _index(table, task)
         case chunks.PackedChunk():
             _load_packed(table, chunk)
         case chunks.LineChunk(queue=name, part=part):
@@ -185,10 +187,10 @@ def _load_chunk(table: Table, chunk: chunks.Chunk) -> None:
         case chunks.PayloadRows():
             table.payloads.restore(list(chunk.rows()))
         case chunks.OrderKeyChunk():
-            table.order_keys.restore(chunk.key, chunk.sequences)
+            _load_order_key(table, chunk.key, chunk.sequences)
         case chunks.UniqueKeysChunk():
             for key, sequence, task_id, until_ms, final_state in chunk.rows:
-                table.unique_keys.take(key, Holder(sequence, task_id, until_ms, final_state))
+                _load_unique_key(table, key, Holder(sequence, task_id, until_ms, final_state))
         case chunks.LimitKeysChunk():
             table.limit_keys.restore(chunk.rows)
         case chunks.SchedulesChunk():
@@ -216,6 +218,38 @@ def _load_chunk(table: Table, chunk: chunks.Chunk) -> None:
             pass  # `load` has checked it.
         case _:
             _load_task_parts(table, chunk)
+
+
+def _tasks_of(table: Table, rows: Iterable[TaskRow]) -> Iterator[TaskRecord]:
+    numbers: dict[int, int] = {}
+    return (row.task(table.queues[row.queue].name, numbers) for row in rows)
+
+
+def _load_order_key(table: Table, key: str, sequences: list[int]) -> None:
+    """Queue tasks for an order key, using their own objects instead of copies."""
+    for sequence in sequences:
+        task = table.tasks.objects.get(sequence)
+        table.order_keys.enter(
+            _own_key(task, "order_key", key), task.sequence if task else sequence
+        )
+        table.work += 1
+        table.may_pause()
+
+
+def _load_unique_key(table: Table, key: str, holder: Holder) -> None:
+    """Assign a unique key, using the holder's own objects instead of copies if it is in memory."""
+    task = table.tasks.objects.get(holder.sequence)
+    if task is not None and task.id == holder.task_id:
+        holder.sequence, holder.task_id = task.sequence, task.id
+    table.unique_keys.take(_own_key(task, "unique_key", key), holder)
+
+
+def _own_key(task: TaskRecord | None, option: str, key: str) -> str:
+    """Return `key`, as the string object of the task's option if that is equal."""
+    if task is None or task.extras is None:
+        return key
+    own_key: str = getattr(task.extras.options, option) or ""
+    return own_key if own_key == key else key
 
 
 def _load_task_parts(table: Table, chunk: _TaskPartsChunk) -> None:
@@ -339,6 +373,9 @@ def _load_line(table: Table, name: str, part: LinePart) -> None:
         else:
             for line_number in range(first, first + count):
                 _check_in_line(table, name, inherited.get(line_number, line_number))
+    if part.fair_key and part.sequences:
+        first_task = table.tasks.objects.get(part.sequences[0])
+        part = replace(part, fair_key=_own_key(first_task, "fair_key", part.fair_key))
     queue.restore_part(part)
 
 

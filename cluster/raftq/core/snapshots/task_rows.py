@@ -6,7 +6,15 @@ from msgspec import Meta, Struct, structs
 
 from raftq.core.tasks.durable import Durable
 from raftq.core.tasks.id_table import SEQUENCE_MAX
-from raftq.core.tasks.task import NO_LABEL, Blocked, LeaseRecord, SettledBy, TaskExtras, TaskRecord
+from raftq.core.tasks.task import (
+    NO_LABEL,
+    NO_SEQUENCES,
+    Blocked,
+    LeaseRecord,
+    SettledBy,
+    TaskExtras,
+    TaskRecord,
+)
 from raftq.protocol import limits
 from raftq.protocol.fields import AttemptsMaxOrDefault, Priority, TaskId, TaskState
 from raftq.protocol.options import TaskOptions
@@ -34,7 +42,7 @@ class ExtrasRow(Struct, array_like=True, frozen=True):
             self.confirm_by_ms,
             self.home_queue,
             self.home_not_before_at_ms,
-            set(self.waits_for),
+            set(self.waits_for) or NO_SEQUENCES,
         )
 
 
@@ -66,18 +74,23 @@ class TaskRow(Struct, array_like=True, frozen=True, gc=False):
     extras: ExtrasRow | None
     moved_from: str | None
 
-    def task(self, queue_name: str) -> TaskRecord:
-        """Return the task. `queue_name` is the string object that all tasks of its queue share."""
+    def task(self, queue_name: str, numbers: dict[int, int]) -> TaskRecord:
+        """Return the task, sharing objects with other tasks as it did before it was dumped.
+
+        Args:
+            queue_name: The string object that all tasks of its queue share.
+            numbers: The int objects of the tasks that were loaded with it. Its own are added.
+        """
         return TaskRecord(
             self.sequence,
             queue_name,
             self.id,
-            self.payload_bytes,
+            numbers.setdefault(self.payload_bytes, self.payload_bytes),
             self.payload_crc,
             self.priority,
             self.attempts_max,
-            self.not_before_at_ms,
-            self.enqueued_at_ms,
+            numbers.setdefault(self.not_before_at_ms, self.not_before_at_ms),
+            numbers.setdefault(self.enqueued_at_ms, self.enqueued_at_ms),
             self.state,
             NO_LABEL,
             self.token,
@@ -87,7 +100,7 @@ class TaskRow(Struct, array_like=True, frozen=True, gc=False):
             None if self.released_by is None else SettledBy(self.released_by),
             self.lease,
             self.result,
-            self.finished_at_ms,
+            numbers.setdefault(self.finished_at_ms, self.finished_at_ms),
             self.progress,
             None if self.children is None else set(self.children),
             None if self.extras is None else self.extras.extras(),

@@ -253,7 +253,7 @@ def _check_family(table: Table, tasks: list[TaskRecord]) -> None:
         if task.extras is None:
             continue
         parents = task.extras.parents
-        assert parents == sorted(set(parents), reverse=True), "parents are out of order"
+        assert list(parents) == sorted(set(parents), reverse=True), "parents are out of order"
         for sequence in parents:
             assert task.sequence in (by_sequence[sequence].children or ()), (
                 "a parent lacks the link to its child"

@@ -9,41 +9,49 @@ from collections.abc import Iterator
 
 class OrderKeys:
     def __init__(self) -> None:
-        self._lines: dict[str, OrderedDict[int, None]] = {}
+        self._holders: dict[str, int] = {}
+        self._blocked: dict[str, OrderedDict[int, None]] = {}
+        """The tasks after the holder, if there are any. Many keys have only one task, and an
+        `OrderedDict` takes 400 bytes."""
 
     def enter(self, key: str, sequence: int) -> bool:
         """Append a task unless it is already queued, and return whether it holds the key."""
-        line = self._lines.setdefault(key, OrderedDict())
-        line.setdefault(sequence)
-        return next(iter(line)) == sequence
+        if self._holders.setdefault(key, sequence) == sequence:
+            return True
+        blocked = self._blocked.get(key)
+        if blocked is None:
+            blocked = self._blocked[key] = OrderedDict()
+        blocked.setdefault(sequence)
+        return False
 
     def leave(self, key: str, sequence: int) -> int:
         """Remove a finished task, and return the task that acquires the key as a result, or 0."""
-        line = self._lines.get(key)
-        if line is None or sequence not in line:
+        is_holder, blocked = self._holders.get(key) == sequence, self._blocked.get(key)
+        if blocked is None:
+            if is_holder:
+                del self._holders[key]
             return 0
-        was_holder = next(iter(line)) == sequence
-        del line[sequence]
-        if not line:
-            del self._lines[key]
-            return 0
-        return next(iter(line)) if was_holder else 0
+        successor = 0
+        if is_holder:
+            successor, _ = blocked.popitem(last=False)
+            self._holders[key] = successor
+        else:
+            blocked.pop(sequence, None)
+        if not blocked:
+            del self._blocked[key]
+        return successor
 
     def holder(self, key: str) -> int:
-        line = self._lines.get(key)
-        return next(iter(line)) if line else 0
+        return self._holders.get(key, 0)
 
     def count(self, key: str) -> int:
-        return len(self._lines.get(key, ()))
+        return (key in self._holders) + len(self._blocked.get(key, ()))
 
     def before(self, key: str, sequence: int) -> int:
         """Return the number of tasks ahead of a task. This takes linear time."""
-        line = self._lines.get(key) or OrderedDict[int, None]()
-        return next((count for count, each in enumerate(line) if each == sequence), 0)
+        blocked = enumerate(self._blocked.get(key, ()), start=1)
+        return next((count for count, each in blocked if each == sequence), 0)
 
     def __iter__(self) -> Iterator[tuple[str, list[int]]]:
-        for key in sorted(self._lines):
-            yield key, list(self._lines[key])
-
-    def restore(self, key: str, sequences: list[int]) -> None:
-        self._lines.setdefault(key, OrderedDict()).update(dict.fromkeys(sequences))
+        for key in sorted(self._holders):
+            yield key, [self._holders[key], *self._blocked.get(key, ())]

@@ -1,5 +1,6 @@
 """The record of a task, and the legal transitions between its states."""
 
+from collections.abc import Iterable
 from enum import IntEnum, StrEnum
 from typing import Final
 
@@ -131,8 +132,14 @@ class Debounce(Struct, array_like=True, gc=False, eq=False):
     replaced_by: bytes | None = None
 
 
+NO_SEQUENCES: Final[frozenset[int]] = frozenset()
+
+
 class TaskExtras(Struct, gc=False, eq=False):
-    """The state that only a task with options needs."""
+    """The state that only a task with options needs.
+
+    Tasks without parents share immutable empty containers, because their own would take 280 bytes.
+    """
 
     options: TaskOptions
     expires_at_ms: int = 0
@@ -144,11 +151,11 @@ class TaskExtras(Struct, gc=False, eq=False):
     """While the task is in its check queue, the queue to which a confirmation returns it."""
     home_not_before_at_ms: int = 0
     """While the task is in its check queue, its original start time."""
-    waits_for: set[int] = set()
+    waits_for: set[int] | frozenset[int] = NO_SEQUENCES
     """The sequence numbers of the parents that its next attempt waits for."""
     wait_timer_ms: int = 0
     """The time for which it is registered in `Table.wait_timers`, or 0."""
-    parents: list[int] = []
+    parents: list[int] | tuple[()] = ()
     """The sequence numbers of all its parents, newest first. After the task has finished, they are
     popped from the end as it is unlinked from each parent."""
     is_resumable: bool = False
@@ -159,6 +166,16 @@ class TaskExtras(Struct, gc=False, eq=False):
     """The number that a debounced call inherited with its position, or 0; see `line_number_of`."""
     outdated_by: bytes | None = None
     """For a dead debounced call, the id of a newer call that has started."""
+
+    def wait_for(self, parents: Iterable[int]) -> None:
+        if isinstance(self.waits_for, set):
+            self.waits_for.update(parents)
+        else:
+            self.waits_for = set(parents)
+
+    def stop_waiting_for(self, parent: int) -> None:
+        assert isinstance(self.waits_for, set)
+        self.waits_for.remove(parent)
 
 
 class TaskRecord(Struct, gc=False, eq=False):

@@ -17,6 +17,7 @@ from raftq.core.tasks.names import Names
 from raftq.core.tasks.packed_outcomes import PackedOutcomes
 from raftq.core.tasks.queue_index import QueueIndex
 from raftq.core.tasks.runs import runs_of
+from raftq.core.tasks.shared_options import SharedOptions
 from raftq.core.tasks.task import READY, TaskRecord, is_untouched
 from raftq.core.tasks.tombstones import Tombstones
 from raftq.protocol.options import NewTask
@@ -56,6 +57,7 @@ class TaskStore:
         self.eviction_candidates: set[str] = set()
         """The queues that may have lost their last reference. The owner clears the set."""
         self.tombstones = Tombstones(queue_names, self.eviction_candidates.add)
+        self._options = SharedOptions()
         self._last_restored = 0
         self._staged_ids: id_table.StagedIds | None = None
 
@@ -225,6 +227,8 @@ class TaskStore:
 
     def _store_object(self, task: TaskRecord) -> None:
         self.objects[task.sequence] = task
+        if (extras := task.extras) is not None:
+            extras.options = self._options.share(extras.options, len(self.objects))
         number = task.sequence >> _BLOCK_SHIFT
         self._blocks[number] = self._blocks.get(number, 0) + 1
 
@@ -321,6 +325,7 @@ class TaskStore:
         if first:
             self._count(first, first - end)
             self._remove_run(queue, first, end - first)
+        self._options.trim(len(objects))
 
     def evict(self, tasks: Sequence[TaskRecord]) -> None:
         """Remove tasks that are stored as objects, without leaving tombstones."""
