@@ -10,32 +10,42 @@ import os
 import shutil
 import signal
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Final, NamedTuple, NoReturn
+from typing import Final, NamedTuple, NoReturn, Protocol
 
+import msgspec
 import typer
 
 from raftq.cli import output, times
-from raftq.cli.backup_download import OutOfSpace
+from raftq.cli.backup_download import usable_bytes
 from raftq.cli.options import CommonOptions
 from raftq.client import AsyncClient, RaftqError
 from raftq.common.directories import sync_directory
 from raftq.protocol.errors import StorageError
 from raftq.protocol.fields import FINISHED_STATES
 from raftq.protocol.groups import GroupState
-from raftq.protocol.values import BACKUP_DEADLINE_KEY
+from raftq.protocol.values import BACKUP_DEADLINE_KEY, BACKUP_SHORTAGE_KEY, BackupShortage
 from raftq.storage.backups import BACKUP, BackupMeta
 from raftq.storage.files import RealFiles
 
 _NAME_FORMAT: Final = "%Y-%m-%dT%H%M%SZ"
 _HOME_FILE: Final = "raftq.backup"
+_INCOMPLETE: Final = "incomplete"
 _TASK_COUNT_FILE: Final = "unfinished-tasks"
 _RETRY_SECONDS: Final = 300
 _REQUEST_TIMEOUT: Final = "10s"
+
+
+class BackupSource(Protocol):
+    """What a directory needs of a `BackupRun`, which describes these methods."""
+
+    def save(self, file: Path) -> list[typer.Exit]: ...
+
+    def measure(self) -> int: ...
 
 
 class SavedBackup(NamedTuple):
@@ -58,6 +68,15 @@ class SavedBackup(NamedTuple):
     @property
     def size_bytes(self) -> int:
         return sum(file.lstat().st_size for file in self.path.glob("*"))
+
+    @property
+    def is_incomplete(self) -> bool:
+        """Whether the run that wrote it failed to save a group or a history."""
+        return self.path.name.partition("-before-")[0] == _INCOMPLETE
+
+    @property
+    def has_history(self) -> bool:
+        return all(Path(f"{file}.history").exists() for file in _group_files(self.path))
 
     @property
     def task_count(self) -> int | None:
@@ -89,10 +108,16 @@ def _group_files(path: Path) -> list[Path]:
     return [path / _HOME_FILE, *sorted(path.glob(f"{_HOME_FILE}.group*[0-9]"))]
 
 
+def _is_out_of_space(error: BaseException) -> bool:
+    return getattr(error.__cause__ or error, "errno", None) in (errno.ENOSPC, errno.EDQUOT)
+
+
 class BackupDirectory:
     def __init__(self, root: Path) -> None:
         self._root = root
         self._running = root / "running"
+        self.has_deleted_early = False
+        """Whether a complete backup was deleted to free space."""
 
     def backups(self) -> list[SavedBackup]:
         paths = {file.parent for file in self._root.glob(f"*/{_HOME_FILE}*")} - {self._running}
@@ -123,70 +148,118 @@ class BackupDirectory:
         except OSError as error:
             output.abort(f"{self._root} cannot be written: {error}", code=output.EXIT_FAILED)
 
-    def add(self, save: Callable[[Path], int], cluster_ids: list[str], keep: int) -> Path:
+    def add(self, source: BackupSource, cluster_ids: list[str], keep: int) -> Path:
         """Add a backup and delete the oldest ones, or exit with an error. This needs the lock.
 
-        `save` writes all groups, and returns a nonzero exit status if an extra group failed. The
-        files of the others then stay in `incomplete` until a later run saves something.
+        If a history or an extra group fails, the rest stays in `incomplete` until a later backup
+        has all of its groups.
         """
         started = datetime.now(UTC)
         while (path := self._root / started.strftime(_NAME_FORMAT)).exists():
             started += timedelta(seconds=1)
-        status = self._write(save, cluster_ids)
-        if not status:  # The cluster may have been replaced since it reported its ids.
-            cluster_ids = SavedBackup.read(self._running).cluster_ids
-        surplus = self.in_rotation(cluster_ids)[keep - 1 :]
-        incomplete = self._root / "incomplete"
-        if SavedBackup.read(incomplete).belongs_to(cluster_ids):
-            shutil.rmtree(incomplete)
-        elif incomplete.exists():
-            incomplete.rename(f"{incomplete}-before-{path.name}")
-        self._running.rename(incomplete if status else path)
+        failures = self._write(source, cluster_ids)
+        # The cluster may have been replaced since it reported its ids.
+        cluster_ids = SavedBackup.read(self._running).cluster_ids
+        surplus = [] if failures else self.in_rotation(cluster_ids)[keep - 1 :]
+        incomplete = self._root / _INCOMPLETE
+        if failures and incomplete.exists():
+            while (aside := Path(f"{incomplete}-before-{started:{_NAME_FORMAT}}")).exists():
+                started += timedelta(seconds=1)
+            incomplete.rename(aside)
+        surplus += self._incomplete(cluster_ids)
+        self._running.rename(incomplete if failures else path)
         sync_directory(self._root)
-        if status:
-            output.abort(f"the other groups were saved in {incomplete}", code=status)
         for backup in surplus:
             self._delete(backup)
+        if failures:
+            text = f"the backup is incomplete, and was kept in {incomplete}"
+            advice = "it can be restored, but neither counts for --keep nor ends the alert"
+            output.abort(text, advice, failures[-1].exit_code)
         return path
 
-    def leave_free(self, percent: int, newest: SavedBackup) -> None:
-        """Delete the oldest backups until `percent` of the disk stays free during the next one."""
-        disk = shutil.disk_usage(self._root)
-        missing_bytes = disk.total * percent // 100 + newest.size_bytes - disk.free
-        older = [backup for backup in self.in_rotation(newest.cluster_ids) if backup != newest]
-        self._delete_oldest(older, missing_bytes)
+    def leave_free(self, percent: int, newest: SavedBackup) -> bool:
+        """Delete the oldest backups if that leaves `percent` of the disk free. Return if it is.
 
-    def _write(self, save: Callable[[Path], int], cluster_ids: list[str]) -> int:
+        If they are enough for it, that much also stays free while the next backup is written.
+        """
+        disk = shutil.disk_usage(self._root)
+        missing_bytes = disk.total * percent // 100 - disk.free
+        older = [backup for backup in self.in_rotation(newest.cluster_ids) if backup != newest]
+        goals = missing_bytes + newest.size_bytes, missing_bytes
+        return any(self._free(older, goal_bytes) for goal_bytes in goals)
+
+    def _incomplete(self, cluster_ids: list[str]) -> list[SavedBackup]:
+        """Return the incomplete backups that a backup of these clusters replaces."""
+        marked = [x for x in self.backups() if x.is_incomplete and not x.path.is_symlink()]
+        return [backup for backup in marked if backup.belongs_to(cluster_ids)]
+
+    def _write(self, source: BackupSource, cluster_ids: list[str]) -> list[typer.Exit]:
+        """Write a backup to `running`, and return the failures of the parts that it lacks."""
         while True:
             self._clear_running()
             try:
                 self._running.mkdir()
-                return save(self._running / _HOME_FILE)
+                failures = source.save(self._running / _HOME_FILE)
             except (typer.Exit, OSError) as error:
                 self._clear_running()
-                cause = error.__cause__ or error
-                if getattr(cause, "errno", None) not in (errno.ENOSPC, errno.EDQUOT):
+                if not _is_out_of_space(error):
                     raise
-                self._free(cause.missing_bytes if isinstance(cause, OutOfSpace) else 1, cluster_ids)
+                if not self._make_space(source, cluster_ids):
+                    raise typer.Exit(output.EXIT_FAILED) from None
+            else:
+                is_short = any(map(_is_out_of_space, failures))
+                if not (is_short and self._make_space(source, cluster_ids)):
+                    return failures
 
-    def _free(self, missing_bytes: int, cluster_ids: list[str]) -> None:
-        """Delete the oldest backups if that frees enough space, but never the last intact one."""
+    def _make_space(self, source: BackupSource, cluster_ids: list[str]) -> bool:
+        """Delete the oldest backups if a complete one then fits, but never the last intact one."""
+        try:
+            needed_bytes = source.measure()
+        except typer.Exit as error:
+            if error.exit_code == output.EXIT_INTERRUPTED:
+                raise
+            output.notify(
+                f"raftq: {self._root} is full; only a complete backup may displace others"
+            )
+            return False
+        descriptor = os.open(self._root, os.O_RDONLY)
+        try:
+            free_bytes = usable_bytes(descriptor) + SavedBackup(self._running, []).size_bytes
+        finally:
+            os.close(descriptor)
+        # The free space does not show a quota, so the backup may fail although none is missing.
+        if self._free(self._spare(cluster_ids), max(needed_bytes - free_bytes, 1)):
+            return True
+        output.notify(
+            f"raftq: {self._root} is full, and deleting this cluster's older backups is not enough"
+            f"\n  enlarge it, or delete backups that `raftq backup list {self._root}` shows"
+        )
+        return False
+
+    def _spare(self, cluster_ids: list[str]) -> list[SavedBackup]:
+        """Return the backups that may be deleted before the next one exists, the best first."""
         own = self.in_rotation(cluster_ids)
-        last_good = next(filter(SavedBackup.is_intact, own), None)
-        spare = [backup for backup in own if backup is not (last_good or own[0])]
-        if sum(backup.size_bytes for backup in spare) < missing_bytes:
-            text = f"{self._root} is full, and deleting this cluster's older backups is not enough"
-            advice = f"enlarge it, or delete backups that `raftq backup list {self._root}` shows"
-            output.abort(text, advice, output.EXIT_FAILED)
-        self._delete_oldest(spare, missing_bytes)
+        if not own:
+            return []
+        protected = next(filter(SavedBackup.is_intact, own), own[0])
+        others = [backup for backup in own if backup is not protected]
+        return others + self._incomplete(protected.cluster_ids)
 
-    def _delete_oldest(self, spare: list[SavedBackup], missing_bytes: int) -> None:
-        while spare and missing_bytes > 0:
-            missing_bytes -= (oldest := spare.pop()).size_bytes
-            self._delete(oldest)
-            output.notify(f"deleted {oldest.path} to free space")
+    def _free(self, spare: list[SavedBackup], missing_bytes: int) -> bool:
+        """Delete from the end of `spare` until enough is freed, or else nothing. Return which."""
+        if sum(backup.size_bytes for backup in spare) < missing_bytes:
+            return False
+        for backup in reversed(spare):
+            if missing_bytes <= 0:
+                break
+            missing_bytes -= backup.size_bytes
+            self._delete(backup)
+            self.has_deleted_early |= not backup.is_incomplete
+            output.notify(f"deleted {backup.path} to free space")
+        return True
 
     def _delete(self, backup: SavedBackup) -> None:
+        self._clear_running()
         backup.path.rename(self._running)
         self._clear_running()
 
@@ -200,7 +273,7 @@ class BackupSchedule:
     """Takes scheduled backups, and stores in the cluster when the next one is overdue."""
 
     root: Path
-    save: Callable[[Path], int]
+    source: BackupSource
     keep: int
     free_percent: int
     alert_after_seconds: float
@@ -228,14 +301,43 @@ class BackupSchedule:
             ages = [backup.age_seconds for backup in directory.in_rotation(cluster_ids)]
             recent = [age for age in ages if age and 0 < age < interval_seconds]
             if not recent:
-                path = directory.add(self.save, cluster_ids, self.keep)
-                if self.free_percent:
-                    directory.leave_free(self.free_percent, SavedBackup.read(path))
+                path = directory.add(self.source, cluster_ids, self.keep)
+                warning = self._leave_free(directory, SavedBackup.read(path))
                 with_short_timeout.run(lambda client: _save_task_count(client, path))
-                output.print_result({"directory": str(path)}, f"saved {path}", self.common.as_json)
+                fields = {"directory": str(path)} | ({"warning": warning} if warning else {})
+                output.print_result(fields, f"saved {path}", self.common.as_json)
+                with_short_timeout.run(lambda client: self._report_shortage(client, warning))
         age = min(recent, default=0)
         with_short_timeout.run(lambda client: self._set_deadline(client, age))
         return age
+
+    def _leave_free(self, directory: BackupDirectory, newest: SavedBackup) -> str:
+        """Apply --free-percent, and return how the run fell short of its options, or ""."""
+        if self.free_percent and not directory.leave_free(self.free_percent, newest):
+            return (
+                f"less than {self.free_percent}% of the disk of {self.root} is free, and deleting "
+                "older backups would not be enough"
+            )
+        kept = len(directory.in_rotation(newest.cluster_ids))
+        if directory.has_deleted_early and kept < self.keep:
+            return f"backups were deleted to free space, so {self.root} has {kept} of {self.keep}"
+        return ""
+
+    async def _report_shortage(self, client: AsyncClient, warning: str) -> None:
+        """Print a warning and store it for `raftq doctor`, or clear this directory's last one."""
+        directory = _printable(os.path.abspath(self.root))
+        if not warning:
+            with suppress(RaftqError):  # The next run tries again.
+                stored = (await client.values(BACKUP_SHORTAGE_KEY)).get(BACKUP_SHORTAGE_KEY, b"")
+                if (shortage := BackupShortage.decode(stored)) and shortage.directory == directory:
+                    await client.delete_values(BACKUP_SHORTAGE_KEY)
+            return
+        output.notify(f"warning: {warning}")
+        value = msgspec.json.encode(BackupShortage(directory, _printable(warning)))
+        try:
+            await client.set_value(BACKUP_SHORTAGE_KEY, value, ttl=None)
+        except RaftqError as error:
+            output.notify(f"`raftq doctor` will not show this: {output.error_sentence(error)}")
 
     async def _begin(self, client: AsyncClient) -> list[str]:
         """Return the cluster ids of all groups. A schedule that never succeeds must alert too."""
@@ -262,6 +364,11 @@ class BackupSchedule:
             )
         except RaftqError as error:  # The backup matters more than its alert.
             output.notify(f"the backup alert was not updated: {output.error_sentence(error)}")
+
+
+def _printable(text: str) -> str:
+    """Replace the bytes of a path that are not UTF-8."""
+    return text.encode(errors="replace").decode()
 
 
 async def _save_task_count(client: AsyncClient, backup: Path) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from http.client import HTTP_PORT, HTTPS_PORT, HTTPConnection, HTTPException, HTTPResponse
 from pathlib import Path
-from typing import BinaryIO, Final, NamedTuple, cast
+from typing import BinaryIO, Final, NamedTuple, NoReturn, cast
 
 import typer
 
@@ -68,7 +68,7 @@ def download(
     `choose` returns the HTTP addresses to try, and is called before each round of attempts.
     `timeout` limits all rounds together, in seconds. `address` is the value of `--address`, which
     determines the credentials. `complete` receives the metadata before the file gets its final
-    name, and returns more of it.
+    name, and returns more of it, in which "file" can choose another final name.
     """
     temporary = file.with_name(file.name + ".new")
     try:
@@ -80,18 +80,30 @@ def download(
             try:
                 metadata = _try_until(target, choose, consistency, timeout, address)
                 metadata = {"file": str(file), **metadata, **complete(metadata)}
-                os.replace(temporary, file)
+                os.replace(temporary, str(metadata["file"]))
             except BaseException:
                 temporary.unlink(missing_ok=True)
                 raise
         sync_directory(file.parent)
         return metadata
     except OSError as error:
-        output.notify(f"raftq: {file} cannot be written: {error}")
-        raise typer.Exit(output.EXIT_FAILED) from error
+        abort_unwritable(file, error)
     except KeyboardInterrupt:
         output.notify("interrupted; nothing was kept")
         raise typer.Exit(output.EXIT_INTERRUPTED) from None
+
+
+def measure(
+    choose: Callable[[], Sources], consistency: str, timeout: float, address: str
+) -> dict[str, object]:
+    """Like `download`, but write nothing, and return only the size, index and extra groups."""
+    return _try_until(None, choose, consistency, timeout, address)
+
+
+def abort_unwritable(file: Path, error: OSError) -> NoReturn:
+    """Exit with `error` as the cause, by which a caller recognizes a full disk."""
+    output.notify(f"raftq: {file} cannot be written: {error}")
+    raise typer.Exit(output.EXIT_FAILED) from error
 
 
 def open_private(path: str, flags: int) -> int:
@@ -100,7 +112,7 @@ def open_private(path: str, flags: int) -> int:
 
 @output.exit_on_error()
 def _try_until(
-    target: BinaryIO,
+    target: BinaryIO | None,
     choose: Callable[[], Sources],
     consistency: str,
     timeout: float,
@@ -116,7 +128,7 @@ def _try_until(
         for http in [http for http in addresses if http not in foreign]:
             try:
                 metadata = _attempt(target, http, consistency, deadline, credentials)
-                if cluster_id is None or metadata["cluster_id"] == cluster_id:
+                if target is None or cluster_id is None or metadata["cluster_id"] == cluster_id:
                     return metadata
                 if cluster_id:
                     foreign[http] = other_cluster(str(metadata["cluster_id"]), cluster_id)
@@ -136,7 +148,7 @@ def _try_until(
 
 
 def _attempt(
-    target: BinaryIO,
+    target: BinaryIO | None,
     http: str,
     consistency: str,
     deadline: float,
@@ -154,15 +166,21 @@ def _attempt(
         # The node must give up first, so that its reason arrives before the connection times out.
         barrier_seconds = min(_BARRIER_SECONDS, left / 2)
         response = connection.request_backup(consistency, barrier_seconds)
-        received = _receive(response, target.fileno(), deadline)
+        received = _receive(response, target, deadline)
     except _DiskError:
         raise
     except (HTTPException, OSError) as error:
         raise _TryAgain(str(error) or type(error).__name__) from None
     finally:
         connection.close()
-    os.fsync(target)
-    metadata = {"bytes": received, **_verified(Path(target.name))}
+    metadata: dict[str, object] = {"bytes": received}
+    if target is not None:
+        os.fsync(target)
+        metadata |= _verified(Path(target.name))
+    elif (index := response.getheader("Raftq-Applied-Index", "")).isdecimal():
+        metadata["index"] = int(index)
+    else:
+        raise _TryAgain("the response is not a backup")
     if extra := response.getheader("Raftq-Extra-Groups"):
         metadata["extra_groups"] = [int(number) for number in extra.split(",")]
     return metadata
@@ -197,13 +215,6 @@ class _DiskError(OSError):
     """The file could not be written, so trying another node will not help."""
 
 
-class OutOfSpace(_DiskError):
-    def __init__(self, missing_bytes: int) -> None:
-        left = limits.JOURNAL_RESERVE_BYTES // limits.MIB
-        super().__init__(errno.ENOSPC, f"the last {left} MiB of a disk are reserved for nodes")
-        self.missing_bytes = missing_bytes
-
-
 def _response_error(response: HTTPResponse) -> Exception:
     """Convert an HTTP problem document into an exception."""
     body = response.read(65_536)
@@ -217,34 +228,40 @@ def _response_error(response: HTTPResponse) -> Exception:
     return error if 400 <= response.status < 500 else _TryAgain(f"{error.code}: {error.message}")
 
 
-def _receive(response: HTTPResponse, target: int, deadline: float) -> int:
-    """Write the response body to the file and return its size."""
-    os.ftruncate(target, 0)
+def _receive(response: HTTPResponse, target: BinaryIO | None, deadline: float) -> int:
+    """Write the response body to the file, if there is one, and return its size."""
+    if target is not None:
+        os.ftruncate(target.fileno(), 0)
     received = 0
     while piece := response.read(_PIECE_BYTES):
-        try:
-            check_reserve(target, len(piece))
-            rest = memoryview(piece)
-            while rest:
-                rest = rest[os.write(target, rest) :]
-        except OutOfSpace as error:
-            # Measure the rest, so that no backup is deleted for one that would still not fit.
-            while time.monotonic() < deadline and (piece := response.read(_PIECE_BYTES)):
-                error.missing_bytes += len(piece)
-            raise
-        except OSError as error:
-            raise _DiskError(error.errno, error.strerror) from error
+        if target is not None:
+            _write(target.fileno(), piece)
         received += len(piece)
         if time.monotonic() > deadline:
             raise TimeoutError("the download timed out")
     return received
 
 
+def _write(target: int, piece: bytes) -> None:
+    try:
+        check_reserve(target, len(piece))
+        rest = memoryview(piece)
+        while rest:
+            rest = rest[os.write(target, rest) :]
+    except OSError as error:
+        raise _DiskError(error.errno, error.strerror) from error
+
+
+def usable_bytes(descriptor: int) -> int:
+    """Return the free space minus the journal reserve of a node on that disk."""
+    disk = os.fstatvfs(descriptor)
+    return disk.f_bavail * disk.f_frsize - limits.JOURNAL_RESERVE_BYTES
+
+
 def check_reserve(target: int, size: int) -> None:
-    """Raise OutOfSpace if the write would use the journal reserve of a node on the same disk."""
-    disk = os.fstatvfs(target)
-    if (missing := size + limits.JOURNAL_RESERVE_BYTES - disk.f_bavail * disk.f_frsize) > 0:
-        raise OutOfSpace(missing)
+    if size > usable_bytes(target):
+        left = limits.JOURNAL_RESERVE_BYTES // limits.MIB
+        raise OSError(errno.ENOSPC, f"the last {left} MiB of a disk are reserved for nodes")
 
 
 def _verified(path: Path) -> dict[str, object]:

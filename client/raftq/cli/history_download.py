@@ -2,7 +2,7 @@
 
 import asyncio
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import closing
 from pathlib import Path
 from typing import BinaryIO, Final, cast
@@ -11,7 +11,7 @@ import msgspec
 from msgspec import structs
 
 from raftq.cli import output
-from raftq.cli.backup_download import OutOfSpace, check_reserve, open_private
+from raftq.cli.backup_download import abort_unwritable, check_reserve, open_private
 from raftq.cli.config_file import client_settings
 from raftq.cli.options import GroupOptions
 from raftq.client.transport.connection import Connection, open_connection
@@ -29,9 +29,10 @@ from raftq.history.messages import (
 )
 from raftq.protocol.errors import Conflict, ConnectionLost, RaftqError, StorageError
 from raftq.protocol.history import HistoryCall, HistoryContent
+from raftq.protocol.replies import ClusterStatus
 
 _REQUEST_SECONDS: Final = 10.0
-_NOTHING_KEPT: Final = "nothing was kept; without --history, a backup needs no history"
+_ADVICE: Final = "if the history is switched off on purpose, omit --history"
 
 
 def download_history(
@@ -46,36 +47,50 @@ def download_history(
     if cluster.cluster_id != header.cluster_id:
         advice = "--http and --address must belong to the same cluster"
         output.abort("the history would come from another cluster than the backup", advice)
-    # Prefer followers, to keep the load off the leader.
-    nodes = sorted(cluster.nodes, key=lambda node: node.role != "follower")
-    sources = [x.native_address for x in nodes if x.reachable and x.native_address]
     file = backup_file.history_path(backup)
     temporary = file.with_name(file.name + ".new")
     try:
         with open(temporary, "wb", opener=open_private) as target:
-            download = _Download(header, address, target)
-            if failure := output.run(lambda: download.run(sources, seconds)):
-                text = f"cannot copy the history: {failure}"
-                output.abort(text, _NOTHING_KEPT, output.EXIT_FAILED)
+            _Download(header, address, target).run(cluster, seconds)
             target.flush()
             os.fsync(target.fileno())
         summary = backup_file.verify(temporary, header)
         os.replace(temporary, file)
     except StorageError as error:
-        output.abort(error.message, _NOTHING_KEPT, output.EXIT_FAILED)
+        output.abort(error.message, code=output.EXIT_FAILED)
+    except OSError as error:
+        abort_unwritable(file, error)
     finally:
         temporary.unlink(missing_ok=True)
     return {"history_file": str(file), **summary}
 
 
+def measure_history(index: int, address: str, seconds: float, group: int | None) -> int:
+    """Return the size of the history of a backup at `index`, or exit with an error."""
+    cluster = GroupOptions(address, group=group).run(lambda client: client.cluster())
+    download = _Download(backup_file.Header(cluster.cluster_id, index), address, target=None)
+    download.run(cluster, seconds)
+    return download.size_bytes
+
+
 class _Download:
-    def __init__(self, header: backup_file.Header, address: str, target: BinaryIO) -> None:
+    """Copies a history to `target`. Without one, it only counts the bytes."""
+
+    def __init__(self, header: backup_file.Header, address: str, target: BinaryIO | None) -> None:
+        self.size_bytes = 0
         self._header = header
         self._secrets = client_settings(address, os.environ).dial_settings(os.environ)
         self._target = target
         self._failures: dict[str, str] = {}
 
-    async def run(self, sources: list[str], seconds: float) -> str:
+    def run(self, cluster: ClusterStatus, seconds: float) -> None:
+        # Prefer followers, to keep the load off the leader.
+        nodes = sorted(cluster.nodes, key=lambda node: node.role != "follower")
+        sources = [x.native_address for x in nodes if x.reachable and x.native_address]
+        if failure := output.run(lambda: self._copy_best(sources, seconds)):
+            output.abort(f"cannot copy the history: {failure}", _ADVICE, output.EXIT_FAILED)
+
+    async def _copy_best(self, sources: list[str], seconds: float) -> str:
         """Copy the most complete history that can be read. Return why none could, or ""."""
         try:
             async with asyncio.timeout(seconds):
@@ -103,32 +118,37 @@ class _Download:
         return sum(max(min(gap.through, self._header.index) - gap.after, 0) for gap in gaps)
 
     async def _copy(self, source: str) -> None:
-        self._target.seek(0)
-        self._target.truncate()
-        writer = backup_file.HistoryFileWriter(self._target, self._header)
+        self.size_bytes = 0
+        write = self._begin_file()
         with closing(await self._connect(source)) as connection:
             first = last = (await self._ask(connection, GetStatus())).status
             cursor: tuple[int, int] | None = (0, 0)
-            shortage: OutOfSpace | None = None
             while cursor is not None:
                 request = GetPage(0, self._header.index, cursor, with_timelines=True)
                 answer = await self._ask(connection, request)
                 page, last = msgspec.msgpack.decode(answer.body, type=RowPage), answer.status
                 if last.history_id != first.history_id:
                     raise Conflict("the node has replaced its history")
-                if shortage:  # Measure the rest, as for the backup itself.
-                    shortage.missing_bytes += len(answer.body)
-                elif page.rows:
-                    try:
-                        check_reserve(self._target.fileno(), len(answer.body))
-                        writer.add(page)
-                    except OutOfSpace as error:
-                        shortage = error
+                if page.rows:
+                    self.size_bytes += len(answer.body)
+                    write(page, len(answer.body))
                 cursor = page.next_cursor
-        if shortage:
-            raise shortage
         # The copy may lack the rows of a gap that closed in the meantime.
-        writer.add(backup_file.End(structs.replace(last, gaps=first.gaps)))
+        write(backup_file.End(structs.replace(last, gaps=first.gaps)), 0)
+
+    def _begin_file(self) -> Callable[[RowPage | backup_file.End, int], None]:
+        """Empty the target, and return a function that adds a frame of about a given size."""
+        if (target := self._target) is None:
+            return lambda _frame, _size_bytes: None
+        target.seek(0)
+        target.truncate()
+        writer = backup_file.HistoryFileWriter(target, self._header)
+
+        def write(frame: RowPage | backup_file.End, size_bytes: int) -> None:
+            check_reserve(target.fileno(), size_bytes)
+            writer.add(frame)
+
+        return write
 
     async def _connect(self, source: str) -> Connection:
         (address,) = parse_addresses(source)

@@ -1,14 +1,18 @@
 """Build a node's view of the cluster, including the problems that it has found."""
 
 from collections.abc import Iterable, Iterator, Mapping
+from typing import Final
 
 from raftq.consensus.health.divergence import dispute_advice
 from raftq.consensus.peers.messages import Memory
 from raftq.consensus.replica.raft_replica import RaftReplica
 from raftq.protocol.replies import ClusterStatus, Finding, NodeStatus
 from raftq.protocol.upgrades import NODE_BEHIND
+from raftq.protocol.values import BACKUP_SHORTAGE_KEY, BackupShortage
 from raftq.protocol.versions import ENTRY_VERSION
 from raftq.server.monitoring.metrics import backup_overdue_ms
+
+_SHORTAGE_CHARACTERS_MAX: Final = 500
 
 
 def cluster_status(replica: RaftReplica, own: Iterable[Finding] = ()) -> ClusterStatus:
@@ -96,6 +100,13 @@ def _cluster_findings(replica: RaftReplica, nodes: list[NodeStatus]) -> Iterator
             f"the scheduled backup is {max(overdue_ms // 60_000, 1):,} min overdue",
             "read the log of the backup job; if you stopped it on purpose: `raftq backup silence`",
         )
+    if replica.is_leader and (shortage := _backup_shortage(replica)):
+        yield Finding(
+            "backup_space",
+            shortage.text[:_SHORTAGE_CHARACTERS_MAX],
+            "free space there, or lower --keep or --free-percent; the next backup or "
+            "`raftq backup silence` clears this",
+        )
     if replica.leadership.has_founded_lately:
         yield Finding(
             "founded",
@@ -103,6 +114,11 @@ def _cluster_findings(replica: RaftReplica, nodes: list[NodeStatus]) -> Iterator
             "if it should have tasks, stop it and check its volumes; --expect-data prevents this",
             is_note=True,
         )
+
+
+def _backup_shortage(replica: RaftReplica) -> BackupShortage | None:
+    stored = replica.machine.values.by_key.get(BACKUP_SHORTAGE_KEY)
+    return None if stored is None else BackupShortage.decode(stored.value)
 
 
 def _outdated(node: str) -> Finding:

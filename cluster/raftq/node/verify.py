@@ -34,6 +34,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         report |= history_report(options.file, meta)
     except (OSError, StorageError) as error:
         return fail(str(error))
+    if "history_file" not in report and not options.json:
+        report["history"] = "not included; a restore lacks earlier records and results on disk"
     print_fields(report, as_json=options.json)
     return 0
 

@@ -2,16 +2,33 @@
 
 from typing import Annotated, Final, TypeAlias
 
-from msgspec import Meta, Struct
+from msgspec import DecodeError, Meta, Struct, json
 
 from raftq.protocol import limits
 from raftq.protocol.fields import Consistency, DelayMs, Index, Key, WaitMs
 
 BACKUP_DEADLINE_KEY: Final = "raftq:backup-deadline"
 """Holds the milliseconds from its write until the next scheduled backup is overdue."""
+BACKUP_SHORTAGE_KEY: Final = "raftq:backup-shortage"
+"""Holds a `BackupShortage` in JSON, until a backup to its directory has enough space."""
 NUMBER_MAX: Final = 2**53
 Number: TypeAlias = Annotated[int, Meta(ge=-NUMBER_MAX, le=NUMBER_MAX)]
 Keys: TypeAlias = Annotated[list[Key], Meta(min_length=1, max_length=limits.VALUES_PER_CALL_MAX)]
+
+
+class BackupShortage(Struct, frozen=True):
+    """The latest backup to `directory` lacked the space for `--keep` or `--free-percent`."""
+
+    directory: str
+    text: str
+
+    @classmethod
+    def decode(cls, value: bytes) -> "BackupShortage | None":
+        """Return None for any other value, because every client can write the key."""
+        try:
+            return json.decode(value, type=cls)
+        except (DecodeError, UnicodeError, RecursionError):
+            return None
 
 
 class SetValue(Struct, array_like=True, frozen=True, tag=34, forbid_unknown_fields=True):

@@ -23,7 +23,7 @@ from tests.support.real_nodes.clusters import (
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster
 from raftq.protocol.limits import JOURNAL_RESERVE_BYTES, MIB
-from raftq.protocol.values import BACKUP_DEADLINE_KEY
+from raftq.protocol.values import BACKUP_DEADLINE_KEY, BACKUP_SHORTAGE_KEY
 
 
 @pytest.fixture
@@ -65,6 +65,12 @@ def service(cluster, root, interval):
         process.terminate()
         process.communicate(timeout=30)
     assert process.returncode == 0
+
+
+def reports_shortage(cluster):
+    ended = run(cluster, "doctor --json")
+    assert ("backup_space" in ended.out) == (ended.code == 1), ended
+    return ended.code == 1
 
 
 def limit_space(monkeypatch, root, size):
@@ -126,6 +132,8 @@ def test_all_groups_rotate_on_a_full_disk(cluster, root, tmp_path, monkeypatch):
         limit_space(monkeypatch, root, int(listed(root)[0]["bytes"] * 2.8))
         saved = [json.loads(run(cluster, take).out)["directory"] for _ in range(2)]
         assert [backup["directory"] for backup in listed(root)] == saved
+        assert "has 2 of 9" in run(cluster, "doctor").out
+        assert "warning" not in run(cluster, take.replace("--keep 9", "--keep 2")).out
     monkeypatch.undo()
     assert run(cluster, f"backup take {root} --keep 1 --timeout 2s").code == 4
     assert [len(backup["cluster_ids"]) for backup in listed(root)][:2] == [2, 2]
@@ -139,7 +147,44 @@ def test_backup_that_cannot_fit_displaces_none(cluster, root, monkeypatch, optio
             for key in keys:
                 client.set_result(key, os.urandom(MIB), ttl="1h")
             assert run(cluster, f"backup take {root} --keep 9 {option}").code == status
-    assert len(listed(root)) == 2
+    assert [backup["is_incomplete"] for backup in listed(root)][:2] == [False, False]
+
+
+def test_no_backup_is_deleted_for_a_state_that_fits_only_without_its_history(
+    cluster, root, monkeypatch
+):
+    take = f"backup take {root} --keep 9 --history"
+    with Client(cluster.addresses) as client:
+        client.set_result("a", os.urandom(MIB), ttl="1h")
+        assert run(cluster, take).code == run(cluster, take).code == 0
+        before = listed(root)
+        limit_space(monkeypatch, root, sum(backup["bytes"] for backup in before) + MIB // 2)
+        client.set_result("b", os.urandom(MIB // 2), ttl="1h")
+        assert run(cluster, take).code == 1
+        assert listed(root) == before
+        limit_space(
+            monkeypatch, root, sum(backup["bytes"] for backup in before) + 3 * MIB // 2 + 99_000
+        )
+        assert run(cluster, take).code == 0
+    assert [backup["has_history"] for backup in listed(root)] == [True, True]
+    assert listed(root)[0] == before[1]
+
+
+def test_backup_without_its_history_is_kept_but_neither_counts_nor_ends_the_alert(root, tmp_path):
+    take = f"backup take {root} --keep 1 --alert-after"
+    with LocalCluster(tmp_path / "off", 1, settings={"history-days": "0"}) as cluster:
+        assert run(cluster, f"{take} 1ms").code == 0
+        (complete,) = listed(root)
+        for _ in range(3):
+            ended = run(cluster, f"{take} 1h --history")
+            assert ended.code == 1 and str(root / "incomplete") in ended.err
+        first, second = listed(root)
+        assert first == complete and second["is_incomplete"] and not second["has_history"]
+        assert alerts(cluster) == (True, True)
+        assert raftq("backup", "verify", f"{second['directory']}/raftq.backup").code == 0
+        assert run(cluster, f"{take} 1h").code == 0
+        assert [backup["is_incomplete"] for backup in listed(root)] == [False]
+        assert alerts(cluster) == (False, False)
 
 
 @pytest.mark.parametrize(
@@ -181,8 +226,25 @@ def test_frozen_follower_is_avoided_and_the_alert_survives_a_failover(root, tmp_
         wait_until(lambda: alerts(cluster) == (True, True))
 
 
-def test_only_free_percent_deletes_backups_before_the_disk_is_full(cluster, root, monkeypatch):
-    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=MIB, free=0))
-    for option, count in (("", 1), ("", 2), ("--free-percent 15", 1)):
-        assert run(cluster, f"backup take {root} --keep 9 {option}").code == 0
-        assert len(listed(root)) == count
+def test_free_percent_deletes_only_to_reach_its_goal_and_doctor_reports_both_outcomes(
+    cluster, root, monkeypatch
+):
+    def take(options, free):
+        disk = SimpleNamespace(total=100 * MIB, free=free)
+        monkeypatch.setattr("shutil.disk_usage", lambda _: disk)
+        ended = run(cluster, f"backup take {root} --keep 9 {options}")
+        assert ended.code == 0
+        assert ("warning" in ended.err) == reports_shortage(cluster)
+        return len(listed(root)), "warning" in ended.err
+
+    assert take("", free=0) == (1, False)
+    assert take("--free-percent 15", free=14 * MIB) == (2, True)
+    assert take("--free-percent 15", free=16 * MIB) == (3, False)
+    assert take("--free-percent 15", free=15 * MIB + listed(root)[0]["bytes"] // 2) == (3, True)
+    assert run(cluster, f"backup take {root}-other --keep 1").code == 0
+    assert reports_shortage(cluster), "a backup to another directory cleared the report"
+    assert run(cluster, "backup silence").code == 0
+    assert not reports_shortage(cluster)
+    with Client(cluster.addresses) as client:
+        client.set_value(BACKUP_SHORTAGE_KEY, b'{"directory": "\xff"}', ttl=None)
+    assert not reports_shortage(cluster)

@@ -75,7 +75,7 @@ def test_backup_saves_nothing_of_the_other_cluster(remote, tmp_path, part):
     flags = ["--history", "--http", remote[0].nodes[0].http] if part == "history" else []
     ended = raftq_inside("backup", str(tmp_path / "saved"), "-a", remote[0].addresses, *flags)
     assert ended.code == 1 and "another cluster" in ended.err, ended
-    assert not list(tmp_path.iterdir())
+    assert [path.name for path in tmp_path.iterdir()] == (["saved.incomplete"] if flags else [])
 
 
 def test_top_shows_nothing_of_the_other_cluster(remote):

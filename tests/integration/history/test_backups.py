@@ -1,5 +1,6 @@
 """A backup can include the history, which a restored cluster then has without a gap."""
 
+import json
 import shutil
 
 import pytest
@@ -113,8 +114,61 @@ def test_a_backup_that_replaces_another_removes_its_history(old, tmp_path):
     assert [each.name for each in tmp_path.iterdir()] == ["b"]
 
 
-def test_nothing_is_kept_if_no_node_has_a_history(tmp_path):
-    with LocalCluster(tmp_path / "off", size=1, settings={"history-days": "0"}) as cluster:
-        ended = raftq_inside("backup", str(tmp_path / "b"), "--history", "-a", cluster.addresses)
-    assert ended.code == 1 and "switched off" in ended.err
-    assert [each.name for each in tmp_path.iterdir()] == ["off"]
+@pytest.fixture(scope="module")
+def without_history(tmp_path_factory):
+    settings = {"history-days": "0"}
+    with LocalCluster(tmp_path_factory.mktemp("off"), size=1, settings=settings) as cluster:
+        yield cluster
+
+
+def take(file, cluster, *options):
+    return raftq_inside("backup", str(file), "--history", "-a", cluster.addresses, *options)
+
+
+def names(directory):
+    return sorted(path.name for path in directory.iterdir())
+
+
+def test_a_backup_without_its_history_is_kept_as_incomplete_and_restored(without_history, tmp_path):
+    with Client(without_history.addresses) as client:
+        task = client.enqueue("orders", b"important")
+    for _ in range(2):
+        ended = take(tmp_path / "b", without_history, "--json")
+        assert ended.code == 1 and "switched off" in ended.err
+    assert json.loads(ended.out)["is_incomplete"] and names(tmp_path) == ["b.incomplete"]
+    assert "not included" in raftq("backup", "verify", str(tmp_path / "b.incomplete")).out
+    new = LocalCluster(tmp_path / "new", size=1)
+    parsed(restore(tmp_path / "b.incomplete", new))
+    with new, Client(new.addresses) as client:
+        assert client.task(task.id).state == "ready"
+
+
+def test_an_incomplete_backup_replaces_no_complete_one_and_none_of_another_cluster(
+    file, without_history, tmp_path
+):
+    shutil.copy(f"{file}.history", tmp_path / "b.history")
+    for name in ("b", "b.incomplete"):
+        shutil.copy(file, tmp_path / name)
+    before = {path: path.read_bytes() for path in tmp_path.iterdir()}
+    for _ in range(2):
+        assert take(tmp_path / "b", without_history, "--overwrite").code == 1
+    assert {path: path.read_bytes() for path in before} == before
+    assert len(names(tmp_path)) == len(before) + 1
+
+
+@pytest.mark.parametrize(
+    ("days", "expected"),
+    [
+        (("0", "7"), ["b.incomplete", "b.incomplete.group1", "b.incomplete.group1.history"]),
+        (("7", "0"), ["b", "b.group1.incomplete", "b.history"]),
+    ],
+)
+def test_every_group_is_kept_if_one_has_no_history(tmp_path, days, expected):
+    home, extra = (LocalCluster(tmp_path / x, 1, settings={"history-days": x}) for x in days)
+    (files := tmp_path / "files").mkdir()
+    with home, extra, Client(home.addresses) as client:
+        client.add_group(extra.addresses)
+        assert take(files / "b", home).code == 1
+        assert take(tmp_path / "rotated", home, "--keep=1").code == 1
+    assert names(files) == expected
+    assert {"raftq.backup", "raftq.backup.group1"} < set(names(tmp_path / "rotated/incomplete"))

@@ -7,11 +7,12 @@ from types import SimpleNamespace
 import pytest
 import typer
 
+from raftq.cli import backup_directory
 from raftq.cli.backup_directory import BackupDirectory, SavedBackup
-from raftq.cli.backup_download import OutOfSpace
 from raftq.storage.backups import BackupMeta, encode_backup
 
 NEW = 99
+FULL = OSError(errno.ENOSPC, "full")
 
 
 def write(directory, index, clusters="a"):
@@ -29,17 +30,34 @@ def fill(root, *indexes, clusters="a"):
     return [write(root / f"{2000 + x}-01-01T000000Z", x, clusters) for x in indexes]
 
 
-def add(root, keep=1, clusters="a", status=0, errors=(), reported=None):
+@pytest.fixture(autouse=True)
+def no_free_space(monkeypatch):
+    monkeypatch.setattr(backup_directory, "usable_bytes", lambda _: 0)
+
+
+def add(root, keep=1, clusters="a", status=0, errors=(), reported=None, needed=1):
+    """Add a backup, whose attempts first fail with `errors`. A `status` makes it incomplete."""
     errors = list(errors)
 
     def save(file):
         write(file.parent, NEW, clusters)
         if errors:
             raise typer.Exit(1) from errors.pop()
-        return status
+        return [typer.Exit(status)] if status else []
+
+    def measure():
+        if status:
+            raise typer.Exit(status)
+        return needed
 
     with (directory := BackupDirectory(root)).locked():
-        return directory.add(save, list(reported or clusters), keep)
+        source = SimpleNamespace(save=save, measure=measure)
+        return directory.add(source, list(reported or clusters), keep)
+
+
+def add_incomplete(root, **options):
+    with pytest.raises(typer.Exit):
+        add(root, status=4, **options)
 
 
 def kept(root):
@@ -94,6 +112,33 @@ def test_incomplete_backup_displaces_nothing_and_only_its_cluster_replaces_it(tm
     assert kept(tmp_path) == [1, 2, NEW, NEW]
 
 
+def test_incomplete_backup_is_replaced_only_by_one_that_has_all_its_groups(tmp_path):
+    def saved_clusters():
+        return sorted("".join(x.cluster_ids) for x in BackupDirectory(tmp_path).backups())
+
+    for clusters in ("ab", "a", "c") * 3:
+        add_incomplete(tmp_path, clusters=clusters, reported=clusters.replace("a", "ab"))
+    assert saved_clusters() == ["a", "ab", "c"]
+    add(tmp_path, clusters="ab")
+    assert saved_clusters() == ["ab", "c"]
+
+
+def test_full_disk_costs_no_backup_for_an_incomplete_one(tmp_path):
+    fill(tmp_path, 1, 2, 3)
+    add_incomplete(tmp_path, errors=[FULL])
+    assert kept(tmp_path) == [1, 2, 3]
+
+
+def test_full_disk_costs_an_incomplete_backup_first_unless_it_is_the_only_one(tmp_path):
+    write(tmp_path / "incomplete", 3)
+    with pytest.raises(typer.Exit):
+        add(tmp_path, errors=[FULL])
+    assert kept(tmp_path) == [3]
+    fill(tmp_path, 1, 2)
+    add(tmp_path, keep=9, errors=[FULL])
+    assert kept(tmp_path) == [1, 2, NEW]
+
+
 def test_running_backup_is_left_alone_until_its_process_has_ended(tmp_path):
     running = write(tmp_path / "running", 1, "ab")
     with BackupDirectory(tmp_path).locked(), pytest.raises(typer.Exit):
@@ -116,15 +161,15 @@ def test_interrupted_deletion_leaves_no_partial_backup(tmp_path, monkeypatch):
 def test_full_disk_costs_only_as_many_backups_as_needed(tmp_path):
     fill(tmp_path, 1, clusters="b")
     fill(tmp_path, 2, 3, 4, 5)
-    add(tmp_path, keep=9, errors=[OutOfSpace(2_000)])
+    add(tmp_path, keep=9, errors=[FULL], needed=2_000)
     assert kept(tmp_path) == [1, 4, 5, NEW]
 
 
-@pytest.mark.parametrize("error", [OutOfSpace(10_000), OSError(errno.EIO, "broken"), None])
+@pytest.mark.parametrize("error", [FULL, OSError(errno.EIO, "broken"), None])
 def test_nothing_is_deleted_for_a_backup_that_would_still_fail(tmp_path, error):
     fill(tmp_path, 1, 2, 3)
     with pytest.raises(typer.Exit):
-        add(tmp_path, errors=[error])
+        add(tmp_path, errors=[error], needed=10_000)
     assert kept(tmp_path) == [1, 2, 3]
 
 
@@ -137,13 +182,21 @@ def test_last_intact_backup_is_never_deleted_for_space(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("free", "expected"), [(12_000, [1, 2, 3, NEW]), (10_500, [1, 3, NEW]), (0, [1, NEW])]
+    ("free", "expected", "is_reached"),
+    [
+        (12_000, [1, 2, 3, NEW], True),
+        (10_500, [1, 3, NEW], True),
+        (9_500, [1, NEW], True),
+        (8_000, [1, NEW], True),  # This leaves no space for the next backup.
+        (7_000, [1, 2, 3, NEW], False),
+    ],
 )
 def test_a_shared_disk_keeps_space_for_the_node_and_the_next_backup(
-    tmp_path, monkeypatch, free, expected
+    tmp_path, monkeypatch, free, expected, is_reached
 ):
     fill(tmp_path, 1, clusters="b")
     fill(tmp_path, 2, 3)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=100_000, free=free))
-    BackupDirectory(tmp_path).leave_free(10, SavedBackup.read(add(tmp_path, keep=9)))
+    newest = SavedBackup.read(add(tmp_path, keep=9))
+    assert BackupDirectory(tmp_path).leave_free(10, newest) == is_reached
     assert kept(tmp_path) == expected

@@ -1,10 +1,8 @@
 """`raftq backup`: take, list and verify backups."""
 
 import os
-import time
-from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Final, cast
+from typing import Annotated
 
 import typer
 
@@ -15,13 +13,7 @@ from raftq.cli.typer_internals import PlainGroup
 from raftq.client import AsyncClient, Consistency
 from raftq.client.arguments.times import seconds
 from raftq.common.paths import expand_home
-from raftq.protocol.replies import ClusterStatus
-from raftq.protocol.values import BACKUP_DEADLINE_KEY
-
-_WITHOUT_HISTORY: Final = (
-    "not included: without --history, a restore loses the records of finished tasks, evicted "
-    "outcomes, and the results of Celery and Dramatiq that moved to disk"
-)
+from raftq.protocol.values import BACKUP_DEADLINE_KEY, BACKUP_SHORTAGE_KEY
 
 
 class _TakeByDefault(PlainGroup):
@@ -65,7 +57,9 @@ def take(
     free_percent: Annotated[
         int,
         typer.Option(
-            min=0, max=99, help="With --keep, keep fewer to leave this much of a shared disk free."
+            min=0,
+            max=99,
+            help="With --keep, keep fewer if that leaves this much of a shared disk free.",
         ),
     ] = 0,
     every: Annotated[
@@ -92,74 +86,31 @@ def take(
 
     Some data is only in the history, and is lost without --history: the records of finished tasks,
     outcomes that were evicted from memory, and results of Celery and Dramatiq that moved to disk.
+    If the history cannot be copied, the command fails, and keeps the rest as FILE.incomplete.
 
     Each extra Raft group N is saved as FILE.groupN. If one fails, the others are still saved.
 
-    With --keep, the oldest backups are deleted, and sooner if the disk is full. The last intact
-    backup and those of other clusters are never deleted.
+    With --keep, the oldest backups are deleted, and sooner if that makes a complete backup fit on a
+    full disk. The last intact backup and those of other clusters are never deleted. An incomplete
+    backup is kept in the subdirectory `incomplete`, and does not count.
     """
+    from raftq.cli.backup_run import BackupRun
+
     common = GroupOptions(address, timeout, as_json, group)
-    should_print = not as_json and not keep
-
-    def save(file: Path, number: int | None) -> dict[str, object]:
-        summary = _save(file, replace(common, group=number), http, consistency, overwrite, history)
-        if should_print:
-            output.print_fields(summary if history else summary | {"history": _WITHOUT_HISTORY})
-        return summary
-
-    def save_extra_group(target: Path, number: int) -> dict[str, object]:
-        if http:
-            text = "--http names one node, which holds only its own group"
-            output.abort(text, "omit it, or pass --group 0", output.EXIT_FAILED)
-        if should_print:
-            print()  # A blank line separates the summaries of the groups.
-        return {"group": number, **save(target, number)}
-
-    def report_unsaved_group(target: Path, number: int) -> None:
-        message = f"raftq: group {number} was NOT saved"
-        if not keep:
-            message += f"; `raftq backup take {target} --group {number}` saves it alone"
-        output.notify(message)
-
-    def save_groups(file: Path) -> int:
-        """Save the Raft group of --group, or else each in its own file. Return the exit status."""
-        summary = save(file, group)
-        extra_groups: list[int] = []
-        if group is None:  # Group 0 was saved, and its summary lists the other groups.
-            extra_groups = cast("list[int]", summary.get("extra_groups", []))
-
-        exit_status = 0
-        extra_summaries: list[dict[str, object]] = []
-        for number in extra_groups:
-            target = file.with_name(f"{file.name}.group{number}")
-            try:
-                extra_summaries.append(save_extra_group(target, number))
-            except typer.Exit as error:
-                if error.exit_code == output.EXIT_INTERRUPTED:
-                    raise
-                if keep and isinstance(error.__cause__, OSError):
-                    raise  # With --keep, the caller handles a full disk by deleting old backups.
-                exit_status = error.exit_code
-                report_unsaved_group(target, number)
-
-        if as_json and not keep:
-            if extra_groups:
-                summary = summary | {"groups": extra_summaries}
-            output.print_json(summary)
-        return exit_status
-
+    run = BackupRun(common, http, consistency, overwrite, history, is_in_directory=bool(keep))
     file = expand_home(file)
     if keep is None:
         if every is not None or alert_after is not None or free_percent:
             output.abort("--every, --alert-after and --free-percent need --keep")
-        raise typer.Exit(save_groups(file))
+        failures = run.save(file)
+        raise typer.Exit(failures[-1].exit_code if failures else 0)
     if http or overwrite or group is not None or consistency is not Consistency.LINEARIZABLE:
         text = "--keep adds a current backup of all groups"
         output.abort(text, "omit --http, --group, --consistency and --overwrite")
     from raftq.cli.backup_directory import BackupSchedule
 
     interval, alert_seconds = _schedule_seconds(every, alert_after, timeout)
-    schedule = BackupSchedule(file, save_groups, keep, free_percent, alert_seconds, common)
+    schedule = BackupSchedule(file, run, keep, free_percent, alert_seconds, common)
     if interval:
         schedule.repeat(interval)
     schedule.run()
@@ -177,57 +128,6 @@ def _schedule_seconds(
     if interval < 1 or 0 < alert_seconds <= interval:
         output.abort("--every must be at least 1s, and shorter than --alert-after")
     return interval, alert_seconds
-
-
-def _save(
-    file: Path,
-    common: GroupOptions,
-    http: str,
-    consistency: Consistency,
-    overwrite: bool,
-    history: bool,
-) -> dict[str, object]:
-    """Save one group and return the summary, or exit with an error."""
-    from raftq.cli.backup_download import Sources, download
-    from raftq.cli.survey import survey
-
-    history_file = file.parent / f"{file.name}.history"
-    for path in (file, history_file) if history else (file,):
-        if path.exists() and not overwrite:
-            output.abort(f"{path} exists; choose another file or pass --overwrite")
-    address, timeout = common.address, seconds(common.timeout)
-    deadline = time.monotonic() + timeout
-
-    async def status(client: AsyncClient) -> ClusterStatus:
-        cluster = await client.cluster()
-        has_groups = common.group is not None or client._directory.has_groups
-        if has_groups and consistency is Consistency.LINEARIZABLE:
-            await client.groups()  # This fails early if the group has lost its majority.
-        return cluster
-
-    def choose() -> Sources:
-        if http:
-            return Sources([http])
-        cluster = common.run(status)
-        natives = [node.native_address for node in cluster.nodes if node.native_address]
-        answers, _ = output.run(lambda: survey(address, natives, cluster.cluster_id))
-        responsive = {answer.node for answer in answers}  # A frozen node still counts as reachable.
-        # Prefer followers, to keep the load off the leader.
-        nodes = sorted(cluster.nodes, key=lambda x: (x.id not in responsive, x.role != "follower"))
-        advertised = [node.http_address for node in nodes if node.reachable and node.http_address]
-        return Sources(advertised, cluster.cluster_id)
-
-    def complete(metadata: dict[str, object]) -> dict[str, object]:
-        if not history:
-            return {}
-        from raftq.cli.history_download import download_history
-
-        return download_history(file, metadata, address, deadline - time.monotonic(), common.group)
-
-    summary = download(file, choose, consistency.value, timeout, address, complete)
-    if overwrite and not history:
-        history_file.unlink(missing_ok=True)  # It belonged to the backup that was replaced.
-    return summary
 
 
 @app.command("list")
@@ -248,20 +148,25 @@ def list_backups(
         sizes = {"unfinished_tasks": backup.task_count, "bytes": backup.size_bytes}
         if as_json:
             source = {"cluster_ids": backup.cluster_ids, "taken_at_ms": at_ms}
-            output.print_json({"directory": str(backup.path), **source, **sizes})
+            parts = {"has_history": backup.has_history, "is_incomplete": backup.is_incomplete}
+            output.print_json({"directory": str(backup.path), **source, **sizes, **parts})
         clusters = ",".join(cluster_id[:8] for cluster_id in backup.cluster_ids) or "unreadable"
         age = at_ms and times.span(times.now_ms() - at_ms)
-        rows.append([output.safe(backup.path.name), age, clusters, *sizes.values()])
+        history = "yes" if backup.has_history else "no"
+        rows.append([output.safe(backup.path.name), age, clusters, *sizes.values(), history])
     if not as_json:
-        output.print_table(["backup", "age", "cluster", "unfinished", "bytes"], rows)
-    if len({tuple(backup.cluster_ids) for backup in backups if backup.groups}) > 1:
+        output.print_table(["backup", "age", "cluster", "unfinished", "bytes", "history"], rows)
+    # An incomplete backup may lack groups of its own cluster.
+    homes = {backup.cluster_ids[0] for backup in backups if backup.groups}
+    complete = {tuple(x.cluster_ids) for x in backups if x.groups and not x.is_incomplete}
+    if len(homes) > 1 or len(complete) > 1:
         output.notify("these backups are of different clusters, so the newest may lack your tasks")
 
 
 @app.command()
 async def silence(client: AsyncClient, common: CommonOptions) -> None:
-    """Turn off the alert on overdue backups, until a scheduled backup runs again."""
-    await client.delete_values(BACKUP_DEADLINE_KEY)
+    """Turn off the reports of overdue backups and their lack of space, until one runs again."""
+    await client.delete_values([BACKUP_DEADLINE_KEY, BACKUP_SHORTAGE_KEY])
     output.print_state("silenced", common.as_json)
 
 
