@@ -91,7 +91,7 @@ test-mutations: .venv/testable ## Count how many of 40 random one-line bugs `mak
 test-properties: setup ## Run the property tests on many new random examples.
 	$(BIN)/pytest --numprocesses 2 --timeout 0 --hypothesis-profile thorough tests/property
 
-test-memory: setup ## Fill a node that has a memory limit with each kind of state; ARGS=--help lists the options.
+test-memory: setup ## Fill a node that has a memory limit with each kind of state, restart it and drain it; ARGS=--help lists the options.
 	$(BIN)/python -m tests.support.real_nodes.memory_fills $(ARGS)
 
 test-memory-cluster: setup ## Run a backlog that outgrows the memory of three nodes, with a failover; ARGS=--help lists the options.
@@ -178,6 +178,9 @@ bench-peers: setup ## Compare with other queues and the speed targets (needs red
 
 bench-overload: setup ## Count the successes, rejections and timeouts of an overloaded cluster; ARGS=--help lists the options.
 	$(BIN)/python -m tests.support.benchmarks.overload $(ARGS)
+
+bench-drain: setup ## Compare the rate at which a full node drains with its usual rate; ARGS=--help lists the options.
+	$(BIN)/python -m tests.support.benchmarks.full_drain $(ARGS)
 
 bench-clients: setup ## Measure the memory that slow readers, unfinished requests and waiting calls take in a node.
 	$(BIN)/python -m tests.support.benchmarks.slow_clients $(ARGS)

@@ -154,6 +154,7 @@ SEEDS: dict[str, tuple[str, int, int]] = {
     "cancel-order": ("graceful-cancel", 3, 1),
     "cancel-deadline": ("graceful-cancel", 3, 1),
     "chosen-lease": ("held-backlog", 3, 1),
+    "working-room": ("full-memory", 3, 1),
     "recall": ("recalls", 3, 1),
     "recall-retention": ("recalls", 3, 1),
     "recall-erased": ("recalls", 3, 1),

@@ -39,7 +39,8 @@ NOTES: Final = {
     "The wait continues across a leader change.",
     "GET /v1/tasks/{id}/why": "The `rule` of a reason is `not_before`, `parents`, `order_key`, "
     "`sleep`, `signal`, `tasks`, `limit_key`, `unconfirmed`, `paused`, `queue_concurrency`, "
-    "`queue_rate`, `behind` (other tasks are ahead), `leased`, `over` (finished) or `nothing`.",
+    "`queue_rate`, `memory`, `behind` (other tasks are ahead), `leased`, `over` (finished) or "
+    "`nothing`.",
     "POST /v1/tasks/{id}/cancel": "The task may be waiting, leased or dead. The worker of a "
     "leased task gets 409 `cancelled` on its next request for that lease.",
     "POST /v1/tasks/{id}/signals": "The signal is kept until the task waits for it. The response "

@@ -48,9 +48,19 @@ def free_heap_bytes() -> int:
 
 
 def free_pool_bytes() -> int:
-    """Return the memory that Python keeps for future small objects, or 0 if that is unknown.
+    """Return the memory that Python keeps for future small objects, or 0 if that is unknown."""
+    return _pool_figure(b"unused pools|available blocks")
 
-    Only the report of `sys._debugmallocstats` has this figure. That function writes to stderr, so
+
+def unused_pool_bytes() -> int:
+    """Return the part of `free_pool_bytes` whose pages hold no object."""
+    return _pool_figure(b"unused pools")
+
+
+def _pool_figure(labels: bytes) -> int:
+    """Return the sum of the figures whose labels match a pattern.
+
+    Only the report of `sys._debugmallocstats` has them. That function writes to stderr, so
     this calls its C implementation, as memory profilers do.
     """
     write_report = getattr(ctypes.pythonapi, "_PyObject_DebugMallocStats", None)
@@ -60,7 +70,7 @@ def free_pool_bytes() -> int:
         write_report(ctypes.c_void_p(file))
         _LIBC.fclose(ctypes.c_void_p(file))
     # For example, "18 unused pools * 16384 bytes = 294,912".
-    sizes = re.findall(rb"(?:unused pools|available blocks).*= +([\d,]+)", report.value)
+    sizes = re.findall(rb"(?:%b).*= +([\d,]+)" % labels, report.value)
     return sum([int(size.replace(b",", b"")) for size in sizes])
 
 

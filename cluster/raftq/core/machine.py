@@ -17,6 +17,7 @@ from raftq.core.commands.enqueue_plan import existing_task
 from raftq.core.commands.execute import execute_entry
 from raftq.core.commands.groups import group_table
 from raftq.core.commands.lease import add_worker_hints, leasable_count, set_queue_timer
+from raftq.core.queries.memory import Holder, Holding, held_bytes, holdings
 from raftq.core.queries.ready_times import batch_due_at_ms, oldest_ready_at_ms
 from raftq.core.queries.resumes import count_resumable, resumed_by
 from raftq.core.queries.search import NewestSearch, Search, TaskTest
@@ -189,6 +190,11 @@ class Machine:
         )
 
     @property
+    def index(self) -> int:
+        """The log index of the latest entry that this object has applied, or 0."""
+        return self._table.index
+
+    @property
     def lease_now_ms(self) -> int:
         return self._table.lease_now_ms
 
@@ -241,6 +247,14 @@ class Machine:
             + self.live_payload_bytes
             + _ROW_BYTES * self.live_tasks
         )
+
+    @property
+    def held_bytes(self) -> int:
+        """An estimate of the memory that running tasks can add to or free."""
+        return held_bytes(self._table)
+
+    def holdings(self) -> dict[Holder, Holding]:
+        return holdings(self._table)
 
     @property
     def bulk_bytes(self) -> int:
@@ -363,6 +377,10 @@ class Machine:
 
     def add_worker_hints(self, reply: Leased, *, isolates: bool) -> None:
         add_worker_hints(self._table, reply.leases, isolates=isolates)
+
+    def record_with_token(self, token: int) -> TaskRecord | None:
+        """Return the unpacked task whose newest lease has a token, even if that was settled."""
+        return self._table.by_token.get(token)
 
     def is_lease_held(self, token: int) -> bool:
         task = self._table.by_token.get(token)
@@ -563,17 +581,19 @@ class Machine:
             numbers = [queue.peek()] if queue.has_fair_keys() else islice(queue, count_max)
             yield from map(self._table.task_in_line, numbers)
 
-    def active_tasks(self) -> Iterator[TaskRecord | None]:
-        """Yield the tasks that durable tasks wait for, and then all tasks that are not packed.
+    def active_tasks(self, part_size: int) -> Iterator[list[TaskRecord]]:
+        """Yield the tasks that durable tasks wait for, and then those that were ever leased.
 
-        A scan thus finds every unfinished task that has run, without reading the packed backlog.
-        A task may appear twice. One that is evicted during the iteration is yielded as None.
+        Each list comes from at most `part_size` tasks, and may be empty. Entries may be applied
+        between two lists, and a task may appear twice.
         """
-        for awaited_id in list(self._table.durable.watchers):
-            yield self.record_of(awaited_id)
-        unpacked = self._table.tasks.objects
-        for sequence in list(unpacked):
-            yield unpacked.get(sequence)
+        awaited_ids, unpacked = list(self._table.durable.watchers), self._table.tasks.objects
+        for at in range(0, len(awaited_ids), part_size):
+            yield [*filter(None, map(self.record_of, awaited_ids[at : at + part_size]))]
+        sequences = list(unpacked)
+        for at in range(0, len(sequences), part_size):
+            tasks = map(unpacked.get, sequences[at : at + part_size])
+            yield [task for task in tasks if task and task.token]
 
     def is_awaited(self, task_id: TaskId) -> bool:
         """Return whether a durable task has started a task or waits for it."""

@@ -36,11 +36,12 @@ from raftq.node.listeners import Server
 from raftq.node.resource_watch import DiskWatch, MemoryWatch, NodeMemory
 from raftq.node.runtime import LoopMonitor, MemoryTrimmer, open_files_max
 from raftq.node.settings import NodeConfig
-from raftq.node.status import cluster_status, own_findings
+from raftq.node.status import cluster_status, memory_finding, own_findings
 from raftq.protocol import limits
 from raftq.protocol.replies import ClusterStatus
 from raftq.server.access.authentication import Access
 from raftq.server.admission.reserve import Reserve
+from raftq.server.admission.working_room import WorkingRoom
 from raftq.server.history.link import HistoryConfig
 from raftq.server.monitoring.findings import history_findings
 from raftq.storage.data_dir import HISTORY_NAME, DataDir
@@ -127,14 +128,16 @@ class Node:
         )
         usage = NodeMemory(time.monotonic, state=lambda: self.replica.machine)
         random, memory = SystemRandom(), MemoryWatch(time.monotonic, usage.used_and_allowed)
+        without_copy = MemoryWatch(time.monotonic, usage.used_without_copy)
         self.server: Server = Server(
             self.replica,
             lambda: self._status(memory),
             Reserve(
                 self._disk.is_full,
                 memory_is_short=memory.is_short,
-                spare_bytes=lambda: min(self._disk.spare_bytes(), memory.spare_bytes()),
+                spare_disk_bytes=self._disk.spare_bytes,
                 memory_left=memory.spare_bytes,
+                room=WorkingRoom(without_copy.spare_bytes),
             ),
             Uuid7(lambda: time.time_ns() // 1_000_000, random.getrandbits),
             random,
@@ -146,7 +149,7 @@ class Node:
                 cross_site_policy(config),
                 config.peer_tls_ca,
             ),
-            history=_history_config(config, memory),
+            history=_history_config(config, without_copy),
         )
         self.server.metrics.add_gauge(
             "raftq_time_ahead_seconds",
@@ -185,10 +188,16 @@ class Node:
         self._background: list[asyncio.Task[None]] = []
         self._is_restarting = False
         self.replica.snapshotter.on_load = partial(self._watch_replacement, memory)
+        self.replica.snapshotter.may_fork = usage.may_fork
+        self.server.backups.spool_directory = lambda: None if usage.may_fork() else config.data_dir
 
     def _status(self, memory: MemoryWatch) -> ClusterStatus:
         expiring = self._credentials.expiring()
-        own = own_findings(self._config.node_id, self._disk.is_full(), memory.is_short(), expiring)
+        own = [*own_findings(self._config.node_id, self._disk.is_full(), expiring)]
+        if memory.is_short():
+            is_stalled = self.server.service.waiters.gate.is_stalled()
+            machine = self.replica.machine
+            own.append(memory_finding(self._config.node_id, machine, is_stalled=is_stalled))
         history = self.server.service.history
         of_history = history_findings(history, self._config.node_id, self.replica.wall_ms)
         status = cluster_status(self.replica, [*own, *of_history])

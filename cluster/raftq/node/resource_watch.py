@@ -14,10 +14,11 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq.common.cgroups import cgroup_directories
-from raftq.common.libc import free_heap_bytes, free_pool_bytes
+from raftq.common.libc import free_heap_bytes, free_pool_bytes, unused_pool_bytes
+from raftq.consensus.background.forked_child import ForkedChild
 from raftq.consensus.contract import Replica
 from raftq.core.machine import Machine
 from raftq.protocol import limits
@@ -103,7 +104,7 @@ class DiskWatch:
 
 
 _HEADROOM_BYTES: Final = 64 * limits.MIB
-"""The part of a `ulimit` that counts as used, for requests in flight and for fragmentation. It is
+"""The part of a limit that counts as used, for requests in flight and for fragmentation. It is
 at least a tenth of the limit, and at most a quarter."""
 _MAPPED_SHORT_PERCENT: Final = 92
 _HISTORY_BYTES: Final = 40 * limits.MIB
@@ -131,7 +132,7 @@ class MemoryWatch:
         """Return whether new tasks must be rejected."""
         return self.spare_bytes(limits.MEMORY_SHORT_PERCENT) < 0
 
-    def spare_bytes(self, percent: int = limits.MEMORY_FLOOR_PERCENT) -> int:
+    def spare_bytes(self, percent: int = limits.MEMORY_FULL_PERCENT) -> int:
         """Return the free memory below a percentage of the nearest limit; it may be negative."""
         now = self._clock()
         if now >= self._check_at:
@@ -143,11 +144,20 @@ class MemoryWatch:
         return self._spare_bytes[percent]
 
 
+class _Free(NamedTuple):
+    """The bytes that the allocators can reuse."""
+
+    in_heap: int = 0
+    in_pools: int = 0
+    in_unused_pools: int = 0
+    """The part of `in_pools` that a forked child does not touch."""
+
+
 @dataclass(eq=False, repr=False)
 class NodeMemory:
     """Measures a node and its children. `system` is the directory with `proc` and `sys`.
 
-    `state` returns the state machine, whose next snapshot must fit into memory.
+    `state` returns the state machine, of which a forked snapshot makes a copy.
     """
 
     _clock: Callable[[], float]
@@ -155,25 +165,50 @@ class NodeMemory:
     state: Callable[[], Machine] | None = None
 
     def __post_init__(self) -> None:
-        self._free = (0, 0)  # This caches `_free_heap_and_pools` until `_check_heap_at`.
+        self._free = _Free()  # This caches `_measure_free` until `_check_heap_at`.
         self._check_heap_at = -1.0
         self._proc = self.system / "proc"
         self._statm = self._proc / "self/statm"
         self._limit_files = _cgroup_limit_files(self.system)
         self._allowed = self._children_bytes = 0  # The memory limit and the child processes' use.
         self._slow_check_at = -1.0  # This is when to read those two again; -1 means at once.
+        self._resident = self._file_backed = 0
 
     def used_and_allowed(self) -> Iterator[tuple[int, int]]:
-        """Yield (used, limit) for the address space, the data segment and resident memory."""
+        """Yield (used, limit) for the address space, the data segment and resident memory.
+
+        The last one includes the copy that the next snapshot will make.
+        """
+        if self._statm.exists():
+            yield from self._measure()
+            yield self._used_with_copy(), self._allowed
+
+    def used_without_copy(self) -> Iterator[tuple[int, int]]:
+        """Yield the same, but count only the copies that are being made now."""
+        if self._statm.exists():
+            yield from self._measure()
+            free = self._free_near_limit()
+            busy_bytes = self._with_children(len(ForkedChild.running), free.in_unused_pools)
+            used_bytes = max(
+                busy_bytes + _headroom_bytes(self._allowed) - free.in_unused_pools,
+                _use_without_reuse(busy_bytes, self._allowed),
+            )
+            yield min(used_bytes, self._used_with_copy()), self._allowed
+
+    def may_fork(self) -> bool:
+        """Return whether another copy of the state fits. A `ulimit` applies to each process."""
         if not self._statm.exists():
-            return
-        address_space, resident, file_backed, _, _, data, *_ = (
+            return True
+        self._measure()
+        unused_bytes = self._free_near_limit().in_unused_pools
+        peak_bytes = self._with_children(len(ForkedChild.running) + 1, unused_bytes)
+        return peak_bytes + limits.WORKING_ROOM_BYTES <= self._allowed
+
+    def _measure(self) -> list[tuple[int, int]]:
+        """Read the current figures, and return (used, limit) for each `ulimit` that is set."""
+        address_space, self._resident, self._file_backed, _, _, data, *_ = (
             int(pages) * _PAGE_BYTES for pages in self._statm.read_bytes().split()
         )
-        for used, kind in ((address_space, resource.RLIMIT_AS), (data, resource.RLIMIT_DATA)):
-            soft, _ = resource.getrlimit(kind)  # A ulimit is per process, without its children.
-            if soft != resource.RLIM_INFINITY:
-                yield self._used_of_ulimit(used, soft), soft
         if (now := self._clock()) >= self._slow_check_at:
             self._slow_check_at = now + _SLOW_CHECK_SECONDS
             texts = [path.read_text().strip() for path in self._limit_files]
@@ -181,51 +216,56 @@ class NodeMemory:
             cgroup_limits = [int(text) for text in texts if text.isdecimal()]
             self._allowed = min([physical, *cgroup_limits])
             threshold_bytes = self._allowed * limits.MEMORY_SHORT_PERCENT // 100
-            self._children_bytes = self._measure_children(threshold_bytes - resident)
-        expected_bytes = self._expected_children_bytes(resident, file_backed)
-        yield resident + max(self._children_bytes, expected_bytes), self._allowed
+            self._children_bytes = self._measure_children(threshold_bytes - self._resident)
+        pairs: list[tuple[int, int]] = []
+        for used, kind in ((address_space, resource.RLIMIT_AS), (data, resource.RLIMIT_DATA)):
+            soft, _ = resource.getrlimit(kind)  # A ulimit is per process, without its children.
+            if soft != resource.RLIM_INFINITY:
+                pairs.append((self._used_of_ulimit(used, soft), soft))
+        return pairs
 
-    def _expected_children_bytes(self, resident: int, file_backed: int) -> int:
-        """Estimate the memory that the processes for the history and a snapshot will need."""
+    def _used_with_copy(self) -> int:
+        free = self._free_near_limit()
+        # Unless the unused pools are subtracted, a node that has drained would stay short forever.
+        return max(
+            self._with_children(1, free.in_pools) - free.in_unused_pools,
+            _use_without_reuse(self._with_children(0, 0), self._allowed),
+        )
+
+    def _with_children(self, forks: int, untouched_bytes: int) -> int:
+        """Return the resident memory with that of the history process and of some forks."""
         if self.state is None:
-            return 0
-        # The forked snapshot process touches every reference count, which copies the object's page.
-        # Mapped files, idle modules and large buffers (`bulk_bytes`) stay shared.
-        copied_bytes = resident - file_backed - _UNTOUCHED_BYTES - self.state().bulk_bytes
-        worst_case_bytes = 2 * resident + _HISTORY_BYTES  # The child copies every page.
-        if worst_case_bytes > self._allowed * limits.MEMORY_SHORT_PERCENT // 100:
-            _, free_in_pools = self._free_heap_and_pools()  # Slow, so only near the limit.
-            copied_bytes -= free_in_pools
-        return _HISTORY_BYTES + max(copied_bytes, 0)
+            return self._resident + self._children_bytes
+        # A forked child changes every reference count, which copies the object's page. Mapped
+        # files, idle modules and large buffers (`bulk_bytes`) stay shared.
+        shared_bytes = self._file_backed + _UNTOUCHED_BYTES + self.state().bulk_bytes
+        copied_bytes = max(self._resident - shared_bytes - untouched_bytes, 0)
+        return self._resident + max(self._children_bytes, _HISTORY_BYTES + forks * copied_bytes)
+
+    def _free_near_limit(self) -> _Free:
+        """Measuring is slow, so it is skipped unless a copy of every page would not fit."""
+        worst_case_bytes = 2 * self._resident + _HISTORY_BYTES
+        is_near = 100 * worst_case_bytes > self._allowed * limits.MEMORY_SHORT_PERCENT
+        return self._measure_free() if is_near and self.state is not None else _Free()
 
     def _used_of_ulimit(self, mapped_bytes: int, limit_bytes: int) -> int:
         """Return how much of a limit on mapped memory is used: the larger of two estimates."""
-        shortage_bytes = limit_bytes * limits.MEMORY_SHORT_PERCENT // 100
-        headroom_bytes = max(limit_bytes // 10, min(_HEADROOM_BYTES, limit_bytes // 4))
-        needed_bytes = mapped_bytes + headroom_bytes
-        free_in_heap = free_in_pools = 0
-        if needed_bytes > shortage_bytes:  # Measuring is slow, so it waits for a possible shortage.
-            free_in_heap, free_in_pools = self._free_heap_and_pools()
-
+        needed_bytes = mapped_bytes + _headroom_bytes(limit_bytes)
+        # Measuring is slow, so it waits for a possible shortage.
+        is_near = 100 * needed_bytes > limit_bytes * limits.MEMORY_SHORT_PERCENT
+        free = self._measure_free() if is_near else _Free()
         # malloc's heap and Python's pools rarely unmap memory. Unless their free memory is
         # subtracted, a node whose queues have drained would reject new tasks forever.
-        combined_estimate = needed_bytes - free_in_heap - free_in_pools
-
+        combined_estimate = needed_bytes - free.in_heap - free.in_pools
         # Neither can use the other's free memory, so only the smaller amount is surely available.
-        unavailable_bytes = mapped_bytes - min(free_in_heap, free_in_pools)
-        # This estimate should signal a shortage at 92%, not 85%: map 92% to 85%, and 96% to 93%.
-        excess_bytes = unavailable_bytes - limit_bytes * _MAPPED_SHORT_PERCENT // 100
-        single_allocator_estimate = shortage_bytes + 2 * excess_bytes
-        return max(combined_estimate, single_allocator_estimate)
+        unavailable_bytes = mapped_bytes - min(free.in_heap, free.in_pools)
+        return max(combined_estimate, _use_without_reuse(unavailable_bytes, limit_bytes))
 
-    def _free_heap_and_pools(self) -> tuple[int, int]:
-        """Return the free bytes in malloc's heap and in Python's object pools.
-
-        Measuring visits every free block, so the result is cached for 50 times as long as it took.
-        """
+    def _measure_free(self) -> _Free:
+        """Visit every free block, and cache the result for 50 times as long as that took."""
         if (now := self._clock()) >= self._check_heap_at:
             began_at = time.thread_time()
-            self._free = free_heap_bytes(), free_pool_bytes()
+            self._free = _Free(free_heap_bytes(), free_pool_bytes(), unused_pool_bytes())
             self._check_heap_at = now + 50 * (time.thread_time() - began_at)
         return self._free
 
@@ -251,6 +291,17 @@ class NodeMemory:
                 sizes = _PRIVATE_KIB.findall((self._proc / pid / name).read_bytes())
                 return sum(map(int, sizes)) * limits.KIB
         return 0
+
+
+def _headroom_bytes(limit_bytes: int) -> int:
+    return max(limit_bytes // 10, min(_HEADROOM_BYTES, limit_bytes // 4))
+
+
+def _use_without_reuse(unavailable_bytes: int, limit_bytes: int) -> int:
+    """Scale an estimate that assumes no reuse of free memory: 92% counts as 85%, and 96% as 93%."""
+    excess_bytes = unavailable_bytes - limit_bytes * _MAPPED_SHORT_PERCENT // 100
+    scaled_bytes = limit_bytes * limits.MEMORY_SHORT_PERCENT // 100 + 2 * excess_bytes
+    return min(scaled_bytes, unavailable_bytes)
 
 
 def _cgroup_limit_files(system: Path) -> list[Path]:

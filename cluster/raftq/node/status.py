@@ -6,10 +6,12 @@ from typing import Final
 from raftq.consensus.health.divergence import dispute_advice
 from raftq.consensus.peers.messages import Memory
 from raftq.consensus.replica.raft_replica import RaftReplica
+from raftq.core.machine import Machine
 from raftq.protocol.replies import ClusterStatus, Finding, NodeStatus
 from raftq.protocol.upgrades import NODE_BEHIND
 from raftq.protocol.values import BACKUP_SHORTAGE_KEY, BackupShortage
 from raftq.protocol.versions import ENTRY_VERSION
+from raftq.server.monitoring.memory_advice import memory_advice
 from raftq.server.monitoring.metrics import backup_overdue_ms
 
 _SHORTAGE_CHARACTERS_MAX: Final = 500
@@ -219,19 +221,19 @@ def _node_behind(node: NodeStatus, entry_version: int | None) -> Finding:
     return Finding(NODE_BEHIND, text, advice, is_note=True)
 
 
-def own_findings(
-    node: str, disk_is_full: bool, memory_is_short: bool, expiring: Mapping[str, float]
-) -> Iterator[Finding]:
-    """Yield findings about this node's disk, memory and `expiring` certificates (days left)."""
-    effect = "as the leader it rejects new tasks"
+def memory_finding(node: str, machine: Machine, *, is_stalled: bool) -> Finding:
+    """Describe a node whose memory is short. `is_stalled` means that it starts no further task."""
+    holders, advice = memory_advice(machine)
+    effect = "starts no further ones" if is_stalled else "starts fewer"
+    text = f"{node} is short of memory: as the leader it rejects new tasks and {effect}; {holders}"
+    return Finding("memory_short", text, advice)
+
+
+def own_findings(node: str, disk_is_full: bool, expiring: Mapping[str, float]) -> Iterator[Finding]:
+    """Yield findings about this node's disk and its `expiring` certificates (days left)."""
     if disk_is_full:
-        advice = "enlarge its volume, or process the backlog"
-        yield Finding("disk_full", f"the disk of {node} is nearly full: {effect}", advice)
-    if memory_is_short:
-        advice = "add memory, or process the backlog"
-        yield Finding(
-            "memory_short", f"{node} is short of memory: {effect} and starts fewer", advice
-        )
+        text = f"the disk of {node} is nearly full: as the leader it rejects new tasks"
+        yield Finding("disk_full", text, "enlarge its volume, or process the backlog")
     for which, days in expiring.items():
         when = "has expired" if days < 0 else f"expires in {days:.1f} days"
         advice = "create a new one with `raftq certs new`, and send SIGHUP to the node"

@@ -610,6 +610,8 @@ class EvictRecorded(Struct, array_like=True, frozen=True, tag=29, forbid_unknown
     """
 
     after_ms: Timestamp
+    before_ms: Timestamp = 0
+    """Outcomes from before this time leave even if they are younger than `RETRY_MEMORY_MS`."""
 
 
 WAITING: Final = (TaskState.SCHEDULED, TaskState.BLOCKED, TaskState.READY)
@@ -705,6 +707,13 @@ def checked_follow_ups(parts: list[EnqueuePart]) -> list[EnqueuePart]:
             "one of them enqueue the others"
         )
     return parts
+
+
+def fans_out(item: object) -> bool:
+    """Return whether a settlement has more than one follow-up, so that the backlog grows."""
+    if not isinstance(item, AckItem | AgainItem) or not item.follow_ups:
+        return False
+    return sum([len(part.tasks) for part in item.follow_ups]) > 1
 
 
 def waits_of(item: SuspendItem) -> list[OpenWait]:

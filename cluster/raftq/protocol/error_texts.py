@@ -25,6 +25,7 @@ class ErrorReason(StrEnum):
     STATE_DISPUTED = "state_disputed"
     UNREACHABLE = "unreachable"
     OVERLOADED = "overloaded"
+    MEMORY_SHORT = "memory_short"
 
 
 _REASONS: Final = {

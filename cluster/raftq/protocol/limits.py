@@ -359,20 +359,15 @@ MEMORY_SHORT_PERCENT: Final = 85
 """The memory use above which new tasks, and signals that no task waits for, are rejected."""
 MEMORY_WINDOW_PERCENT: Final = 88
 """The memory use above which each queue starts only `LEASE_WINDOW_TASKS` tasks at a time."""
-MEMORY_FLOOR_PERCENT: Final = 92
-"""The memory use above which tasks also resume through a window, and only `FINISHING_LEASES_MAX`
-tasks at a time may write more than 1 KiB at once."""
-MEMORY_FRESH_PERCENT: Final = 94
-"""The memory use above which a task starts only if another one waits for it, and only
-`FINISHING_LEASES_MAX` tasks at a time may write."""
 MEMORY_FULL_PERCENT: Final = 96
-"""The memory use above which only writes that free memory are accepted."""
+"""The memory use above which tasks also resume through a window, and work continues only within
+the working room."""
+WORKING_ROOM_BYTES: Final = 8 * MIB
+"""How far the state of a full node may exceed its lowest size before no further task starts."""
 LEASE_WINDOW_TASKS: Final = 256
 """Unfinished tasks of one queue that were started above `MEMORY_WINDOW_PERCENT`."""
-FLOOR_WINDOW_TASKS: Final = 32
-"""The same above `MEMORY_FLOOR_PERCENT`, where as many again may have resumed."""
 FINISHING_LEASES_MAX: Final = 4
-"""Running tasks that may use the last memory, so that they finish and free their own."""
+"""Running tasks that may use the last memory for steps, so that they finish and free their own."""
 DISK_RESERVE_BYTES: Final = 256 * MIB
 """Free space below which enqueues are rejected, so that acks and compaction can continue."""
 JOURNAL_RESERVE_BYTES: Final = 64 * MIB

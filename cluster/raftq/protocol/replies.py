@@ -263,7 +263,7 @@ class Reason(Struct, array_like=True, frozen=True):
     rule: str
     """`not_before`, `sleep`, `backoff`, `signal`, `tasks`, `first`, `parents`, `order_key`,
     `limit_key`, `unconfirmed`, `behind`, `paused`, `queue_concurrency`, `queue_rate`, `given_back`,
-    `leased`, `over` or `nothing`. `diverged` may follow any of them."""
+    `memory`, `leased`, `over` or `nothing`. `diverged` may follow any of them."""
     text: str
     facts: dict[str, int | str | list[str]]
 

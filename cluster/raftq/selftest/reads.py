@@ -23,7 +23,8 @@ def read_everything(machine: Machine, sample_size: int) -> None:
     machine.leased_records()
     machine.needing_code(sample_size)
     machine.queue_list()
-    list(islice(machine.active_tasks(), sample_size))
+    list(islice(machine.active_tasks(sample_size), 2))
+    machine.holdings()
     machine.queue_counts(["ready", "leased"])
     machine.schedules.statuses()
     machine.schedules.due(machine.wall_now_ms + 60_000)
@@ -71,6 +72,7 @@ def read_everything(machine: Machine, sample_size: int) -> None:
         machine.has_signal_key(task.id)
         machine.durable_bytes_of(task.token)
         machine.is_lease_held(task.token)
+        machine.record_with_token(task.token)
         machine.ack_may_wait(task.token)
         machine.unwatched(task.token, [task.id])
         if task.lease is not None:

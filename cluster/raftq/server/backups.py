@@ -1,17 +1,22 @@
 """Online backups, which a child process writes from the state at one log index.
 
-The child is always killed and reaped, however the backup ends. `http.backup` streams the result.
+The child is always killed and reaped, however the backup ends. If its copy of the state would not
+fit into memory, the node writes a temporary file instead. `http.backup` streams the result.
 """
 
 import asyncio
 import fcntl
 import logging
 import os
+import shutil
 import sys
+import tempfile
+import threading
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from typing import Final
+from pathlib import Path
+from typing import IO, Final
 
 from tornado.iostream import PipeIOStream, StreamClosedError
 
@@ -20,10 +25,11 @@ from raftq.consensus.contract import Replica, ReplicaView
 from raftq.consensus.state_machine.payload_store import dump_chunks
 from raftq.core.machine import Machine
 from raftq.protocol import limits
-from raftq.protocol.errors import CorruptRecord, NotReady, RateLimited
+from raftq.protocol.errors import CorruptRecord, DiskFull, NotReady, RateLimited
 from raftq.protocol.fields import Consistency
 from raftq.server.service import Service
 from raftq.storage.backups import BackupMeta, encode_backup
+from raftq.storage.files import RealFiles, check_journal_reserve
 
 _log = logging.getLogger(__name__)
 
@@ -80,6 +86,47 @@ class BackupChild(ForkedChild):
             os.close(writer)
 
 
+class SpooledBackup:
+    """Blocks the node while it writes a backup into a file, from which a thread then feeds a pipe.
+
+    Raises:
+        DiskFull: The file does not fit into `directory`.
+    """
+
+    def __init__(self, machine: Machine, meta: BackupMeta, directory: Path) -> None:
+        _log.warning("backup_blocks", extra={"reason": "a copy of the state would not fit"})
+        with ExitStack() as on_failure:
+            try:
+                spool = on_failure.enter_context(tempfile.TemporaryFile(dir=directory))
+                for piece in encode_backup(meta, dump_chunks(machine), machine.format_version):
+                    check_journal_reserve(RealFiles(), directory / "backup", len(piece))
+                    spool.write(piece)
+                spool.seek(0)
+                self.output, writer = os.pipe()
+            except OSError as error:
+                raise DiskFull(
+                    f"this node is too short of memory to stream a backup, and cannot write it to "
+                    f"its disk first ({error.strerror}): free some space, or add memory",
+                    retry_after_ms=limits.RETRY_AFTER_MS,
+                ) from None
+            on_failure.pop_all()
+        self._has_succeeded = False
+        self._thread = threading.Thread(target=self._feed, args=(spool, writer), daemon=True)
+        self._thread.start()
+
+    def _feed(self, spool: IO[bytes], writer: int) -> None:
+        with suppress(OSError), spool, os.fdopen(writer, "wb") as pipe:
+            shutil.copyfileobj(spool, pipe)
+            pipe.flush()
+            self._has_succeeded = True
+
+    def poll(self) -> bool | None:
+        return None if self._thread.is_alive() else self._has_succeeded
+
+    def kill(self) -> None:
+        """Do nothing, because the thread ends when the caller closes `output`."""
+
+
 @dataclass(eq=False, repr=False)
 class Backups:
     """Runs one backup at a time, because each may double the node's memory use."""
@@ -88,6 +135,8 @@ class Backups:
     service: Service
     wall_ms: Callable[[], int]
     version: str
+    spool_directory: Callable[[], Path | None] = lambda: None
+    """Returns where to write a backup first if a child's copy would not fit, and otherwise None."""
     _running: "Backup | None" = None
 
     async def begin(self, consistency: Consistency, deadline: float) -> "Backup":
@@ -100,6 +149,7 @@ class Backups:
 
         Raises:
             RateLimited: Another backup is running.
+            DiskFull: Neither the memory nor the disk can hold a copy of the state.
             NoLeader, NotReady: This node did not catch up in time.
         """
         loop = asyncio.get_running_loop()
@@ -115,7 +165,12 @@ class Backups:
         if machine.cluster_id is None:
             raise NotReady("this node belongs to no cluster yet: there is nothing to back up")
         meta = backup_meta(machine, view, taken_at_ms=self.wall_ms(), raftq_version=self.version)
-        child = BackupChild(machine, meta)
+        directory = self.spool_directory()
+        child = (
+            BackupChild(machine, meta)
+            if directory is None
+            else SpooledBackup(machine, meta, directory)
+        )
         ends_at = loop.time() + limits.BACKUP_TIMEOUT_MS / 1_000
         self._running = Backup(meta, child, ends_at, self._on_end)
         _log.info("backup_started", extra={"index": meta.index, "state_hash": meta.state_hash})
@@ -131,7 +186,11 @@ class Backups:
 
 class Backup:
     def __init__(
-        self, meta: BackupMeta, child: BackupChild, ends_at: float, on_end: Callable[[], None]
+        self,
+        meta: BackupMeta,
+        child: BackupChild | SpooledBackup,
+        ends_at: float,
+        on_end: Callable[[], None],
     ) -> None:
         self.meta: Final = meta
         self._child = child

@@ -12,6 +12,7 @@ from raftq.consensus.background.pausable import pause
 from raftq.consensus.contract import Replica
 from raftq.core.machine import Machine
 from raftq.core.queries.why import finished_reason
+from raftq.core.tasks.task import TaskRecord
 from raftq.presentation.timeline_layout import paced
 from raftq.protocol import limits
 from raftq.protocol.calls import (
@@ -47,6 +48,7 @@ from raftq.protocol.replies import (
     QueueList,
     QueueStatus,
     ReadReply,
+    Reason,
     Reply,
     Resumes,
     ScheduleList,
@@ -86,8 +88,16 @@ def is_read(call: Call) -> TypeGuard[ReadCall]:
 
 
 class Queries:
-    def __init__(self, replica: Replica, history: History) -> None:
+    """Answers reads. `memory_reason` explains why short memory holds back a task, if it does."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        history: History,
+        memory_reason: Callable[[TaskRecord | None], Reason | None] = lambda _: None,
+    ) -> None:
         self._replica = replica
+        self._memory_reason = memory_reason
         self.lookups = Lookups(replica, history)
         self._loop = asyncio.get_running_loop()
         self.results = ResultWaiters(replica)
@@ -117,10 +127,19 @@ class Queries:
             reply = _read_evicted(call, evicted)
         if isinstance(call, ValuesCall) and isinstance(reply, ValueList):
             return await self.lookups.with_released(call, reply)
+        if isinstance(reply, Why):
+            return self._with_memory_reason(reply)
         if not isinstance(reply, TaskStatus):
             return reply
         lag_ms = self._lag_ms() if call.consistency is Consistency.STALE else None
         return structs.replace(reply, applied_index=index, lag_ms=lag_ms)
+
+    def _with_memory_reason(self, why: Why) -> Why:
+        reason = self._memory_reason(self._replica.machine.record_of(why.id))
+        if reason is None:
+            return why
+        others = [other for other in why.reasons if other.rule != "nothing"]
+        return structs.replace(why, reasons=[reason, *others])
 
     async def stale(self, call: ReadCall, deadline: float) -> ReadReply:
         """Execute a query locally once its `min_index` is applied, or raise `NotReady`."""

@@ -146,15 +146,15 @@ class Service:
         self._retries = Retries(random)
         self._shedder = LoadShedder(replica, self._replicate)
         self.history = History(replica, history_config)
-        self.waiters = LeaseWaiters(replica, reserve.memory_left, self.history)
+        self.waiters = LeaseWaiters(replica, reserve.memory_left, self.history, reserve.room)
         self.audit = Audit(lambda: replica.wall_ms, self.history)
         self.firing = Firing(replica)
-        self.queries = Queries(replica, self.history)
+        self.queries = Queries(replica, self.history, self.waiters.gate.reason)
         evicted = EvictedTasks(
             replica,
             self.queries.lookups,
             self._propose,
-            self._reserve.recall_error,
+            lambda: reserve.recall_error(replica.machine),
             self._explained,
         )
         self.propose: Final = evicted.propose
@@ -506,7 +506,8 @@ class Service:
         await self._replica.read_barrier(deadline)
         try:
             chosen = await self._choices.run(lambda machine: choose_tasks(machine, command))
-            self._reserve.check_unpacking(map(self.machine.record_at, chosen.sequences))
+            tasks = map(self.machine.record_at, chosen.sequences)
+            self._reserve.check_unpacking(tasks, self.machine)
             proposed = self._replica.propose(chosen, deadline, idempotency_key)
         except RaftqError as rejection:  # A retry still gets its original response.
             return await answer_retry(self._replica, command, deadline, idempotency_key, rejection)

@@ -92,9 +92,17 @@ class SnapshotStore:
 
         If it raises OSError or CorruptRecord, the current snapshot is unchanged.
         """
+        self.install(meta, self.prepare(meta, chunks, version))
+
+    def prepare(self, meta: SnapshotMeta, chunks: Iterable[Chunk], version: int) -> Path:
+        """Do the first half of `write`: write and verify a temporary file, and return its path."""
         parts = SNAPSHOT.encode(version, meta.last_index, meta.last_term, meta, chunks)
         temporary = write_large(self._files, self.current, parts)
         SNAPSHOT.verify(self._files, temporary)
+        return temporary
+
+    def install(self, meta: SnapshotMeta, temporary: Path) -> None:
+        """Do the second half of `write`."""
         if self._is_newer(meta):
             self._files.remove(temporary)
         else:

@@ -8,14 +8,8 @@ from pathlib import Path
 
 import pytest
 from tests.support.apps import growing_tasks
-from tests.support.real_nodes.memory_fills import (
-    DEADLINE_SECONDS,
-    KINDS,
-    STORES_NOTHING,
-    CappedCluster,
-    check_kind,
-    gather,
-)
+from tests.support.real_nodes.capped_cluster import DEADLINE_SECONDS, CappedCluster
+from tests.support.real_nodes.memory_fills import KINDS, STORES_NOTHING, check_kind, gather
 
 from raftq.client import AsyncClient
 from raftq.protocol.operations import OPERATIONS, Logged

@@ -6,12 +6,12 @@ priorities and fair keys. `make test-memory-cluster` runs this.
 
 import argparse
 import asyncio
-import re
 import tempfile
 from functools import partial
 from pathlib import Path
 
-from tests.support.real_nodes.memory_fills import CappedCluster, gather, patiently, write_snapshot
+from tests.support.real_nodes.capped_cluster import LIMITS, CappedCluster, write_snapshot
+from tests.support.real_nodes.memory_fills import gather, patiently
 
 from raftq.client import AsyncClient
 from raftq.protocol.commands import AckItem, SuspendItem
@@ -67,35 +67,24 @@ async def replace_leader(cluster, client):
 
 async def check_backlog(directory, limit, limit_mib, tasks):
     with CappedCluster(directory, limit, limit_mib, size=3) as cluster:
-        measuring = asyncio.create_task(cluster.measure())
-        try:
-            async with AsyncClient(cluster.addresses, timeout=60) as client:
-                backlog = Backlog(client)
-                await backlog.enqueue(tasks)
-                while await backlog.run_some(wait=3):
-                    pass
-                assert len(backlog.waiting) < tasks, "the backlog was too small"
-                print(f"leases are held back with {len(backlog.waiting):,} started", flush=True)
-                await replace_leader(cluster, client)
-                while backlog.done < tasks:
-                    await backlog.signal_all()
-                    assert await backlog.run_some(wait=60), f"stalled at {backlog.done:,}"
-                await patiently(lambda: client.enqueue("mail", b"hello"))
-        finally:
-            measuring.cancel()
-            for node in cluster.nodes:
-                assert node.is_running, node.last_words()
-        for node in cluster.nodes:
-            assert not re.search("snapshot_failed|Traceback", node.log.read_text()), (
-                node.last_words()
-            )
+        async with cluster.watched(), AsyncClient(cluster.addresses, timeout=60) as client:
+            backlog = Backlog(client)
+            await backlog.enqueue(tasks)
+            while await backlog.run_some(wait=3):
+                pass
+            assert len(backlog.waiting) < tasks, "the backlog was too small"
+            print(f"leases are held back with {len(backlog.waiting):,} started", flush=True)
+            await replace_leader(cluster, client)
+            while backlog.done < tasks:
+                await backlog.signal_all()
+                assert await backlog.run_some(wait=60), f"stalled at {backlog.done:,}"
+            await patiently(lambda: client.enqueue("mail", b"hello"))
         print(f"{backlog.done:,} tasks are done; peak of {cluster.peak_bytes // MIB} MiB")
-        assert limit == "ulimit" or cluster.peak_bytes < limit_mib * MIB
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--limit", choices=["ulimit", "cgroup"], default="ulimit")
+    parser.add_argument("--limit", choices=LIMITS, default="ulimit")
     parser.add_argument("--mib", type=int, default=512)
     parser.add_argument("--tasks", type=int, default=50_000)
     options = parser.parse_args()

@@ -1,6 +1,7 @@
-"""Fills a node that has a memory limit with each kind of state, and drains it again.
+"""Fills a node that has a memory limit with each kind of state, restarts it, and drains it.
 
-Run all kinds with `make test-memory`, or some with `ARGS='--limit cgroup steps values'`.
+Run all kinds with `make test-memory`, or some with `ARGS='--limit cgroup steps values'`. With
+`--nodes 3`, the leader is killed during the drain.
 """
 
 import argparse
@@ -8,12 +9,21 @@ import asyncio
 import re
 import tempfile
 import time
+from collections import Counter
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
+from tests.support.apps.draining_worker import FAN_OUT
+from tests.support.real_nodes.capped_cluster import (
+    DEADLINE_SECONDS,
+    LIMITS,
+    CappedCluster,
+    draining_worker,
+    write_snapshot,
+)
+
 from raftq.client import AsyncClient
-from raftq.local_cluster import LocalCluster
 from raftq.protocol import limits
 from raftq.protocol.commands import (
     AckItem,
@@ -30,11 +40,11 @@ from raftq.protocol.commands import (
 from raftq.protocol.errors import InvalidRequest, QueueFull, RateLimited
 from raftq.protocol.feeds import FeedBatch, FeedEntry, pack_entries
 from raftq.protocol.history import AttemptReport
-from raftq.protocol.limits import DAY_MS, KIB, MIB
+from raftq.protocol.limits import DAY_MS, KIB, MIB, MINUTE_MS
 from raftq.protocol.steps import FailedStep
 
-PROGRAM = str(Path(__file__).parents[1] / "faults/capped_node.py")
-DEADLINE_SECONDS = 500
+QUEUES = ("q", "other", "first")
+STALL_SECONDS = 120
 KINDS = {}
 """By name: a function that adds some state, the operations that store such state, and the number
 of rounds after which a built-in limit keeps it from growing, if there is one."""
@@ -48,30 +58,6 @@ STORES_NOTHING = """
 
 class HeldBack(Exception):
     """The node leases none of its ready tasks."""
-
-
-class CappedCluster(LocalCluster):
-    def __init__(self, directory, limit, limit_mib, size=1):
-        settings = {"snapshot-entries": "500"}
-        super().__init__(
-            directory, size, settings=settings, program=[PROGRAM, limit, str(limit_mib)]
-        )
-        self.peak_bytes = 0
-
-    async def measure(self):
-        """Record the most anonymous memory that a node and its children have used together."""
-        while True:
-            for node in self.nodes:
-                with suppress(OSError, TypeError):  # A process has exited.
-                    children = Path(f"/proc/{node.pid}/task/{node.pid}/children").read_text()
-                    kib = sum(_kib(x, "smaps_rollup", "Private_Dirty") for x in children.split())
-                    kib += _kib(node.pid, "status", "RssAnon")
-                    self.peak_bytes = max(self.peak_bytes, kib * KIB)
-            await asyncio.sleep(0.1)
-
-
-def _kib(pid, file, field):
-    return int(re.search(rf"{field}:\s+(\d+)", Path(f"/proc/{pid}/{file}").read_text())[1])
 
 
 async def gather(calls):
@@ -109,23 +95,43 @@ class Filler:
         return leases
 
     async def sleep(self, leases):
-        await self.client.suspend_many([SuspendItem(x.token, "sleep", DAY_MS) for x in leases])
+        items = [SuspendItem(x.token, "sleep", DAY_MS, signals=["go"]) for x in leases]
+        await self.client.suspend_many(items)
 
-    async def run_all(self, result=None):
+    async def run_all(self, result):
         await self.client.set_queue("q", result_ttl=limits.RESULT_RETENTION_MS // 1_000)
         while (await self.client.queue("q")).counts["ready"]:
             leases = await self.client.lease("q", worker="w", count=1_000, wait=120)
             assert leases, "the backlog does not drain"
             await self.client.ack_many([AckItem(x.token, result) for x in leases], timeout=60)
-            if result:  # This waits for the history, which would otherwise leave a gap.
-                await self.client.record(leases[-1].task_id)
+            await self.client.record(leases[-1].task_id)  # The history must not leave a gap.
 
-    async def drain(self):
+    async def requeue(self):
         for at in range(0, len(self.tokens), 1_000):
             items = [RequeueItem(token) for token in self.tokens[at : at + 1_000]]
             await self.client.requeue_many(items, timeout=60)
-        for queue in ("q", "other"):
-            await patiently(lambda queue=queue: self.client.cancel_where(queue=queue, timeout=60))
+
+    async def drain(self, on_progress):
+        """Act as an operator until workers have done every task: send signals and retry."""
+        done, progressed_at = -1, time.monotonic()
+        while True:
+            statuses = [await self.client.queue(queue) for queue in QUEUES]
+            counts = sum([Counter(status.counts) for status in statuses], Counter())
+            if counts["done"] == sum([status.enqueued for status in statuses]):
+                return counts["done"]
+            if counts["done"] > done:
+                done, progressed_at = counts["done"], time.monotonic()
+                await on_progress(done)
+            assert time.monotonic() - progressed_at < STALL_SECONDS, f"stalled with {counts}"
+            with suppress(RateLimited):
+                if counts["dead"]:
+                    await self.client.retry_where(queue="q")
+                if counts["scheduled"]:
+                    page = await self.client.tasks_page(queue="q", signal="go", max_count=1_000)
+                    await gather(self.client.signal(task.id, "go") for task in page.tasks)
+            await asyncio.sleep(0.2)
+
+    async def remove_rest(self):
         for at in range(0, len(self.names) if self.remove else 0, 500):
             await gather(map(self.remove, self.names[at : at + 500]))
 
@@ -188,6 +194,19 @@ async def follow_ups(client, filler):
     await client.ack_many([AckItem(lease.token, None, [EnqueuePart("other", tasks)])])
 
 
+@kind("ack")
+async def fan_outs(client, filler):
+    """The remaining parents are in front of all follow-ups when the workers start."""
+    if not filler.names:
+        await client.enqueue_many("q", [FAN_OUT] * filler.limit_mib)
+    leases = await client.lease("q", worker="w", wait=2)
+    if not leases or leases[0].payload != FAN_OUT:
+        raise HeldBack
+    filler.tokens.append(leases[0].token)
+    tasks = [client.new_task(b"x", unique_key=name) for name in filler.new_names(1_000)]
+    await client.ack_many([AckItem(leases[0].token, None, [EnqueuePart("q", tasks)])])
+
+
 @kind("checkpoint record_step timed_step suspend")
 async def steps(client, filler):
     leases = await filler.leases()
@@ -215,7 +234,7 @@ async def failures(client, filler):
 async def wait_notes(client, filler):
     leases, note = await filler.leases(50), bytes(30 * KIB)
     await client.suspend_many(
-        [WaitItem(x.token, "w", DAY_MS, position=1, note=note) for x in leases]
+        [WaitItem(x.token, "w", DAY_MS, signals=["go"], position=1, note=note) for x in leases]
     )
 
 
@@ -240,7 +259,7 @@ async def keyed_signals(client, filler):
 
 @kind("end_wait widen_wait")
 async def open_waits(client, filler):
-    waits = [OpenWait(str(n), n * DAY_MS) for n in range(200)]
+    waits = [OpenWait(str(n), n * DAY_MS, 0, ["go"] if n == 1 else []) for n in range(200)]
     leases = await filler.leases(20)
     await gather(client.end_wait(AnyWaitItem(x.token, "0", waits=waits)) for x in leases)
     await gather(client.widen_wait(x.token, "0", ["news"]) for x in leases)
@@ -270,7 +289,7 @@ async def errors(client, filler):
 @kind("fail retry_task")
 async def retries(client, filler):
     await client.fail_many(
-        [FailItem(x.token, "e" * 4_000, DAY_MS) for x in await filler.leases(500)]
+        [FailItem(x.token, "e" * 4_000, MINUTE_MS) for x in await filler.leases(500)]
     )
 
 
@@ -344,61 +363,53 @@ async def fill(name, filler):
     return "bounded"
 
 
-async def write_snapshot(client, node):
-    """Write log entries until the node has started and finished another snapshot."""
-    started_at = time.time()
-    async with asyncio.timeout(DEADLINE_SECONDS):
-        while not any(
-            x.stat().st_mtime > started_at for x in node.directory.glob("*/current.snapshot")
-        ):
-            await client.delete_values(["absent"], timeout=60)
+async def check_kind(name, directory, limit, limit_mib, nodes=1):
+    """Fill, snapshot, restart and drain a cluster, and return a line about it."""
+    with CappedCluster(directory, limit, limit_mib, nodes) as cluster:
+        async with cluster.watched(), AsyncClient(cluster.addresses) as client:
+            filler = Filler(client, limit_mib)
+            for queue in QUEUES:  # Outcomes would otherwise stay for an hour.
+                await client.set_queue(queue, result_ttl=1)
+            await client.enqueue_many("first", [b"x"] * 2_000)
+            ending = await fill(name, filler)
+            tasks = sum([(await client.queue(x)).enqueued for x in ("q", "other")])
+            await filler.requeue()
+            await write_snapshot(client, cluster.nodes[0])
+            cluster.restart()
+            failovers_left = int(nodes > 1)
 
+            async def fail_over(done):
+                nonlocal failovers_left
+                if failovers_left and done > len(filler.tokens) + 4_000:
+                    failovers_left -= 1
+                    await cluster.kill_and_start_leader(client)
 
-async def check_kind(name, directory, limit, limit_mib, *, restarts=False):
-    """Fill, snapshot and drain a node, and return a line about it."""
-    with CappedCluster(directory, limit, limit_mib) as cluster:
-        (node,) = cluster.nodes
-        measuring = asyncio.create_task(cluster.measure())
-        try:
-            async with AsyncClient(cluster.addresses) as client:
-                filler = Filler(client, limit_mib)
-                for queue in ("q", "other"):  # Outcomes would otherwise stay for an hour.
-                    await client.set_queue(queue, result_ttl=1)
-                ending = await fill(name, filler)
-                tasks = sum([(await client.queue(x)).enqueued for x in ("q", "other")])
-                await write_snapshot(client, node)
-                if restarts:
-                    node.kill()
-                    node.start()
-                if name == "plain_tasks":
-                    await filler.run_all()
-                await filler.drain()
-                await patiently(lambda: client.enqueue("mail", b"hello"))
-                assert await client.lease("mail", worker="w", wait=60)
-        finally:
-            measuring.cancel()
-            assert node.is_running, node.last_words()
-        assert not re.search("snapshot_failed|Traceback", node.log.read_text()), node.last_words()
-        assert limit == "ulimit" or cluster.peak_bytes < limit_mib * MIB, cluster.peak_bytes // MIB
+            async with AsyncClient(cluster.addresses, timeout=60) as filler.client:
+                with draining_worker(cluster, QUEUES):
+                    done = await filler.drain(fail_over)
+            assert not failovers_left, "the backlog was too small for a failover"
+            await filler.remove_rest()
+            await patiently(lambda: client.enqueue("mail", b"hello"))
+            assert await client.lease("mail", worker="w", wait=60)
     held = len(filler.names) or len(filler.tokens) or tasks
-    return f"{name}: {ending} at {held:,}; peak of {cluster.peak_bytes // MIB} MiB"
+    peak_mib = cluster.peak_bytes // MIB
+    return f"{name}: {ending} at {held:,}; {done:,} tasks done; peak of {peak_mib} MiB"
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("kinds", nargs="*", default=list(KINDS), help=", ".join(KINDS))
-    parser.add_argument("--limit", choices=["ulimit", "cgroup"], default="ulimit")
+    parser.add_argument("kinds", nargs="*", help=", ".join(KINDS))
+    parser.add_argument("--limit", choices=LIMITS, default="ulimit")
     parser.add_argument("--mib", type=int, default=512)
-    parser.add_argument("--restart", action="store_true", help="kill and start the full node")
+    parser.add_argument("--nodes", type=int, default=1)
     options = parser.parse_args()
-    for name in options.kinds:
+    runs = [(name, options.nodes) for name in options.kinds or KINDS]
+    if not options.kinds:
+        runs.append(("follow_ups", 3))
+    for name, nodes in runs:
         with tempfile.TemporaryDirectory() as directory:
-            line = asyncio.run(
-                check_kind(
-                    name, Path(directory), options.limit, options.mib, restarts=options.restart
-                )
-            )
-            print(line, flush=True)
+            check = check_kind(name, Path(directory), options.limit, options.mib, nodes)
+            print(asyncio.run(check) + (f" on {nodes} nodes" if nodes > 1 else ""), flush=True)
 
 
 if __name__ == "__main__":

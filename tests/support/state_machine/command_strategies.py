@@ -668,7 +668,11 @@ def _durable_commands(options, *often):
     return weighted(*usual, enqueues_of(tasks), _step_leases, _step_leases, *control, *often)
 
 
-_early_evictions = st.builds(EvictRecorded, st.sampled_from([0, 0, START_AT_MS + 700]))
+_early_evictions = st.builds(
+    EvictRecorded,
+    st.sampled_from([0, 0, START_AT_MS + 700]),
+    st.sampled_from([0, START_AT_MS + 1_500]),
+)
 DURABLE: Final[dict[str, st.SearchStrategy[Command]]] = {
     "steps": _durable_commands(
         st.one_of(*THEMES.values()), _step_leases, OF_STEPS[Suspend], *[*OF_STEPS.values()] * 2

@@ -138,7 +138,9 @@ class SlowModel:
                 _drop_tombstones(world)
                 return Done(before != [task.number for task in world.outcomes], world.index)
             case EvictRecorded():
-                return Done(_evict_recorded(world, command.after_ms), world.index)
+                return Done(
+                    _evict_recorded(world, command.after_ms, command.before_ms), world.index
+                )
             case ChosenLease():
                 return leases.lease(world, command.lease, command.sequences)
             case Lease():
@@ -341,13 +343,14 @@ def _forget_outcomes(world: World, kept_max: int) -> None:
             return
 
 
-def _evict_recorded(world: World, after_ms: int) -> bool:
+def _evict_recorded(world: World, after_ms: int, before_ms: int) -> bool:
     def is_recorded(task: SlowTask) -> bool:
         queue = world.queue(task.queue)
         return queue.is_recorded and task.finished_at_ms > max(after_ms, queue.recorded_since_ms)
 
     def is_old(task: SlowTask) -> bool:
-        return world.wall_now_ms - task.finished_at_ms >= limits.RETRY_MEMORY_MS
+        age_ms = world.wall_now_ms - task.finished_at_ms
+        return age_ms >= limits.RETRY_MEMORY_MS or task.finished_at_ms < before_ms
 
     recorded = [*filter(is_recorded, world.outcomes)]
     usual = [each for each in recorded if each.keep_ms == limits.RESULT_RETENTION_MS]

@@ -6,8 +6,15 @@ from unittest.mock import AsyncMock, Mock, call
 import pytest
 
 from raftq.app.durable import drivers
-from raftq.app.jobs.run_control import WAITS_FOR_GROUP
-from raftq.protocol.errors import DiskFull, InvalidRequest, LeaseLost, OutcomeUnknown
+from raftq.app.jobs.run_control import WAITS_FOR_CAPACITY, WAITS_FOR_GROUP
+from raftq.protocol.errors import (
+    DiskFull,
+    ErrorReason,
+    InvalidRequest,
+    LeaseLost,
+    OutcomeUnknown,
+    RateLimited,
+)
 
 DOWN = OutcomeUnknown("the group is down")
 LENT_AND_RETURNED = [call([WAITS_FOR_GROUP]), call(())]
@@ -56,6 +63,13 @@ def test_retries_end_with_the_lease(send, control):
 def test_slot_is_kept_while_the_group_is_only_full(send, control):
     assert send(DiskFull("the disk is full"), "reply") == "reply"
     control.wait_for.assert_not_called()
+
+
+def test_slot_is_lent_while_the_leader_lacks_memory_but_not_for_other_limits(send, control):
+    assert send(RateLimited("overloaded"), "reply") == "reply"
+    control.wait_for.assert_not_called()
+    assert send(RateLimited("short", reason=ErrorReason.MEMORY_SHORT), "reply") == "reply"
+    assert control.wait_for.call_args_list == [call([WAITS_FOR_CAPACITY]), call(())]
 
 
 def test_slot_is_kept_without_other_groups(send, control, monkeypatch):

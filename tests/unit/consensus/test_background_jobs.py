@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 from tests.integration.consensus.test_forked_child import until_ended
 from tests.support.asyncs import in_virtual_time, turns
+from tests.support.state_machine.machines import task_id
 from tests.unit.core.test_dump import varied
 
 from raftq.consensus.background.forked_child import DelayedChild, ForkedChild
@@ -16,6 +17,10 @@ from raftq.consensus.background.long_reads import LongReads
 from raftq.consensus.background.pausable import pause
 from raftq.consensus.state_machine.payload_store import dump_chunks
 from raftq.core.machine import Machine
+from raftq.protocol import limits
+from raftq.protocol.commands import Enqueue
+from raftq.protocol.errors import DiskFull
+from raftq.protocol.options import NewTask
 from raftq.server import backups
 from raftq.server.backups import BackupChild
 from raftq.storage.backups import BackupMeta, encode_backup
@@ -94,6 +99,27 @@ def test_backup_holds_the_state_as_of_its_start(pipe_ends):
     with open(pipe_ends.pop(), "rb") as output:
         assert output.read() == expected
     assert until_ended(child)
+
+
+@pytest.mark.parametrize("is_read", [True, False])
+def test_a_spooled_backup_equals_a_forked_one_and_ends_with_its_reader(tmp_path, is_read):
+    driver = varied()
+    driver.one(Enqueue("q", [NewTask(task_id(998), bytes(200_000))]))  # It exceeds a pipe's buffer.
+    expected = b"".join(
+        encode_backup(META, dump_chunks(driver.machine), driver.machine.format_version)
+    )
+    spooled = backups.SpooledBackup(driver.machine, META, tmp_path)
+    driver.enqueue(999)
+    with open(spooled.output, "rb") as output:
+        assert not is_read or output.read() == expected
+    assert until_ended(spooled) is is_read
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_spooled_backup_leaves_the_reserve_of_the_journal(tmp_path, monkeypatch):
+    monkeypatch.setattr(limits, "JOURNAL_RESERVE_BYTES", 2**62)
+    with pytest.raises(DiskFull, match="free some space, or add memory"):
+        backups.SpooledBackup(Machine(), META, tmp_path)
 
 
 def test_killed_backup_has_failed(monkeypatch):

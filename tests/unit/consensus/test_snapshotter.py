@@ -352,3 +352,44 @@ def test_damage_that_the_writer_meets_stops_the_node(bench: Bench) -> None:
     bench.job.damage = CorruptRecord("somewhere")
     with pytest.raises(CorruptRecord, match="somewhere"):
         bench.snapshotter.poll()
+
+
+@pytest.fixture
+def synced(bench: Bench) -> list[Callable[[], None]]:
+    """Forbid forks, and return the callbacks with which the history reports its sync."""
+    callbacks: list[Callable[[], None]] = []
+    bench.snapshotter.may_fork = lambda: False
+    bench.snapshotter.unforked.precondition = callbacks.append
+    return callbacks
+
+
+def test_an_unforked_snapshot_has_the_state_of_its_start_and_waits_for_the_history(bench, synced):
+    state_hash = bench.state.machine.state_hash
+    bench.snapshotter.begin(LAST, PREVIOUS)
+    assert bench.lease(8, 1) == [b"payload"]
+    assert bench.snapshotter.poll() == "writing" and bench.job.job is None
+    assert bench.snapshotter.path.name not in bench.files.names(DIRECTORY)
+    synced.pop()()
+    assert bench.snapshotter.poll() == "written"
+    bench.snapshotter.load()
+    assert bench.state.machine.state_hash == state_hash
+
+
+def test_a_cancelled_unforked_snapshot_never_becomes_current(bench, synced):
+    bench.snapshotter.begin(LAST, PREVIOUS)
+    bench.snapshotter.cancel()
+    assert bench.snapshotter.poll() == "failed"
+    bench.snapshotter.begin(LAST, PREVIOUS)
+    synced[0]()
+    assert bench.snapshotter.poll() == "writing"
+    assert bench.snapshotter.path.name not in bench.files.names(DIRECTORY)
+
+
+def test_an_unforked_snapshot_on_a_full_disk_fails_and_the_next_one_may_fork(bench, synced):
+    bench.files.capacity_bytes = 1
+    with pytest.raises(OSError, match="space"):
+        bench.snapshotter.begin(LAST, PREVIOUS)
+    assert bench.snapshotter.poll() == "failed" and not synced
+    bench.files.capacity_bytes = None
+    bench.snapshotter.may_fork = lambda: True
+    bench.write()

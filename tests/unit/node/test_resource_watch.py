@@ -182,7 +182,7 @@ async def test_the_disk_keeps_free_space_for_a_snapshot_of_the_state() -> None:
 
 
 def test_workers_have_memory_left_when_new_tasks_are_rejected() -> None:
-    short, used_up = (MemoryWatch(float, lambda n=n: iter([(n, 100)])) for n in (86, 93))
+    short, used_up = (MemoryWatch(float, lambda n=n: iter([(n, 100)])) for n in (86, 97))
     assert short.is_short() and short.spare_bytes() > 0
     assert used_up.spare_bytes() < 0
 
@@ -217,9 +217,54 @@ def test_reusable_memory_does_not_count_unless_little_can_be_mapped(
 @pytest.mark.parametrize(("bulk_mib", "expected"), [(0, True), (200, False)])
 def test_a_cgroup_must_fit_what_a_snapshot_copies(tmp_path, monkeypatch, bulk_mib, expected):
     monkeypatch.setattr(resource_watch, "free_pool_bytes", int)
+    monkeypatch.setattr(resource_watch, "unused_pool_bytes", int)
     (tmp_path / "sys/fs/cgroup").mkdir(parents=True)
     (tmp_path / "sys/fs/cgroup/memory.max").write_text(str(512 * limits.MIB))
     assert is_short(tmp_path, 280, lambda: MagicMock(bulk_bytes=bulk_mib * limits.MIB)) is expected
+
+
+def container(system, monkeypatch, resident_mib, unused_mib=0):
+    """Return the measurements of a node with a limit of 512 MiB, whose state is all objects."""
+    for name in ("free_pool_bytes", "unused_pool_bytes"):
+        monkeypatch.setattr(resource_watch, name, lambda: unused_mib * limits.MIB)
+    monkeypatch.setattr(ForkedChild, "running", set())
+    pages = resident_mib * limits.MIB // resource.getpagesize()
+    for name, text in {
+        "proc/self/statm": f"{pages} {pages} 0 0 0 {pages} 0",
+        "sys/fs/cgroup/memory.max": str(512 * limits.MIB),
+    }.items():
+        (system / name).parent.mkdir(parents=True)
+        (system / name).write_text(text)
+    return NodeMemory(float, system, lambda: MagicMock(bulk_bytes=0))
+
+
+@pytest.mark.parametrize(
+    ("resident_mib", "unused_mib", "is_short", "may_fork", "has_memory_for_work"),
+    [
+        (200, 0, False, True, True),
+        (230, 0, True, True, True),
+        (340, 0, True, False, True),
+        (400, 0, True, False, False),
+        (380, 300, False, True, True),  # It has drained, and Python has kept the memory.
+        (470, 390, True, False, False),
+    ],
+)
+def test_the_copy_of_a_snapshot_stops_new_tasks_but_not_accepted_ones(
+    tmp_path, monkeypatch, resident_mib, unused_mib, is_short, may_fork, has_memory_for_work
+):
+    usage = container(tmp_path, monkeypatch, resident_mib, unused_mib)
+    assert MemoryWatch(float, usage.used_and_allowed).is_short() is is_short
+    assert usage.may_fork() is may_fork
+    assert (MemoryWatch(float, usage.used_without_copy).spare_bytes() > 0) is has_memory_for_work
+
+
+def test_a_running_fork_takes_its_memory_from_accepted_work_and_from_a_second_fork(
+    tmp_path, monkeypatch
+):
+    usage = container(tmp_path, monkeypatch, 240)
+    assert usage.may_fork() and MemoryWatch(float, usage.used_without_copy).spare_bytes() > 0
+    ForkedChild.running.add(1)
+    assert not usage.may_fork() and MemoryWatch(float, usage.used_without_copy).spare_bytes() < 0
 
 
 @pytest.mark.only_if(platform.libc_ver() >= ("glibc", "2.33"), reason="it needs mallinfo2")

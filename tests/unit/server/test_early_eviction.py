@@ -135,6 +135,8 @@ async def test_the_leader_evicts_only_what_finished_after_the_gaps_of_its_histor
     assert history.early_eviction() == EvictRecorded(0)
     history.status.gaps.append(IndexGap(1, 2, 0, 500))
     assert history.early_eviction() == EvictRecorded(500)
+    history.status.through_ms = 900
+    assert history.early_eviction(at_once=True) == EvictRecorded(500, 900)
     history.status.problem = "the disk is full"
     assert history.early_eviction() is None
 

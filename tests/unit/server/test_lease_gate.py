@@ -30,12 +30,11 @@ WINDOW = 3
 @pytest.fixture(autouse=True)
 def small_window(monkeypatch):
     monkeypatch.setattr(limits, "LEASE_WINDOW_TASKS", WINDOW)
-    monkeypatch.setattr(limits, "FLOOR_WINDOW_TASKS", WINDOW)
 
 
 class FakeHistory:
     def __init__(self, has_outcomes=True, is_behind=False):
-        self.early_eviction = lambda: EvictRecorded(0) if has_outcomes else None
+        self.early_eviction = lambda at_once: EvictRecorded(0) if has_outcomes else None
         self.is_catching_up = lambda: is_behind
 
 
@@ -75,11 +74,12 @@ async def test_a_plain_backlog_drains_beside_a_queue_that_is_held_back():
 
 @in_virtual_time
 async def test_a_waiting_call_is_served_when_memory_is_free_again():
-    leader = Leader(95)
+    leader = Leader(97)
+    await leader.start_waiting()
     poll = leader.poll(wait=30)
     assert leader.waiters.waiting == 1
     leader.used_percent = 50
-    assert len((await poll).leases) == 20
+    assert len((await poll).leases) == 20 - WINDOW
 
 
 @pytest.mark.parametrize("used_percent", [90, 93, 97])
@@ -117,10 +117,10 @@ async def test_descendants_run_while_their_ancestors_fill_the_window():
 
 
 @in_virtual_time
-async def test_below_the_floor_few_tasks_resume_until_those_have_finished():
+async def test_on_a_full_node_few_tasks_resume_until_those_have_finished():
     leader = Leader(50)
     ids = await leader.start_waiting()
-    leader.used_percent = 93
+    leader.used_percent = 97
     leader.apply(*[Signal(waiting, "go", b"") for waiting in ids])
     assert await leader.start_waiting() == ids[:WINDOW]
     assert not await leader.take()
@@ -133,10 +133,9 @@ async def test_below_the_floor_few_tasks_resume_until_those_have_finished():
 @in_virtual_time
 async def test_a_woken_task_passes_other_priorities_and_fair_keys(rival):
     leader = Leader()
-    leader.enqueue("mixed", 1, options=TaskOptions(fair_key="b"))
-    (woken,) = await leader.start_waiting(queues=["mixed"])
+    leader.enqueue("mixed", WINDOW, options=TaskOptions(fair_key="b"))
+    woken, *_ = await leader.start_waiting(queues=["mixed"])
     leader.apply(Enqueue("mixed", [NewTask(task_id(900), b"", **rival)]))
-    leader.used_percent = 95
     leader.apply(Signal(woken, "go", b""))
     assert [lease.task_id for lease in await leader.take(queues=["mixed"], wait=5)] == [woken]
 
@@ -177,7 +176,8 @@ async def test_excess_outcomes_are_evicted_although_no_client_can_write(monkeypa
     machine = leader.replica.machine
     leader.waiters = LeaseWaiters(leader.replica, lambda _: 1 - machine.retained_tasks)
     leader.replica.wall_ms += limits.RETRY_MEMORY_MS
-    assert len(await leader.take(wait=30)) == 10
+    await leader.take(queues=["empty"], wait=1)
+    assert machine.retained_tasks == 1
 
 
 @pytest.mark.parametrize(
@@ -192,7 +192,7 @@ async def test_outcomes_leave_memory_early_only_for_the_history(has_history, age
         leader.replica, lambda _: -machine.retained_tasks, FakeHistory(has_history)
     )
     leader.replica.wall_ms += age_ms
-    assert len(await leader.take(wait=0.3 if retained else 30)) == 10 - retained
+    await leader.take(queues=["empty"], wait=1)
     assert machine.retained_tasks == retained
 
 

@@ -8,7 +8,6 @@ from raftq.protocol.commands import (
     Ack,
     AckItem,
     Cancel,
-    Edit,
     EnqueuePart,
     Extend,
     ExtendItem,
@@ -52,7 +51,6 @@ class Leader(Driver):
 
     def use_memory(self, percent):
         self.short, self.used_percent = "memory", percent
-        self.spare_bytes = (limits.MEMORY_FLOOR_PERCENT - percent) * MIB
 
     def admit(self, command):
         return self.reserve.admit(command, self.machine)
@@ -176,44 +174,11 @@ def test_the_last_part_of_the_key_value_store_is_left_to_workers(monkeypatch):
     assert leader.one(leader.admit(result)).is_changed
 
 
-@pytest.mark.parametrize(("used_percent", "size_bytes"), [(93, 16 * KIB), (95, 10)])
-def test_the_last_memory_goes_to_a_few_tasks_until_they_finish(used_percent, size_bytes):
-    leader = Leader()
-    tokens = leader.leased(*range(1, limits.FINISHING_LEASES_MAX + 2))
-    *first, last = [RecordStep(token, "s", bytes(size_bytes)) for token in tokens]
-    leader.use_memory(used_percent)
-    for step in first * 2:
-        leader.admit(step)
-    with pytest.raises(RateLimited):
-        leader.admit(last)
-    leader.ack(tokens[0])
-    leader.admit(last)
-
-
-def test_full_memory_accepts_only_what_frees_some():
-    leader = Leader()
-    (token,) = leader.leased(1)
-    leader.one(RecordStep(token, "draft", bytes(20 * KIB)))
-    leader.use_memory(97)
-    for command in (
-        RecordStep(token, "s", b""),
-        Ack([AckItem(token, bytes(30 * KIB))]),
-        Edit(task_id(1), 1),
-    ):
-        with pytest.raises(RateLimited):
-            leader.admit(command)
-    leader.admit(Ack([AckItem(token, bytes(10 * KIB))]))
-    leader.enqueue(2, 3)
-    leader.admit(Cancel([task_id(1), task_id(2)]))
-    with pytest.raises(RateLimited, match="have not started"):
-        leader.admit(Cancel([task_id(2), task_id(3)]))
-
-
 def test_a_bulk_cancellation_waits_for_the_eviction_of_its_outcomes(monkeypatch):
     monkeypatch.setattr(limits, "RESULTS_KEPT_MAX", 1)
     leader = Leader()
     leader.enqueue(1, 2, 3, 4)
-    leader.use_memory(93)
+    leader.use_memory(97)
     first, second = (Cancel([task_id(x), task_id(x + 1)]) for x in (1, 3))
     leader.one(leader.admit(first))
     with pytest.raises(RateLimited):
@@ -244,15 +209,6 @@ def test_a_signal_passes_once_its_task_waits_for_it(short, signal):
         send()
     leader.one(leader.admit(Suspend([SuspendItem(token, "w", signals=["go"])])))
     assert send() is signal
-
-
-def test_waiting_tasks_can_recall_finished_ones_during_a_shortage():
-    leader = Leader()
-    assert leader.reserve.recall_error() is None
-    leader.use_memory(93)
-    assert leader.reserve.recall_error() is None
-    leader.use_memory(95)
-    assert isinstance(leader.reserve.recall_error(), RateLimited)
 
 
 def test_a_bulk_action_is_paged_by_size_if_memory_is_scarce():

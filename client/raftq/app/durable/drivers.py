@@ -9,6 +9,7 @@ import logging
 import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeAlias, TypeVar
+from uuid import UUID
 
 from msgspec import Struct
 
@@ -17,12 +18,19 @@ from raftq.app.durable.step_calls import Call
 from raftq.app.durable.turns import Turns
 from raftq.app.jobs.connections import Connections
 from raftq.app.jobs.job import Job
-from raftq.app.jobs.run_control import WAITS_FOR_GROUP, RunControl
+from raftq.app.jobs.run_control import WAITS_FOR_CAPACITY, WAITS_FOR_GROUP, RunControl
 from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.outages import OUTAGE
 from raftq.client.direct_calls import Inline
 from raftq.client.groups import shared_views
-from raftq.protocol.errors import DiskFull, LeaseLost, QueueFull, RaftqError, RateLimited
+from raftq.protocol.errors import (
+    DiskFull,
+    ErrorReason,
+    LeaseLost,
+    QueueFull,
+    RaftqError,
+    RateLimited,
+)
 
 T = TypeVar("T")
 Request: TypeAlias = Callable[[AsyncClient], Coroutine[Any, Any, T]]
@@ -54,7 +62,8 @@ class StepDriver(Struct):
     async def send(self, request: Request[T]) -> T:
         """Send an idempotent request until it is answered, or raise LeaseLost once the lease is.
 
-        While the request's group is down, other groups may use the task's slot.
+        While the request's group is down, other groups may use the task's slot. While the leader's
+        memory is short, any task may, and the leader limits how many start.
         """
         has_lent_slot = False
         try:
@@ -65,11 +74,10 @@ class StepDriver(Struct):
                     return await request(await self._access.client())
                 except OUTAGE as error:
                     self._check_may_retry(error)
-                    # A group that is only full still grants leases, which would all wait here.
-                    is_down = not isinstance(error, NO_CAPACITY)
-                if is_down and not has_lent_slot and not shared_views.is_empty():
+                    awaited = _awaited_after(error)
+                if awaited is not None and not has_lent_slot:
                     has_lent_slot = True
-                    self._control.wait_for([WAITS_FOR_GROUP])
+                    self._control.wait_for([awaited])
                 if self.turns is None:
                     threading.Event().wait(_RETRY_SECONDS)  # Unlike a sleep, it can be interrupted.
                 else:
@@ -84,6 +92,14 @@ class StepDriver(Struct):
         if not self._access.is_live:
             raise error  # Nothing changes by itself in testing mode.
         _log.warning("step_delayed", extra={"error": str(error)})
+
+
+def _awaited_after(error: RaftqError) -> UUID | None:
+    """Return what an attempt lends its slot for, or None if it keeps the slot."""
+    if error.has_reason(ErrorReason.MEMORY_SHORT):
+        return WAITS_FOR_CAPACITY
+    # A group that is otherwise full grants any number of leases, which would all wait too.
+    return None if isinstance(error, NO_CAPACITY) or shared_views.is_empty() else WAITS_FOR_GROUP
 
 
 def run_blocking(work: Coroutine[Any, Any, T]) -> T:

@@ -11,6 +11,8 @@ from raftq.protocol.options import NewTask
 
 WAITS_FOR_GROUP: Final = UUID(int=0)
 """Takes the place of a task's id in `wait_for` while an attempt waits for its Raft group."""
+WAITS_FOR_CAPACITY: Final = UUID(int=1)
+"""The same while the leader rejects its write. Other tasks must run to free that capacity."""
 
 
 class RunControl(Protocol):

@@ -6,6 +6,7 @@ unavailable. The owner decides how many tasks to lease and what a lost lease mea
 """
 
 import asyncio
+import itertools
 import logging
 import math
 from collections import deque
@@ -29,6 +30,7 @@ from raftq.protocol.commands import (
     RequeueItem,
     RunEnd,
     SuspendItem,
+    fans_out,
     waits_of,
 )
 from raftq.protocol.errors import ErrorReason, RaftqError, RequestError
@@ -47,6 +49,8 @@ _PROGRESS_INTERVAL_SECONDS: Final = 0.5
 _BACKGROUND_REQUESTS_MAX: Final = 4
 _BATCH_BYTES_MAX: Final = limits.REQUEST_BYTES_MAX // 2
 """A request over the size limit would be rejected together with every outcome in it."""
+_FOLLOW_UP_BYTES: Final = _BATCH_BYTES_MAX // limits.FOLLOW_UPS_MAX
+"""A full node admits a batch as a whole, so it has no more follow-ups than one ack may have."""
 
 Settlement: TypeAlias = AckItem | FailItem | RequeueItem | SuspendItem | RunEnd
 _Send: TypeAlias = Callable[[Sequence[Any]], Awaitable[list[SettledTask]]]
@@ -383,8 +387,8 @@ class Settlements:
 
     Each kind has at most one request in flight per Raft group, and the outcomes that arrive
     meanwhile form the next batch. Nothing waits for a batch to fill. An outage delays outcomes but
-    never drops them. Background acks, and outcomes that must wait for their last progress, have
-    requests of their own, so that they do not delay the others.
+    never drops them. Background acks, fan-outs, and outcomes that must wait for their last progress
+    have requests of their own, so that they do not delay the others.
 
     Args:
         on_settled: Called with each item and the cluster's response to it.
@@ -406,7 +410,9 @@ class Settlements:
         group = token_group(item.token)
         has_progress = self.leases is not None and self.leases.has_progress(item.token)
         outbox = self._outbox(settling_method(self.client, item), group, has_progress)
-        if may_wait and isinstance(item, AckItem) and outbox.sender is None:
+        if fans_out(item):
+            outbox = self._fan_out_outbox(outbox.send, group, has_progress)
+        elif may_wait and isinstance(item, AckItem) and outbox.sender is None:
             outbox = self._background_outbox(group, has_progress) or outbox
         outbox.items.append(item)
         if outbox.sender is None:
@@ -434,6 +440,16 @@ class Settlements:
             if not outbox.is_sending:
                 return outbox
         return None
+
+    def _fan_out_outbox(self, send: _Send, group: int, has_progress: bool) -> _Outbox:
+        """Return an idle outbox for a fan-out, which a full node may reject for a long time.
+
+        No later outcome may wait behind it, because that outcome may be what frees the memory.
+        """
+        outboxes = (
+            self._outbox(send, group, has_progress, number) for number in itertools.count(1)
+        )
+        return next(outbox for outbox in outboxes if not outbox.is_sending)
 
     async def _send_all(self, outbox: _Outbox) -> None:
         await asyncio.sleep(0)  # Outcomes from the same event-loop iteration join the batch.
@@ -490,7 +506,7 @@ def _size_bytes(item: Settlement) -> int:
         case AckItem(result=value) | AgainItem(payload=value):
             size = len(value or b"")
             for part in item.follow_ups:
-                size += sum(len(task.payload) for task in part.tasks)
+                size += sum(len(task.payload) + _FOLLOW_UP_BYTES for task in part.tasks)
         case FailItem():
             size = 4 * len(item.error)
         case SuspendItem():

@@ -17,7 +17,7 @@ from typing import Final
 from uuid import UUID
 
 from raftq.app.execution.run import Run
-from raftq.app.jobs.run_control import WAITS_FOR_GROUP
+from raftq.app.jobs.run_control import WAITS_FOR_CAPACITY, WAITS_FOR_GROUP
 from raftq.client.consuming.leases import HeldLease, HeldLeases
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest
@@ -29,6 +29,7 @@ LENT_MAX: Final = 1_000
 _WARN_SECONDS: Final = 5.0
 """How long an attempt waits for other tasks before a warning is logged."""
 _WARN_AGAIN_SECONDS: Final = 60.0
+_NO_TASKS: Final = frozenset({WAITS_FOR_CAPACITY, WAITS_FOR_GROUP})
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -211,7 +212,7 @@ def _shares(
 
 @dataclass(eq=False, repr=False)
 class SlotLender:
-    """Lends out the slots of attempts that wait for other tasks, or for a group that is down.
+    """Lends out the slots of attempts that wait for other tasks, for memory or for a group.
 
     Otherwise such attempts could fill a worker, and the tasks that they wait for, or those of the
     other groups, would never run.
@@ -249,7 +250,7 @@ class SlotLender:
         self._timer = asyncio.get_running_loop().call_later(seconds, self._warn)
 
     def _warn(self) -> None:
-        waiting = [wait for wait in self._waiting.values() if WAITS_FOR_GROUP not in wait[1]]
+        waiting = [wait for wait in self._waiting.values() if _NO_TASKS.isdisjoint(wait[1])]
         if not waiting:
             self._warn_later(_WARN_SECONDS)
             return

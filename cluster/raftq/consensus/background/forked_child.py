@@ -12,7 +12,8 @@ import traceback
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from itertools import pairwise
-from typing import Final
+from pathlib import Path
+from typing import ClassVar, Final
 
 from raftq.common.libc import die_with
 from raftq.protocol.errors import CorruptRecord
@@ -21,6 +22,9 @@ _EXIT_CORRUPT: Final = 3
 
 
 class ForkedChild:
+    running: ClassVar[set[int]] = set()
+    """The process ids of this process's forked children, until they are reaped."""
+
     def __init__(self) -> None:
         self._pid = 0
 
@@ -34,6 +38,7 @@ class ForkedChild:
             self._pid = os.fork()
             if self._pid == 0:
                 _run_and_exit(job, keep, parent)
+            self.running.add(self._pid)
         finally:
             if was_enabled:
                 gc.enable()
@@ -49,7 +54,7 @@ class ForkedChild:
         pid, status = os.waitpid(self._pid, os.WNOHANG)
         if pid == 0:
             return None
-        self._pid = 0
+        self._on_reaped()
         exit_code = os.waitstatus_to_exitcode(status)
         if exit_code == _EXIT_CORRUPT:
             raise CorruptRecord(
@@ -68,7 +73,11 @@ class ForkedChild:
         if self._pid:
             self.kill()
             os.waitpid(self._pid, 0)
-            self._pid = 0
+            self._on_reaped()
+
+    def _on_reaped(self) -> None:
+        self.running.discard(self._pid)
+        self._pid = 0
 
 
 Precondition = Callable[[Callable[[], None]], None]
@@ -116,6 +125,8 @@ def _run_and_exit(job: Callable[[], None], keep: Collection[int], parent: int) -
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         os.nice(10)  # The node's own work has priority.
+        with suppress(OSError):  # If memory runs out after all, Linux kills this process first.
+            Path("/proc/self/oom_score_adj").write_text("1000")
         job()
         status = 0
     except BaseException as error:

@@ -73,9 +73,11 @@ def open_replica(
 
     def close() -> None:
         child.stop()
+        replica.snapshotter.unforked.stop()
         sync_thread.close()
 
     replica = RaftReplica(config, disk, environment)
+    replica.snapshotter.unforked.precondition = before_snapshot
     _compare_members(replica, config, data_dir)
     return replica, close
 

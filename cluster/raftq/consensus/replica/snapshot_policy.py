@@ -15,6 +15,8 @@ _FACTOR_FOR_LIVE_BYTES: Final = 4
 rewrite a burst of tasks repeatedly while it arrives."""
 _FACTOR_DURING_TRANSFER: Final = 4
 """How much larger the log may grow while a peer catches up from the previous snapshot."""
+_FACTOR_WITHOUT_FORK: Final = 4
+"""The same while a snapshot would block the node."""
 
 
 def snapshot_is_due(
@@ -36,14 +38,23 @@ def snapshot_is_due(
     if applied_index - log.first_index < 2:
         return False
     factor = _FACTOR_DURING_TRANSFER if is_sending else 1
+    is_due = _exceeds_thresholds(config, log, state, factor)
+    if is_due and not snapshotter.may_fork():
+        # Each member has another factor, so that they rarely block at the same time.
+        rank = sum([member < config.node for member in config.members])
+        is_due = _exceeds_thresholds(config, log, state, _FACTOR_WITHOUT_FORK + rank)
+    return is_due or _frees_scarce_space(log, state, snapshotter)
+
+
+def _exceeds_thresholds(
+    config: ReplicaConfig, log: RaftLog, state: ReplicatedState, factor: int
+) -> bool:
     entries_max = factor * config.snapshot_entries
     live_bytes = state.machine.live_payload_bytes
     dead_bytes = log.payload_bytes + state.payloads.snapshot_bytes - live_bytes
     dead_max = factor * max(config.snapshot_bytes, live_bytes // 2)
     log_max = max(dead_max, _FACTOR_FOR_LIVE_BYTES * config.snapshot_bytes)
-    if len(log) > entries_max or dead_bytes > dead_max or log.payload_bytes > log_max:
-        return True
-    return _frees_scarce_space(log, state, snapshotter)
+    return len(log) > entries_max or dead_bytes > dead_max or log.payload_bytes > log_max
 
 
 def _frees_scarce_space(log: RaftLog, state: ReplicatedState, snapshotter: Snapshotter) -> bool:

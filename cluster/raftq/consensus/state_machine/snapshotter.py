@@ -2,6 +2,7 @@
 
 Copy-on-write gives the child the state as of the fork. It writes, syncs, verifies and renames the
 file through `SnapshotStore`, and exits. The log is compacted only after the child has succeeded.
+If its copy would not fit into memory, `UnforkedWriter` takes its place.
 Source: Redis' background save; docs/decisions/snapshots.md.
 """
 
@@ -20,6 +21,7 @@ from raftq.consensus.raft.log_entries import LogEntry
 from raftq.consensus.raft.member_list import MemberHistory
 from raftq.consensus.state_machine.payload_store import dump_chunks
 from raftq.consensus.state_machine.replicated_state import ReplicatedState
+from raftq.consensus.state_machine.unforked_writer import UnforkedWriter
 from raftq.core.machine import Machine
 from raftq.protocol import limits
 from raftq.protocol.errors import CorruptRecord
@@ -79,6 +81,10 @@ class Snapshotter:
         self._retry_at = self._receive_retry_at = 0.0
         self.on_load: Callable[[], None] = lambda: None
         """Called before the current snapshot is loaded."""
+        self.may_fork: Callable[[], bool] = lambda: True
+        """Returns whether a child's copy of the state fits into memory."""
+        self.unforked = UnforkedWriter(self._store)
+        self._writer: Background | UnforkedWriter = self._background
         self.chosen_node = ""
         """See `SnapshotMeta.chosen_node`."""
         self.written_total = 0
@@ -124,15 +130,20 @@ class Snapshotter:
             self._start_writer(
                 structs.replace(meta, generation=meta.generation + 1, chosen_node=node)
             )
-        return self._background.poll
+        return self._writer.poll
 
     def _start_writer(self, meta: SnapshotMeta) -> None:
         machine = self._state.machine
         version = machine.format_version
-        self._background.start(
-            lambda: self._store.write(meta, dump_chunks(machine), version),
-            machine.payloads.descriptors(),
-        )
+        if self.may_fork():
+            self._writer = self._background
+            self._background.start(
+                lambda: self._store.write(meta, dump_chunks(machine), version),
+                machine.payloads.descriptors(),
+            )
+        else:
+            self._writer = self.unforked
+            self.unforked.start(meta, dump_chunks(machine), version)
 
     def describe(self, last: LogEntry, previous: LogEntry) -> SnapshotMeta:
         machine = self._state.machine
@@ -180,7 +191,7 @@ class Snapshotter:
             CorruptRecord: A file is damaged, so this node must stop.
         """
         if self._written is None:
-            succeeded = self._background.poll()
+            succeeded = self._writer.poll()
             if not succeeded:
                 return succeeded
             stored, self._written = self._store.open_current()
@@ -212,7 +223,7 @@ class Snapshotter:
     def cancel(self) -> None:
         """Abort the snapshot being written, so that it cannot overwrite a newer, received one."""
         if self._writing is not None:
-            self._background.stop()
+            self._writer.stop()
             self._is_cancelled = True
             self._durable_since = None
             self._close_written()

@@ -249,7 +249,7 @@ def execute(table: Table, command: Command) -> AppliedReply:
         case EvictOutcomes():
             return Done(task_end.evict_old(table, kept_max=0), table.index)
         case EvictRecorded():
-            return Done(task_end.evict_recorded(table, command.after_ms), table.index)
+            return Done(task_end.evict_recorded(table, command), table.index)
         case RecallTasks():
             return recall.recall_tasks(table, command)
         case RetryTask():

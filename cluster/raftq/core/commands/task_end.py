@@ -12,6 +12,7 @@ from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.state.effects import AttemptEnded, StepsDropped, Timed
 from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Durable
+from raftq.core.tasks.outcomes import attempt_bytes
 from raftq.core.tasks.packed_outcomes import NEVER_MS, OUTCOMES_PER_BLOCK
 from raftq.core.tasks.task import (
     CANCELLED,
@@ -31,7 +32,7 @@ from raftq.core.tasks.task import (
     must_wait_again,
 )
 from raftq.protocol import limits
-from raftq.protocol.commands import WAITING
+from raftq.protocol.commands import WAITING, EvictRecorded
 from raftq.protocol.fields import FINISHED_STATES, OnParentFailure, TaskState
 from raftq.protocol.replies import Attempt
 from raftq.protocol.steps import StepKind
@@ -176,7 +177,9 @@ def note_attempt(table: Table, task: TaskRecord, lease: LeaseRecord, how: str, e
     )
     timeline.note_run(table, task, lease.granted_at_ms, lease.worker, how)
     history = [*(task.history or ()), attempt]
+    table.live_attempt_bytes -= attempt_bytes(task)
     task.history = history[-limits.ERRORS_KEPT_PER_TASK :]
+    table.live_attempt_bytes += attempt_bytes(task)
     table.mix(crc32c(error.encode()))
 
 
@@ -406,16 +409,16 @@ def evict_old(table: Table, kept_max: int) -> bool:
     return left < limits.DUE_PER_ENTRY_MAX
 
 
-def evict_recorded(table: Table, after_ms: int) -> bool:
+def evict_recorded(table: Table, command: EvictRecorded) -> bool:
     """Evict the oldest outcomes that the history holds, and return whether there were any."""
 
     @cache
     def recorded_after_ms(queue: str) -> int:
         if not table.is_recorded(queue):
             return NEVER_MS
-        return max(after_ms, table.recorded_since_ms.get(queue, 0))
+        return max(command.after_ms, table.recorded_since_ms.get(queue, 0))
 
-    until_ms = table.wall_now_ms - limits.RETRY_MEMORY_MS
+    until_ms = max(table.wall_now_ms - limits.RETRY_MEMORY_MS, command.before_ms - 1)
     table.work += len(table.outcomes) // 10
     tasks = table.outcomes.pop_finished(recorded_after_ms, until_ms, limits.DUE_PER_ENTRY_MAX)
     for at in range(0, len(tasks), limits.FORGOTTEN_AT_ONCE):

@@ -12,6 +12,7 @@ from raftq.core.snapshots.task_rows import TaskRow, durable_of
 from raftq.core.state.table import Table
 from raftq.core.state.unique_keys import Holder
 from raftq.core.tasks.durable import shared
+from raftq.core.tasks.outcomes import attempt_bytes
 from raftq.core.tasks.packed_rows import ROW_BYTES, Columns
 from raftq.core.tasks.runs import runs_of
 from raftq.core.tasks.task import (
@@ -298,9 +299,7 @@ def _load_task_parts(table: Table, chunk: _TaskPartsChunk) -> None:
                 task = _task_of(table, sequence)
                 assert task.state is CANCELLED
                 table.add_resumable(task)
-                table.live_tasks += 1
-                table.live_payload_bytes += task.payload_bytes
-                table.queues[task.queue].payload_bytes += task.payload_bytes
+                _count_live(table, task)
 
 
 def _task_of(table: Table, sequence: int) -> TaskRecord:
@@ -458,9 +457,15 @@ def _index(table: Table, task: TaskRecord) -> None:
     if task.extras is not None:
         _index_extras(table, task, task.extras)
     if task.state not in TERMINAL_STATES:
-        table.live_tasks += 1
-        table.live_payload_bytes += task.payload_bytes
-        queue.payload_bytes += task.payload_bytes
+        _count_live(table, task)
+
+
+def _count_live(table: Table, task: TaskRecord) -> None:
+    table.live_tasks += 1
+    table.live_payload_bytes += task.payload_bytes
+    table.queues[task.queue].payload_bytes += task.payload_bytes
+    if task.history is not None:
+        table.live_attempt_bytes += attempt_bytes(task)
 
 
 def _index_extras(table: Table, task: TaskRecord, extras: TaskExtras) -> None:

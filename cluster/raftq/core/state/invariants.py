@@ -8,6 +8,7 @@ from raftq.core.state.refined_states import is_retrying, is_waiting, needed_code
 from raftq.core.state.table import Table
 from raftq.core.state.values import RESULT_OVERHEAD_BYTES, Values
 from raftq.core.tasks.durable import Durable, DurableTasks, bytes_of, failure_bytes
+from raftq.core.tasks.outcomes import attempt_bytes
 from raftq.core.tasks.task import (
     BLOCKED,
     CANCELLED,
@@ -60,6 +61,7 @@ def check_invariants(table: Table) -> None:
     live = [task for task in tasks if not is_final(task)]
     assert table.live_tasks == len(live), "live tasks are miscounted"
     assert table.live_payload_bytes == sum(task.payload_bytes for task in live)
+    assert table.live_attempt_bytes == sum(map(attempt_bytes, live))
 
 
 def _check_feeds(table: Table, tasks: list[TaskRecord]) -> None:

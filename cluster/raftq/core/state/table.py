@@ -38,7 +38,7 @@ from raftq.core.state.stored_responses import LeaseRequests, StoredResponses
 from raftq.core.state.unique_keys import UniqueKeys
 from raftq.core.state.values import Values
 from raftq.core.tasks.durable import DurableTasks, Overtaking
-from raftq.core.tasks.outcomes import EvictedIds, KeptOutcomes
+from raftq.core.tasks.outcomes import EvictedIds, KeptOutcomes, attempt_bytes
 from raftq.core.tasks.payloads import Payloads
 from raftq.core.tasks.task import (
     BLOCKED,
@@ -102,6 +102,8 @@ class Table:
     last_token: int = 0
     live_tasks: int = 0
     live_payload_bytes: int = 0
+    live_attempt_bytes: int = 0
+    """The memory of the unsuccessful attempts of the tasks that are unfinished or dead."""
     queue_names: list[str] = field(default_factory=list[str])
     """Queue names by number. The name of an evicted queue is ""."""
     _free_numbers: list[int] = field(default_factory=list[int])
@@ -443,6 +445,8 @@ class Table:
         for task in tasks:
             payload_bytes += task.payload_bytes
             task.payload_bytes = 0
+            if task.history is not None:
+                self.live_attempt_bytes -= attempt_bytes(task)
             self._to_drop.append(task.sequence)
         self.tasks.names.count_finished(tasks)
         self.live_tasks -= len(tasks)

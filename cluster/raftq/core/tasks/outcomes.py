@@ -13,6 +13,9 @@ from raftq.core.tasks import packed_outcomes
 from raftq.core.tasks.task import TaskRecord
 from raftq.protocol import limits
 
+_ATTEMPT_BYTES: Final = 250
+"""The memory of an attempt, in addition to its error."""
+
 
 class KeptOutcomes:
     """Done, cancelled and expired tasks, bounded by age, count and the size of results and errors.
@@ -185,6 +188,11 @@ class KeptOutcomes:
         self.can_pack = len(self._newest) >= self._pack_at
         self._refill()
         return popped
+
+
+def attempt_bytes(task: TaskRecord) -> int:
+    """Return the memory that a task's unsuccessful attempts take."""
+    return sum([_ATTEMPT_BYTES + len(attempt.error) for attempt in task.history or ()])
 
 
 def outcome_bytes(task: TaskRecord) -> int:

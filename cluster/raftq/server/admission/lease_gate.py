@@ -6,9 +6,9 @@ lease, and keeps that place for as long as it holds such state. Plain tasks flow
 while tasks that record steps and then sleep fill it.
 
 A task that wakes up joins the end of its queue, where the tasks that are held back would block it
-forever. The gate therefore scans for such tasks, and for those that a durable task waits for, and
-has them leased first by a `ChosenLease`. Its own state is not replicated; see
-docs/decisions/admission-control.md.
+forever. So do the follow-ups that must run before another fan-out fits. The gate therefore scans
+for such tasks, and for those that a durable task waits for, and has them leased first by a
+`ChosenLease`. Its own state is not replicated; see docs/decisions/admission-control.md.
 """
 
 import asyncio
@@ -16,24 +16,33 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice, takewhile
-from typing import Final, Literal, NamedTuple
+from itertools import takewhile
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 from raftq.consensus.contract import Replica
 from raftq.core.tasks.task import LEASED, READY, TaskRecord, has_progressed
 from raftq.protocol import limits
 from raftq.protocol.commands import WAITING, Requeue, RequeueItem
 from raftq.protocol.errors import RaftqError
+from raftq.protocol.options import TaskFilter
+from raftq.protocol.replies import Reason
 from raftq.protocol.versions import Since
+from raftq.server.admission.working_room import Purpose, WorkingRoom
 from raftq.server.history.local import History
+from raftq.server.monitoring.memory_advice import memory_advice
 
 _ROUND_SECONDS: Final = 0.25
 _BUSY_ROUND_SECONDS: Final = 0.02
-_SCAN_TASKS: Final = 500
+_HISTORY_POLL_SECONDS: Final = 0.005
+_SCAN_TASKS: Final = 2_000
 _SCAN_PAUSE_SECONDS: Final = 0.002
 _TASK_GROWTH_FACTOR: Final = 8
 """The tasks in a window must fit into memory at this multiple of their usual size."""
 _NO_OP: Final = Requeue([RequeueItem(limits.TOKEN_MAX)])
+
+_Kind: TypeAlias = Literal["awaited", "started", "follow-up", "fresh", "passing"]
+"""Each kind has its own places, because a parent keeps its place while its children run. A passing
+task needs no place, and is in the window only until it is leased."""
 
 
 class _Allowance(NamedTuple):
@@ -51,42 +60,84 @@ class LeaseGate:
     _replica: Replica
     _memory_left: Callable[[int], int]
     """Returns the bytes that are free below a percentage of the memory limit."""
+    _room: WorkingRoom
     _on_ready: Callable[[Iterable[str]], None]
     """Serves the lease calls that wait on some queues."""
     _history: History | None
 
     def __post_init__(self) -> None:
         self.is_active = False
-        self._windows: defaultdict[str, dict[int, str]] = defaultdict(dict)
-        """By queue and sequence number, each task's kind of place: awaited, started or fresh."""
-        self._places: dict[str, Counter[str]] = {}  # By queue, the places taken of each kind.
+        self._windows: defaultdict[str, dict[int, _Kind]] = defaultdict(dict)
+        """By queue and sequence number, each task's kind of place."""
+        self._places: dict[str, Counter[_Kind]] = {}  # By queue, the places taken of each kind.
+        self._placed_token: int | None = None
+        """The newest lease whose task has got its place, or None before the first allowance."""
         self._task_bytes: dict[str, int] = {}
         """By queue, a moving average of the size of its durable tasks."""
         self._allowances: dict[str, _Allowance] = {}
         self._candidates: dict[str, list[int]] = {}
-        """By queue, the sequence numbers of the awaited and started tasks from the last scan."""
+        """By queue, the sequence numbers of the tasks from the last scan that may pass the rest."""
+        self._fan_outs: dict[str, int] = {}
+        """By queue, the newest task whose fan-out waits. Newer tasks count as follow-ups."""
         self._runner: asyncio.Task[None] | None = None
+        self._history_timer: asyncio.TimerHandle | None = None
 
     def check(self) -> None:
         """Measure the memory, and start the background work if it is short."""
         is_short = self._is_above(limits.MEMORY_SHORT_PERCENT)
         self.is_active = is_short and self._is_above(limits.MEMORY_WINDOW_PERCENT)
+        if not self.is_active:
+            self._placed_token = None
         if is_short and (self._runner is None or self._runner.done()):
             self._runner = asyncio.create_task(self._run())
 
     def stop(self) -> None:
-        if self._runner is not None:
-            self._runner.cancel()
+        for work in (self._runner, self._history_timer):
+            if work is not None:
+                work.cancel()
 
     def allowance(self, queue: str) -> int:
         """Return how many tasks of a queue may be leased while the gate is active."""
         tasks = self._allowance(queue).tasks  # The next round serves this queue again.
+        if self._history is None or not self._history.is_catching_up():
+            return tasks
         # There is little memory for the history's backlog, and a gap would stop the evictions.
-        return 0 if self._history is not None and self._history.is_catching_up() else tasks
+        if self._history_timer is None:
+            loop = asyncio.get_running_loop()
+            self._history_timer = loop.call_later(_HISTORY_POLL_SECONDS, self._poll_history)
+        return 0
+
+    def _poll_history(self) -> None:
+        self._history_timer = None
+        self._on_ready(list(self._allowances))
 
     def chosen(self, queue: str) -> list[int]:
         """Return the sequence numbers of those tasks, or none if they are the queue's front."""
         return self._allowance(queue).chosen
+
+    def is_stalled(self) -> bool:
+        """Return whether this node leads, and starts no task because its room is used up."""
+        return self._replica.is_leader and not self._has_room(Purpose.START)
+
+    def reason(self, task: TaskRecord | None) -> Reason | None:
+        """Explain why this node holds back a ready task, or return None if it does not."""
+        if task is None or task.state is not READY or not self._replica.is_leader:
+            return None
+        self.check()
+        if not self.is_active:
+            return None
+        self._allowance(task.queue)  # This counts the places.
+        if not self._has_memory_for(task):
+            text = "the leader's memory is used up, so it starts no further task"
+        elif not self._has_place_for(task):
+            text = (
+                "the leader is short of memory, so it starts another task of this queue only when "
+                f"one of {len(self._windows[task.queue]):,} started ones has finished"
+            )
+        else:
+            return None
+        holders, advice = memory_advice(self._replica.machine)
+        return Reason("memory", f"{text}; {holders}: {advice}", {})
 
     def _allowance(self, queue: str) -> _Allowance:
         """Fill the free places of a queue's window, at most once for each log entry."""
@@ -94,9 +145,10 @@ class LeaseGate:
         cached = self._allowances.get(queue)
         if cached is not None and cached.applied_index == index:
             return cached
+        self._place_fresh_tasks()
         window = self._windows[queue]
-        for sequence in list(window):
-            if not self._keeps_place(machine.record_at(sequence)):
+        for sequence, kind in list(window.items()):
+            if not self._keeps_place(machine.record_at(sequence), kind):
                 del window[sequence]
         self._places[queue] = Counter(window.values())
         chosen = [
@@ -104,41 +156,70 @@ class LeaseGate:
             for task in map(machine.record_at, self._candidates.get(queue, ()))
             if task and task.state is READY and task.queue == queue and self._admit(task)
         ]
-        front = machine.next_tasks(queue, limits.LEASE_WINDOW_TASKS)
-        count = len(chosen) or len(list(takewhile(self._admit, front)))
-        self._allowances[queue] = _Allowance(index, count, chosen)
+        self._allowances[queue] = _Allowance(index, len(chosen) or self._front(queue), chosen)
         return self._allowances[queue]
+
+    def _front(self, queue: str) -> int:
+        """Return how many tasks may be leased from the front of a queue.
+
+        A fresh task gets its place after its lease, because with fair keys it is expensive to
+        predict which tasks a lease takes. Whatever follows it in that lease counts as fresh too.
+        """
+        count = 0
+        for task in self._replica.machine.next_tasks(queue, limits.LEASE_WINDOW_TASKS):
+            if self._kind(task) == "fresh":
+                free_places = self._window_size(queue) - self._places[queue]["fresh"]
+                return count + (max(free_places, 0) if self._has_memory_for(task) else 0)
+            if not self._admit(task):
+                break
+            count += 1
+        return count
+
+    def _place_fresh_tasks(self) -> None:
+        machine = self._replica.machine
+        after = machine.last_token if self._placed_token is None else self._placed_token
+        self._placed_token = machine.last_token
+        for task in map(machine.record_with_token, range(after + 1, machine.last_token + 1)):
+            if task is not None and self._keeps_place(task, "fresh"):
+                self._windows[task.queue].setdefault(task.sequence, "fresh")
 
     def _is_above(self, percent: int) -> bool:
         is_full = 100 * self._replica.machine.durable_bytes > percent * limits.DURABLE_BYTES_MAX
         return is_full or self._memory_left(percent) < 0
 
+    def _has_room(self, purpose: Purpose) -> bool:
+        return self._room.left(self._replica.machine, purpose) > 0
+
     def _window_size(self, queue: str) -> int:
         """Return how many tasks of each kind a queue's window admits, given the free memory."""
-        is_very_short = self._is_above(limits.MEMORY_FLOOR_PERCENT)
-        tasks_max = limits.FLOOR_WINDOW_TASKS if is_very_short else limits.LEASE_WINDOW_TASKS
-        if mean_bytes := self._task_bytes.get(queue):
-            free_bytes = self._memory_left(limits.MEMORY_FULL_PERCENT)
-            tasks_that_fit = free_bytes // (_TASK_GROWTH_FACTOR * mean_bytes)
-            return min(tasks_max, max(tasks_that_fit, limits.FINISHING_LEASES_MAX))
-        return tasks_max
+        if not (mean_bytes := self._task_bytes.get(queue)):
+            return limits.LEASE_WINDOW_TASKS
+        free_bytes = max(self._memory_left(limits.MEMORY_FULL_PERCENT), 0)
+        usable_bytes = free_bytes + limits.WORKING_ROOM_BYTES * Purpose.GROW // 100
+        tasks_that_fit = usable_bytes // (_TASK_GROWTH_FACTOR * mean_bytes)
+        return min(limits.LEASE_WINDOW_TASKS, max(tasks_that_fit, limits.FINISHING_LEASES_MAX))
 
-    def _kind(self, task: TaskRecord) -> Literal["awaited", "started", "fresh"]:
-        """Each kind has its own places, because a parent keeps its place while its children run."""
+    def _kind(self, task: TaskRecord) -> _Kind:
         if self._replica.machine.is_awaited(task.id):
             return "awaited"
-        return "started" if self._has_started(task) else "fresh"
+        if self._has_started(task):
+            return "started"
+        return "follow-up" if self._follows_fan_out(task) else "fresh"
+
+    def _follows_fan_out(self, task: TaskRecord) -> bool:
+        return task.sequence > self._fan_outs.get(task.queue, task.sequence)
 
     def _has_started(self, task: TaskRecord) -> bool:
         has_feed = task.sequence in self._replica.machine.feeds.by_sequence
         return bool(has_feed or task.history or task.progress or has_progressed(task))
 
-    def _keeps_place(self, task: TaskRecord | None) -> bool:
+    def _keeps_place(self, task: TaskRecord | None, kind: _Kind) -> bool:
         """Return whether a task stays in its window: it runs, or has started and will resume."""
-        if task is None:
+        if task is None or kind == "passing":
             return False
         if task.state not in WAITING:
-            return task.state is LEASED
+            # A follow-up whose own fan-out waits leaves its place to the next generation.
+            return task.state is LEASED and (kind != "follow-up" or self._follows_fan_out(task))
         wait = task.durable and task.durable.wait
         # If A waits for B and B waits for C, then B and C compete for the "awaited" places. B
         # releases its place, or tasks like B could fill them all and deadlock, as no C could run.
@@ -146,28 +227,30 @@ class LeaseGate:
         return self._has_started(task) and not is_waiting_child
 
     def _has_memory_for(self, task: TaskRecord) -> bool:
-        """Return whether memory allows a lease. Fresh (never started) tasks are stopped first."""
         kind = self._kind(task)
         if kind == "awaited" or has_progressed(task):
             return True  # It must run before its own steps, or those of its parent, can be freed.
-        percent = limits.MEMORY_FRESH_PERCENT if kind == "fresh" else limits.MEMORY_FULL_PERCENT
-        return self._memory_left(percent) >= 0
+        return self._has_room(Purpose.FINISH if kind == "started" else Purpose.START)
 
     def _needs_place(self, task: TaskRecord) -> bool:
         if task.sequence in self._windows[task.queue]:
             return False
-        return not self._has_started(task) or self._is_above(limits.MEMORY_FLOOR_PERCENT)
+        return not self._has_started(task) or self._is_above(limits.MEMORY_FULL_PERCENT)
+
+    def _has_place_for(self, task: TaskRecord) -> bool:
+        if not self._needs_place(task):
+            return True
+        return self._places[task.queue][self._kind(task)] < self._window_size(task.queue)
 
     def _admit(self, task: TaskRecord) -> bool:
-        """Return whether a task may be leased, and give it a place if it needs one."""
-        if not self._has_memory_for(task):
+        """Return whether a task may be leased, and if so, enter it into its window."""
+        if not (self._has_place_for(task) and self._has_memory_for(task)):
             return False
-        if self._needs_place(task):
-            kind, places = self._kind(task), self._places[task.queue]
-            if places[kind] >= self._window_size(task.queue):
-                return False
-            self._windows[task.queue][task.sequence] = kind
-            places[kind] += 1
+        if task.sequence not in (window := self._windows[task.queue]):
+            kind = window[task.sequence] = (
+                self._kind(task) if self._needs_place(task) else "passing"
+            )
+            self._places[task.queue][kind] += 1
         return True
 
     async def _run(self) -> None:
@@ -184,6 +267,7 @@ class LeaseGate:
                 await asyncio.sleep(_ROUND_SECONDS)
         for state in (self._windows, self._places, self._task_bytes, self._candidates):
             state.clear()
+        self._fan_outs, self._placed_token = {}, None
         self._serve_again()
 
     async def _evict_outcomes(self) -> None:
@@ -192,8 +276,10 @@ class LeaseGate:
         Otherwise propose a no-op. Expired tasks are evicted only when a log entry is applied, and
         a leader that rejects every request for lack of memory appends none.
         """
-        is_short = self._memory_left(limits.MEMORY_SHORT_PERCENT) < 0
-        eviction = self._history.early_eviction() if is_short and self._history else None
+        eviction = None
+        if self._history is not None and self._memory_left(limits.MEMORY_SHORT_PERCENT) < 0:
+            is_full = self._memory_left(limits.MEMORY_FULL_PERCENT) < 0
+            eviction = self._history.early_eviction(at_once=is_full)
         deadline = asyncio.get_running_loop().time() + limits.TIMEOUT_MS_DEFAULT / 1_000
         await self._replica.propose(eviction or _NO_OP, deadline)
 
@@ -209,16 +295,15 @@ class LeaseGate:
         """Measure the durable tasks, and find a window of each kind that may pass the backlog."""
         await self._replica.between_entries()
         found: defaultdict[str, dict[int, None]] = defaultdict(dict)
-        counts: Counter[tuple[str, str]] = Counter()
-        tasks = self._replica.machine.active_tasks()
-        while part := list(islice(tasks, _SCAN_TASKS)):
-            for task in filter(None, part):
+        counts: Counter[tuple[str, _Kind]] = Counter()
+        for part in self._replica.machine.active_tasks(_SCAN_TASKS):
+            for task in part:
                 queue = task.queue
                 if task.durable is not None:
                     size_bytes = task.durable.size_bytes
                     mean_bytes = self._task_bytes.get(queue, size_bytes)
                     self._task_bytes[queue] = (15 * mean_bytes + size_bytes) // 16
-                if task.state is not READY or (kind := self._kind(task)) == "fresh":
+                if task.state is not READY or (kind := self._kind(task)) in ("fresh", "follow-up"):
                     continue
                 has_place = task.sequence in self._windows[queue]
                 is_wanted = has_place or counts[queue, kind] < limits.LEASE_WINDOW_TASKS
@@ -227,5 +312,24 @@ class LeaseGate:
                     counts[queue, kind] += 1
             await asyncio.sleep(_SCAN_PAUSE_SECONDS)
             await self._replica.between_entries()
+        self._fan_outs = self._room.newest_waiting_fan_outs(self._replica.machine)
+        for queue, fan_out in self._fan_outs.items():
+            found[queue].update(dict.fromkeys(await self._newest_ready(queue, fan_out)))
         if self._is_upgraded():
-            self._candidates = {queue: list(sequences) for queue, sequences in found.items()}
+            self._candidates = {queue: list(tasks) for queue, tasks in found.items() if tasks}
+
+    async def _newest_ready(self, queue: str, after: int) -> list[int]:
+        """Return a window of a queue's newest ready tasks, down to a sequence number."""
+        sequences: list[int] = []
+        before: int | None = self._replica.machine.last_sequence + 1
+        while before is not None and before > after:
+            search = self._replica.machine.newest(TaskFilter(queue), before)
+            for task in takewhile(lambda task: task.sequence > after, search):
+                if task.state is READY:
+                    sequences.append(task.sequence)
+                if len(sequences) == limits.LEASE_WINDOW_TASKS:
+                    return sequences
+            before = search.next_after
+            await asyncio.sleep(_SCAN_PAUSE_SECONDS)
+            await self._replica.between_entries()
+        return sequences

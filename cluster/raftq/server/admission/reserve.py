@@ -2,35 +2,28 @@
 
 Workers need some writes to finish a backlog: results in acks, and the values in which Celery and
 Dramatiq store results, counters and rate limits. Those writes may use the reserve, down to a floor
-that is left for the journal and for a snapshot. See docs/decisions/admission-control.md.
+that is left for the journal and for a snapshot, and in memory they continue in the `WorkingRoom`.
+See docs/decisions/admission-control.md.
 """
 
 import sys
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Iterable
 from typing import ClassVar, Final
 
 from msgspec import structs
 
 from raftq.core.machine import Machine
-from raftq.core.tasks.durable import ITEM_BYTES, failure_bytes
-from raftq.core.tasks.task import TaskRecord, is_untouched
+from raftq.core.tasks.durable import ITEM_BYTES
+from raftq.core.tasks.task import TaskRecord, has_progressed, is_untouched
 from raftq.protocol import limits
 from raftq.protocol.commands import (
     Ack,
-    AckItem,
-    AgainItem,
     Cancel,
-    Checkpoint,
     Edit,
     EndRuns,
-    EndWait,
     Extend,
     Fail,
     KeyedSignalWithStart,
-    RecordFailures,
-    RecordStep,
-    RunEnd,
     SetQueue,
     SetSchedule,
     Signal,
@@ -40,9 +33,10 @@ from raftq.protocol.commands import (
     Suspend,
     SuspendItem,
     Sweep,
+    fans_out,
     new_tasks,
 )
-from raftq.protocol.errors import DiskFull, QueueFull, RateLimited, UnavailableError
+from raftq.protocol.errors import DiskFull, ErrorReason, QueueFull, RateLimited, UnavailableError
 from raftq.protocol.feeds import Emit
 from raftq.protocol.fields import SweepAction
 from raftq.protocol.history import RetryTask
@@ -51,23 +45,30 @@ from raftq.protocol.topics import Bind, Binding
 from raftq.protocol.values import AddToValue, SetValue
 from raftq.protocol.wire import codec
 from raftq.server.admission.checks import ClientCommand, is_awaited_signal
+from raftq.server.admission.working_room import Purpose, WorkingRoom
+from raftq.server.admission.write_sizes import (
+    SMALL_BYTES,
+    Write,
+    settlement_write,
+    step_write,
+    write_of,
+)
 
-_SMALL_BYTES: Final = 1 * limits.KIB
-"""A result, an error or a setting of this size costs about as much as the lease of a task."""
 _TINY_BYTES: Final = 100
 """Ending a lease frees about this much."""
 _OVERHEAD_BYTES: Final = 512
-"""What a value or a task costs in addition to its contents."""
+"""What a value costs in addition to its contents."""
 _CREDIT_PER_LEASE_BYTES: Final = limits.RESULT_BYTES_MAX + 16 * limits.KIB
 _CREDIT_MAX_BYTES: Final = 64 * limits.MIB
 _COST_BELOW_FLOOR_BYTES: Final = _CREDIT_PER_LEASE_BYTES // 16
 """Below the floor, one lease pays for 16 small writes."""
-_SPARE_PER_VALUE_BYTE: Final = 32
-"""A value may take 1/32 of what is spare, so a stream of large values cannot block small ones."""
+_SPARE_PER_BYTE: Final = 32
+"""A value or a step may take 1/32 of what is spare, so that large ones cannot block small ones."""
+_OVERDRAFT_BYTES: Final = limits.WORKING_ROOM_BYTES // 8 * 3
+"""What the finishing leases may write beyond the room, and beyond what finished tasks free."""
 _VALUE_STORE_RESERVED_FROM: Final = 15 / 16
 
 
-@dataclass(eq=False, repr=False)
 class Reserve:
     """The admission control of a leader for writes other than new tasks.
 
@@ -78,22 +79,33 @@ class Reserve:
     Args:
         disk_is_full: Returns whether the reserve of the disk is in use.
         memory_is_short: Returns whether the reserve of memory is in use.
-        spare_bytes: Returns the bytes above the floor, of disk or memory, whichever is less.
+        spare_disk_bytes: Returns the bytes of the disk above the floor.
         memory_left: Returns the bytes that are free below a percentage of the memory limit.
+        room: The memory for accepted work. By default it is measured with `memory_left`.
     """
 
-    disk_is_full: Callable[[], bool] = lambda: False
-    memory_is_short: Callable[[], bool] = lambda: False
-    spare_bytes: Callable[[], int] = lambda: sys.maxsize
-    memory_left: Callable[[int], int] = lambda _: sys.maxsize
-    _finishing_tokens: set[int] = field(default_factory=set[int])
-    """The leases that may use the memory below the floor."""
-    _credit_bytes: int = 0
-    _credited_token: int = 0
+    def __init__(
+        self,
+        disk_is_full: Callable[[], bool] = lambda: False,
+        memory_is_short: Callable[[], bool] = lambda: False,
+        spare_disk_bytes: Callable[[], int] = lambda: sys.maxsize,
+        memory_left: Callable[[int], int] = lambda _: sys.maxsize,
+        room: WorkingRoom | None = None,
+    ) -> None:
+        self.disk_is_full = disk_is_full
+        self.memory_is_short = memory_is_short
+        self.spare_disk_bytes = spare_disk_bytes
+        self.memory_left = memory_left
+        self.room: Final = room or WorkingRoom(memory_left)
+        self._finishing_tokens: set[int] = set()
+        """The leases that may use the last memory for their steps."""
+        self._overdraft_bytes = 0
+        self._credit_bytes = 0
+        self._credited_token = 0
 
     def is_available(self) -> bool:
         """Return whether both disk space and memory are above the floor."""
-        return self.spare_bytes() > 0
+        return self.spare_disk_bytes() > 0 and self.memory_left(limits.MEMORY_FULL_PERCENT) > 0
 
     def admit(self, command: ClientCommand, machine: Machine) -> ClientCommand:
         """Return the command to propose.
@@ -104,22 +116,26 @@ class Reserve:
         rule = _RULE_OF[type(command)]
         return command if rule is None else rule(self, command, machine) or command
 
-    def recall_error(self) -> UnavailableError | None:
+    def recall_error(self, machine: Machine) -> UnavailableError | None:
         """Return why finished tasks cannot return to memory, where accepted tasks may need them."""
-        return self.shortage() if self.memory_left(limits.MEMORY_FRESH_PERCENT) < 0 else None
+        return None if self._has_room(machine, Purpose.FINISH) else self.shortage()
 
-    def check_unpacking(self, tasks: Iterable[TaskRecord | None]) -> None:
-        """Reject a bulk action if memory is nearly used up and all its tasks are untouched.
+    def check_unpacking(self, tasks: Iterable[TaskRecord | None], machine: Machine) -> None:
+        """Reject a bulk action if the room is used up and all its tasks are untouched.
 
         Such tasks are stored as compact rows. Even cancelling one unpacks it into a larger object.
         """
-        is_full = self.memory_left(limits.MEMORY_FRESH_PERCENT) < 0
-        if is_full and {is_untouched(task) for task in tasks if task} == {True}:  # False if empty.
+        if self._has_room(machine, Purpose.FINISH):
+            return
+        if {is_untouched(task) for task in tasks if task} == {True}:  # False if there are none.
             raise RateLimited(
                 "the leader's memory is nearly used up, and changing tasks that have not started "
                 "takes more: wait, or cancel the tasks that have started first",
                 retry_after_ms=limits.RETRY_AFTER_MS,
             )
+
+    def _has_room(self, machine: Machine, purpose: Purpose, needed_bytes: int = 0) -> bool:
+        return self.room.left(machine, purpose) > needed_bytes
 
     def _trim(self, command: Extend | Fail, machine: Machine) -> Extend | Fail:
         """Drop progress and shorten errors, because the lease itself must be extended or ended."""
@@ -127,80 +143,116 @@ class Reserve:
             return command
         if isinstance(command, Extend):
             return Extend([structs.replace(item, progress=None) for item in command.items])
-        has_memory = self.memory_left(limits.MEMORY_FRESH_PERCENT) > 0
-        length = _SMALL_BYTES if has_memory else _TINY_BYTES
+        length = SMALL_BYTES if self._has_room(machine, Purpose.START) else _TINY_BYTES
         return Fail([structs.replace(item, error=item.error[:length]) for item in command.items])
 
+    def _shortage_for_workers(self) -> UnavailableError | None:
+        """Return the shortage, unless all writes of running tasks fit in spite of it."""
+        is_ample = self.spare_disk_bytes() >= limits.DISK_RESERVE_BYTES
+        return None if is_ample and not self.memory_is_short() else self.shortage()
+
     def _check_ack(self, command: Ack | EndRuns | Suspend | StartWaits, machine: Machine) -> None:
-        if self.spare_bytes() >= limits.DISK_RESERVE_BYTES or not self.shortage():
+        """Admit settlements while there is room. They have arrived, so only new tasks must fit."""
+        if (error := self._shortage_for_workers()) is None:
             return
-        sizes = {item.token: _stored_bytes(item) for item in command.items}
-        if not self.disk_is_full():  # Finishing a task frees memory at once, but no disk space.
-            for item in command.items:
-                if not isinstance(item, SuspendItem):
-                    sizes[item.token] -= machine.durable_bytes_of(item.token) + _TINY_BYTES
-        self._check_sizes(sizes, machine)
+        # A write whose lease has ended is a retry and stores nothing.
+        items = [item for item in command.items if not machine.lease_has_ended(item.token)]
+        writes = list(map(settlement_write, items))
+        self._check_disk(writes, error)
+        ended = [item.token for item in items if not isinstance(item, SuspendItem)]
+        freed_step_bytes = sum(map(machine.durable_bytes_of, ended))
+        added_bytes = sum([write.memory_bytes for write in writes])
+        if added_bytes > freed_step_bytes + _TINY_BYTES * len(ended):
+            fan_outs = [item.token for item in items if fans_out(item)]
+            purpose = self._fan_out_purpose(fan_outs, machine) if fan_outs else Purpose.FINISH
+            if not self._has_room(machine, purpose, sum([x.task_bytes for x in writes])):
+                self.room.add_waiting_fan_outs(machine, fan_outs)
+                raise error
+            self.room.take(added_bytes)
+        self._overdraft_bytes = max(self._overdraft_bytes - freed_step_bytes, 0)
+
+    def _fan_out_purpose(self, tokens: list[int], machine: Machine) -> Purpose:
+        """The follow-ups that fill the room may have to fan out before any task can finish."""
+        tasks = filter(None, map(machine.record_with_token, tokens))
+        is_deeper = any(map(self.room.was_created_inside, tasks))
+        return Purpose.CONTINUE if is_deeper else Purpose.GROW
 
     def _check_follow_ups(self, command: ClientCommand, machine: Machine) -> None:
         """Admit tasks that continue accepted work, although no ack carries them."""
-        size_bytes = sum([len(task.payload) + _OVERHEAD_BYTES for task in new_tasks(command)])
-        if (error := self.shortage()) and not self._fits([_SMALL_BYTES + size_bytes]):
+        if (error := self._shortage_for_workers()) is None:
+            return
+        write = write_of(0, new_tasks(command))
+        self._check_disk([write], error)
+        purpose = Purpose.GROW if write.tasks > 1 else Purpose.FINISH
+        if not self._has_room(machine, purpose, write.task_bytes):
             raise error
+        self.room.take(write.memory_bytes)
 
     def _check_step(self, command: StepCommand, machine: Machine) -> None:
-        if self.spare_bytes() < limits.DISK_RESERVE_BYTES:
-            self._check_sizes({command.token: max(_step_bytes(command), ITEM_BYTES)}, machine)
+        if error := self._shortage_for_workers():
+            self._check_growth({command.token: step_write(command)}, machine, error)
 
     def _check_feeds(self, command: Emit, machine: Machine) -> None:
-        if self.spare_bytes() < limits.DISK_RESERVE_BYTES:
-            sizes = {x.token: len(x.entries) + ITEM_BYTES * len(x.notes) for x in command.items}
-            self._check_sizes(sizes, machine)
+        if error := self._shortage_for_workers():
+            writes = {
+                x.token: Write(len(x.entries) + ITEM_BYTES * len(x.notes)) for x in command.items
+            }
+            self._check_growth(writes, machine, error)
 
-    def _check_sizes(self, by_token: dict[int, int], machine: Machine) -> None:
-        """Reject the writes of running tasks, given as bytes by lease token, that do not fit."""
-        if (error := self.shortage()) is None:
+    def _check_growth(
+        self, by_token: dict[int, Write], machine: Machine, error: UnavailableError
+    ) -> None:
+        """Reject the steps or feed items of running tasks, by lease token, that do not fit."""
+        writes = {x: write for x, write in by_token.items() if not machine.lease_has_ended(x)}
+        self._check_disk(writes.values(), error)
+        size_bytes = sum([write.memory_bytes for write in writes.values()])
+        if not size_bytes:
             return
-        # A write whose lease has ended is a retry and stores nothing.
-        sizes = {
-            x: size for x, size in by_token.items() if size > 0 and not machine.lease_has_ended(x)
-        }
-        if not sizes or self._fits(list(sizes.values())):
-            return
-        fits_last_memory = sum(sizes.values()) <= self.memory_left(limits.MEMORY_FULL_PERCENT)
-        if self.disk_is_full() or not fits_last_memory:
+        left_bytes = self.room.left(machine, Purpose.GROW)
+        if left_bytes > 0:
+            self._overdraft_bytes = 0
+        elif self._overdraft_bytes >= _OVERDRAFT_BYTES or not _holds_memory(writes, machine):
             raise error
-        # Only a few leases may use the last memory, or it could run out before any task finishes.
-        self._finishing_tokens = set(filter(machine.is_lease_held, self._finishing_tokens))
-        if self._finishing_tokens.isdisjoint(sizes):  # One such lease admits its whole batch.
-            if len(self._finishing_tokens) >= limits.FINISHING_LEASES_MAX:
-                raise error
-            self._finishing_tokens.add(min(sizes))  # The lowest token is the oldest lease.
+        if left_bytes < _SPARE_PER_BYTE * size_bytes and not self._may_finish(writes, machine):
+            raise error
+        if left_bytes <= 0:
+            self._overdraft_bytes += size_bytes
+        self.room.take(size_bytes)
 
-    def _fits(self, sizes: list[int]) -> bool:
+    def _may_finish(self, tokens: Collection[int], machine: Machine) -> bool:
+        """Give the last memory to a few leases, or it could run out before any task finishes."""
+        self._finishing_tokens = set(filter(machine.is_lease_held, self._finishing_tokens))
+        if self._finishing_tokens.isdisjoint(tokens):  # One such lease admits its whole batch.
+            if len(self._finishing_tokens) >= limits.FINISHING_LEASES_MAX:
+                return False
+            self._finishing_tokens.add(min(tokens))  # The lowest token is the oldest lease.
+        return True
+
+    def _check_disk(self, writes: Iterable[Write], error: UnavailableError) -> None:
         # A write is stored twice: in the journal, and in the next snapshot.
-        large_bytes = 2 * sum([size for size in sizes if size > _SMALL_BYTES])
-        has_memory = sum(sizes) <= self.memory_left(limits.MEMORY_FRESH_PERCENT)
-        return has_memory and large_bytes <= max(self.spare_bytes(), 0)
+        large_bytes = 2 * sum([x.disk_bytes for x in writes if x.disk_bytes > SMALL_BYTES])
+        if large_bytes > max(self.spare_disk_bytes(), 0):
+            raise error
 
     def _check_signal(self, command: Signal | SignalWithStart, machine: Machine) -> None:
         """Accept a signal that ends a wait. The sender of an early one retries until it does."""
         if error := self.shortage():
-            is_small = len(command.value) <= _SMALL_BYTES
-            percent = limits.MEMORY_FULL_PERCENT if is_small else limits.MEMORY_FRESH_PERCENT
-            if not is_awaited_signal(command, machine) or self.memory_left(percent) < 0:
+            has_room = self._has_room(machine, Purpose.CONTINUE)
+            if not (has_room and is_awaited_signal(command, machine)):
                 raise error
+            self.room.take(len(command.value))
 
     def _check_change(self, command: Cancel | Edit | RetryTask | Sweep, machine: Machine) -> None:
         """Limit changes to waiting tasks, because a changed task is no longer packed."""
-        if self.memory_left(limits.MEMORY_FLOOR_PERCENT) > 0:
+        if self.memory_left(limits.MEMORY_FULL_PERCENT) > 0:
             return
         if isinstance(command, Cancel) and len(command.ids) > 1:
-            self.check_unpacking(map(machine.record_of, command.ids))
+            self.check_unpacking(map(machine.record_of, command.ids), machine)
         match command:
             case RetryTask():
-                is_rejected = len(command.payload or b"") > _SMALL_BYTES
+                is_rejected = len(command.payload or b"") > SMALL_BYTES
             case Edit() | Sweep(action=SweepAction.MOVE):
-                is_rejected = self.memory_left(limits.MEMORY_FRESH_PERCENT) < 0
+                is_rejected = True
             case Cancel(ids=[_]):
                 is_rejected = False
             case _:  # This only delays it, because the excess is evicted within seconds.
@@ -214,8 +266,9 @@ class Reserve:
         if error is None:
             return
         cost_bytes = size_bytes + _OVERHEAD_BYTES
-        if cost_bytes * _SPARE_PER_VALUE_BYTE > self.spare_bytes():
-            if size_bytes > _SMALL_BYTES:
+        has_disk_space = cost_bytes * _SPARE_PER_BYTE <= self.spare_disk_bytes()
+        if not (has_disk_space and self._has_room(machine, Purpose.START)):
+            if size_bytes > SMALL_BYTES:
                 raise error
             cost_bytes = _COST_BELOW_FLOOR_BYTES
         leases = machine.last_token - self._credited_token
@@ -225,6 +278,7 @@ class Reserve:
         if cost_bytes > self._credit_bytes:
             raise error
         self._credit_bytes -= cost_bytes
+        self.room.take(size_bytes)
 
     def _check_setting(self, command: SetQueue | Bind | SetSchedule, machine: Machine) -> None:
         """Accept what a starting worker declares, and what an operator changes in an incident."""
@@ -242,7 +296,7 @@ class Reserve:
                 entry = machine.schedules.get(command.name)
                 exists = entry is not None
                 is_unchanged = entry is not None and entry.schedule == command.schedule
-        is_small = len(codec.encode(command)) <= _SMALL_BYTES
+        is_small = len(codec.encode(command)) <= SMALL_BYTES
         is_accepted = (is_small or is_unchanged) if self.is_available() else (is_small and exists)
         if not is_accepted:
             raise error
@@ -255,7 +309,8 @@ class Reserve:
         if self.memory_is_short():
             advice = "wait for workers to catch up, or give the nodes more memory"
             text = f"the leader's memory is nearly used up: {advice}"
-            return RateLimited(text, retry_after_ms=limits.RETRY_AFTER_MS)
+            reason = ErrorReason.MEMORY_SHORT
+            return RateLimited(text, retry_after_ms=limits.RETRY_AFTER_MS, reason=reason)
         return None
 
     RULES: ClassVar[dict[Admission, Callable[..., ClientCommand | None] | None]] = {
@@ -280,32 +335,14 @@ _RULE_OF: Final = {call: Reserve.RULES[logged.admission] for call, logged in LOG
 _RULE_OF[SignalWithStart] = _RULE_OF[KeyedSignalWithStart] = _RULE_OF[Signal]
 
 
-def _stored_bytes(item: AckItem | RunEnd | SuspendItem) -> int:
-    """Return what a settlement adds to the state. One with follow-ups never counts as small."""
-    if isinstance(item, SuspendItem):
-        # A wait frees a worker, so a large one counts as small, and a small one as nothing.
-        return _SMALL_BYTES if len(codec.encode(item)) > _SMALL_BYTES else 0
-    if isinstance(item, AgainItem):
-        item = AckItem(item.token, item.payload, item.follow_ups)
-    if not isinstance(item, AckItem):
-        return 0
-    size_bytes = len(item.result or b"")
-    if item.follow_ups:
-        tasks = [task for part in item.follow_ups for task in part.tasks]
-        size_bytes += _SMALL_BYTES + sum([len(task.payload) + _OVERHEAD_BYTES for task in tasks])
-    return size_bytes
-
-
-def _step_bytes(command: StepCommand) -> int:
-    """Return the bytes that a step adds to the state, including its children and failures."""
-    size_bytes = _stored_bytes(command) if isinstance(command, EndWait) else 0
-    if isinstance(command, RecordStep | RecordFailures):
-        size_bytes += sum(map(failure_bytes, command.failures))
-    if isinstance(command, RecordStep):
-        size_bytes += len(command.note)
-    if isinstance(command, Checkpoint):  # This includes `RecordStep`. It stores what an ack would.
-        size_bytes += _stored_bytes(AckItem(command.token, command.value, command.follow_ups))
-    return size_bytes
+def _holds_memory(tokens: Iterable[int], machine: Machine) -> bool:
+    """Return whether one of some running tasks has steps, a feed or a waiting parent to free."""
+    return any(
+        has_progressed(task)
+        or task.sequence in machine.feeds.by_sequence
+        or machine.is_awaited(task.id)
+        for task in filter(None, map(machine.record_with_token, tokens))
+    )
 
 
 def _value_store_error(key: str, size_bytes: int, machine: Machine) -> QueueFull | None:

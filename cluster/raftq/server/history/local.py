@@ -78,14 +78,17 @@ class History:
     def is_catching_up(self) -> bool:
         return self.link is not None and self.link.is_catching_up
 
-    def early_eviction(self) -> EvictRecorded | EvictOutcomes | None:
-        """Return a command that evicts only outcomes which this history holds, if there is one."""
+    def early_eviction(self, *, at_once: bool = False) -> EvictRecorded | EvictOutcomes | None:
+        """Return a command that evicts only outcomes which this history holds, if there is one.
+
+        With `at_once`, even the newest ones leave as soon as they have been written.
+        """
         if self.link is None or self.link.problem:
             return None
         machine = self._replica.machine
         after_ms = max([gap.until_ms for gap in self.status.gaps], default=0)
         if machine.entry_version >= Since.RECORDED_OUTCOMES:
-            return EvictRecorded(after_ms)
+            return EvictRecorded(after_ms, self.status.through_ms if at_once else 0)
         # The older command cannot skip an outcome, so the history must have them all.
         is_whole = after_ms < self._replica.wall_ms - limits.RESULT_RETENTION_MS and all(
             map(machine.is_recorded, [*machine.history_ms, *machine.expiring_queues])

@@ -47,6 +47,7 @@ from raftq.protocol.options import NewTask
 from raftq.protocol.replies import Leased, Reply
 from raftq.protocol.versions import Since
 from raftq.server.admission.lease_gate import LeaseGate
+from raftq.server.admission.working_room import WorkingRoom
 from raftq.server.history.local import History
 from raftq.server.waiting.keyed_waiters import KeyedWaiters, complete
 
@@ -81,8 +82,10 @@ class LeaseWaiters:
         replica: Replica,
         memory_left: Callable[[int], int] = lambda _: sys.maxsize,
         history: History | None = None,
+        room: WorkingRoom | None = None,
     ) -> None:
-        self.gate = LeaseGate(replica, memory_left, self.on_ready, history)
+        room = room or WorkingRoom(memory_left)
+        self.gate = LeaseGate(replica, memory_left, room, self.on_ready, history)
         self._replica = replica
         self._loop = asyncio.get_running_loop()
         self._waiters_by_queue: dict[QueueName, deque[_Waiter]] = {}

@@ -128,6 +128,9 @@ class SimNode:
         """Whether the node starts as a non-member that waits to be added."""
         self.memory_percent = 0
         """How much of its memory limit the node appears to use."""
+        self.is_memory_short = False
+        """Whether it also rejects new tasks and rations other writes."""
+        self.may_fork = True
         self.is_wiped = True  # The first start is on an empty disk.
         self.starts = 0
         self.on_started: Callable[[SimNode], None] = lambda _: None
@@ -279,6 +282,7 @@ class SimNode:
         rng = self.world.rng(process.name)
         files = self.files_of[self.name] = ProcessFiles(self.disk, process)
         replica = self._open(process, files)
+        replica.snapshotter.may_fork = lambda: self.may_fork
         self.replica = replica
         self.on_started(self)
         self.is_wiped = False
@@ -288,6 +292,7 @@ class SimNode:
             lambda: cluster_status(replica),
             Reserve(
                 watch.is_full,
+                lambda: self.is_memory_short,
                 memory_left=lambda percent: (percent - self.memory_percent) * 1_024 * limits.MIB,
             ),
             Uuid7(self.clock.wall_ms, rng.getrandbits),
@@ -319,6 +324,8 @@ class SimNode:
         self._history = self._history or self.world.resources.enter_context(closing(SimHistory()))
         self._history.attach(history.link)
         self._background.precondition = history.sync  # It is synced before each snapshot.
+        assert self.replica is not None
+        self.replica.snapshotter.unforked.precondition = history.sync
         server.start_history()
 
     def _free_bytes(self) -> int:

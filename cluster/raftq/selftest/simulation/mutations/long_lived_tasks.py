@@ -15,6 +15,7 @@ from raftq.protocol.history import Erase
 from raftq.selftest.patching import Inside, Patch, around, returning, wrapping
 from raftq.selftest.simulation.mutations.mutation import mutation
 from raftq.server.admission.lease_gate import LeaseGate
+from raftq.server.admission.working_room import WorkingRoom
 from raftq.server.history.recorder import Recorder
 
 
@@ -138,6 +139,11 @@ def _signal_keys() -> list[Patch]:
 )
 def _chosen_lease() -> list[Patch]:
     return returning(LeaseGate, "chosen", [])
+
+
+@mutation("working-room", "a full node starts no task", "full-memory", rule="stalled-when-full")
+def _working_room() -> list[Patch]:
+    return returning(WorkingRoom, "left", 0)
 
 
 @mutation("recall", "an evicted task is not brought back", "recalls", rule="not-recalled")

@@ -22,6 +22,7 @@ from raftq.selftest.simulation.scenarios import (
     durable_steps,
     exhausted_limits,
     feeds,
+    full_memory,
     groups,
     held_backlog,
     leadership,
@@ -308,6 +309,11 @@ SCENARIOS: Final[dict[str, Scenario | groups.GroupScenario]] = {
         "tasks wake up behind a backlog that is held back, while nodes die",
         held_backlog.held_backlog,
         replace(_RESTARTS, limits=held_backlog.LIMITS),
+    ),
+    "full-memory": Scenario(
+        "a backlog drains on nodes whose memory stays full, while they die",
+        full_memory.full_memory,
+        replace(_RESTARTS, limits=full_memory.LIMITS),
     ),
     "recalls": Scenario(
         "evicted tasks are joined, depended on and erased, while nodes die",

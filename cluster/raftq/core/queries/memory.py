@@ -1,0 +1,81 @@
+"""Estimates the memory of the state, and divides it by what holds it."""
+
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from raftq.core.state.table import Table
+from raftq.core.state.values import RESULT_OVERHEAD_BYTES
+from raftq.core.tasks.task import DEAD
+
+_ROW_BYTES: Final = 80
+"""A packed task, with its entry in the id table."""
+_UNPACKED_BYTES: Final = 700
+"""What a task takes in addition while it is an object."""
+TASK_BYTES: Final = _ROW_BYTES + _UNPACKED_BYTES
+_TOKEN_BYTES: Final = 100
+_TOMBSTONE_BYTES: Final = 60
+
+
+class Holder(Enum):
+    DEAD_TASKS = auto()
+    RETRYING_TASKS = auto()
+    STEPS = auto()
+    """This includes the signals and feeds of unfinished tasks."""
+    OUTCOMES = auto()
+    VALUES = auto()
+    TOMBSTONES = auto()
+    BACKLOG = auto()
+    """All other unfinished tasks."""
+
+
+class Holding(NamedTuple):
+    items: int
+    size_bytes: int
+
+
+def held_bytes(table: Table) -> int:
+    """Return the memory that running tasks can add to or free. This takes constant time."""
+    tasks = table.tasks
+    return (
+        _ROW_BYTES * len(tasks)
+        + _UNPACKED_BYTES * len(tasks.objects)
+        + _TOKEN_BYTES * len(table.by_token)
+        + _TOMBSTONE_BYTES * len(tasks.tombstones)
+        + table.live_attempt_bytes
+        + _step_bytes(table)
+        + _result_bytes(table)
+        + _value_bytes(table)
+    )
+
+
+def holdings(table: Table) -> dict[Holder, Holding]:
+    """Divide `held_bytes` among its holders. This visits every queue."""
+    dead = sum([queue.counts[DEAD] for queue in table.queues.values()])
+    retrying = table.retrying.by_queue.total()
+    failed_task_bytes = TASK_BYTES + table.live_attempt_bytes // max(dead + retrying, 1)
+    outcomes, tombstones = len(table.outcomes), len(table.tasks.tombstones)
+    unpacked_outcomes = outcomes - len(table.tasks.packed_outcomes)
+    outcome_bytes = _ROW_BYTES * outcomes + _UNPACKED_BYTES * unpacked_outcomes
+    by_holder = {
+        Holder.DEAD_TASKS: Holding(dead, dead * failed_task_bytes),
+        Holder.RETRYING_TASKS: Holding(retrying, retrying * failed_task_bytes),
+        Holder.STEPS: Holding(table.waiting.by_queue.total(), _step_bytes(table)),
+        Holder.OUTCOMES: Holding(outcomes, outcome_bytes + _result_bytes(table)),
+        Holder.VALUES: Holding(len(table.values.by_key), _value_bytes(table)),
+        Holder.TOMBSTONES: Holding(tombstones, _TOMBSTONE_BYTES * tombstones),
+    }
+    other_bytes = held_bytes(table) - sum([holding.size_bytes for holding in by_holder.values()])
+    by_holder[Holder.BACKLOG] = Holding(table.live_tasks - dead - retrying, max(other_bytes, 0))
+    return by_holder
+
+
+def _step_bytes(table: Table) -> int:
+    return table.durable.size_bytes + table.feeds.live_bytes
+
+
+def _result_bytes(table: Table) -> int:
+    return table.outcomes.result_bytes + table.feeds.retained_bytes
+
+
+def _value_bytes(table: Table) -> int:
+    return table.values.size_bytes + RESULT_OVERHEAD_BYTES * len(table.values.by_key)

@@ -1,0 +1,86 @@
+"""Accepted work finishes on nodes whose memory stays full, while they die."""
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from raftq.protocol import limits
+from raftq.protocol.commands import AckItem, EnqueuePart, SuspendItem
+from raftq.protocol.errors import LeaseLost
+from raftq.protocol.replies import LeasedTask
+from raftq.protocol.versions import ENTRY_VERSION
+from raftq.selftest.simulation.harness.cluster import SimCluster
+from raftq.selftest.simulation.scenarios.workloads import (
+    looping,
+    own_queue,
+    run_with_restarts,
+)
+from raftq.selftest.workload import ClientContext
+
+LIMITS: Final = {"WORKING_ROOM_BYTES": 32 * limits.KIB, "LEASE_WINDOW_TASKS": 4}
+"""The results and the follow-ups of the backlog each need several times this room."""
+_BACKLOG: Final = (b"fan out", b"result", b"chain", b"result", b"sleep", b"result") * 8
+_FOLLOW_UPS: Final = {b"fan out": 8, b"chain": 1}
+_RESULT: Final = bytes(2 * limits.KIB)
+_WORKERS: Final = 3
+_SECONDS_MAX: Final = 40
+
+
+async def full_memory(cluster: SimCluster) -> None:
+    """Fill the nodes, inject faults, and then require that the backlog drains while still full."""
+    queue, accepted = own_queue(cluster), list[bool]()
+    enqueue = partial(_enqueue, queue, accepted)
+    cluster.start_client("filler", looping(cluster, enqueue, since=ENTRY_VERSION, mean_pause=0.1))
+    while not accepted:
+        await asyncio.sleep(0.1)
+    for node in cluster.nodes:
+        node.memory_percent, node.is_memory_short = limits.MEMORY_FULL_PERCENT + 1, True
+        node.may_fork = cluster.random.random() < 0.5
+    await run_with_restarts(cluster, [partial(_work, queue)] * _WORKERS)
+    ends_at = cluster.world.now + _SECONDS_MAX
+    while (left := _unfinished(cluster, queue)) and cluster.world.now < ends_at:
+        await asyncio.sleep(0.2)
+    cluster.expect(not left, "stalled-when-full", f"{left} tasks are left on full nodes")
+    for node in cluster.nodes:
+        node.memory_percent, node.is_memory_short, node.may_fork = 0, False, True
+
+
+def _unfinished(cluster: SimCluster, queue: str) -> int:
+    statuses = [replica.machine.queue(queue) for replica in cluster.replicas]
+    return max([status.enqueued - status.counts["done"] for status in statuses])
+
+
+async def _enqueue(queue: str, accepted: list[bool], context: ClientContext) -> None:
+    client = context.client
+    if not accepted:
+        await client.set_queue(queue, max_crashes=100)
+        await client.enqueue_many(queue, [client.new_task(x, fair_key="k") for x in _BACKLOG])
+        accepted.append(True)
+
+
+async def _work(queue: str, context: ClientContext) -> None:
+    """Run a few tasks at once. After a lost response or a long rejection, their leases expire."""
+    leases = await context.client.lease(
+        queue, worker=context.name, count=2, lease=2, wait=0.5, takes_failures=True
+    )
+    runs = [_run(context, lease) for lease in leases]
+    for outcome in await asyncio.gather(*runs, return_exceptions=True):
+        if isinstance(outcome, BaseException):
+            raise outcome
+
+
+async def _run(context: ClientContext, lease: LeasedTask) -> None:
+    client = context.client
+    with suppress(LeaseLost):
+        if lease.payload == b"sleep":
+            await client.checkpoint(lease.token, "after" if lease.has_steps else "before", _RESULT)
+            if not lease.has_steps:
+                await client.suspend_many([SuspendItem(lease.token, "sleep", 300)])
+                return
+        tasks = [
+            client.new_task(b"leaf", fair_key="k") for _ in range(_FOLLOW_UPS.get(lease.payload, 0))
+        ]
+        follow_ups = [EnqueuePart(lease.queue, tasks)] if tasks else []
+        result = _RESULT if lease.payload == b"result" else None
+        await client.ack_many([AckItem(lease.token, result, follow_ups)])

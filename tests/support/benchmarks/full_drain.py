@@ -1,0 +1,75 @@
+"""Compares the rate at which a full node drains its backlog with that of a node without a limit.
+
+The node accepts a backlog and is restarted with a limit of only 55 MiB above its resident memory.
+It also holds 100,000 tasks that no worker takes, so the work starts inside the working room. One
+worker process returns results of 300 bytes. `make bench-drain` runs this.
+"""
+
+import argparse
+import asyncio
+import tempfile
+import time
+from pathlib import Path
+from statistics import median
+
+from tests.support.real_nodes.capped_cluster import CappedCluster, draining_worker, status_mib
+
+from raftq.client import AsyncClient
+from raftq.protocol import limits
+
+OPTIONS = {
+    "plain": lambda number: {},
+    "fair_key": lambda number: {"fair_key": f"tenant-{number % 100}"},
+    "unique_key": lambda number: {"unique_key": f"order-{number}"},
+}
+UNLIMITED_MIB = 16_384
+
+
+async def tasks_per_second(directory, kind, tasks, is_full):
+    entries = limits.SNAPSHOT_AFTER_ENTRIES
+    with CappedCluster(directory, "cgroup", UNLIMITED_MIB, snapshot_entries=entries) as cluster:
+        async with cluster.watched(), AsyncClient(cluster.addresses, timeout=60) as client:
+            for queue, name, count in (("idle", "unique_key", 100_000), ("q", kind, tasks)):
+                for at in range(0, count, 1_000):
+                    numbers = [
+                        f"{queue}{n}" if name == "unique_key" else n for n in range(at, at + 1_000)
+                    ]
+                    await client.enqueue_many(
+                        queue, [client.new_task(b"x", **OPTIONS[name](n)) for n in numbers]
+                    )
+            resident_mib = status_mib(cluster.nodes[0], "VmRSS")
+            cluster.restart(resident_mib + 55 if is_full else UNLIMITED_MIB)
+            assert ("memory_short" in str((await client.cluster()).findings)) is is_full
+            with draining_worker(cluster, ["q"]):
+                first, began_at = await until_done(client, 1)
+                last, ended_at = await until_done(client, tasks)
+    return (last - first) / (ended_at - began_at)
+
+
+async def until_done(client, tasks):
+    while (done := (await client.queue("q")).counts["done"]) < tasks:
+        await asyncio.sleep(0.05)
+    return done, time.monotonic()
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("kinds", nargs="*", default=list(OPTIONS), help=", ".join(OPTIONS))
+    parser.add_argument("--tasks", type=int, default=150_000)
+    parser.add_argument("--rounds", type=int, default=3)
+    options = parser.parse_args()
+    for kind in options.kinds:
+        rates = {False: [], True: []}
+        for is_full in [False, True] * options.rounds:
+            with tempfile.TemporaryDirectory() as directory:
+                run = tasks_per_second(Path(directory), kind, options.tasks, is_full)
+                rates[is_full].append(asyncio.run(run))
+        usual, full = median(rates[False]), median(rates[True])
+        print(
+            f"{kind}: {usual:,.0f}/s usual, {full:,.0f}/s full, ratio {full / usual:.2f}",
+            flush=True,
+        )
+
+
+if __name__ == "__main__":
+    main()

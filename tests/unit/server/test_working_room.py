@@ -1,0 +1,371 @@
+"""A full node finishes its accepted work, and its state stays within the working room.
+
+The node of these tests always appears full, so nothing but the room lets it work.
+"""
+
+import asyncio
+from itertools import count
+
+import pytest
+from tests.support.asyncs import in_virtual_time
+from tests.support.fakes.poll_bench import Bench
+from tests.support.state_machine.machines import task_id
+
+from raftq.node.status import memory_finding
+from raftq.protocol import limits
+from raftq.protocol.calls import ReplayLeaseCall, WhyCall
+from raftq.protocol.commands import (
+    Ack,
+    AckItem,
+    Cancel,
+    Edit,
+    Enqueue,
+    EnqueuePart,
+    EvictRecorded,
+    Fail,
+    FailItem,
+    RecordStep,
+    Signal,
+    Suspend,
+    SuspendItem,
+    Sweep,
+)
+from raftq.protocol.errors import ErrorReason, RateLimited
+from raftq.protocol.fields import SweepAction
+from raftq.protocol.limits import KIB, MIB
+from raftq.protocol.options import NewTask, TaskFilter, TaskOptions
+from raftq.protocol.values import SetResult
+from raftq.server.admission import reserve
+from raftq.server.admission.reserve import Reserve
+from raftq.server.admission.working_room import Purpose
+from raftq.server.history.local import History
+from raftq.server.monitoring import memory_advice
+from raftq.server.queries import Queries
+from raftq.server.waiting.lease_waiters import LeaseWaiters
+
+ROOM_BYTES = 256 * KIB
+WINDOW = 8
+
+
+@pytest.fixture(autouse=True)
+def small_room(monkeypatch):
+    monkeypatch.setattr(limits, "WORKING_ROOM_BYTES", ROOM_BYTES)
+    monkeypatch.setattr(limits, "LEASE_WINDOW_TASKS", WINDOW)
+    monkeypatch.setattr(reserve, "_OVERDRAFT_BYTES", ROOM_BYTES // 8 * 3)
+    monkeypatch.setattr(memory_advice, "_NAMED_FROM_BYTES", ROOM_BYTES // 8)
+
+
+class FullLeader(Bench):
+    """A leader, and workers that repeat a rejected write without holding a slot."""
+
+    def __init__(self, has_history=True):
+        super().__init__()
+        self.used_percent, self.has_history = 97, has_history
+        self.reserve = Reserve(
+            memory_is_short=lambda: self.used_percent > limits.MEMORY_SHORT_PERCENT,
+            memory_left=lambda percent: (percent - self.used_percent) * 100 * KIB,
+        )
+        self.waiters = LeaseWaiters(self.replica, self.reserve.memory_left, self, self.reserve.room)
+        self.machine = self.replica.machine
+        self.ids = map(task_id, count(1_000_000))
+        self.peak_bytes = 0
+
+    def early_eviction(self, at_once):
+        return EvictRecorded(0, self.replica.wall_ms * at_once) if self.has_history else None
+
+    def is_catching_up(self):
+        return False
+
+    def admit(self, command):
+        return self.reserve.admit(command, self.machine)
+
+    async def write(self, command):
+        while True:
+            try:
+                self.apply(self.admit(command))
+            except RateLimited:
+                await asyncio.sleep(0.3)
+            else:
+                self.peak_bytes = max(self.peak_bytes, self.machine.held_bytes)
+                return
+
+    async def take(self, queue="q", wait=0):
+        self._requests += 1
+        call = ReplayLeaseCall([queue], 100, 3_600_000, "w", str(self._requests), 0, 0, True)
+        self.replica.wall_ms += 1
+        now = self.loop.time()
+        return (await self.waiters.lease(call, now + 60, now + wait)).leases
+
+    async def work(self, handler, queue="q"):
+        """Run tasks until none is leased for a while. Return the most that one lease took."""
+        running, leases_max, idle_polls = [], 0, 0
+        while idle_polls < 3:
+            leases = await self.take(queue, wait=1)
+            idle_polls = 0 if leases else idle_polls + 1
+            leases_max = max(leases_max, len(leases))
+            running += [asyncio.create_task(handler(self, lease)) for lease in leases]
+        for task in running:
+            task.cancel() or task.result()
+        return leases_max
+
+    def follow_ups(self, number, payload, queue="q"):
+        tasks = [NewTask(next(self.ids), payload, options=KEYED) for _ in range(number)]
+        return [EnqueuePart(queue, tasks)]
+
+    def unfinished(self, queue="q"):
+        status = self.machine.queue(queue)
+        return status.enqueued - status.counts["done"]
+
+    async def why(self, task):
+        queries = Queries(self.replica, History(self.replica, None), self.waiters.gate.reason)
+        return (await queries.here(WhyCall(task))).reasons
+
+    def finding(self):
+        return memory_finding("n1", self.machine, is_stalled=self.waiters.gate.is_stalled())
+
+
+KEYED = TaskOptions(limit_key="k")
+
+
+def returning(size_bytes):
+    return lambda leader, lease: leader.write(Ack([AckItem(lease.token, bytes(size_bytes))]))
+
+
+def fanning_out(**widths):
+    """The payload "a" has `widths["a"]` follow-ups with the payload "b", and so on."""
+
+    async def handler(leader, lease):
+        width = widths.get(lease.payload.decode(), 0)
+        follow_ups = leader.follow_ups(width, bytes([lease.payload[0] + 1])) if width else []
+        await leader.write(Ack([AckItem(lease.token, None, follow_ups)]))
+
+    return handler
+
+
+async def two_steps(leader, lease):
+    for name in ("first", "second"):
+        await leader.write(RecordStep(lease.token, name, bytes(2 * KIB)))
+    await leader.write(Ack([AckItem(lease.token, bytes(300))]))
+
+
+async def storing_a_value(leader, lease):
+    await leader.write(SetResult(str(lease.token), 1, bytes(5 * KIB)))
+    await leader.write(Ack([AckItem(lease.token)]))
+    leader.replica.wall_ms += 1_000
+
+
+async def dying(leader, lease):
+    await leader.write(Fail([FailItem(lease.token, "e" * 4_000, is_final=True)]))
+
+
+@pytest.mark.parametrize(
+    ("handler", "tasks"),
+    [
+        pytest.param(returning(300), 1_000, id="small results"),
+        pytest.param(returning(MIB // 4), 20, id="results as large as the room"),
+        pytest.param(fanning_out(a=1, b=1), 200, id="chains"),
+        pytest.param(fanning_out(a=40), 30, id="fan-outs"),
+        pytest.param(fanning_out(a=20, b=20), 3, id="fan-outs that fan out"),
+        pytest.param(two_steps, 300, id="steps"),
+        pytest.param(storing_a_value, 100, id="values"),
+    ],
+)
+@in_virtual_time
+async def test_a_full_node_drains_within_its_room(handler, tasks):
+    leader = FullLeader()
+    leader.enqueue(count=tasks, payload=b"a", options=KEYED)
+    before_bytes = leader.machine.held_bytes
+    await leader.work(handler)
+    assert not leader.unfinished()
+    assert leader.peak_bytes < before_bytes + ROOM_BYTES * Purpose.FINISH // 100 + MIB // 4
+
+
+@pytest.mark.parametrize("options", [None, KEYED, TaskOptions(fair_key="tenant")])
+@in_virtual_time
+async def test_a_lease_takes_a_whole_window_and_no_more(options):
+    leader = FullLeader()
+    leader.enqueue(count=30, options=options)
+    assert len(await leader.take()) == WINDOW
+    assert not await leader.take()
+
+
+@in_virtual_time
+async def test_the_order_of_a_queue_holds_while_no_fan_out_waits():
+    leader, order = FullLeader(), []
+
+    async def handler(leader, lease):
+        order.append(leader.machine.record_of(lease.task_id).sequence)
+        await fanning_out(a=2)(leader, lease)
+
+    leader.enqueue(count=30, payload=b"a")
+    await leader.work(handler)
+    assert order == list(range(1, 91))
+
+
+@pytest.mark.parametrize(
+    "handler",
+    [
+        pytest.param(dying, id="dead tasks"),
+        pytest.param(returning(5 * KIB), id="results without a history"),
+        pytest.param(fanning_out(**dict.fromkeys("abcdefghijklmnop", 4)), id="endless fan-outs"),
+    ],
+)
+@pytest.mark.parametrize("options", [None, KEYED])
+@in_virtual_time
+async def test_work_that_frees_nothing_stops_at_the_end_of_the_room(handler, options):
+    leader = FullLeader(has_history=False)
+    leader.enqueue(count=2_000, payload=b"a", options=options)
+    before_bytes = leader.machine.held_bytes
+    await leader.work(handler)
+    assert leader.machine.queue("q").counts["ready"] > 1_000
+    assert ROOM_BYTES / 3 < leader.peak_bytes - before_bytes < 1.5 * ROOM_BYTES
+
+
+@in_virtual_time
+async def test_dead_tasks_stop_another_queue_only_when_the_room_is_used_up():
+    leader = FullLeader()
+    leader.enqueue("mail", 20)
+    leader.enqueue(count=100)
+    await leader.work(dying)
+    await leader.work(returning(300), "mail")
+    assert not leader.unfinished("mail")
+    assert "starts fewer" in leader.finding().text
+
+
+@pytest.mark.parametrize("action", [SweepAction.CANCEL, SweepAction.REDRIVE])
+@in_virtual_time
+async def test_the_advice_names_the_dead_tasks_and_following_it_ends_the_stall(action):
+    leader = FullLeader()
+    leader.enqueue("mail", 20)
+    leader.enqueue(count=1_000)
+    await leader.work(dying)
+    assert not await leader.take("mail", wait=2)
+    dead = leader.machine.queue("q").counts["dead"]
+    (reason,), finding = await leader.why(task_id_of(leader, "mail")), leader.finding()
+    assert reason.rule == "memory" and "no further" in finding.text
+    for text in (reason.text, f"{finding.text} {finding.advice}"):
+        assert f"{dead} dead tasks" in text
+        assert "raftq task retry" in text and "raftq task cancel --state dead" in text
+    await leader.write(Sweep(action, TaskFilter("q", ["dead"])))
+    await leader.work(returning(300))
+    await leader.work(returning(300), "mail")
+    assert not leader.unfinished("mail")
+
+
+def task_id_of(leader, queue):
+    return next(leader.machine.next_tasks(queue, 1)).id
+
+
+@in_virtual_time
+async def test_why_blames_memory_only_for_a_task_that_is_held_back():
+    leader = FullLeader()
+    leader.enqueue(count=WINDOW + 1)
+    assert [x.rule for x in await leader.why(task_id_of(leader, "q"))] == ["nothing"]
+    await leader.take()
+    assert [x.rule for x in await leader.why(task_id_of(leader, "q"))] == ["memory"]
+    leader.used_percent = 50
+    assert [x.rule for x in await leader.why(task_id_of(leader, "q"))] == ["nothing"]
+
+
+async def leased_on_a_healthy_node(leader, tasks):
+    leader.used_percent = 50
+    leader.enqueue(count=tasks)
+    leases = []
+    while len(leases) < tasks:
+        leases += await leader.take()
+    leader.used_percent = 97
+    return leases
+
+
+@in_virtual_time
+async def test_all_running_tasks_may_record_small_steps_while_there_is_room():
+    leader = FullLeader()
+    for lease in await leased_on_a_healthy_node(leader, 100):
+        leader.apply(leader.admit(RecordStep(lease.token, "s", bytes(100))))
+
+
+@in_virtual_time
+async def test_large_steps_go_to_a_few_tasks_until_they_finish():
+    leader = FullLeader()
+    leases = await leased_on_a_healthy_node(leader, limits.FINISHING_LEASES_MAX + 1)
+    *first, last = [RecordStep(lease.token, "s", bytes(16 * KIB)) for lease in leases]
+    for step in first:
+        leader.apply(leader.admit(step))
+    with pytest.raises(RateLimited) as rejection:
+        leader.admit(last)
+    assert rejection.value.has_reason(ErrorReason.MEMORY_SHORT)
+    leader.apply(Ack([AckItem(leases[0].token)]))
+    leader.admit(last)
+
+
+@in_virtual_time
+async def test_sleepers_finish_although_their_waking_has_used_up_the_room():
+    leader = FullLeader()
+    leases = await leased_on_a_healthy_node(leader, 2_000)
+    leader.apply(Suspend([SuspendItem(lease.token, "sleep" * 20, 1_000) for lease in leases]))
+    assert leader.reserve.room.left(leader.machine, Purpose.GROW) > 0
+    leader.replica.wall_ms += 1_000
+    leader.apply(Cancel([task_id(0)]))
+    assert leader.reserve.room.left(leader.machine, Purpose.FINISH) < 0
+    assert await leader.work(two_steps) == WINDOW
+    assert not leader.unfinished()
+
+
+@in_virtual_time
+async def test_tasks_that_fall_asleep_leave_room_for_their_signals_and_for_other_queues():
+    async def waiting(leader, lease):
+        await leader.write(RecordStep(lease.token, "draft", bytes(2 * KIB)))
+        await leader.write(Suspend([SuspendItem(lease.token, "wait", signals=["go"])]))
+        asleep.append(lease.task_id)
+
+    leader, asleep = FullLeader(), []
+    leader.enqueue("mail", 20)
+    for number in range(10):
+        leader.enqueue(f"q{number}", WINDOW)
+    for number in range(10):
+        await leader.work(waiting, f"q{number}")
+    assert WINDOW < len(asleep) < 10 * WINDOW
+    await leader.work(returning(300), "mail")
+    assert not leader.unfinished("mail")
+    for sleeper in asleep:
+        leader.apply(leader.admit(Signal(sleeper, "go", b"")))
+
+
+@in_virtual_time
+async def test_a_burst_of_fan_outs_cannot_pass_before_the_first_is_applied():
+    leader = FullLeader()
+    leases = await leased_on_a_healthy_node(leader, 2)
+    first, second = (Ack([AckItem(x.token, None, leader.follow_ups(100, b""))]) for x in leases)
+    leader.admit(first)
+    with pytest.raises(RateLimited):
+        leader.admit(second)
+
+
+@in_virtual_time
+async def test_without_any_room_only_what_frees_memory_is_accepted():
+    leader = FullLeader()
+    (lease,) = await leased_on_a_healthy_node(leader, 1)
+    leader.apply(leader.admit(RecordStep(lease.token, "draft", bytes(20 * KIB))))
+    assert leader.reserve.recall_error(leader.machine) is None
+    untouched = [NewTask(next(leader.ids), b"") for _ in range(10_000)]
+    leader.apply(Enqueue("q", untouched))
+    assert isinstance(leader.reserve.recall_error(leader.machine), RateLimited)
+    for command in (
+        Ack([AckItem(lease.token, bytes(30 * KIB))]),
+        Edit(lease.task_id, 1),
+        Cancel([untouched[0].id, untouched[1].id]),
+    ):
+        with pytest.raises(RateLimited):
+            leader.admit(command)
+    leader.admit(Ack([AckItem(lease.token, bytes(10 * KIB))]))
+    leader.admit(Cancel([lease.task_id, untouched[0].id]))
+
+
+@in_virtual_time
+async def test_the_room_of_a_new_leader_shrinks_near_the_end_of_the_headroom():
+    rooms = []
+    for used_percent in (105, 115, 200):
+        leader = FullLeader()
+        leader.used_percent = used_percent
+        rooms.append(leader.reserve.room.left(leader.machine, Purpose.START))
+    assert ROOM_BYTES == rooms[0] > rooms[1] > rooms[2] > 0
