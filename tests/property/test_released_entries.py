@@ -18,6 +18,7 @@ from tests.support.compatibility.recorded_entries import (
 )
 from tests.support.state_machine.command_strategies import (
     OF_FAILURES,
+    OF_FOLLOW_UPS,
     OF_GROUPS,
     OF_HISTORY,
     OF_LIFECYCLE,
@@ -66,6 +67,7 @@ SINCE: Final = {
     ChosenLease: 11,
     EvictOutcomes: 11,
     EvictRecorded: 12,
+    **dict.fromkeys(OF_FOLLOW_UPS, 12),
 }
 """The entry version that introduced each command."""
 RECORDINGS: Final = sorted(FIXTURES.glob("entries_*.bin"))

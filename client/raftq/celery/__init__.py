@@ -15,9 +15,10 @@ TRANSPORT_ALIASES.setdefault("raftq", "raftq.celery.transport:Transport")
 with suppress(ImportError):  # kombu can be installed without Celery.
     from celery.app.backends import BACKEND_ALIASES
 
-    from raftq.celery import celery_internals
+    from raftq.celery import celery_internals, continuations
 
     celery_internals.patch_url_masking()
+    continuations.observe_tasks()
     BACKEND_ALIASES.setdefault("raftq", "raftq.celery.backend:Backend")
 
 

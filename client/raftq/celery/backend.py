@@ -14,6 +14,7 @@ from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str
 from kombu.utils.functional import retry_over_time
 
+from raftq.celery import continuations, sending
 from raftq.celery.backend_settings import warn_about_ignored
 from raftq.celery.callbacks import PendingCallbacks, by_task_id
 from raftq.celery.celery_internals import fulfil, is_callback_of_group, result_meta, warn_if_eager
@@ -304,10 +305,18 @@ class Backend(KeyValueStoreBackend):
             return FoundValues()  # Keep waiting for the result during an outage.
 
     def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
-        self._write(partial(Chord(self, header_result_args[0]).store_shape, header_result_args[1]))
+        group_id, members = header_result_args[:2]
+        continuations.begin_chord(group_id, body)
+        self._write_chord(group_id, partial(Chord(self, group_id).store_shape, members))
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        self._write(partial(Chord(self, group_id).set_size, chord_size))
+        self._write_chord(group_id, partial(Chord(self, group_id).set_size, chord_size))
+
+    def _write_chord(self, group_id: str, call: Callable[[], Any]) -> None:
+        if continuations.is_continued_chord(group_id):
+            sending.until_sent(self.cluster, call)
+        else:
+            self._write(call)
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         Chord(self, chord_id).add_member()
@@ -315,7 +324,8 @@ class Backend(KeyValueStoreBackend):
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         if request.group and request.id:
             chord = Chord(self, request.group)
-            self._write_outcome(partial(chord.finish_member, request, state, result))
+            with continuations.ending(request):  # A revoked member has never started.
+                self._write_outcome(partial(chord.finish_member, request, state, result))
 
 
 def _seconds(value: Any) -> float:

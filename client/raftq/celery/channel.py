@@ -13,12 +13,13 @@ from kombu.transport import base, virtual
 from kombu.transport.virtual.base import UNDELIVERABLE_FMT, UndeliverableWarning
 from kombu.utils.json import dumps, loads
 
-from raftq.celery import eta
+from raftq.celery import eta, sending
 from raftq.celery.options import TransportOptions, warn_ignored, warn_of_arguments
 from raftq.celery.queues import MAILBOX_SUFFIX, DeclaredQueues, Router
 from raftq.client import AsyncClient, Binding, LeasedTask, TaskKeywords
 from raftq.client.consuming.cluster_url import ClusterUrl
 from raftq.client.consuming.consumer import Consumer
+from raftq.client.consuming.follow_ups import enqueue_follow_up
 from raftq.client.consuming.foreign import unwrap, wrap
 from raftq.client.consuming.presence import BindingRestorer
 from raftq.client.consuming.queue_order import QueueOrder
@@ -105,7 +106,7 @@ class Channel(virtual.Channel):
 
     def __init__(self, connection: Any, **options: Any) -> None:
         super().__init__(connection, **options)
-        self._url: ClusterUrl = connection.url
+        self.url: ClusterUrl = connection.url
         self._options: TransportOptions = connection.options
         self._queues: DeclaredQueues = connection.queues
         self._router: Router = connection.router
@@ -154,7 +155,8 @@ class Channel(virtual.Channel):
     def prepare_queue_arguments(self, arguments: Any, **options: Any) -> Any:
         return base.to_rabbitmq_queue_arguments(arguments, **options)
 
-    def queue_declare(self, queue: Any = None, passive: bool = False, **options: Any) -> Any:
+    @sending.waits_in_continuation
+    def queue_declare(self, /, queue: Any = None, passive: bool = False, **options: Any) -> Any:
         return super().queue_declare(queue, passive, is_passive=passive, **options)
 
     def _new_queue(self, queue: str, is_passive: bool = False, **options: Any) -> None:
@@ -182,8 +184,15 @@ class Channel(virtual.Channel):
         if not (if_empty and self._size(queue)):
             self._queues.delete(queue)
 
+    @sending.waits_in_continuation
     def queue_bind(
-        self, queue: str, exchange: Any = "", routing_key: str = "", arguments: Any = None, **_: Any
+        self,
+        /,
+        queue: str,
+        exchange: Any = "",
+        routing_key: str = "",
+        arguments: Any = None,
+        **_: Any,
     ) -> None:
         kind = self.typeof(exchange).type
         warn_of_arguments("binding", arguments)
@@ -213,29 +222,48 @@ class Channel(virtual.Channel):
         # The consumer replaces the empty tag with its fencing token.
         message["properties"].update(body_encoding=encoding, delivery_tag="")
         message["properties"]["delivery_info"].update(exchange=exchange, routing_key=routing_key)
-        self._send(message, exchange, kind, routing_key, timeout)
-        eta.release_revoked(self._url, revoked)
+        # With a fixed id, a continuation that is sent again after an outage is stored only once.
+        task_id = self.url.client.new_id() if sending.is_continuation.get() else None
+        self._send(message, task_id, exchange, routing_key, timeout)
+        if routing_key == sending.SENT_EVENT:
+            sending.is_continuation.set(False)
+        eta.release_revoked(self.url, revoked)
 
+    @sending.waits_in_continuation
     def _send(
-        self, message: Any, exchange: str, kind: str, routing_key: str, timeout: float | None
+        self,
+        message: Any,
+        task_id: bytes | None,
+        exchange: str,
+        routing_key: str,
+        timeout: float | None,
     ) -> None:
-        """Send an encoded message through an exchange of type `kind`, or directly to a queue."""
-        client, headers = self._url.client, message["headers"]
+        """Send an encoded message through an exchange, or directly to a queue."""
+        client, headers, kind = self.url.client, message["headers"], self.typeof(exchange).type
+        is_follow_up = sending.is_follow_up(exchange or "")
         payload = wrap("kombu", str(headers.get("task") or ""), dumps(message).encode())
         options = self._task_options(message, None if exchange else routing_key)
+        if task_id is not None:
+            options["id"] = task_id
         if delay := eta.delay_seconds(headers):
             options |= eta.delay_options(delay)
 
         def enqueue(queue: str) -> list[bytes]:
-            return [client.enqueue(self._url.name(queue), payload, timeout=timeout, **options).id]
+            name = self.url.name(queue)
+            if not is_follow_up:
+                return [client.enqueue(name, payload, timeout=timeout, **options).id]
+            send = partial(enqueue_follow_up, queue=name, payload=payload, timeout=timeout)
+            return [client.run(partial(send, **options)).id]
 
         if exchange:
             topic = self._router.topic(exchange, routing_key)
             may_have_default = kind == "direct" or exchange == routing_key
             is_mailbox = exchange.endswith(MAILBOX_SUFFIX)
-            default = self._url.name(routing_key) if may_have_default and not is_mailbox else None
+            default = self.url.name(routing_key) if may_have_default and not is_mailbox else None
             ids = client.run(
-                lambda each: self._router.publish(each, topic, payload, options, default, timeout)
+                lambda each: self._router.publish(
+                    each, topic, payload, options, default, timeout, is_follow_up
+                )
             )
             if not ids and self.deadletter_queue and kind == "direct":
                 text = UNDELIVERABLE_FMT.format(exchange=exchange, routing_key=routing_key)
@@ -244,7 +272,7 @@ class Channel(virtual.Channel):
         else:
             ids = enqueue(routing_key)
         if delay and ids and headers.get("id"):
-            eta.remember(self._url, headers["id"], ids, delay)
+            eta.remember(self.url, headers["id"], ids, delay)
 
     def _task_options(self, message: dict[str, Any], queue: str | None) -> TaskKeywords:
         properties = message["properties"]
@@ -282,7 +310,7 @@ class Channel(virtual.Channel):
                 consuming.started.add(tag)
         self._update_consumers()
         if consuming.restorer is None:
-            consuming.restorer = self._url.client.run(self._start_restoring)
+            consuming.restorer = self.url.client.run(self._start_restoring)
 
     def _leaser(self, no_ack: bool) -> Consumer:
         leasers = self._consuming.get().leasers
@@ -292,7 +320,7 @@ class Channel(virtual.Channel):
                 rotates=self._options.queue_order_strategy == "round_robin",
                 priority_of=self._priority_of,
             )
-            url, wake = self._url, self.connection.wake
+            url, wake = self.url, self.connection.wake
             leasers[no_ack] = Consumer(
                 url.client,
                 wake,
@@ -426,12 +454,12 @@ class Channel(virtual.Channel):
         if self._settles_here(delivery_tag):
             self._leaser(False).ack(delivery_tag)
         else:
-            self._url.client.ack_many([AckItem(delivery_tag)])
+            self.url.client.ack_many([AckItem(delivery_tag)])
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
         reason = _REQUEUED if requeue else _REJECTED
         if not self._settles_here(delivery_tag):
-            self._url.client.fail_many([FailItem(delivery_tag, reason, 0, is_final=not requeue)])
+            self.url.client.fail_many([FailItem(delivery_tag, reason, 0, is_final=not requeue)])
         elif requeue:
             self._leaser(False).fail(delivery_tag, reason)  # A failure sets `redelivered`.
         else:

@@ -9,7 +9,7 @@ from math import inf
 from typing import Any, NamedTuple
 
 from celery import signature, states
-from celery.exceptions import ChordError
+from celery.exceptions import ChordError, Reject
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 from kombu.exceptions import OperationalError
 
@@ -95,9 +95,13 @@ class Chord:
         shapes = self._get("shape")
         try:
             body.delay(self._nested(shapes[0]) if shapes else self._flat(members))
+        except Reject:
+            raise  # The worker is shutting down, and the member's next attempt calls the body.
         except Exception as error:
             if isinstance(error, OperationalError) and isinstance(error.__cause__, RaftqError):
                 raise error.__cause__ from None  # The body was not sent, so the backend retries.
+            if shapes:
+                self._get("shape")  # If an outage made the join fail, this raises for a retry.
             _log.exception("Chord %r raised: %r", self._id, error)
             if not isinstance(error, ChordError):
                 error = ChordError(f"Join error: {error!r}")

@@ -3,6 +3,8 @@
 Celery acks a message whatever the outcome, and by default before the task runs. With every pool,
 the outcome arrives at the task's `Request` in the worker's main process, which also has the
 message. No signal has all of this, so each received request gets a subclass that observes it.
+It also covers the errbacks and retries that the main process sends; see `continuations`.
+If it abandons one at shutdown, that is logged, and the `Reject` has no task to requeue.
 """
 
 import logging
@@ -12,10 +14,11 @@ from typing import Any, Final
 
 from billiard.einfo import ExceptionWithTraceback
 from celery import signals
-from celery.exceptions import Ignore, Retry, TimeLimitExceeded
+from celery.exceptions import Ignore, Reject, Retry, TimeLimitExceeded
 from celery.utils.serialization import UnpickleableExceptionWrapper
 
 from raftq.app.errors.remote_error import RemoteError, type_name
+from raftq.celery import continuations
 from raftq.celery.celery_internals import extend_request
 
 _log = logging.getLogger(__name__)
@@ -49,8 +52,10 @@ def _observing(base: Any) -> Any:
             return returned
 
         def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
+            _requeue_if_retry_was_abandoned(_exception(exc_info))
             try:
-                return base.on_failure(self, exc_info, *args, **kwargs)
+                with continuations.ending(self), suppress(Reject):
+                    return base.on_failure(self, exc_info, *args, **kwargs)
             finally:
                 try:
                     _report(self, _error_text(exc_info))
@@ -58,12 +63,23 @@ def _observing(base: Any) -> Any:
                     _log.debug("a task's exception could not be reported", exc_info=True)
 
         def on_timeout(self, soft: bool, timeout: float) -> Any:
-            returned = base.on_timeout(self, soft, timeout)
+            with continuations.ending(self), suppress(Reject):
+                base.on_timeout(self, soft, timeout)
             if not soft:
                 _report(self, RemoteError.of(TimeLimitExceeded(timeout)).text)
-            return returned
 
     return Request
+
+
+def _requeue_if_retry_was_abandoned(error: BaseException) -> None:
+    """`retry()` wraps any error in a final `Reject`, even the one of `sending.until_sent`."""
+    if isinstance(error, Reject) and isinstance(error.reason, Reject):
+        error.requeue = error.reason.requeue
+
+
+def _exception(exc_info: Any) -> Any:
+    error = exc_info.exception
+    return error.exc if isinstance(error, ExceptionWithTraceback) else error
 
 
 def _report(request: Any, error: str = "", seconds: float | None = None) -> None:
@@ -77,9 +93,7 @@ def _report(request: Any, error: str = "", seconds: float | None = None) -> None
 
 
 def _error_text(exc_info: Any) -> str:
-    error, calls = exc_info.exception, str(exc_info.traceback or "")
-    if isinstance(error, ExceptionWithTraceback):
-        error = error.exc
+    error, calls = _exception(exc_info), str(exc_info.traceback or "")
     if isinstance(error, Ignore):
         return ""
     kind = type_name(exc_info.type)

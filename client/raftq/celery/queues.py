@@ -16,6 +16,7 @@ from urllib.parse import quote, unquote
 
 from raftq.client import AsyncClient, Binding, TaskKeywords, TaskOptions
 from raftq.client.consuming.cluster_url import ClusterUrl
+from raftq.client.consuming.follow_ups import enqueue_follow_up, publish_follow_up
 from raftq.client.consuming.temporary_queue import TemporaryQueue, drop_queue
 from raftq.client.transport.fail_fast import full_timeout
 from raftq.client.transport.forks import PerProcess
@@ -108,20 +109,23 @@ class Router:
         options: TaskKeywords,
         default_queue: str | None,
         timeout: float | None,
+        is_follow_up: bool,
     ) -> list[bytes]:
         """Publish a message, and return the ids of its copies.
 
         Args:
             default_queue: The queue that would have a default binding for this topic, if any.
         """
-        publishing = client.publish(topic, payload, timeout=timeout, **options)
+        publish = publish_follow_up if is_follow_up else AsyncClient.publish
+        enqueue = enqueue_follow_up if is_follow_up else AsyncClient.enqueue
+        publishing = publish(client, topic, payload, timeout=timeout, **options)
         if default_queue is None:
             return [copy.id for copy in await publishing]
         reading = client.values(_record_key(default_queue), timeout=timeout)
         copies, record = await asyncio.gather(publishing, reading)
         ids = [copy.id for copy in copies]
         if topic.encode() in record.values() and all(x.queue != default_queue for x in copies):
-            task = await client.enqueue(default_queue, payload, timeout=timeout, **options)
+            task = await enqueue(client, default_queue, payload, timeout=timeout, **options)
             ids.append(task.id)
             with suppress(RaftqError):  # The message is stored, and the shortcut is optional.
                 await client.put_binding(Binding(default_queue, topic), timeout=timeout)

@@ -7,8 +7,10 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
+from kombu.exceptions import OperationalError
 from kombu.transport import virtual
 
+from raftq.celery import sending
 from raftq.celery.channel import Channel
 from raftq.celery.options import TransportOptions, warn_of_connection_options
 from raftq.celery.queues import DeclaredQueues, Router
@@ -77,9 +79,17 @@ class Transport(virtual.Transport):
     def driver_version(self) -> Any:
         return raftq_version() or super().driver_version()
 
+    @sending.waits_in_continuation
     def establish_connection(self) -> Any:
         """Raise an error if no node responds."""
-        self.url.client.cluster()
+        try:
+            self.url.client.cluster()
+        except OUTAGE as error:
+            # kombu reconnects for a worker's heartbeat indefinitely, which would block a shutdown.
+            is_final = sending.is_main_thread_of_worker() and sending.is_shutdown_overdue(self.url)
+            if is_final and not sending.is_continuation.get():
+                raise OperationalError(str(error)) from error
+            raise
         self._wakeup = PerProcess(_Wakeup)
         self._wakeup.get()
         return super().establish_connection()

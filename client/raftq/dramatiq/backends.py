@@ -12,7 +12,7 @@ from dramatiq.results.result import wrap_exception
 
 from raftq.client.consuming.cluster_url import ClusterUrl
 from raftq.client.consuming.outages import until_done
-from raftq.dramatiq.failures import reporting_failure
+from raftq.dramatiq.failures import reporting_failure, until_continued
 from raftq.protocol import limits
 from raftq.protocol.errors import PayloadTooLarge
 from raftq.protocol.replies import LeasedTask
@@ -129,12 +129,12 @@ class RaftqRateLimiterBackend(RateLimiterBackend):
 
     @reporting_failure()
     def wait_notify(self, key: str, ttl: int) -> None:
-        self.url.client.set_value(self.url.name(key), b"", ttl=ttl / 1_000)
+        until_continued(lambda: self.url.client.set_value(self.url.name(key), b"", ttl=ttl / 1_000))
 
     @reporting_failure()
     def _add(self, key: str, amount: int, ttl_ms: int, **bounds: int) -> bool:
-        name = self.url.name(key)
-        return self.url.client.add_to_value(name, amount, ttl=ttl_ms / 1_000, **bounds) is not None
+        add, name, ttl = self.url.client.add_to_value, self.url.name(key), ttl_ms / 1_000
+        return until_continued(lambda: add(name, amount, ttl=ttl, **bounds)) is not None
 
 
 @reporting_failure()

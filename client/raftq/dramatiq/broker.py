@@ -14,11 +14,18 @@ from dramatiq import Message, MessageProxy
 
 from raftq.app.errors.remote_error import RemoteError
 from raftq.client.arguments.iterables import listed
+from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.cluster_url import ClusterUrl
 from raftq.client.consuming.consumer import Consumer
+from raftq.client.consuming.follow_ups import enqueue_follow_up
 from raftq.client.consuming.foreign import unwrap, wrap
 from raftq.client.consuming.isolation import Isolation
-from raftq.dramatiq.failures import collecting_failures, reporting_failure
+from raftq.dramatiq.failures import (
+    collecting_failures,
+    is_continuing,
+    reporting_failure,
+    until_continued,
+)
 from raftq.protocol.replies import LeasedTask
 
 RETRY_SECONDS = 30
@@ -45,6 +52,7 @@ class RaftqBroker(dramatiq.Broker):
         self._isolations: dict[int, Isolation] = {}
         """By process id, because the leases of a parent mean nothing in a forked child."""
         self._worker_threads: int | None = None
+        self._is_stopping = False
         self._has_warned_of_priority = False
         super().__init__(None if middleware is None else listed("middleware", middleware))
         self.url = ClusterUrl.parse(url)
@@ -65,16 +73,29 @@ class RaftqBroker(dramatiq.Broker):
         queue_name = source.consumer.queue if isinstance(source, _Delivery) else message.queue_name
         with reporting_failure():
             payload = wrap("dramatiq", message.actor_name, message.encode())
-            queue = self.url.name(queue_name)
-            self.url.client.enqueue(queue, payload, delay=max(delay or 0, 0) / 1_000)
+            send = self._send_follow_up if is_continuing() else self.url.client.enqueue
+            send(self.url.name(queue_name), payload, delay=max(delay or 0, 0) / 1_000)
         self.emit_after("enqueue", message, delay)
         return message
 
+    def _send_follow_up(self, queue: str, payload: bytes, *, delay: float) -> None:
+        client = self.url.client
+        task_id, due_at = client.new_id(), time.monotonic() + delay
+
+        async def send(each: AsyncClient) -> None:
+            delay_left = max(due_at - time.monotonic(), 0)
+            await enqueue_follow_up(each, queue, payload, id=task_id, delay=delay_left)
+
+        until_continued(lambda: client.run(send))
+
     def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:
-        """Also record how many messages a starting worker can run at a time."""
+        """Also record how many messages a worker can run at a time, and whether it is stopping."""
         if signal == "worker_boot":
             self._isolations[os.getpid()] = Isolation()
             self._worker_threads = args[0].worker_threads
+            self._is_stopping = False
+        elif signal == "worker_shutdown":
+            self._is_stopping = True
         elif signal == "process_message" and isinstance(args[0], _Delivery):
             args[0].started_at = time.monotonic()
         with _as_sent(args):
@@ -86,7 +107,7 @@ class RaftqBroker(dramatiq.Broker):
         Dramatiq only logs this. We fail the attempt instead of acknowledging the message.
         """
         if signal in ("process_message", "skip_message") and isinstance(args[0], _Delivery):
-            with _as_sent(args), collecting_failures() as failures:
+            with _as_sent(args), collecting_failures(lambda: self._is_stopping) as failures:
                 super().emit_after(signal, *args, **kwargs)
             args[0].record(kwargs.get("exception"), failures)
         else:

@@ -1,26 +1,61 @@
-"""Collects the failed calls of middleware, whose exceptions Dramatiq only logs."""
+"""The calls that middleware makes after an actor, whose exceptions Dramatiq only logs.
 
-from collections.abc import Generator
+They store its retry, its callbacks or the next message of its pipeline, so they wait through an
+outage, and their failures are collected.
+"""
+
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Final
+from dataclasses import dataclass, field
+from typing import Final, TypeVar
 
 from dramatiq import ConnectionFailed
+from dramatiq.middleware import Shutdown, TimeLimitExceeded
 
-from raftq.client.consuming.outages import OUTAGE
+from raftq.client.consuming.outages import OUTAGE, until_done
 
-_failures: Final[ContextVar[list[Exception] | None]] = ContextVar("failures", default=None)
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class _Continuation:
+    is_stopping: Callable[[], bool]
+    failures: list[Exception] = field(default_factory=list[Exception])
+
+
+_continuation: Final[ContextVar[_Continuation | None]] = ContextVar("continuation", default=None)
 
 
 @contextmanager
-def collecting_failures() -> Generator[list[Exception]]:
-    """Yield a list that receives the failures which this thread reports during the block."""
-    failures: list[Exception] = []
-    token = _failures.set(failures)
+def collecting_failures(is_stopping: Callable[[], bool]) -> Generator[list[Exception]]:
+    """Yield a list that receives the failures which this thread reports during the block.
+
+    Args:
+        is_stopping: Returns whether the worker is shutting down, which ends `until_continued`.
+    """
+    continuation = _Continuation(is_stopping)
+    token = _continuation.set(continuation)
     try:
-        yield failures
+        yield continuation.failures
     finally:
-        _failures.reset(token)
+        _continuation.reset(token)
+
+
+def is_continuing() -> bool:
+    """Return whether this thread runs the middleware after an actor."""
+    return _continuation.get() is not None
+
+
+def until_continued(call: Callable[[], T]) -> T:
+    """Make a call. After an actor, retry it while the cluster is unavailable or full."""
+    if (continuation := _continuation.get()) is None:
+        return call()
+    while True:
+        try:
+            return until_done(call, gives_up=continuation.is_stopping)
+        except (TimeLimitExceeded, Shutdown):
+            continue  # The interrupt is meant for the actor, which has finished.
 
 
 @contextmanager
@@ -32,6 +67,6 @@ def reporting_failure() -> Generator[None]:
         except OUTAGE as error:
             raise ConnectionFailed(error) from error
     except Exception as error:
-        if (failures := _failures.get()) is not None:
-            failures.append(error)
+        if (continuation := _continuation.get()) is not None:
+            continuation.failures.append(error)
         raise

@@ -66,7 +66,7 @@ from raftq.protocol.steps import (
     StepPosition,
     StepValue,
 )
-from raftq.protocol.topics import Bind, Publish, Unbind
+from raftq.protocol.topics import Bind, Publish, PublishFollowUp, Unbind
 from raftq.protocol.values import AddToValue, DeleteValues, ReleaseResults, SetResult, SetValue
 
 _SETTLEMENT_BOUNDS: Final = Meta(min_length=1, max_length=limits.SETTLEMENTS_PER_CALL_MAX)
@@ -129,6 +129,14 @@ class EnqueueParts(Struct, array_like=True, frozen=True, tag=8, forbid_unknown_f
     """Add tasks to several queues atomically. A task may depend on an earlier one."""
 
     parts: Annotated[list[EnqueuePart], Meta(min_length=1, max_length=limits.BATCHES_MAX)]
+
+
+class EnqueueFollowUps(EnqueueParts, tag=24, frozen=True):
+    """Add tasks that continue accepted work, although no ack carries them (entry version 12).
+
+    Like the follow-ups of an ack, they pass the quotas. It needs no lease, because Celery may ack
+    a task before it runs it.
+    """
 
 
 class Lease(Struct, array_like=True, frozen=True, tag=2, forbid_unknown_fields=True):
@@ -644,6 +652,7 @@ GroupCommand: TypeAlias = (
 )
 ControlCommand: TypeAlias = (
     EnqueueParts
+    | EnqueueFollowUps
     | Cancel
     | Confirm
     | Edit
@@ -657,6 +666,7 @@ ControlCommand: TypeAlias = (
     | Bind
     | Unbind
     | Publish
+    | PublishFollowUp
     | SetValue
     | AddToValue
     | DeleteValues

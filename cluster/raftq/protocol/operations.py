@@ -162,7 +162,8 @@ class Logged(Struct, frozen=True):
 
     admission: Admission
     gates: list[VersionGate]
-    """This is empty only for the commands of the first entry version."""
+    """This is empty only for the commands of the first entry version, and for those that the leader
+    can replace with one of them."""
 
 
 class HttpRoute(Struct, frozen=True):
@@ -215,6 +216,10 @@ OPERATIONS: Final = (
         "Enqueue tasks of several queues, all or none",
         Roles.PRODUCE, Scoping.QUEUES, Auditing.NEVER, Routing.NEW_TASKS, Work.ADDS,
         Logged(Admission.NEW_TASKS, []), [HttpRoute("POST /v1/tasks")]),
+    Operation("enqueue_follow_ups", commands.EnqueueFollowUps, replies.Enqueued,
+        "Enqueue tasks that continue accepted work, regardless of quotas",
+        Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.NEW_TASKS, Work.ADDS,
+        Logged(Admission.FOLLOW_UPS, [])),
     Operation("lease", calls.LeaseCall, replies.Leased, "Lease tasks",
         Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.HOME, Work.WAITS,
         Execution.LEASE, [HttpRoute("POST /v1/queues/{queue}/leases")]),
@@ -456,6 +461,10 @@ OPERATIONS: Final = (
         "Enqueue a task for each subscriber of a topic",
         Roles.PRODUCE, Scoping.CLUSTER, Auditing.NEVER, Routing.HOME, Work.WAITS,
         Logged(Admission.NEW_TASKS, [_TOPICS]), [HttpRoute("POST /v1/topics/{topic}/publish")]),
+    Operation("publish_follow_up", topics.PublishFollowUp, topics.Published,
+        "Publish a task that continues accepted work, regardless of quotas",
+        Roles.WORK, Scoping.CLUSTER, Auditing.NEVER, Routing.HOME, Work.WAITS,
+        Logged(Admission.FOLLOW_UPS, [_TOPICS])),
     Operation("bind", topics.Bind, replies.Done, "Bind a queue to a topic pattern",
         Roles.DECLARE, Scoping.CLUSTER, Auditing.ALWAYS, Routing.HOME, Work.NONE,
         Logged(Admission.SETTING, [_TOPICS]), [HttpRoute("POST /v1/queues/{queue}/bind")]),

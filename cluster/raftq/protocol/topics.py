@@ -80,6 +80,10 @@ class Publish(Struct, array_like=True, frozen=True, tag=33, forbid_unknown_field
     task: NewTask
 
 
+class PublishFollowUp(Publish, tag=25, frozen=True):
+    """A `Publish` whose copies are admitted like those of `EnqueueFollowUps` (entry version 12)."""
+
+
 BindingKey = Annotated[str, Meta(max_length=1_024)]
 
 

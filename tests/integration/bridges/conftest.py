@@ -10,6 +10,7 @@ from contextlib import suppress
 
 import django
 import pytest
+from tests.support.compatibility import released
 from tests.support.documentation.manual import Page
 from tests.support.fork_server import Program
 from tests.support.processes import descendants, signal_all
@@ -120,12 +121,22 @@ def nodes():
 
 
 @pytest.fixture
-def project(request, nodes, tmp_path):
+def release():
+    """The commit of released nodes. A test overrides it with a parameter of this name."""
+    return None
+
+
+@pytest.fixture
+def project(request, nodes, release, tmp_path):
     """Its programs are forked, unless the test also uses the fixture `installed_python`."""
     is_installed = "installed_python" in request.fixturenames
     python = request.getfixturevalue("installed_python") if is_installed else sys.executable
+    cluster = LocalCluster(tmp_path / "nodes", nodes)
+    if release is not None:
+        old = released.unpack(release)
+        cluster.nodes[:] = [released.UpgradableNode(cluster, x + 1, old) for x in range(nodes)]
     with (
-        LocalCluster(tmp_path / "nodes", nodes) as cluster,
+        cluster,
         Client(cluster.addresses, timeout=60) as client,
     ):
         made = Project(python, tmp_path, cluster, client)

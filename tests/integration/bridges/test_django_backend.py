@@ -164,6 +164,14 @@ assert error.exception_class is KeyError and "not yet" in error.traceback
 """)
 
 
+def test_a_task_is_retried_in_a_queue_that_it_fills(site):
+    site.run("""
+client.set_queue("tight", max_tasks=1)
+result = ended(flaky.using(queue_name="tight").enqueue(1))
+assert (result.status, client.task(result.id).failures) == (SUCCESSFUL, 1)
+""")
+
+
 @pytest.mark.parametrize("name", ["stepping", "swallowing"])
 def test_task_finished_is_sent_once_for_a_durable_task(site, name):
     site.run(f"""

@@ -50,15 +50,13 @@ note.send_with_options(args=[0], delay=3_600_000)
     assert counts["ready"] + len(project.lines("notes")) == 303
 
 
-def test_limiters_hold_and_a_retry_that_was_not_stored_is_not_lost(project):
+def test_limiters_hold_and_a_missing_result_raises(project):
     project.save_page("dramatiq")
     project.run("""
 from concurrent.futures import ThreadPoolExecutor
-from unittest.mock import patch
 import pytest
 from dramatiq.rate_limits import *
 from dramatiq.results import ResultMissing, ResultTimeout
-from raftq.client import Client, NoLeader
 from shop import *
 
 def passes(limiter):
@@ -71,29 +69,11 @@ with ThreadPoolExecutor(8) as pool:
     barrier.create(3)
     print(barrier.wait(timeout=50), *pool.map(Barrier.wait, [barrier] * 2))  # False True True
 
-import raftq.dramatiq.broker
-raftq.dramatiq.broker.RETRY_SECONDS = 0.1
-runs = []
-@dramatiq.actor
-def flaky():
-    runs.append(1)
-    return 1 / (len(runs) - 1)
-from raftq.client.consuming.foreign import wrap
-hopeless = wrap("dramatiq", "", flaky.message().copy(actor_name="hopeless").encode())
-message, worker = flaky.send(), dramatiq.Worker(broker, worker_timeout=50)
+message = price.send(1)
 with pytest.raises(ResultMissing):
     message.get_result()
 with pytest.raises(ResultTimeout):
     message.get_result(block=True, timeout=50)
-with patch.object(Client, "enqueue", side_effect=NoLeader("down")):
-    worker.start()
-    print(message.get_result(block=True, timeout=60_000))  # 1.0
-    dramatiq.actor(lambda: 1 / 0, actor_name="hopeless")
-    broker.url.client.enqueue_many("default", [hopeless])
-    broker.join("default", timeout=20_000)
-print(*(each.failures for each in broker.url.client.tasks(states="dead")))  # 5
-worker.stop()
-flaky.send()
 broker.flush_all()
 broker.join("default", timeout=1)
 """)

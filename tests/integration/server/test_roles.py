@@ -44,6 +44,7 @@ ENTRY = groups.GroupEntry(1, "extra", ["127.0.0.1:1"], groups.GroupState.RETIRED
 TABLE = [
     (commands.Enqueue("pay", PART.tasks), "pwoa!"),
     (commands.EnqueueParts([PART]), "pwoa!"),
+    (commands.EnqueueFollowUps([PART]), "wa!"),
     (calls.LeaseCall(["mail.x", "none"], 1, 9_000, "w", "r"), "wa!"),
     (calls.WorkerLeaseCall(["mail.x", "none"], 1, 9_000, "w", "r"), "wa!"),
     (calls.ReplayLeaseCall(["mail.x", "none"], 1, 9_000, "w", "r"), "wa!"),
@@ -101,6 +102,7 @@ TABLE = [
     (commands.Sweep("move", TaskFilter(queue="mail.none"), to_queue="pay"), "oa!"),
     (commands.SetQueue("pay", QueueChanges(paused=False)), "oa!"),
     (commands.DeleteQueue("none"), "oa!"),
+    (topics.PublishFollowUp("t", PART.tasks[0]), "wa!"),
     (topics.Publish("t", PART.tasks[0]), "pwoa!"),
     (topics.Bind("pay", "u"), "woa!"),
     (topics.Unbind("pay", "u"), "woa!"),

@@ -24,6 +24,7 @@ from tests.support.real_nodes.capped_cluster import (
 )
 
 from raftq.client import AsyncClient
+from raftq.client.consuming.follow_ups import enqueue_follow_up, publish_follow_up
 from raftq.protocol import limits
 from raftq.protocol.commands import (
     AckItem,
@@ -171,6 +172,13 @@ async def moved_tasks(client, filler):
 async def published_tasks(client, filler):
     await gather(client.bind("q", "news", name=f"listener{at}") for at in range(200))
     await gather(client.publish("news", b"x", order_key="k") for _ in range(20))
+
+
+@kind("enqueue_follow_ups publish_follow_up")
+async def follow_ups_of_bridges(client, filler):
+    await client.bind("q", "next")
+    for send, target in ((enqueue_follow_up, "q"), (publish_follow_up, "next")):
+        await gather(send(client, target, b"x", unique_key=x) for x in filler.new_names(500))
 
 
 @kind("ack background_ack", rounds=300)

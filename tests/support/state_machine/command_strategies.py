@@ -32,6 +32,7 @@ from raftq.protocol.commands import (
     EndRuns,
     EndWait,
     Enqueue,
+    EnqueueFollowUps,
     EnqueuePart,
     EnqueueParts,
     EvictOutcomes,
@@ -112,7 +113,7 @@ from raftq.protocol.options import (
 )
 from raftq.protocol.placement import in_group
 from raftq.protocol.steps import FailedStep
-from raftq.protocol.topics import Bind, Publish, Unbind
+from raftq.protocol.topics import Bind, Publish, PublishFollowUp, Unbind
 from raftq.protocol.values import AddToValue, DeleteValues, ReleaseResults, SetResult, SetValue
 
 T = TypeVar("T")
@@ -600,6 +601,10 @@ OF_OPEN_WAITS: Final[Kinds] = {
         lambda x: KeyedSignalWithStart(*astuple(x), "key")
     ),
 }
+OF_FOLLOW_UPS: Final[Kinds] = {
+    EnqueueFollowUps: _enqueues(new_tasks)[EnqueueParts].map(lambda x: EnqueueFollowUps(x.parts)),
+    PublishFollowUp: OF_TOPICS[Publish].map(lambda x: PublishFollowUp(*astuple(x))),
+}
 _newest_filters = some(
     TaskFilter,
     states=st.lists(
@@ -755,6 +760,7 @@ KINDS: Final[Kinds] = {
     **OF_FAILURES,
     **OF_LIFECYCLE,
     **OF_OPEN_WAITS,
+    **OF_FOLLOW_UPS,
     **OF_TOPICS,
     **OF_HISTORY,
     **_enqueues(new_tasks),

@@ -147,7 +147,15 @@ _MIXES = [
     [_enqueues, _leases, _acks, _acks, _leases, _joins, _joins, some.DURABLE["steps"]],
     [_enqueues, _leases, _acks, *[_children] * 3, some.deaths, _retries, some.cancels],
     [_enqueues, _leases, _acks, some.emits, some.emits, some.plain_reports],
-    [_schedules, some.fires, some.settings, _leases, _acks, *some.OF_TOPICS.values()],
+    [
+        _schedules,
+        some.fires,
+        some.settings,
+        _leases,
+        _acks,
+        *some.OF_TOPICS.values(),
+        *some.OF_FOLLOW_UPS.values(),
+    ],
     [_rate_limits, _limited, _limited, _unique, _leases, some.KINDS[ChosenLease], _acks],
     [
         *[_enqueues, _leases, _leases, _listeners, some.any_waits, some.any_waits] * 2,

@@ -29,6 +29,7 @@ from raftq.protocol.commands import (
     EndRuns,
     EndWait,
     Enqueue,
+    EnqueueFollowUps,
     EnqueuePart,
     EnqueueParts,
     EvictOutcomes,
@@ -97,7 +98,7 @@ from raftq.protocol.options import (
 )
 from raftq.protocol.replies import CommandReply, Done
 from raftq.protocol.steps import FailedStep, Recorded, RecordedStep, StepKind
-from raftq.protocol.topics import Bind, Publish, Unbind
+from raftq.protocol.topics import Bind, Publish, PublishFollowUp, Unbind
 from raftq.protocol.values import AddToValue, DeleteValues, ReleaseResults, SetResult, SetValue
 
 TICK_MS: Final = 2_000_000_000_000
@@ -151,6 +152,9 @@ STORIES: Final[Mapping[type[Command], Story]] = {
         [],
         EnqueueParts([EnqueuePart("q", [_new(1)]), EnqueuePart("p", [_new(2)])]),
         [_lease("r"), Ack([AckItem(1)])],
+    ),
+    EnqueueFollowUps: Story(
+        [], EnqueueFollowUps([EnqueuePart("q", [_new(1)])]), [_lease("r"), Ack([AckItem(1)])]
     ),
     Lease: Story([_TASKS], _lease("mine", "w"), [_lease("r")]),
     WorkerLease: Story([_TASKS], WorkerLease(["q"], 1, LEASE_MS, "w", "mine", 1), [_lease("r")]),
@@ -262,6 +266,7 @@ STORIES: Final[Mapping[type[Command], Story]] = {
     ),
     Bind: Story([], Bind("q", "t"), [Unbind("q", "t")]),
     Unbind: Story([Bind("q", "t")], Unbind("q", "t"), [Bind("q", "t")]),
+    PublishFollowUp: Story([Bind("q", "t")], PublishFollowUp("t", _new(1)), [Bind("r", "t")]),
     Publish: Story([Bind("q", "t")], Publish("t", NewTask(bytes(16), b"x")), [Bind("r", "t")]),
     SetValue: Story([], SetValue("k", 0, b"1", if_absent=True), [SetValue("k", 0, b"2")]),
     SetResult: Story([], SetResult("k", 0, b"1", if_absent=True), [SetResult("k", 0, b"2")]),

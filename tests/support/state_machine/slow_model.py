@@ -42,6 +42,7 @@ from raftq.protocol.commands import (
     DeleteSchedule,
     Edit,
     Enqueue,
+    EnqueueFollowUps,
     EnqueuePart,
     EnqueueParts,
     EvictOutcomes,
@@ -130,6 +131,8 @@ class SlowModel:
         match command:
             case Enqueue():
                 return enqueues.enqueue(world, [EnqueuePart(command.queue, command.tasks)])
+            case EnqueueFollowUps():
+                return enqueues.enqueue(world, command.parts, has_quotas=False)
             case EnqueueParts():
                 return enqueues.enqueue(world, command.parts)
             case EvictOutcomes():

@@ -587,7 +587,8 @@ def test_every_command_that_carries_bytes_is_classified():
         "EndWait KeyedSignal KeyedSignalWithStart"
     )
     encoded_by_the_task = "Emit Extend"
-    exempt = "HistoryCall RetryTask SetResult SetValue"  # An App never sends them.
+    # An App never sends these.
+    exempt = "EnqueueFollowUps HistoryCall PublishFollowUp RetryTask SetResult SetValue"
 
     def has_bytes(kind):
         if isinstance(kind, msgspec.inspect.BytesType):

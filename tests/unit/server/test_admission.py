@@ -13,6 +13,7 @@ from raftq.protocol.commands import (
     Checkpoint,
     DeleteQueue,
     Enqueue,
+    EnqueueFollowUps,
     EnqueuePart,
     EnqueueParts,
     RecordFailures,
@@ -26,12 +27,19 @@ from raftq.protocol.commands import (
     Sweep,
     WaitItem,
 )
-from raftq.protocol.errors import Conflict, DiskFull, InvalidRequest, NotReady, RateLimited
+from raftq.protocol.errors import (
+    Conflict,
+    DiskFull,
+    InvalidRequest,
+    NotReady,
+    QueueFull,
+    RateLimited,
+)
 from raftq.protocol.feeds import Emit, FeedBatch
 from raftq.protocol.fields import SweepAction
 from raftq.protocol.history import RetryTask
 from raftq.protocol.options import NewTask, QueueChanges, Schedule, TaskFilter, TaskOptions
-from raftq.protocol.topics import Bind, Publish
+from raftq.protocol.topics import Bind, Publish, PublishFollowUp
 from raftq.protocol.values import SetValue
 from raftq.protocol.wire.entries import encode_entry
 from raftq.server.admission.checks import admit
@@ -153,3 +161,23 @@ def test_during_a_shortage_a_value_passes_only_if_an_ack_could_carry_it(shortage
     for command in (large, Publish("t", NewTask(task_id(1), b""))):
         with pytest.raises(error):
             admit(command, machine, int, reserve.shortage)
+
+
+@pytest.mark.parametrize("kind", ["enqueue", "publish"])
+@pytest.mark.parametrize("full", ["limit", "disk", "memory"])
+def test_follow_ups_of_bridges_pass_where_new_tasks_do_not(kind, full, monkeypatch):
+    cluster, task = Driver(), NewTask(task_id(2), b"")
+    cluster.one(Bind("q", "t"))
+    cluster.enqueue(1)
+    if full == "limit":
+        monkeypatch.setattr(limits, "TASKS_LIVE_MAX", 1)
+    reserve = Reserve(lambda: full == "disk", lambda: full == "memory")
+    parts = [EnqueuePart("q", [task])]
+    new, follow_up = {
+        "enqueue": (EnqueueParts(parts), EnqueueFollowUps(parts)),
+        "publish": (Publish("t", task), PublishFollowUp("t", task)),
+    }[kind]
+    with pytest.raises((QueueFull, DiskFull, RateLimited)):
+        admit(new, cluster.machine, int, reserve.shortage)
+    admitted = admit(follow_up, cluster.machine, int, reserve.shortage)
+    assert reserve.admit(admitted, cluster.machine) is follow_up

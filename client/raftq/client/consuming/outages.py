@@ -13,11 +13,13 @@ _log = logging.getLogger(__name__)
 _RETRY_SECONDS: Final = 0.5
 
 
-def until_done(call: Callable[[], T]) -> T:
-    """Retry a call for as long as the cluster is unavailable or full."""
+def until_done(call: Callable[[], T], *, gives_up: Callable[[], bool] = lambda: False) -> T:
+    """Retry a call while the cluster is unavailable or full, or until `gives_up` is true."""
     while True:
         try:
             return call()
         except OUTAGE as error:
+            if gives_up():
+                raise
             _log.warning("waiting for the raftq cluster: %s", error)
             time.sleep(_RETRY_SECONDS)

@@ -262,7 +262,8 @@ async def _enqueue(directory: Directory, call: Enqueue | EnqueueParts, timeout: 
         if len(places) == len(tasks):
             return call
         runs = groupby([tasks[at] for at in places], key=lambda pair: pair[0])
-        return EnqueueParts([EnqueuePart(queue, [task for _, task in run]) for queue, run in runs])
+        kind = EnqueueParts if isinstance(call, Enqueue) else type(call)
+        return kind([EnqueuePart(queue, [task for _, task in run]) for queue, run in runs])
 
     def group_number(queue: str, task: NewTask) -> int:
         if queue not in directory.home.queues or home_option(task.options):

@@ -41,6 +41,7 @@ from raftq.protocol.commands import (
     EndRuns,
     EndWait,
     Enqueue,
+    EnqueueFollowUps,
     EnqueueParts,
     EvictOutcomes,
     EvictRecorded,
@@ -232,6 +233,8 @@ def execute(table: Table, command: Command) -> AppliedReply:
             return _settled(table, [lifecycle.request_cancel(table, command)])
         case SignalWithStart():
             return lifecycle.signal_with_start(table, command)
+        case EnqueueFollowUps(parts=parts):
+            return enqueue.enqueue_parts(table, parts, passes_quotas=True)
         case EnqueueParts(parts=parts):
             return enqueue.enqueue_parts(table, parts)
         case Publish():

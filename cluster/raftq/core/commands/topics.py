@@ -10,7 +10,17 @@ from raftq.protocol.commands import EnqueuePart
 from raftq.protocol.errors import InvalidRequest, PayloadTooLarge
 from raftq.protocol.options import TaskOptions
 from raftq.protocol.replies import Done, Rejected
-from raftq.protocol.topics import Bind, Binding, Copy, Publish, Published, Unbind, copy_for, matches
+from raftq.protocol.topics import (
+    Bind,
+    Binding,
+    Copy,
+    Publish,
+    Published,
+    PublishFollowUp,
+    Unbind,
+    copy_for,
+    matches,
+)
 from raftq.protocol.versions import Since
 from raftq.protocol.wire import codec
 
@@ -56,7 +66,7 @@ def publish(table: Table, command: Publish) -> Published | Rejected:
         parts.append(EnqueuePart(binding.queue, [copy_for(binding, command.task)]))
         table.work += 10
         table.may_pause()
-    reply = enqueue_parts(table, parts)
+    reply = enqueue_parts(table, parts, passes_quotas=isinstance(command, PublishFollowUp))
     if isinstance(reply, Rejected):
         return reply
     copies = [

@@ -21,6 +21,7 @@ from raftq.protocol.commands import (
     Edit,
     EndRuns,
     Enqueue,
+    EnqueueFollowUps,
     EnqueueParts,
     KeyedSignal,
     KeyedSignalWithStart,
@@ -49,7 +50,16 @@ from raftq.protocol.groups import SpreadQueue
 from raftq.protocol.operations import LOGGED, OPEN_WAITS, Admission, VersionGate, calls_with
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.replies import Enqueued, EnqueuedTask
-from raftq.protocol.topics import Bind, Binding, Copy, Publish, Published, copy_for, matches
+from raftq.protocol.topics import (
+    Bind,
+    Binding,
+    Copy,
+    Publish,
+    Published,
+    PublishFollowUp,
+    copy_for,
+    matches,
+)
 from raftq.protocol.values import SetResult, SetValue
 from raftq.protocol.versions import ENTRY_VERSION, Since
 from raftq.server.schedules.ticks import first_tick
@@ -115,7 +125,7 @@ def admit(
         case Ack(items=items):
             if any([item.follow_ups for item in items]):
                 _check_parents(new_tasks(command))
-        case Checkpoint() | EndRuns():
+        case Checkpoint() | EndRuns() | EnqueueFollowUps() | PublishFollowUp():
             _check_parents(new_tasks(command))
         case SetSchedule(schedule=schedule):
             now_ms = max(wall_ms(), machine.wall_now_ms)
@@ -148,6 +158,11 @@ def _for_version(command: ClientCommand, version: int) -> ClientCommand:
         raise gate.error(f"{gate.feature} {NEEDS_ALL_NODES}", reason=ErrorReason.NEEDS_UPGRADE)
     if type(command) is SetResult and version < Since.RESULT_VALUES:
         return SetValue(*structs.astuple(command))  # The same write, but it stays in memory.
+    if version < Since.FOLLOW_UPS_OF_BRIDGES:  # The same tasks, but they count as new ones.
+        if type(command) is EnqueueFollowUps:
+            return EnqueueParts(command.parts)
+        if type(command) is PublishFollowUp:
+            return Publish(command.topic, command.task)
     return command
 
 

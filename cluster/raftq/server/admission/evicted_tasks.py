@@ -53,7 +53,7 @@ from raftq.protocol.errors import (
 from raftq.protocol.fields import TaskState
 from raftq.protocol.history import Erase, RetryTask
 from raftq.protocol.idempotency import IdempotencyKey, key_from_caller
-from raftq.protocol.operations import TASK_ID_FIELD, Routing, calls_with
+from raftq.protocol.operations import TASK_ID_FIELD, Admission, Routing, calls_with
 from raftq.protocol.replies import Reply, Settled, SettledTask, TaskStatus
 from raftq.protocol.topics import Publish
 from raftq.protocol.versions import Since
@@ -68,7 +68,12 @@ _WithWaits: TypeAlias = Suspend | StartWaits | EndRuns | EndWait
 
 _RECALL_SECONDS: Final = limits.RECALL_MS / 2_000
 """A recall must end well before the first tasks that it holds are released."""
-_WITH_PARENTS: Final = calls_with(Routing.NEW_TASKS) | {Publish, Checkpoint, RecordStep, TimedStep}
+_WITH_PARENTS: Final = calls_with(Routing.NEW_TASKS, Admission.FOLLOW_UPS) | {
+    Publish,
+    Checkpoint,
+    RecordStep,
+    TimedStep,
+}
 _WITH_IDS: Final = calls_with(Routing.TASK, Routing.TASKS) | _WITH_PARENTS | {Ack, BackgroundAck}
 _ACTIONS: Final[dict[type, str]] = {
     **dict.fromkeys((Signal, KeyedSignal), "receive a signal"),

@@ -57,14 +57,16 @@ class Planned:
         return self.known is None and self.same_as is None
 
 
-def enqueue(world: World, parts: list[EnqueuePart]) -> Enqueued | Rejected:
+def enqueue(world: World, parts: list[EnqueuePart], has_quotas: bool = True) -> Enqueued | Rejected:
     """Execute or reject an enqueue."""
     try:
         plan = planned(world, parts)
-        _check_quotas(world, plan)
+        if has_quotas:
+            _check_quotas(world, plan)
     except RejectedError as rejection:
         return Rejected(rejection.code, "", rejection.retry_after_ms)
-    _take_from_rates(world, plan)
+    if has_quotas:
+        _take_from_rates(world, plan)
     carry_out(world, plan)
     notify_children(world)
     return Enqueued([answer(world, each) for each in plan], world.index)

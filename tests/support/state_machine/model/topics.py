@@ -7,7 +7,16 @@ from raftq.protocol import limits
 from raftq.protocol.commands import EnqueuePart
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.replies import Done, Rejected
-from raftq.protocol.topics import Bind, Binding, Copy, Publish, Published, Unbind, copy_for
+from raftq.protocol.topics import (
+    Bind,
+    Binding,
+    Copy,
+    Publish,
+    Published,
+    PublishFollowUp,
+    Unbind,
+    copy_for,
+)
 from raftq.protocol.values import AddToValue, DeleteValues, SetValue, Sum
 
 
@@ -45,7 +54,7 @@ def publish(world, command):
         if fits(pattern.split("."), command.topic.split(".")):
             first.setdefault((queue, name), binding)
     parts = [EnqueuePart(each.queue, [_copy(each, command.task)]) for each in first.values()]
-    reply = enqueues.enqueue(world, parts)
+    reply = enqueues.enqueue(world, parts, has_quotas=type(command) is Publish)
     if isinstance(reply, Rejected):
         return reply
     both = zip(reply.tasks, first.values(), strict=True)
@@ -116,6 +125,7 @@ RULES = {
     Bind: bind,
     Unbind: unbind,
     Publish: publish,
+    PublishFollowUp: publish,
     SetValue: set_value,
     AddToValue: add_to_value,
     DeleteValues: delete_values,

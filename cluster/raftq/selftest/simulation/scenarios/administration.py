@@ -2,6 +2,7 @@
 
 from functools import partial
 
+from raftq.client.consuming.follow_ups import enqueue_follow_up, publish_follow_up
 from raftq.protocol.history import AttemptReport
 from raftq.protocol.steps import FailedStep
 from raftq.selftest.simulation.harness.cluster import SimCluster
@@ -10,7 +11,9 @@ from raftq.selftest.workload import ClientContext
 
 
 async def administration(cluster: SimCluster) -> None:
-    await run_with_restarts(cluster, [partial(_repair, cluster), partial(_configure, cluster)])
+    await run_with_restarts(
+        cluster, [partial(x, cluster) for x in (_repair, _configure, _follow_up)]
+    )
 
 
 def _expect(cluster: SimCluster, actual: object, expected: object) -> None:
@@ -38,6 +41,18 @@ async def _repair(cluster: SimCluster, context: ClientContext) -> None:
     _expect(cluster, await client.purge(queue), 1)  # Only the other task is left.
     await client.delete_queue(queue)
     _expect(cluster, [status for status in await client.queues() if status.queue == queue], [])
+
+
+async def _follow_up(cluster: SimCluster, context: ClientContext) -> None:
+    """Send the follow-ups of a bridge to a queue that is full."""
+    client, queue = context.client, f"{own_queue(cluster)}-full"
+    await client.set_queue(queue, max_tasks=1)
+    await client.bind(queue, queue)
+    await client.enqueue(queue, b"")
+    await enqueue_follow_up(client, queue, b"")
+    await publish_follow_up(client, queue, b"")
+    await client.unbind(queue, queue)
+    _expect(cluster, await client.purge(queue), 3)
 
 
 async def _configure(cluster: SimCluster, context: ClientContext) -> None:
