@@ -8,15 +8,18 @@ the request of the running task declares. `sending` describes how they are then 
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 from weakref import WeakKeyDictionary
 
-from celery import current_app, signals
+import celery
+from celery import signals
 from celery.app.task import Context
 from kombu.utils.functional import maybe_list
 
 from raftq.celery import sending
 
+_app: Final = cast(Any, celery.current_app)
+"""A proxy for the app of the running worker."""
 _CHORD_UNLOCK: Final = "celery.chord_unlock"
 """The task that waits for a chord's header if the result backend has no native chords."""
 _BUILT_IN_SENDERS: Final = (_CHORD_UNLOCK, "celery.chord", "celery.chunks", "celery.group")
@@ -73,7 +76,9 @@ def observe_tasks() -> None:
 @contextmanager
 def ending(request: Any) -> Generator[None]:
     """Recognize what a worker's main process sends for a lost, timed-out or revoked task."""
-    token = _ending.set(Context(id=request.id, errbacks=request.errbacks, chord=request.chord))
+    # These raise AttributeError for a message without a workflow, as other languages send them.
+    errbacks, chord = getattr(request, "errbacks", None), getattr(request, "chord", None)
+    token = _ending.set(Context(id=request.id, errbacks=errbacks, chord=chord))
     try:
         yield
     finally:
@@ -117,13 +122,13 @@ def _before_publish(sender: str, body: Any, headers: Any, **_: Any) -> None:
 
 
 def _after_publish(**_: Any) -> None:
-    if not current_app.conf.task_send_sent_event:  # Otherwise the channel does it after the event.
+    if not _app.conf.task_send_sent_event:  # Otherwise the channel does it after the event.
         sending.is_continuation.set(False)
 
 
 def _request() -> Context | None:
     """Return the request of the task that this thread runs or ends for a worker."""
-    task = current_app.current_worker_task
+    task = _app.current_worker_task
     if task is None:
         return _ending.get()
     return None if task.request.is_eager else task.request

@@ -104,3 +104,14 @@ def test_a_worker_with_a_waiting_retry_and_heartbeats_shuts_down_in_an_outage(pr
     worker.terminate()
     assert worker.wait(90) == 0
     assert "could not send a task's retry" in project.lines("log", str)
+
+
+def test_a_failed_message_without_a_workflow_is_acked(project):
+    send(project, [], task_acks_late=True)
+    project.run("""
+from flows import app
+with app.producer_or_acquire() as producer:
+    producer.publish([[], {}, None], "celery", headers={"task": "flows.failing", "id": "x"})
+""")
+    project.start(f"{WORKER} {QUIET} -P solo")
+    wait_until(lambda: project.client.queue("celery").counts["done"])
