@@ -28,6 +28,7 @@ from raftq.selftest.bench.heavy import ACTS
 from raftq.selftest.bench.results import read_record
 from raftq.selftest.bench.scaling import offered_load, payload_bytes, waiting_tasks
 from raftq.selftest.bench.stalls import probing
+from raftq.selftest.bench.task_memory import KEY_KINDS, task_memory
 from raftq.selftest.bench.throttle import throttled
 from raftq.worker.loop.settings import WorkerSettings
 
@@ -67,6 +68,9 @@ FIGURES = {
         *("restart until ready", "rebuild from empty until ready"),
         *("longest stall, snapshot and compaction", "longest stall, catch-up"),
         "longest stall, node that catches up",
+    },
+    "task-memory": {
+        f"task with {kind.label}{when}" for kind in KEY_KINDS for when in ("", ", after a restart")
     },
     "heavy-calls": {
         *(f"{act}: {what}" for act in ACTS for what in ("stall", "wait of another caller")),
@@ -134,6 +138,7 @@ AT_ONCE = (
     ("life-cycle-batched", "idle"),
     ("leader-killed", "leader-hangs"),
     ("backlog",),
+    ("task-memory",),
     ("heavy-calls",),
     ("step-1", "steps-100", "sleeping"),
     ("worker-backlog", "worker-end-to-end", "blocking-enqueue"),
@@ -184,10 +189,11 @@ def test_each_case_reports_its_figures(
         (name, what)
         for name, figures in by_case.items()
         for what, value in figures.items()
-        if value <= 0 and not any(word in what for word in ("CPU", "elections", "added"))
+        if value <= 0
+        and not any(word in what for word in ("CPU", "elections", "added", "task with"))
     ]
     assert not unlikely, (
-        "short runs may use less CPU than can be measured, but nothing else is zero"
+        "short runs may use less CPU or memory than can be measured, but nothing else is zero"
     )
     assert list(tmp_path.iterdir()) == [], "nothing is left behind"
     (tmp_path / "run.json").write_text(ended.out)
@@ -424,6 +430,17 @@ def test_backlog_at_the_limit_frees_capacity_to_trigger_a_snapshot(
     assert free_capacity(bench, queue) == 30
     asked = ("queue", queue, "--json", "--address", bench.cluster.addresses)
     assert json.loads(raftq_inside(*asked).out)["counts"]["ready"] == bench.scale.tasks - 30
+
+
+@pytest.mark.extended
+def test_tasks_with_keys_stay_within_their_resident_sizes(tmp_path):
+    bytes_max = {"one of 1,000 fair keys": 700, "a unique key": 950}
+    kinds = [kind for kind in KEY_KINDS if kind.label in bytes_max]
+    with opened_cluster(tmp_path, Scale(nodes=1)) as single:
+        for kind in kinds:
+            running, restarted = (sample.value for sample in task_memory(single, [kind]))
+            assert 400 < running <= bytes_max[kind.label]
+            assert 400 < restarted <= bytes_max[kind.label]
 
 
 @pytest.mark.extended

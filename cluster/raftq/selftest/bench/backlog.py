@@ -45,10 +45,12 @@ def backlog(bench: BenchCluster) -> Iterator[Sample]:
 
 def fill(bench: BenchCluster, queue: str, tasks: int) -> float:
     """Enqueue tasks in large batches, and return the rate per second."""
-    size = bench.scale.payload_bytes
-    batch = max(min(_FILL_BATCH, _BATCH_BYTES_MAX // max(size, 1)), 1)
-    load = bench.load("enqueue", queue, tasks=tasks, callers=_FILL_CALLERS, batch=batch)
+    load = bench.load("enqueue", queue, tasks=tasks, callers=_FILL_CALLERS, batch=fill_batch(bench))
     return bench.perform(load).rate
+
+
+def fill_batch(bench: BenchCluster) -> int:
+    return max(min(_FILL_BATCH, _BATCH_BYTES_MAX // max(bench.scale.payload_bytes, 1)), 1)
 
 
 def _resource_usage(bench: BenchCluster) -> Iterator[Sample]:

@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from raftq.selftest.bench.backlog import backlog
 from raftq.selftest.bench.bench_cluster import BenchCluster
 from raftq.selftest.bench.failover import failovers
 from raftq.selftest.bench.feeds import endless_task, many_feeds
@@ -16,6 +15,7 @@ from raftq.selftest.bench.heavy import heavy_calls
 from raftq.selftest.bench.history import history_cost, large_history
 from raftq.selftest.bench.results import Sample
 from raftq.selftest.bench.steps import concurrent_steps, single_steps, sleeping_tasks
+from raftq.selftest.bench.task_memory import backlog_and_task_memory, task_memory
 from raftq.selftest.bench.throughput import enqueues, idle, life_cycles, paced
 
 
@@ -77,8 +77,8 @@ DEFAULT_CASES: Final = (
     ),
     Case(
         "backlog",
-        "many waiting tasks: memory, disk, stalls, restart, drain",
-        backlog,
+        "many waiting tasks: memory, disk, stalls, restart, drain, and bytes per task with keys",
+        backlog_and_task_memory,
         is_long=True,
     ),
     Case(
@@ -89,6 +89,11 @@ DEFAULT_CASES: Final = (
     ),
 )
 _OPTIONAL_CASES: Final = (
+    Case(
+        "task-memory",
+        "up to 200,000 waiting tasks with each kind of key: bytes, before and after a restart",
+        task_memory,
+    ),
     Case(
         "history",
         "many finished tasks with results: memory, disk, reads and searches",

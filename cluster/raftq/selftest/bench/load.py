@@ -11,11 +11,11 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from msgspec import msgpack
 
-from raftq.client import AckItem, AsyncClient, LeasedTask, RaftqError
+from raftq.client import AckItem, AsyncClient, LeasedTask, NewTask, RaftqError
 from raftq.protocol.wire.envelope import VERSION
 from raftq.selftest.bench.results import percentile
 
@@ -48,6 +48,8 @@ class LoadSpec:
         name: The worker name.
         has_calls: Whether payloads are an App's calls with distinct arguments.
         result_bytes: The size of each result.
+        key_option: The option, such as `fair_key`, in which the `enqueue` role gives tasks a key.
+        keys: The number of different keys, or 0 to give each task its own.
     """
 
     role: str
@@ -62,6 +64,8 @@ class LoadSpec:
     module: str = "raftq.selftest.bench.load"
     has_calls: bool = False
     result_bytes: int = 0
+    key_option: str = ""
+    keys: int = 0
 
 
 @dataclass(slots=True)
@@ -83,6 +87,7 @@ class LoadRun:
         self.ended_at = self.began_at = time.monotonic()
         self._claimed = 0
         self._calls = 0
+        self._keyed = 0
         self._payload = b"x" * load.payload_bytes
         self._result = b"r" * load.result_bytes or None
 
@@ -91,6 +96,12 @@ class LoadRun:
             return [self._payload] * count
         first, self._calls = self._calls + 1, self._calls + count
         return [_call_payload(number) for number in range(first, first + count)]
+
+    def with_key(self, payload: bytes) -> NewTask:
+        self._keyed += 1
+        number = self._keyed % self.load.keys if self.load.keys else self._keyed
+        options: dict[str, Any] = {self.load.key_option: f"key-{number:07}"}
+        return self.client.new_task(payload, **options)
 
     def has_timed_out(self) -> bool:
         return time.monotonic() >= self.began_at + self.load.seconds
@@ -161,7 +172,10 @@ def _call_payload(number: int) -> bytes:
 
 
 async def enqueue(run: LoadRun) -> None:
-    if run.load.batch == 1:
+    if run.load.key_option:
+        queue, enqueue_many = run.load.queue, run.client.enqueue_many
+        await run.repeat(lambda count: enqueue_many(queue, map(run.with_key, run.payloads(count))))
+    elif run.load.batch == 1:
         await run.repeat(lambda _: run.client.enqueue(run.load.queue, run.payloads(1)[0]))
     else:
         await run.repeat(lambda count: run.client.enqueue_many(run.load.queue, run.payloads(count)))
