@@ -60,15 +60,14 @@ def peer_versions() -> list[str]:
 
 
 def new_record(asked: argparse.Namespace) -> Record:
+    machine = describe_machine(Path(tempfile.gettempdir()))  # The servers keep their data there.
     return Record(
         {
             "revision": output_of("git", "describe", "--always", "--dirty").strip(),
             "baseline": None if asked.no_baseline else asked.baseline,
             "rounds": asked.rounds,
             "seconds": asked.seconds,
-            "processor": describe_machine(Path.cwd())["processor"],
-            "cores": os.cpu_count(),
-            "versions": peer_versions(),
+            "machine": {**machine, "versions": peer_versions()},
             "is_partial": asked.alone,
         }
     )

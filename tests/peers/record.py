@@ -20,14 +20,17 @@ class Record:
         figures: Table → column → row → one value per turn.
         problems: The reason for each measurement that failed or was skipped.
         durations: The name and the seconds of each measurement, in order.
+        machines: Table → the machine that measured it, with the `versions` of the peers.
     """
 
     settings: dict[str, Any]
     figures: dict[str, dict[str, dict[str, list[float]]]] = field(default_factory=dict)
     problems: dict[str, str] = field(default_factory=dict)
     durations: list[tuple[str, float]] = field(default_factory=list)
+    machines: dict[str, dict[str, Any]] = field(default_factory=dict)
 
     def add(self, table: str, column: str, rows: Mapping[str, float | list[float]]) -> None:
+        self.machines[table] = self.settings["machine"]
         known = self.figures.setdefault(table, {}).setdefault(column, {})
         for row, value in rows.items():
             known.setdefault(row, []).extend(value if isinstance(value, list) else [value])
@@ -36,16 +39,16 @@ class Record:
         return self.figures.get(table, {}).get(column, {}).get(row, [])
 
     def published_over(self, earlier: "Record") -> "Record":
-        """Return this run without its baselines, plus the earlier tables of the same processor."""
-        is_comparable = earlier.settings.get("processor") == self.settings["processor"]
-        figures = dict(earlier.figures) if is_comparable else {}
+        """Return this run without its baselines, plus the earlier tables that it lacks."""
+        figures, machines = dict(earlier.figures), dict(earlier.machines)
         for table, columns in self.figures.items():
+            machines[table] = self.machines.get(table, {})
             figures[table] = {
                 column: rows
                 for column, rows in columns.items()
                 if column not in (BASELINE, STEPS_BASELINE)
             }
-        return Record({name: self.settings[name] for name in ("processor", "versions")}, figures)
+        return Record({}, figures, machines=machines)
 
     def save(self, path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)

@@ -1,8 +1,9 @@
 """The published tables of `make bench-peers`, which show neither targets nor baselines."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
+from typing import Any
 
 from tests.peers.measuring import DRAIN, ONE_CALLER, RATES, Kind
 from tests.peers.record import CURRENT, Record
@@ -54,11 +55,26 @@ def markdown(head: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     return first + "|---" * len(head) + "|\n" + "".join(others)
 
 
+def machine_line(machine: Mapping[str, Any] | None, table: str = "", label: str = "Machine") -> str:
+    """Describe the machine that measured a table, and the versions of the peers that it shows."""
+    if not machine:
+        return f"{label}: {MISSING}\n"
+    disk = machine["file_system"]
+    if "fdatasync_ms" in machine:
+        disk += f" ({machine['fdatasync_ms']:.1f} ms per fsync)"
+    peers = [version for version in machine.get("versions", ()) if version.split()[0] in table]
+    parts = [
+        machine["processor"],
+        f"{machine['cores']} cores",
+        disk,
+        f"CPython {machine['python']}",
+    ]
+    return f"{label}: {', '.join([*parts, *peers])}\n"
+
+
 def page_tables(record: Record) -> dict[str, str]:
     """Return the text for each marked place of the pages."""
-    versions = ", ".join(record.settings.get("versions", [MISSING]))
-    return {
-        "headline": _headline(record),
+    tables = {
         "frameworks": _frameworks(
             record, list(record.figures.get("frameworks", HEADLINE)), summary
         ),
@@ -71,8 +87,12 @@ def page_tables(record: Record) -> dict[str, str]:
         "brokers": _peers(record, "brokers", "three-node brokers"),
         "bridges": _peers(record, "bridges", "Celery's broker and backend"),
         "transports": _transports(record),
-        "versions": f"The peers' versions are {versions}.\n",
     }
+    with_machines = {
+        name: f"{table}\n{machine_line(record.machines.get(name), table)}"
+        for name, table in tables.items()
+    }
+    return {"headline": _headline(record), **with_machines}
 
 
 def _median(values: list[float]) -> str:
@@ -81,10 +101,16 @@ def _median(values: list[float]) -> str:
 
 def _headline(record: Record) -> str:
     gap_ms = _median(record.values("failover", CURRENT, FAILOVER["leader killed"]))
-    return (
-        f"{_frameworks(record, HEADLINE, _median)}\n"
-        f"After the leader is killed, the cluster accepts tasks again in a median of {gap_ms} ms.\n"
-    )
+    machine, failover_machine = (record.machines.get(name) for name in ("frameworks", "failover"))
+    paragraphs = [
+        _frameworks(record, HEADLINE, _median),
+        "After the leader is killed, the cluster accepts tasks again in a median of "
+        f"{gap_ms} ms.\n",
+        machine_line(machine),
+    ]
+    if machine_line(failover_machine) != machine_line(machine):
+        paragraphs.append(machine_line(failover_machine, label="Machine of the failover"))
+    return "\n".join(paragraphs)
 
 
 def _frameworks(record: Record, names: Sequence[str], cell: Callable[[list[float]], object]) -> str:

@@ -4,7 +4,8 @@
     python -m tests.tidy.performance record [RUN …]     measure and save, then write them
 
 The runs of `raftq bench` are saved as docs/benchmarks/RUN.json, and `make bench-peers` saves
-peers.json. A missing figure is shown as not measured.
+peers.json. A missing figure is shown as not measured. Each table is stored and shown with its own
+machine, so it can be measured alone.
 """
 
 import json
@@ -17,11 +18,12 @@ from pathlib import Path
 from typing import Final
 
 from tests.peers.record import Record
-from tests.peers.tables import MISSING, markdown, page_tables
+from tests.peers.tables import MISSING, machine_line, markdown, page_tables
 
 from raftq.selftest.bench.report import short
 from raftq.selftest.bench.results import BenchRecord, Figure, read_record
 from raftq.selftest.bench.scaling import CHARTS
+from raftq.selftest.bench.task_memory import KEY_KINDS
 
 _ROOT: Final = Path(__file__).parents[2]
 PAGE: Final = _ROOT / "docs" / "benchmarks.md"
@@ -31,6 +33,7 @@ DIRECTORY: Final = PAGE.with_suffix("")
 RUNS: Final = {
     "standard": "--case enqueue-batched --case life-cycle --case life-cycle-batched --seconds 3",
     "backlog": "--case backlog --rounds 1",
+    "task_memory": "--case task-memory --nodes 1 --rounds 1",
     "history": "--case history --case history-cost --seconds 1 --rounds 1",
     "feeds": "--case feeds --tasks 300",
     "groups": "--case groups-batching --rounds 2",
@@ -91,7 +94,13 @@ MARKED_PLACE: Final = re.compile(r"<!-- begin: (\w+) -->.*?<!-- end: \1 -->", re
 def tables(records: Mapping[str, BenchRecord], peers: Record) -> dict[str, str]:
     """Return the text for each marked place of the pages."""
     own = {name: _table(name, records.get(name)) for name in _ROWS}
-    return {**page_tables(peers), **own, "machine": _machine(records), "plan": _plan(records)}
+    return {
+        **page_tables(peers),
+        **own,
+        "task_memory": _task_memory(records.get("task_memory")),
+        "curves": _machine(records.get("curves")),
+        "plan": _plan(records),
+    }
 
 
 def with_tables(text: str, contents: Mapping[str, str]) -> str:
@@ -124,16 +133,24 @@ def publish_peers(run: Record) -> None:
 
 def _table(name: str, run: BenchRecord | None) -> str:
     rows = [[label, _value(_find(run, *figure))] for label, figure in _ROWS[name].items()]
-    return markdown(["measurement", "result"], rows) + f"\nCommand: `raftq bench {RUNS[name]}`\n"
+    return markdown(["measurement", "result"], rows) + _origin(name, run)
 
 
-def _machine(records: Mapping[str, BenchRecord]) -> str:
-    if "standard" not in records:
-        return f"{MISSING}\n"
-    return (
-        "All figures come from one virtual machine with {cores} {processor} cores, {file_system}\n"
-        "({fdatasync_ms:.1f} ms per fsync) and CPython {python}.\n"
-    ).format_map(records["standard"].machine)
+def _task_memory(run: BenchRecord | None) -> str:
+    def row(label: str) -> list[str]:
+        names = (f"task with {label}", f"task with {label}, after a restart")
+        return [label, *(_value(_find(run, "task-memory", name)) for name in names)]
+
+    head = ["a waiting task with", "memory", "after a restart"]
+    return markdown(head, [row(kind.label) for kind in KEY_KINDS]) + _origin("task_memory", run)
+
+
+def _origin(name: str, run: BenchRecord | None) -> str:
+    return f"\n{_machine(run)}\nCommand: `raftq bench {RUNS[name]}`\n"
+
+
+def _machine(run: BenchRecord | None) -> str:
+    return machine_line(run.machine if run else None)
 
 
 def _plan(records: Mapping[str, BenchRecord]) -> str:
@@ -151,7 +168,8 @@ def _plan(records: Mapping[str, BenchRecord]) -> str:
         f"At {_PLANNED_UTILIZATION:.0%}",
         f"Groups for {_PLANNED_RATE:,}/s",
     ]
-    return markdown(head, [row(label) for label in _LIFE_CYCLES])
+    table = markdown(head, [row(label) for label in _LIFE_CYCLES])
+    return f"{table}\n{_machine(records.get('standard'))}"
 
 
 def _find(run: BenchRecord | None, case: str, what: str) -> Figure | None:

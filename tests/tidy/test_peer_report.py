@@ -7,11 +7,13 @@ from tests.peers.record import BASELINE, CURRENT, Record
 from tests.peers.tables import DURABLE_DRAMATIQ, page_tables
 from tests.peers.targets import ENQUEUE, PLAIN, TARGETS, targets_table
 
+MACHINE = {"processor": "P", "cores": 2, "file_system": "xfs", "python": "3.12", "versions": []}
+
 
 @pytest.fixture
 def record():
     revisions = {"revision": "new", "baseline": "0ld"}
-    return Record({**revisions, "versions": [], "seconds": 1.0, "processor": "P"})
+    return Record({**revisions, "seconds": 1.0, "machine": MACHINE})
 
 
 def result(record, label):
@@ -57,10 +59,20 @@ def test_a_published_run_omits_the_baseline(record, tmp_path):
     assert "900" in block and "777" not in block
 
 
-@pytest.mark.parametrize(("processor", "tables"), [("P", {"steps", "kinds"}), ("Q", {"kinds"})])
-def test_earlier_tables_are_kept_only_from_the_same_processor(record, processor, tables):
+def test_a_published_table_replaces_only_its_earlier_figures_and_machine(record):
+    earlier = Record({"machine": {**MACHINE, "processor": "Q"}})
+    for table in ("steps", "kinds"):
+        earlier.add(table, CURRENT, {PLAIN: 1.0})
     record.add("kinds", CURRENT, {PLAIN: 100.0})
-    earlier = Record({"processor": processor}, {"steps": {}, "kinds": {CURRENT: {PLAIN: [1.0]}}})
     published = record.published_over(earlier)
-    assert published.figures.keys() == tables
     assert published.values("kinds", CURRENT, PLAIN) == [100.0]
+    assert published.values("steps", CURRENT, PLAIN) == [1.0]
+    blocks = page_tables(published)
+    assert "Machine: P, 2 cores" in blocks["kinds"] and "Machine: Q, 2 cores" in blocks["steps"]
+
+
+def test_a_table_shows_the_versions_of_only_its_own_peers(record):
+    record.settings["machine"] = {**MACHINE, "versions": ["Dramatiq 2.0", "NATS 3.0"]}
+    record.add("result_ttl", CURRENT, {DRAIN: 900.0})
+    block = page_tables(record)["result_ttl"]
+    assert "Dramatiq 2.0" in block and "NATS" not in block

@@ -2,13 +2,14 @@
 
 import json
 import re
+import shutil
 import subprocess
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from tests.peers.record import Record
-from tests.peers.tables import MISSING
+from tests.peers.record import CURRENT, Record
+from tests.peers.tables import FAILOVER, MISSING
 from tests.support.benchmarks.bench_program import bench_inside
 from tests.support.benchmarks.bench_records import record as any_record
 from tests.tidy import performance
@@ -19,6 +20,7 @@ from tests.tidy.performance import (
     RUNS,
     SIZING,
     main,
+    publish_peers,
     saved_peers,
     saved_records,
     tables,
@@ -46,10 +48,10 @@ def test_the_pages_have_every_table_once_and_up_to_date() -> None:
     assert written == with_tables(written, contents), "run `python -m tests.tidy.performance`"
 
 
-def test_every_figure_was_measured_on_the_same_processor() -> None:
-    records, peers = saved_records(), saved_peers()
-    assert not [name for name, text in tables(records, peers).items() if MISSING in text]
-    assert {run.machine["processor"] for run in records.values()} == {peers.settings["processor"]}
+def test_every_table_is_measured_and_names_its_machine() -> None:
+    contents = tables(saved_records(), saved_peers())
+    assert not [name for name, text in contents.items() if MISSING in text]
+    assert not [name for name, text in contents.items() if "Machine: " not in text]
 
 
 def test_the_sizing_page_plans_with_rates_that_the_benchmarks_page_shows() -> None:
@@ -104,6 +106,43 @@ def test_a_recorded_run_is_kept_and_written_into_the_page(
     assert "| 40,000/s " in text
     assert (elsewhere.with_suffix("") / "curves.png").read_bytes().startswith(b"\x89PNG")
     assert saved_records() == {"standard": record(), "curves": record()}
+
+
+@pytest.fixture
+def changed_places(monkeypatch, tmp_path):
+    """Copy the real pages and runs, and return a function that finds the rewritten places."""
+    pages = [Path(shutil.copy(path, tmp_path)) for path in PAGES]
+    directory = shutil.copytree(performance.DIRECTORY, tmp_path / "runs")
+    monkeypatch.setattr(performance, "PAGES", pages)
+    monkeypatch.setattr(performance, "DIRECTORY", directory)
+
+    def places():
+        text = "".join(path.read_text() for path in pages)
+        return {place[1]: place[0] for place in MARKED_PLACE.finditer(text)}
+
+    before = places()
+    return lambda: {name: text for name, text in places().items() if text != before[name]}
+
+
+def test_a_run_on_another_machine_changes_only_its_own_tables(changed_places, monkeypatch):
+    printed = json.dumps(record().json()).encode()
+    finished = subprocess.CompletedProcess([], 0, printed)
+    monkeypatch.setattr(subprocess, "run", lambda *_, **__: finished)
+    assert main(["record", "standard"]) == 0
+    changed = changed_places()
+    assert changed.keys() == {"standard", "plan"}
+    assert all("Machine: P, 2 cores" in text for text in changed.values())
+
+
+def test_a_peers_table_from_another_machine_changes_only_itself_and_the_headline(changed_places):
+    run = Record({"machine": record().machine})
+    run.add("failover", CURRENT, dict.fromkeys(FAILOVER.values(), 50.0))
+    publish_peers(run)
+    changed = changed_places()
+    assert changed.keys() == {"failover", "headline"}
+    assert "Machine: P, 2 cores" in changed["failover"]
+    assert "Machine of the failover: P, 2 cores" in changed["headline"]
+    assert f"Machine: {saved_peers().machines['frameworks']['processor']}," in changed["headline"]
 
 
 def test_failed_run_is_reported_and_other_runs_are_still_recorded(

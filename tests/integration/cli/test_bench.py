@@ -433,7 +433,8 @@ def test_backlog_at_the_limit_frees_capacity_to_trigger_a_snapshot(
 
 
 @pytest.mark.extended
-def test_tasks_with_keys_stay_within_their_resident_sizes(tmp_path):
+def test_tasks_with_keys_stay_within_their_resident_sizes(tmp_path, monkeypatch):
+    monkeypatch.setattr("raftq.selftest.bench.task_memory._TASKS_MAX", 300_000)
     bytes_max = {"one of 1,000 fair keys": 700, "a unique key": 950}
     kinds = [kind for kind in KEY_KINDS if kind.label in bytes_max]
     with opened_cluster(tmp_path, Scale(nodes=1)) as single:
