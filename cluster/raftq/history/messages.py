@@ -5,7 +5,7 @@ from struct import Struct as Layout
 from typing import Any, Final, TypeAlias
 
 import msgspec
-from msgspec import Raw, Struct
+from msgspec import Raw, Struct, structs
 
 from raftq.presentation.summaries import CallSummary
 from raftq.protocol import limits
@@ -170,6 +170,26 @@ class IndexGap(Struct, array_like=True, frozen=True):
     until_ms: int
 
 
+class Cut(Struct, array_like=True, frozen=True):
+    """The bounds of the results that a history has removed before their TTL ended.
+
+    Unlike an `IndexGap`, a cut leaves other rows of the same entries in place.
+    """
+
+    until_ms: int = 0
+    """When the last of their TTLs ends."""
+    finished_ms: int = 0
+    """The newest finish time of their tasks."""
+    index: int = 0
+    """The newest log index of a Celery or Dramatiq result that a short disk has removed."""
+
+    def widened(self, other: "Cut") -> "Cut":
+        return Cut(*map(max, structs.astuple(self), structs.astuple(other)))
+
+    def narrowed(self, other: "Cut") -> "Cut":
+        return Cut(*map(min, structs.astuple(self), structs.astuple(other)))
+
+
 class HistoryStatus(Struct, array_like=True):
     through: int = 0
     """The last log index that was recorded or became part of a gap."""
@@ -187,6 +207,20 @@ class HistoryStatus(Struct, array_like=True):
     """Statistics up to this time may have been removed early. Released versions leave it unset."""
     upgraded_at_ms: int = 0
     """Up to this time, a released version counted only an attempt's last lease as run time."""
+    stored_cut: Cut | None = None
+    """Versions before 0.4.0 leave this unset, so read `cut` instead."""
+    trimmed_to_bytes: int = 0
+    """The capacity for which something was last removed early."""
+    capacity_bytes: int = 0
+    """The size limit, or less if the queue needs the disk. Like `problem`, it is not stored."""
+    is_disk_short: bool = False
+    """Whether the disk has space only for readable results. It is not stored either."""
+
+    @property
+    def cut(self) -> Cut:
+        if self.stored_cut is None and self.results_cut_at_ms:
+            return Cut(self.results_cut_at_ms + limits.RESULT_TTL_MS_MAX, self.trimmed_until_ms)
+        return self.stored_cut or Cut()
 
     def lacks(self, after: int, through: int) -> bool:
         """Return whether any entry above `after` and up to `through` is missing."""
@@ -210,9 +244,11 @@ class Batch(Struct, array_like=True, tag=101):
     entries: Raw
     """A list of `EntryChanges`."""
     reserve_bytes: int
-    """The free disk space that the history must leave to the queue."""
+    """The free disk space below which the history removes all but readable results."""
     history_ms: dict[str, int] | None = None
     """The retention by queue, if it may have changed."""
+    floor_bytes: int | None = None
+    """The free disk space below which it removes those too. It defaults to `reserve_bytes`."""
 
 
 class GetStatus(Struct, array_like=True, tag=102):
@@ -279,6 +315,13 @@ class CloseGaps(Struct, array_like=True, tag=107):
     source: HistoryStatus
 
 
+class Refilled(Struct, array_like=True, tag=128):
+    """Record that all rows of `source` were copied into a history whose status was `before`."""
+
+    before: HistoryStatus
+    source: HistoryStatus
+
+
 class AddNote(Struct, array_like=True, tag=108):
     """Store data that only this node has, such as an entry of its audit log."""
 
@@ -339,6 +382,7 @@ Request: TypeAlias = (
     | PeerRequest
     | RowPage
     | CloseGaps
+    | Refilled
     | AddNote
     | GetNotes
     | GetFailures

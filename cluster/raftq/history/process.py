@@ -51,6 +51,7 @@ from raftq.history.messages import (
     GetSlowdowns,
     GetStatus,
     HistoryStatus,
+    Refilled,
     Request,
     RowPage,
     encode,
@@ -147,7 +148,12 @@ class HistoryServer:
             failure = _describe(error)
         if isinstance(numbered.request, Batch):
             self._problem = failure
-        status = msgspec.structs.replace(self._store.status, problem=self._problem)
+        status = msgspec.structs.replace(
+            self._store.status,
+            problem=self._problem,
+            capacity_bytes=self._store.capacity_bytes,
+            is_disk_short=self._store.is_disk_short,
+        )
         body = Raw(encode(body))  # This frees the objects before the frame is built.
         with self._sending:
             self._link.sendall(framed(Answer(numbered.number, status, body, failure)))
@@ -172,6 +178,8 @@ class HistoryServer:
                 store.merge(request)
             case CloseGaps():
                 store.close_gaps(request)
+            case Refilled():
+                store.close_cut(request)
             case AddNote():
                 store.add_note(request)
             case CheckFile():

@@ -32,7 +32,8 @@ def remove_old(
         is_old = f"finished <= {now_ms - kept_ms} AND result_until <= {now_ms}" if kept_ms else "1"
         after = 0
         while last and after < last and (end := _step_end(db, kind, after)):
-            remove_tasks(db, kind, f"sequence BETWEEN {after + 1} AND {end} AND {is_old}")
+            condition = f"sequence BETWEEN {after + 1} AND {end} AND {is_old}"
+            remove_tasks(db, kind, condition, condition)
             after = end
             yield
     has_no_task = "NOT EXISTS (SELECT 1 FROM tasks WHERE tasks.id = old.id)"
@@ -113,17 +114,14 @@ def _step_end(db: sqlite3.Connection, kind: int, after: int) -> int:
 
 
 def remove_tasks(
-    db: sqlite3.Connection, kind: int, condition: str, *, keep_retried: bool = False
+    db: sqlite3.Connection, kind: int, of_blocks: str, of_rows: str
 ) -> tuple[int, int, int]:
     """Remove tasks. Return their size, their latest finish and the latest end of a result TTL.
 
-    A block is removed as a whole, if its last task meets the condition. `keep_retried` spares the
-    tasks with several attempts.
+    A block is removed as a whole, if its last task meets the condition `of_blocks`.
     """
-    from_blocks = f"FROM blocks WHERE kind = {kind} AND {condition}"
-    from_tasks = f"FROM tasks WHERE kind = {kind} AND {condition}"
-    if keep_retried:
-        from_tasks += " AND attempts <= 1"
+    from_blocks = f"FROM blocks WHERE kind = {kind} AND {of_blocks}"
+    from_tasks = f"FROM tasks WHERE kind = {kind} AND {of_rows}"
     size, finished_ms, until_ms = db.execute(
         "SELECT sum(bytes), max(finished), max(result_until) FROM "
         f"(SELECT bytes, finished, result_until {from_blocks} "

@@ -144,6 +144,7 @@ class Server:
             self.service.audit.restore(),
             self._dashboard.charts.restore(time.time()),
             self._upkeep.fill_gaps(),
+            self._upkeep.refill(),
             self._upkeep.release_results(),
             self.service.erasing.compact_log(),
         )

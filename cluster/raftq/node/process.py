@@ -45,7 +45,7 @@ from raftq.server.admission.working_room import WorkingRoom
 from raftq.server.history.link import HistoryConfig
 from raftq.server.monitoring.findings import history_findings
 from raftq.storage.data_dir import HISTORY_NAME, DataDir
-from raftq.storage.files import RealFiles
+from raftq.storage.files import RealFiles, temporary_path
 
 _log = logging.getLogger(__name__)
 
@@ -73,12 +73,18 @@ def _listening(key: str, address: Address) -> Generator[None]:
         ) from None
 
 
-def _history_config(config: NodeConfig, memory: MemoryWatch) -> HistoryConfig | None:
+def _history_config(
+    config: NodeConfig, memory: MemoryWatch, disk_floor_bytes: Callable[[], int]
+) -> HistoryConfig | None:
     if not config.history_days:
         return None
     kept_ms, bytes_max = config.history_days * limits.DAY_MS, config.history_mib * limits.MIB
     return HistoryConfig(
-        config.data_dir / HISTORY_NAME, kept_ms, bytes_max, lambda: memory.spare_bytes(100)
+        config.data_dir / HISTORY_NAME,
+        kept_ms,
+        bytes_max,
+        lambda: memory.spare_bytes(100),
+        disk_floor_bytes,
     )
 
 
@@ -149,7 +155,7 @@ class Node:
                 cross_site_policy(config),
                 config.peer_tls_ca,
             ),
-            history=_history_config(config, without_copy),
+            history=_history_config(config, without_copy, self._results_floor_bytes),
         )
         self.server.metrics.add_gauge(
             "raftq_time_ahead_seconds",
@@ -190,6 +196,19 @@ class Node:
         self.replica.snapshotter.on_load = partial(self._watch_replacement, memory)
         self.replica.snapshotter.may_fork = usage.may_fork
         self.server.backups.spool_directory = lambda: None if usage.may_fork() else config.data_dir
+
+    def _results_floor_bytes(self) -> int:
+        return self._disk.results_floor_bytes(self._unwritten_snapshot_bytes())
+
+    def _unwritten_snapshot_bytes(self) -> int:
+        """Return how much more disk space the current or the next compaction will take."""
+        replica, size_bytes = self.replica, self.replica.machine.snapshot_bytes
+        if replica.snapshotter.is_idle and not replica.log.journal.has_dropped_segments:
+            return size_bytes
+        try:
+            return max(size_bytes - temporary_path(replica.snapshotter.path).stat().st_size, 0)
+        except OSError:  # The snapshot is complete, and the log that it replaces is being removed.
+            return 0
 
     def _status(self, memory: MemoryWatch) -> ClusterStatus:
         expiring = self._credentials.expiring()

@@ -31,6 +31,10 @@ _JOURNAL_MARGIN_BYTES: Final = 16 * limits.MIB
 """What the journal may grow by before a snapshot starts."""
 _WORKERS_SHARE_BYTES: Final = 128 * limits.MIB
 """What remains for workers when new tasks are rejected, in addition to the space for a snapshot."""
+_RESULTS_FLOOR_BYTES: Final = (
+    limits.JOURNAL_RESERVE_BYTES + _JOURNAL_MARGIN_BYTES + _WORKERS_SHARE_BYTES // 2
+)
+"""The history's readable results may take half of the workers' share."""
 _HANDOVER_SECONDS: Final = 1.0
 _HAND_OVER_AGAIN_SECONDS: Final = 60.0
 
@@ -72,6 +76,18 @@ class DiskWatch:
         """Return the free space beyond what the journal and compaction need; it may be negative."""
         self._measure()
         return self._spare_bytes
+
+    def results_floor_bytes(self, unwritten_bytes: int) -> int:
+        """Return the free space for which the history must remove even readable results.
+
+        It is less than that at which new tasks are rejected, and enough to finish the accepted
+        ones. It includes the `unwritten_bytes` of the next snapshot only if they do not fit now:
+        the history measures the disk later, when they may already be taking their space.
+        """
+        self._measure()
+        assert self.free_bytes is not None
+        fits = self.free_bytes >= _RESULTS_FLOOR_BYTES + unwritten_bytes
+        return _RESULTS_FLOOR_BYTES + (0 if fits else unwritten_bytes)
 
     def _measure(self) -> float:
         now = self.clock()

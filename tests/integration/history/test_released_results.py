@@ -14,7 +14,7 @@ from tests.support.compatibility import released
 from tests.support.faults import releasing_node
 from tests.support.processes import suspend
 from tests.support.real_nodes.history import history_pid
-from tests.support.real_nodes.nodes import make_leader, wait_until
+from tests.support.real_nodes.nodes import call, make_leader, wait_until
 
 from raftq.celery.backend import Backend
 from raftq.client import Client
@@ -147,6 +147,49 @@ def test_released_results_survive_the_faults_of_nodes(tmp_path):
         check()
         store(client, {"later": b"x"})
         check()
+
+
+LARGE_RESULTS = {f"result-{number}": bytes([number]) * 400_000 for number in range(8)}
+
+
+def cut_finding(node):
+    findings = call(node, "GET", "/v1/cluster").json.get("findings", [])
+    return "".join(each["text"] for each in findings if each["code"] == "results_cut")
+
+
+def test_results_that_one_history_cuts_are_read_from_an_old_peer_and_copied_back(tmp_path):
+    cluster = LocalCluster(tmp_path, program=PROGRAM)
+    small, release = cluster.nodes[0], released.unpack(released.FIFTH_COMMIT)
+    cluster.nodes[1:] = [released.UpgradableNode(cluster, number, release) for number in (2, 3)]
+
+    def restart(history_mib):
+        small.stop()
+        cluster.settings["history-mib"] = history_mib
+        small.start()
+        make_leader(client, small)
+
+    with cluster, Client(cluster.addresses, timeout=60) as client:
+        restart("1")
+        store(client, LARGE_RESULTS)
+        wait_until(lambda: "ask its peers" in cut_finding(small), "the cut")
+        cluster.nodes[2].kill()
+        assert client.values([*LARGE_RESULTS, "missing"]) == LARGE_RESULTS
+        assert "history_copied" not in small.log.read_text()
+        restart("100")
+        wait_until(lambda: not cut_finding(small), "the refill")
+        suspend(stopped := history_pid(cluster.nodes[1]))
+        try:
+            assert client.values([*LARGE_RESULTS, "missing"]) == LARGE_RESULTS
+        finally:
+            os.kill(stopped, signal.SIGCONT)
+        assert small.log.read_text().count("history_copied") == 1
+
+
+def test_results_that_every_history_cuts_are_missing_and_reported(tmp_path):
+    with running(tmp_path, 1, **{"history-mib": "1"}) as (cluster, client):
+        store(client, LARGE_RESULTS)
+        wait_until(lambda: "no other node" in cut_finding(cluster.nodes[0]), "the finding")
+        assert [*client.values(["result-0", "result-7"])] == ["result-7"]
 
 
 def test_old_nodes_store_a_result_as_a_plain_value_and_drop_reports(tmp_path):

@@ -26,6 +26,7 @@ class Recording(Play):
 
     base_index = starts_total = 0
     status = HistoryStatus()
+    config = SimpleNamespace(disk_floor_bytes=lambda: None)
 
     def __init__(self):
         super().__init__()

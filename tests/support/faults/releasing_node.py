@@ -6,5 +6,5 @@ from raftq.server.history import upkeep
 
 if __name__ == "__main__":
     limits.RESULT_VALUE_BYTES_IN_MEMORY = limits.RESULT_VALUE_MS_IN_MEMORY = 0
-    upkeep._INTERVAL_SECONDS = 0.1
+    upkeep._INTERVAL_SECONDS = upkeep._REFILL_SECONDS_MIN = 0.1
     main()

@@ -1,5 +1,6 @@
-"""At the size limit, nothing that is frequent displaces something that is rare."""
+"""At the size limit, records go before results, and nothing frequent displaces something rare."""
 
+import shutil
 from itertools import count
 
 import pytest
@@ -8,9 +9,20 @@ from tests.support.real_nodes.history import traced
 from tests.support.state_machine.machines import task_id
 from tests.support.state_machine.samples import sample_of
 
-from raftq.history import messages, tasks, trimming
-from raftq.history.messages import AddNote, Batch, EntryChanges, GetNotes, GetResults, encode
+from raftq.history import feeds, messages, tasks, trimming
+from raftq.history.database import FILE_NAME
+from raftq.history.messages import (
+    AddNote,
+    Batch,
+    EntryChanges,
+    GetFeed,
+    GetNotes,
+    GetResults,
+    encode,
+)
+from raftq.history.store import DiskNearlyFull
 from raftq.protocol import history
+from raftq.protocol.feeds import Emitted, FeedChunk
 from raftq.protocol.history import AttemptReport
 from raftq.protocol.limits import DAY_MS, MIB
 from raftq.protocol.replies import Attempt
@@ -65,14 +77,16 @@ def word(number):
     return "".join(chr(ord("a") + int(digit)) for digit in str(number))
 
 
-def write(store, changes):
+def write(store, changes, now_ms=NOW_MS, reserve_bytes=0, floor_bytes=0):
     index = store.status.through
     for change in changes:
         if isinstance(change, messages.Outcomes):
             for rows in change.groups.values():
                 rows[:] = [(*row, index + 1, NOW_MS, None) for row in rows]
     entries = Raw(encode([EntryChanges(index + 1, NOW_MS, changes)]))
-    store.write(Batch(index, NOW_MS, index + 1, NOW_MS, NOW_MS, entries, 0))
+    store.write(
+        Batch(index, NOW_MS, index + 1, NOW_MS, now_ms, entries, reserve_bytes, None, floor_bytes)
+    )
 
 
 def flood(store, changes_of, after_each=lambda first: None):
@@ -117,12 +131,13 @@ def store(open_store):
 FLOODS = {
     "tasks": finished,
     "tasks in blocks": plain,
-    "tasks in many queues": lambda n: finished(n, queue=f"q{n % 300}"),
+    "tasks in many queues": lambda n: finished(n, queue=f"q{n % 100}"),
     "cancelled tasks": lambda n: finished(n, "nightly", state="cancelled"),
     "failures": failed,
     "failures in many queues": lambda n: failed(n, queue=f"q{n}"),
     "groups of errors": lambda n: failed(n, error=f"no user {word(n)}", log=""),
     "results": lambda n: finished(n) + released(n, bytes(1_000)),
+    "expired tasks": lambda n: finished(n, ttl_ms=0),
     "workflows": lambda n: member(n, parents=[n - n % 5]),
     "runs of a schedule": tick,
     "timelines": lambda n: [messages.TimelineEvents(task_id(n), n, "q", [Died(NOW_MS)] * 9)],
@@ -182,6 +197,146 @@ def test_busy_tasks_with_expired_results_make_space_for_readable_ones(open_store
     write(store, [x for number in range(1, 51) for x in finished(number, "a", result=readable)])
     flood(store, lambda number: busy(number, result=expired, ttl_ms=0))
     assert store.numbers(name="a") == [*range(1, 51)] and not store.status.results_cut_at_ms
+
+
+def emitted(number):
+    chunk = FeedChunk(0, 1, 300, 1, bytes(300))
+    return [messages.FeedChunks([Emitted(task_id(number), number, "q", chunk)])]
+
+
+RESULTS = {
+    "outcomes": lambda n: finished(n, "reader"),
+    "outcomes in blocks": lambda n: plain(n, name="reader"),
+    "result values": lambda n: released(n, bytes(300)),
+    "feeds": emitted,
+}
+
+
+def has_result(store, number):
+    (value,) = tasks.results(store.db, GetResults([released(number)[0].key]))
+    chunks = feeds.read(store.db, GetFeed(task_id(number), number, 0))
+    return bool(value.value or chunks or store.outcome(number))
+
+
+RECORDS = {
+    "expired tasks": lambda n: finished(n, ttl_ms=0),
+    "expired tasks of the same name": lambda n: finished(n, "reader", ttl_ms=0),
+    "tasks of Celery": lambda n: finished(n, result=None),
+    "failures": failed,
+    "expired values": lambda n: [messages.Result(f"key-{n}", bytes(500), NOW_MS)],
+}
+
+
+@pytest.mark.parametrize("result", RESULTS)
+@pytest.mark.parametrize("record", sample_of(RECORDS, list(RECORDS)[1:3], pytest.mark.slow))
+def test_records_go_before_results_that_take_most_of_the_space(open_store, result, record):
+    store, numbers = open_store(bytes_max=2 * MIB), range(1, 2_001)
+    write(store, [x for number in numbers for x in RESULTS[result](number)])
+    for first in range(10_000, 15_000, 500):
+        write(store, [x for number in range(first, first + 500) for x in RECORDS[record](number)])
+    write(store, [])
+    assert store.status.size_bytes <= 2 * MIB
+    assert all(has_result(store, number) for number in numbers[::20])
+    assert store.status.cut == messages.Cut()
+
+
+@pytest.mark.parametrize("result", RESULTS)
+def test_results_beyond_the_limit_are_cut_and_leave_rare_records_their_share(store, result):
+    expected = rare_answers(store)
+    last = flood(store, RESULTS[result])
+    assert rare_answers(store) == expected
+    assert has_result(store, last) and not has_result(store, 1_000)
+    assert store.status.cut.until_ms > NOW_MS and not store.status.cut.index
+
+
+def test_a_result_is_a_record_once_it_has_expired(open_store):
+    store = open_store(bytes_max=MIB)
+    write(store, [x for n in RARE for x in finished(n, "rare", result=bytes(12_000), ttl_ms=1_000)])
+    flood(store, RESULTS["outcomes"])
+    assert store.numbers(name="rare") == [*RARE]
+    for first in (50_000, 50_300):
+        changes = [x for n in range(first, first + 300) for x in RESULTS["outcomes"](n)]
+        write(store, changes, now_ms=NOW_MS + 1_000)
+    assert len(store.numbers(name="rare")) < len(RARE)
+
+
+class Disk:
+    """A disk of 100 MiB that the history shares with `other_bytes`."""
+
+    def __init__(self, store, monkeypatch):
+        self.store, self.other_bytes = store, 0
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: self)
+
+    @property
+    def free(self):
+        self.store.db.execute("PRAGMA wal_checkpoint")
+        return 100 * MIB - self.other_bytes - (self.store.directory / FILE_NAME).stat().st_size
+
+    def leave(self, free_mib, now_ms=NOW_MS):
+        self.other_bytes += self.free - free_mib * MIB
+        for _ in range(2):
+            write(self.store, [], now_ms, reserve_bytes=50 * MIB, floor_bytes=20 * MIB)
+
+
+@pytest.mark.parametrize("result", ["outcomes", "result values"])
+def test_a_short_disk_takes_records_at_its_reserve_and_results_at_its_floor(
+    open_store, monkeypatch, result
+):
+    store, large = open_store(), bytes(MIB // 4)
+    disk = Disk(store, monkeypatch)
+    for number in range(1, 33):
+        outcome = finished(number, result=large)
+        write(store, outcome if result == "outcomes" else released(number, large))
+        write(store, finished(100 + number, result=large, ttl_ms=0))
+
+    def left():
+        records = sum(number > 100 for number in store.numbers())
+        return records, sum(has_result(store, number) for number in range(1, 33))
+
+    disk.leave(51)
+    assert left() == (32, 32) and not store.is_disk_short
+    disk.leave(21)
+    assert left() == (0, 32) and store.is_disk_short and disk.free > 28 * MIB
+    with pytest.raises(DiskNearlyFull):  # No gap is filled at the expense of the reserve.
+        store.merge(messages.RowPage("results", [], 0, None))
+    disk.leave(16)
+    assert 12 < left()[1] < 17 and has_result(store, 32) and disk.free >= 19 * MIB
+    assert bool(store.status.cut.index) == (result == "result values")
+    disk.leave(48, now_ms=NOW_MS + DAY_MS)  # The results have expired.
+    assert disk.free >= 49 * MIB and not store.is_disk_short
+
+
+def refill(store, source, meanwhile=lambda: None):
+    before = store.status
+    store.fill(messages.IndexGap(0, before.through, 0, 0), source)
+    meanwhile()
+    store.close_cut(messages.Refilled(before, source.status))
+
+
+@pytest.mark.parametrize("is_short_again", [False, True])
+def test_a_cut_ends_with_a_copy_from_a_peer_unless_more_was_removed(open_store, is_short_again):
+    store, peer = open_store(), open_store("peer")
+    for each in (store, peer):
+        write(each, [x for number in range(1, 9) for x in released(number, bytes(MIB // 2))])
+
+    def shorten(now_ms=NOW_MS + 1):
+        with pytest.raises(DiskNearlyFull):
+            write(store, [], now_ms, reserve_bytes=2**60, floor_bytes=2**60)
+        write(store, [messages.Result(released(1)[0].key, None)])
+
+    shorten(NOW_MS)
+    assert not has_result(store, 2) and store.status.cut.until_ms == NOW_MS + DAY_MS
+    refill(store, peer, shorten if is_short_again else lambda: None)
+    assert not has_result(store, 1), "a result that was deleted before the copy came back"
+    assert has_result(store, 2) == (store.status.cut == messages.Cut()) == (not is_short_again)
+
+
+def test_a_gap_that_is_filled_from_a_cut_history_becomes_a_cut(store, open_store):
+    flood(store, RESULTS["result values"])
+    rebuilt, through = open_store("rebuilt"), store.status.through
+    rebuilt.write(Batch(through, NOW_MS, through + 1, NOW_MS, NOW_MS, Raw(encode([])), 0))
+    rebuilt.fill(rebuilt.status.gaps[0], store)
+    assert rebuilt.status.gaps == [] and rebuilt.status.cut.until_ms == NOW_MS + DAY_MS
 
 
 def test_large_results_are_removed_one_at_a_time(open_store):

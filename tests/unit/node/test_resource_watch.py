@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import pytest
@@ -290,3 +291,18 @@ def test_limit_of_another_cgroup_named_memory_is_ignored(tmp_path) -> None:
         (tmp_path / name).write_text(text)
     *_, (_, allowed_bytes) = NodeMemory(lambda: 0.0, tmp_path).used_and_allowed()
     assert allowed_bytes == 100 * limits.MIB
+
+
+@pytest.mark.parametrize("snapshot_mib", [0, 40, 2_000])
+def test_results_are_removed_after_tasks_are_rejected_and_before_a_drain_stalls(snapshot_mib):
+    node, size_bytes = Node(is_leader=False), snapshot_mib * limits.MIB
+    state = SimpleNamespace(snapshot_bytes=size_bytes, retained_bytes=size_bytes)
+    watch = DiskWatch(node.free_bytes, node, lambda: node.now, every=0, state=lambda: state)
+
+    node.free = floor = watch.results_floor_bytes(size_bytes)
+    assert watch.spare_bytes() > 32 * limits.RESULT_BYTES_MAX
+    node.free = floor + 32 * limits.MIB
+    assert watch.is_full()
+    before_snapshot = watch.results_floor_bytes(size_bytes)
+    node.free -= size_bytes
+    assert max(before_snapshot, watch.results_floor_bytes(0)) < node.free

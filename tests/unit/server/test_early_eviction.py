@@ -6,7 +6,7 @@ import pytest
 from tests.support.asyncs import asynchronous
 from tests.support.state_machine.machines import Driver, task_id
 
-from raftq.history.messages import IndexGap
+from raftq.history.messages import Cut, IndexGap
 from raftq.protocol import limits
 from raftq.protocol.commands import (
     Ack,
@@ -137,6 +137,8 @@ async def test_the_leader_evicts_only_what_finished_after_the_gaps_of_its_histor
     assert history.early_eviction() == EvictRecorded(500)
     history.status.through_ms = 900
     assert history.early_eviction(at_once=True) == EvictRecorded(500, 900)
+    history.status.stored_cut = Cut(finished_ms=600)
+    assert history.early_eviction() == EvictRecorded(600)
     history.status.problem = "the disk is full"
     assert history.early_eviction() is None
 

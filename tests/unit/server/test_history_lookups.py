@@ -1,17 +1,28 @@
 """Which node's history decides about what has left memory, and when nobody can."""
 
 import asyncio
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
-from tests.support.asyncs import asynchronous
+from msgspec import Raw
+from tests.support.asyncs import asynchronous, in_virtual_time
 
-from raftq.history.messages import HistoryStatus, IndexGap, StoredRecord, StoredResult
+from raftq.history.messages import (
+    Answer,
+    Cut,
+    GetStatus,
+    HistoryStatus,
+    IndexGap,
+    StoredRecord,
+    StoredResult,
+    encode,
+)
 from raftq.protocol import limits
 from raftq.protocol.errors import NotReady
-from raftq.protocol.history import RecordCall
+from raftq.protocol.history import HistoryContent, RecordCall
 from raftq.server.history.link import HistoryUnavailable
-from raftq.server.history.local import NoHistory
+from raftq.server.history.local import History, NoHistory
 from raftq.server.history.lookups import Lookups
 
 FOUND = SimpleNamespace(finished_at_ms=500, queue="q")
@@ -21,6 +32,8 @@ LATE_GAP = HistoryStatus(through=10, gaps=[IndexGap(6, 8, 600, 800)])
 LAGGING = HistoryStatus(through=4, through_ms=400)
 CUT = HistoryStatus(through=10, trimmed_until_ms=500, results_cut_at_ms=900)
 CUT_OLDER = HistoryStatus(through=10, trimmed_until_ms=499, results_cut_at_ms=900)
+TRIMMED = HistoryStatus(through=10, trimmed_until_ms=500)
+VALUES_CUT = HistoryStatus(through=10, results_cut_at_ms=900, stored_cut=Cut(until_ms=9_000))
 STALLED, DOWN, OFF, HANGING = "stalled", "down", "off", "hanging"
 
 
@@ -31,6 +44,7 @@ class Histories:
         self._answers = answers
         self.lost = lost
         self.peers_with_history = set()
+        self.silent_peers = {node for node, answer in enumerate(answers) if answer == HANGING}
 
     def kept_ms(self):
         return limits.DAY_MS
@@ -61,7 +75,9 @@ async def outcome(*answers, **options):
         return await lookups(*answers, **options).outcome(bytes(16))
 
 
-@pytest.mark.parametrize("own", [STALLED, OFF, (None, EARLY_GAP), (None, LAGGING), (None, CUT)])
+@pytest.mark.parametrize(
+    "own", [STALLED, OFF, (None, EARLY_GAP), (None, LAGGING), (None, CUT), (None, TRIMMED)]
+)
 @pytest.mark.parametrize("other", [STALLED, HANGING, DOWN])
 @asynchronous
 async def test_a_node_that_may_lack_an_outcome_asks_its_peers(own, other):
@@ -121,3 +137,57 @@ async def test_a_majority_with_a_gap_does_not_deny_a_released_result():
         await lookups(nothing, nothing, STALLED)._newest(["k"], 0, 10)
     assert await lookups(nothing, HANGING, ([value], WHOLE))._newest(["k"], 0, 10) == {"k": value}
     assert await lookups(nothing, DOWN, DOWN)._newest(["k"], 2, 10) == {"k": nothing[0][0]}
+
+
+NOTHING, VALUE = StoredResult(0, None, 0), StoredResult(1, b"v", 9_000)
+
+
+async def result(*answers, **options):
+    answers = [([x[0]], x[1]) if isinstance(x, tuple) else x for x in answers]
+    async with asyncio.timeout(30):
+        return (await lookups(*answers, **options)._newest(["k"], 0, 10))["k"]
+
+
+@pytest.mark.parametrize("own", [VALUES_CUT, CUT], ids=["this version", "an older version"])
+@pytest.mark.parametrize("other", [STALLED, HANGING, DOWN, (NOTHING, CUT), (NOTHING, VALUES_CUT)])
+@pytest.mark.parametrize("source", [WHOLE, VALUES_CUT])
+@asynchronous
+async def test_a_result_that_a_node_has_removed_early_is_read_from_a_peer(own, other, source):
+    assert await result((NOTHING, own), other, (VALUE, source)) == VALUE
+
+
+@pytest.mark.parametrize("other", [STALLED, HANGING, DOWN, OFF, (NOTHING, CUT)])
+@asynchronous
+async def test_no_peer_makes_a_lookup_fail_for_what_was_removed_early(other):
+    assert await result((NOTHING, VALUES_CUT), (NOTHING, VALUES_CUT), other) == NOTHING
+    other = (None, TRIMMED) if isinstance(other, tuple) else other
+    assert await outcome((None, TRIMMED), (None, TRIMMED), other) is None
+
+
+@asynchronous
+async def test_no_peer_is_asked_for_a_result_that_is_here_or_whose_ttl_has_ended():
+    newer = StoredResult(2, b"only a peer has this", 9_000), WHOLE
+    assert await result((VALUE, VALUES_CUT), newer) == VALUE
+    assert await result((NOTHING, VALUES_CUT), newer, now_ms=9_000) == NOTHING
+
+
+@asynchronous
+async def test_a_peer_that_may_have_missed_a_deletion_does_not_bring_a_result_back():
+    assert await result((NOTHING, VALUES_CUT), (VALUE, LATE_GAP), DOWN) == NOTHING
+    assert await result((NOTHING, VALUES_CUT), (VALUE, LATE_GAP), (VALUE, WHOLE)) == VALUE
+
+
+@in_virtual_time
+async def test_a_peer_is_silent_from_a_timeout_until_its_next_answer():
+    async def ask(_peer, _call, deadline):
+        if behaviour == HANGING:
+            await asyncio.sleep(deadline - asyncio.get_running_loop().time())
+        if behaviour != WHOLE:
+            raise NotReady("no answer")
+        return HistoryContent(encode(Answer(0, WHOLE, Raw(encode(None)))))
+
+    history = History(SimpleNamespace(ask=ask), None)
+    for behaviour in (DOWN, HANGING, WHOLE):
+        with suppress(HistoryUnavailable):
+            await history.ask_peer("n2", GetStatus(), None)
+        assert bool(history.silent_peers) == (behaviour == HANGING)

@@ -45,6 +45,8 @@ class HistoryConfig:
     kept_ms: int
     bytes_max: int
     free_memory_bytes: Callable[[], int] = lambda: limits.HISTORY_BACKLOG_BYTES_MAX
+    disk_floor_bytes: Callable[[], int] = lambda: limits.JOURNAL_RESERVE_BYTES
+    """Returns the free disk space for which even readable results are removed."""
 
 
 class HistoryUnavailable(Exception):

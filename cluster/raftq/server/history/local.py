@@ -53,6 +53,10 @@ class History:
         self._is_stopping = False
         self.lost: list[IndexGap] = []
         """The gaps that all members were seen to have at once, which no peer can fill."""
+        self.is_cut_everywhere = False
+        """Whether every history that answers has removed results early, as this one has."""
+        self.silent_peers: set[str] = set()
+        """The peers whose last request timed out. `Upkeep.refill` keeps asking them."""
         self.peers_with_history: set[str] = set()
         """The peers that have answered from a history since this node started."""
 
@@ -86,7 +90,7 @@ class History:
         if self.link is None or self.link.problem:
             return None
         machine = self._replica.machine
-        after_ms = max([gap.until_ms for gap in self.status.gaps], default=0)
+        after_ms = max([self.status.cut.finished_ms, *(gap.until_ms for gap in self.status.gaps)])
         if machine.entry_version >= Since.RECORDED_OUTCOMES:
             return EvictRecorded(after_ms, self.status.through_ms if at_once else 0)
         # The older command cannot skip an outcome, so the history must have them all.
@@ -157,13 +161,17 @@ class History:
     ) -> tuple[Any, HistoryStatus]:
         """Return a peer's answer and the status of its history, or raise `HistoryUnavailable`."""
         call = HistoryCall(encode(PeerCall(request, min_index)))
+        began_at = self._loop.time()
         try:
-            reply = await self._replica.ask(peer, call, self._loop.time() + READ_SECONDS)
+            reply = await self._replica.ask(peer, call, began_at + READ_SECONDS)
+            self.silent_peers.discard(peer)
             assert isinstance(reply, HistoryContent)
             answer = msgspec.msgpack.decode(reply.content, type=Answer)
             self.peers_with_history.add(peer)
             return msgspec.msgpack.decode(answer.body, type=kind), answer.status
         except (RaftqError, msgspec.DecodeError) as error:
+            if self._loop.time() - began_at > 0.9 * READ_SECONDS:
+                self.silent_peers.add(peer)
             # Every version that keeps a history knows all requests except that for a record.
             is_too_old = isinstance(error, InvalidRequest) and not isinstance(request, RecordCall)
             is_off = isinstance(error, RaftqError) and error.has_reason(ErrorReason.NO_HISTORY)

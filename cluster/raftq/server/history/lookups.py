@@ -3,6 +3,10 @@
 Programs act on these answers, so "there is none" must be true. A node whose history may lack the
 answer asks its peers. If the answer may be in a history that cannot be read, the caller is asked to
 retry. A gap that every member has delays no caller, because no history will ever fill it.
+
+What a history has removed early is a gap too, with one difference: every node trims by itself, and
+at the size limit all of them do so all the time. No lookup therefore fails for such a gap, and one
+that an untrimmed history would answer alone skips the peers whose last request timed out.
 """
 
 import asyncio
@@ -96,8 +100,12 @@ class Lookups:
         kind: Any,
         index: int,
         is_conclusive: Callable[[list[_Reading]], bool],
+        is_acceptable: Callable[[list[_Reading]], bool] = lambda _: False,
     ) -> _Readings:
-        """Read this node's history and then all others, as of a log index, until that suffices."""
+        """Read this node's history and then all others, as of a log index, until that suffices.
+
+        If this node's answer is acceptable without being conclusive, silent peers are not asked.
+        """
         history, view = self._history, self._replica.view()
         readings: list[_Reading] = []
         failures: dict[str, str] = {}
@@ -119,7 +127,8 @@ class Lookups:
 
         if await read(view.node):
             return _Readings(readings, {})
-        asking = [asyncio.ensure_future(read(peer)) for peer in history.peers()]
+        skipped = history.silent_peers if readings and is_acceptable(readings) else ()
+        asking = [asyncio.ensure_future(read(x)) for x in history.peers() if x not in skipped]
         try:
             for answered in asyncio.as_completed(asking):
                 if await answered:
@@ -152,13 +161,18 @@ class Lookups:
             # A gap after the outcome may hide its erasure, and the size limit differs by node.
             at_ms, status = finished_at_ms(readings), reading.status
             is_whole = all(gap.until_ms < at_ms for gap in reading.gaps)
-            may_be_cut = status.results_cut_at_ms and status.trimmed_until_ms >= at_ms
-            return is_whole and not (may_be_cut and status_of(reading.answer) is None)
+            may_be_trimmed = max(status.trimmed_until_ms, status.cut.finished_ms) >= max(at_ms, 1)
+            return is_whole and not (may_be_trimmed and status_of(reading.answer) is None)
 
         def is_conclusive(readings: list[_Reading]) -> bool:
             return any(decides(reading, readings) for reading in readings)
 
-        read = await self._read(request, kind, self._replica.applied_index, is_conclusive)
+        def is_acceptable(readings: list[_Reading]) -> bool:
+            (own,) = readings
+            return all(gap.until_ms < since_ms for gap in own.gaps)
+
+        index = self._replica.applied_index
+        read = await self._read(request, kind, index, is_conclusive, is_acceptable)
         readings = read.readings
         read.require(lambda gap: gap.until_ms >= finished_at_ms(readings))
         deciding = [reading for reading in readings if decides(reading, readings)] or readings
@@ -285,11 +299,32 @@ class Lookups:
         def known_through(readings: list[_Reading]) -> int:
             return max(min([write.index for write in newest(readings)], default=index), after)
 
-        def is_conclusive(readings: list[_Reading]) -> bool:
+        def has_no_gap(readings: list[_Reading]) -> bool:
             gaps = reduce(common_gaps, [reading.gaps for reading in readings])
             through = known_through(readings) if gaps else index
             return all(gap.through <= through for gap in gaps)
 
-        read = await self._read(GetResults(keys), list[StoredResult], index, is_conclusive)
-        read.require(lambda gap: gap.through > known_through(read.readings))
-        return dict(zip(keys, newest(read.readings), strict=False))
+        def may_be_cut(readings: list[_Reading]) -> list[int]:
+            """Return the positions of the keys whose last write all readings may have removed."""
+            is_cut = [reading.status.cut.until_ms > now_ms for reading in readings]
+            positions: list[int] = []
+            for at, write in enumerate(newest(readings) if any(is_cut) else []):
+                pairs = zip(readings, is_cut, strict=True)
+                gaps = [x.gaps for x, has_cut in pairs if x.answer[at].index or not has_cut]
+                through = max(write.index, after)
+                if not gaps or any(gap.through > through for gap in reduce(common_gaps, gaps)):
+                    positions.append(at)
+            return positions
+
+        def is_conclusive(readings: list[_Reading]) -> bool:
+            return has_no_gap(readings) and not may_be_cut(readings)
+
+        now_ms, request = self._now_ms(), GetResults(keys)
+        read = await self._read(request, list[StoredResult], index, is_conclusive, has_no_gap)
+        readings = read.readings
+        read.require(lambda gap: gap.through > known_through(readings))
+        writes = newest(readings)
+        if readings and has_no_gap(readings[:1]):
+            for at in may_be_cut(readings):  # A peer's gap may hide the deletion of its result.
+                writes[at] = readings[0].answer[at]
+        return dict(zip(keys, writes, strict=False))

@@ -137,6 +137,7 @@ class Recorder:
             Raw(encode(self._entries)),
             _RESERVE_BYTES + machine.snapshot_bytes,
             dict(machine.history_ms) if has_policy else None,
+            link.config.disk_floor_bytes(),
         )
         if link.send(batch) and has_policy:
             self._sent_policy = machine.history_ms, link.starts_total

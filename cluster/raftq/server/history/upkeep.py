@@ -7,11 +7,22 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import dropwhile, takewhile
+from operator import lt
 from typing import Final
+
+from msgspec import structs
 
 from raftq.consensus.contract import Replica
 from raftq.history.gaps import common_gaps, gaps_through, gaps_without
-from raftq.history.messages import CloseGaps, GetPage, GetStatus, HistoryStatus, IndexGap, RowPage
+from raftq.history.messages import (
+    CloseGaps,
+    GetPage,
+    GetStatus,
+    HistoryStatus,
+    IndexGap,
+    Refilled,
+    RowPage,
+)
 from raftq.protocol import limits
 from raftq.protocol.errors import RaftqError
 from raftq.protocol.values import ReleaseResults
@@ -23,6 +34,11 @@ _log = logging.getLogger(__name__)
 _INTERVAL_SECONDS: Final = 1.0
 _FILL_SECONDS_MAX: Final = 30.0
 """The longest pause between attempts to fill a gap that the peers have too."""
+_REFILL_SECONDS_MIN: Final = 2.0
+_REFILL_SECONDS_MAX: Final = 3_600.0
+"""The pause after a refill doubles between these, in case the disk is short again and again."""
+_REFILL_GROWTH: Final = 1.25
+"""How much the capacity must have grown since the history last removed something early."""
 _LOST_TOPIC: Final = "lost"
 
 
@@ -48,7 +64,7 @@ class Upkeep:
             if not gaps or (gaps == tried and self._loop.time() < try_at):
                 continue
             pause_seconds = min(pause_seconds + 1, _FILL_SECONDS_MAX) if gaps == tried else 0
-            for peer in self.history.peers():
+            for peer in [] if self.history.status.is_disk_short else self.history.peers():
                 with suppress(HistoryUnavailable, RaftqError):
                     await self._copy_from(peer)
             await self._note_lost_gaps()
@@ -82,20 +98,71 @@ class Upkeep:
             through = min(gap.through, source.through)
             if not gaps_without([gap], gaps_through(source, gap.through)):
                 continue  # The peer lacks all of it too.
-            cursor: tuple[int, int] | None = (0, 0)
-            while cursor is not None:
-                request = GetPage(gap.after, through, cursor, with_timelines=True)
-                page, status = await history.ask_peer(peer, request, RowPage)
-                if status.history_id != source.history_id:
-                    raise HistoryUnavailable("the peer has replaced its history")
-                if page.rows:
-                    await self.until_applied(page.through, self._loop.time() + SYNC_SECONDS)
-                    await history.ask(page, None, SYNC_SECONDS)
-                cursor = page.next_cursor
+            source = await self._copy_rows(peer, source, gap.after, through)
             await history.ask(CloseGaps(gap.after, through, source), None, SYNC_SECONDS)
-            _log.info(
-                "history_copied", extra={"peer": peer, "after": gap.after, "through": through}
-            )
+
+    async def _copy_rows(
+        self, peer: str, source: HistoryStatus, after: int, through: int
+    ) -> HistoryStatus:
+        """Copy a range of the log. Return `source` with what the peer has removed meanwhile."""
+        cursor: tuple[int, int] | None = (0, 0)
+        status = source
+        while cursor is not None:
+            request = GetPage(after, through, cursor, with_timelines=True)
+            page, status = await self.history.ask_peer(peer, request, RowPage)
+            if status.history_id != source.history_id:
+                raise HistoryUnavailable("the peer has replaced its history")
+            if page.rows:
+                await self.until_applied(page.through, self._loop.time() + SYNC_SECONDS)
+                await self.history.ask(page, None, SYNC_SECONDS)
+            cursor = page.next_cursor
+        _log.info("history_copied", extra={"peer": peer, "after": after, "through": through})
+        return structs.replace(
+            source,
+            trimmed_until_ms=max(source.trimmed_until_ms, status.trimmed_until_ms),
+            results_cut_at_ms=max(source.results_cut_at_ms, status.results_cut_at_ms),
+            stored_cut=source.cut.widened(status.cut),
+        )
+
+    async def refill(self) -> None:
+        """Copy what the history has removed early back from a peer. Run until cancelled."""
+        history, pause_seconds, refill_at = self.history, _REFILL_SECONDS_MIN, 0.0
+        while True:
+            await asyncio.sleep(_REFILL_SECONDS_MIN)
+            own = history.status
+            if not any(self._loss(own)):
+                history.is_cut_everywhere = False
+                continue
+            sources: dict[str, HistoryStatus] = {}
+            for peer in history.peers():
+                with suppress(HistoryUnavailable):
+                    _, sources[peer] = await history.ask_peer(peer, GetStatus(), None, own.through)
+            now_ms = self.replica.wall_ms
+            history.is_cut_everywhere = all(x.cut.until_ms > now_ms for x in sources.values())
+            useful = [peer for peer, source in sources.items() if self._can_refill(own, source)]
+            if useful and self._loop.time() >= refill_at:
+                peer = min(useful, key=lambda x: self._loss(sources[x]))
+                with suppress(HistoryUnavailable, RaftqError):
+                    source = await self._copy_rows(peer, sources[peer], 0, own.through)
+                    await history.ask(Refilled(own, source), None, SYNC_SECONDS)
+                refill_at = self._loop.time() + pause_seconds
+                pause_seconds = min(2 * pause_seconds, _REFILL_SECONDS_MAX)
+
+    def _loss(self, status: HistoryStatus) -> tuple[int, int]:
+        """Return for how much longer a history lacks results and records that it removed early."""
+        now_ms = self.replica.wall_ms
+        records_until_ms = status.trimmed_until_ms + self.history.kept_ms()
+        return max(status.cut.until_ms - now_ms, 0), max(records_until_ms - now_ms, 0)
+
+    def _can_refill(self, own: HistoryStatus, source: HistoryStatus) -> bool:
+        """Return whether a peer has removed less, and this history now has space for its rows."""
+        link = self.history.link
+        assert link is not None
+        needed_bytes = min(source.size_bytes, link.config.bytes_max)
+        has_space = own.capacity_bytes >= max(needed_bytes, own.trimmed_to_bytes * _REFILL_GROWTH)
+        is_whole = not gaps_without(gaps_through(source, own.through), own.gaps)
+        has_more = any(map(lt, self._loss(source), self._loss(own)))
+        return has_space and not own.is_disk_short and is_whole and has_more
 
     async def release_results(self) -> None:
         """Run until cancelled."""
@@ -114,7 +181,8 @@ class Upkeep:
         statuses = [*filter(None, await asyncio.gather(*map(self._synced_status, voters)))]
 
         def is_safe(after: int, through: int) -> bool:
-            return 2 * sum(not status.lacks(after, through) for status in statuses) > len(voters)
+            holding = [x for x in statuses if after >= x.cut.index and not x.lacks(after, through)]
+            return 2 * len(holding) > len(voters)
 
         if 2 * len(statuses) <= len(voters):
             return

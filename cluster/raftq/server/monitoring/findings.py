@@ -15,6 +15,7 @@ from raftq.consensus.contract import Replica
 from raftq.core.machine import Machine
 from raftq.core.state.refined_states import needed_code
 from raftq.core.tasks.task import LEASED
+from raftq.history.gaps import gaps_without
 from raftq.history.messages import GetFailures, GetSlowdowns
 from raftq.history.slowdowns import Slowdown
 from raftq.presentation.timeline_layout import paced
@@ -264,7 +265,7 @@ def _tasks_needing_code(machine: Machine) -> Iterator[TaskFinding]:
 
 
 def are_results_cut(history: History, now_ms: int) -> bool:
-    """Return whether the size limit removed a result before its TTL ended, in the last hour."""
+    """Return whether the history removed a result before its TTL ended, in the last hour."""
     cut_at_ms = history.status.results_cut_at_ms
     return bool(cut_at_ms) and now_ms - cut_at_ms < limits.HOUR_MS
 
@@ -278,9 +279,22 @@ def history_findings(history: History, node: str, now_ms: int) -> Iterator[Findi
         yield Finding("history_unavailable", text, advice)
     elif gaps := [gap for gap in history.gaps() if gap.from_ms]:
         text = f"the history of {node} has no records {describe_gap(gaps[-1])}"
-        advice = "it copies them from a peer that has them"
+        is_lost = not gaps_without(history.status.gaps[-1:], history.lost)
+        advice = "no node has them" if is_lost else "it copies them from a peer that has them"
         yield Finding("history_gap", text, advice, is_note=True)
-    if are_results_cut(history, now_ms):
-        text = f"the history of {node} is full, so results are removed before their TTL ends"
+    status = history.status
+    if status.is_disk_short and not history.link.problem:
+        text = (
+            f"the disk of {node} is short, so its history keeps only the "
+            f"{status.size_bytes // limits.MIB:,} MiB of results that are still readable"
+        )
+        advice = "free disk space, or lower history_mib to give up the oldest results"
+        yield Finding("history_disk_short", text, advice)
+    is_recent = are_results_cut(history, now_ms)
+    if is_recent or status.cut.until_ms > now_ms:
+        effect = "reads ask its peers for them"
+        if history.is_cut_everywhere:
+            effect = "no other node has all of them, so they may read as missing"
+        text = f"the history of {node} has removed results before their TTL ended; {effect}"
         advice = "raise history_mib or free disk space on every node, or shorten the result TTL"
-        yield Finding("results_cut", text, advice)
+        yield Finding("results_cut", text, advice, is_note=not is_recent)

@@ -222,7 +222,7 @@ def _of_history(history: History, findings: list[TaskFinding], now_ms: int) -> I
             sum(bool(gap.from_ms) for gap in history.gaps()),  # 0 is the gap before the start.
         ),
         "results_cut": (
-            "Whether the size limit removed a result before its TTL ended, in the last hour.",
+            "Whether the history removed a result before its TTL ended, in the last hour.",
             are_results_cut(history, now_ms),
         ),
     }
