@@ -17,7 +17,7 @@ from raftq.core.commands.enqueue_plan import existing_task
 from raftq.core.commands.execute import execute_entry
 from raftq.core.commands.groups import group_table
 from raftq.core.commands.lease import add_worker_hints, leasable_count, set_queue_timer
-from raftq.core.queries.memory import Holder, Holding, held_bytes, holdings
+from raftq.core.queries.memory import Holding, MemoryHolder, held_bytes, holdings
 from raftq.core.queries.ready_times import batch_due_at_ms, oldest_ready_at_ms
 from raftq.core.queries.resumes import count_resumable, resumed_by
 from raftq.core.queries.search import NewestSearch, Search, TaskTest
@@ -253,7 +253,7 @@ class Machine:
         """An estimate of the memory that running tasks can add to or free."""
         return held_bytes(self._table)
 
-    def holdings(self) -> dict[Holder, Holding]:
+    def holdings(self) -> dict[MemoryHolder, Holding]:
         return holdings(self._table)
 
     @property

@@ -11,7 +11,7 @@ from raftq.protocol.replies import ClusterStatus, Finding, NodeStatus
 from raftq.protocol.upgrades import NODE_BEHIND
 from raftq.protocol.values import BACKUP_SHORTAGE_KEY, BackupShortage
 from raftq.protocol.versions import ENTRY_VERSION
-from raftq.server.monitoring.memory_advice import memory_advice
+from raftq.server.admission.memory_advice import memory_advice
 from raftq.server.monitoring.metrics import backup_overdue_ms
 
 _SHORTAGE_CHARACTERS_MAX: Final = 500

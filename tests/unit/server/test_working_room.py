@@ -35,11 +35,10 @@ from raftq.protocol.fields import SweepAction
 from raftq.protocol.limits import KIB, MIB
 from raftq.protocol.options import NewTask, TaskFilter, TaskOptions
 from raftq.protocol.values import SetResult
-from raftq.server.admission import reserve
+from raftq.server.admission import memory_advice, reserve
 from raftq.server.admission.reserve import Reserve
 from raftq.server.admission.working_room import Purpose
 from raftq.server.history.local import History
-from raftq.server.monitoring import memory_advice
 from raftq.server.queries import Queries
 from raftq.server.waiting.lease_waiters import LeaseWaiters
 

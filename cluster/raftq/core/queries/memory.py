@@ -16,7 +16,7 @@ _TOKEN_BYTES: Final = 100
 _TOMBSTONE_BYTES: Final = 60
 
 
-class Holder(Enum):
+class MemoryHolder(Enum):
     DEAD_TASKS = auto()
     RETRYING_TASKS = auto()
     STEPS = auto()
@@ -48,7 +48,7 @@ def held_bytes(table: Table) -> int:
     )
 
 
-def holdings(table: Table) -> dict[Holder, Holding]:
+def holdings(table: Table) -> dict[MemoryHolder, Holding]:
     """Divide `held_bytes` among its holders. This visits every queue."""
     dead = sum([queue.counts[DEAD] for queue in table.queues.values()])
     retrying = table.retrying.by_queue.total()
@@ -57,15 +57,17 @@ def holdings(table: Table) -> dict[Holder, Holding]:
     unpacked_outcomes = outcomes - len(table.tasks.packed_outcomes)
     outcome_bytes = _ROW_BYTES * outcomes + _UNPACKED_BYTES * unpacked_outcomes
     by_holder = {
-        Holder.DEAD_TASKS: Holding(dead, dead * failed_task_bytes),
-        Holder.RETRYING_TASKS: Holding(retrying, retrying * failed_task_bytes),
-        Holder.STEPS: Holding(table.waiting.by_queue.total(), _step_bytes(table)),
-        Holder.OUTCOMES: Holding(outcomes, outcome_bytes + _result_bytes(table)),
-        Holder.VALUES: Holding(len(table.values.by_key), _value_bytes(table)),
-        Holder.TOMBSTONES: Holding(tombstones, _TOMBSTONE_BYTES * tombstones),
+        MemoryHolder.DEAD_TASKS: Holding(dead, dead * failed_task_bytes),
+        MemoryHolder.RETRYING_TASKS: Holding(retrying, retrying * failed_task_bytes),
+        MemoryHolder.STEPS: Holding(table.waiting.by_queue.total(), _step_bytes(table)),
+        MemoryHolder.OUTCOMES: Holding(outcomes, outcome_bytes + _result_bytes(table)),
+        MemoryHolder.VALUES: Holding(len(table.values.by_key), _value_bytes(table)),
+        MemoryHolder.TOMBSTONES: Holding(tombstones, _TOMBSTONE_BYTES * tombstones),
     }
     other_bytes = held_bytes(table) - sum([holding.size_bytes for holding in by_holder.values()])
-    by_holder[Holder.BACKLOG] = Holding(table.live_tasks - dead - retrying, max(other_bytes, 0))
+    by_holder[MemoryHolder.BACKLOG] = Holding(
+        table.live_tasks - dead - retrying, max(other_bytes, 0)
+    )
     return by_holder
 
 

@@ -27,9 +27,9 @@ from raftq.protocol.errors import RaftqError
 from raftq.protocol.options import TaskFilter
 from raftq.protocol.replies import Reason
 from raftq.protocol.versions import Since
+from raftq.server.admission.memory_advice import memory_advice
 from raftq.server.admission.working_room import Purpose, WorkingRoom
 from raftq.server.history.local import History
-from raftq.server.monitoring.memory_advice import memory_advice
 
 _ROUND_SECONDS: Final = 0.25
 _BUSY_ROUND_SECONDS: Final = 0.02

@@ -6,46 +6,46 @@ Tokens for only some queues can read these texts, so they name no queue.
 from typing import Final, NamedTuple
 
 from raftq.core.machine import Machine
-from raftq.core.queries.memory import Holder
+from raftq.core.queries.memory import MemoryHolder
 from raftq.protocol import limits
 
 _NAMED_MAX: Final = 3
 _NAMED_FROM_BYTES: Final = limits.WORKING_ROOM_BYTES // 8
 _TEXTS: Final = {
-    Holder.DEAD_TASKS: (
+    MemoryHolder.DEAD_TASKS: (
         "{:,} dead tasks",
         "retry the dead tasks with `raftq task retry --queue NAME`, or discard them with "
         "`raftq task cancel --state dead --queue NAME`",
     ),
-    Holder.RETRYING_TASKS: (
+    MemoryHolder.RETRYING_TASKS: (
         "{:,} retrying tasks",
         "fix what `raftq errors` shows, or give up the retries with "
         "`raftq task cancel --state retrying --queue NAME`",
     ),
-    Holder.STEPS: (
+    MemoryHolder.STEPS: (
         "the steps, signals and feeds of unfinished tasks, of which {:,} are waiting",
         "send the awaited signals, or give up the waiting tasks with "
         "`raftq task cancel --state waiting --queue NAME`",
     ),
-    Holder.OUTCOMES: (
+    MemoryHolder.OUTCOMES: (
         "the outcomes of {:,} finished tasks",
         "outcomes leave when a history holds them or their TTL ends, so keep a history, or shorten "
         "the TTL of further ones with `raftq queue set NAME --result-ttl 1m`",
     ),
-    Holder.VALUES: (
+    MemoryHolder.VALUES: (
         "{:,} stored values",
         "values leave when their TTL ends, so use a shorter one, such as Celery's result_expires",
     ),
-    Holder.TOMBSTONES: (
+    MemoryHolder.TOMBSTONES: (
         "the ids of {:,} finished tasks",
         f"the ids leave within {limits.TOMBSTONE_MS // limits.MINUTE_MS} minutes",
     ),
-    Holder.BACKLOG: (
+    MemoryHolder.BACKLOG: (
         "a backlog of {:,} tasks",
         "let workers process the backlog, or give it up with `raftq queue purge NAME`",
     ),
 }
-assert _TEXTS.keys() == set(Holder), "every holder needs a description and advice"
+assert _TEXTS.keys() == set(MemoryHolder), "every holder needs a description and advice"
 
 
 class MemoryAdvice(NamedTuple):
@@ -59,11 +59,11 @@ def memory_advice(machine: Machine) -> MemoryAdvice:
     The backlog comes last, because whatever else holds memory is what keeps it from draining.
     """
     holdings = machine.holdings()
-    others = [holder for holder in holdings if holder is not Holder.BACKLOG]
+    others = [holder for holder in holdings if holder is not MemoryHolder.BACKLOG]
     others.sort(key=lambda holder: -holdings[holder].size_bytes)
     named = [
         holder
-        for holder in (*others[:_NAMED_MAX], Holder.BACKLOG)
+        for holder in (*others[:_NAMED_MAX], MemoryHolder.BACKLOG)
         if holdings[holder].size_bytes >= _NAMED_FROM_BYTES
     ]
     if not named:
