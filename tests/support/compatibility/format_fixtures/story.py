@@ -20,7 +20,9 @@ from raftq.protocol.commands import (
     DeleteQueue,
     EndRuns,
     Enqueue,
+    EnqueueFollowUps,
     EnqueuePart,
+    EvictRecorded,
     Extend,
     ExtendItem,
     Fail,
@@ -82,7 +84,7 @@ from raftq.protocol.options import (
 )
 from raftq.protocol.replies import Done, Leased, Rejected
 from raftq.protocol.steps import FailedStep
-from raftq.protocol.topics import Bind, Publish
+from raftq.protocol.topics import Bind, Publish, PublishFollowUp
 from raftq.protocol.values import AddToValue, SetValue
 
 HOUR_MS = 3_600_000
@@ -131,6 +133,8 @@ async def before_the_snapshot(propose: Propose) -> None:
         SetValue("result", HOUR_MS, b"7"),
         AddToValue("counter", 3, 0),
         Enqueue("timestamp", [NewTask(task_id(82), payload(82), not_before_at_ms=TICK_AT_MS)]),
+        SetQueue("recorded-again", QueueChanges(history_ms=0)),
+        SetQueue("recorded-again", QueueChanges(history_ms=HOUR_MS)),
         StepTime(0, expected_ms=5_000),
     )
     await propose(AddToValue("counter", 1, 0), mark=key_from_caller(b"chosen by the caller"))
@@ -157,6 +161,9 @@ async def after_the_snapshot(propose: Propose) -> None:
         RetryTask(task_id(110)),
         Sweep(SweepAction.MOVE, TaskFilter(queue="later"), tasks_max=1, to_queue="moved"),
         GroupSetQueue("spread", QueueChanges(paused=True)),
+        EnqueueFollowUps([EnqueuePart("plain", [_new(14)])]),
+        PublishFollowUp("orders.paid", _new(83)),
+        EvictRecorded(0),
     )
 
 
