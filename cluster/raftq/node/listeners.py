@@ -13,6 +13,7 @@ from tornado.httputil import HTTPConnection
 from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.consensus.contract import Replica
 from raftq.consensus.peers.network import listen_on
+from raftq.protocol import limits
 from raftq.protocol.replies import ClusterStatus, HelloReply
 from raftq.protocol.versions import NATIVE_PROTOCOL_VERSION
 from raftq.server.access.authentication import Access, Authenticator
@@ -66,6 +67,7 @@ class Server:
             self.service.history,
             self.service.queries.results.until_applied,
             lambda: [node.id for node in cluster_status().nodes if node.is_voter],
+            lambda: reserve.memory_left(limits.MEMORY_FULL_PERCENT) < 0,
         )
         self._background: list[asyncio.Task[None]] = []
         self.metrics = Metrics(

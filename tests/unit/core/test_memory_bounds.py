@@ -36,3 +36,13 @@ def test_only_old_results_over_the_budget_are_released(
         values.add_result(key)
     excess = values.excess_results(1_000 + limits.RESULT_VALUE_MS_IN_MEMORY - early_ms, after)
     assert "".join(result.key for result in excess) == keys
+
+
+def test_a_full_node_releases_all_old_results_but_no_young_one():
+    values = Values()
+    for index, key in enumerate("ab", 1):
+        values.put(KeptValue(key, b"x", 0, index, index))
+        values.add_result(key)
+    now_ms = 1 + limits.RESULT_VALUE_MS_IN_MEMORY
+    assert not values.excess_results(now_ms)
+    assert [result.key for result in values.excess_results(now_ms, keeps_none=True)] == ["a"]

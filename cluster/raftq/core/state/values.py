@@ -78,10 +78,17 @@ class Values:
         self.results[key] = None
         self.result_bytes += self.by_key[key].size_bytes + RESULT_OVERHEAD_BYTES
 
-    def excess_results(self, now_ms: int, after: int = 0) -> list[KeptValue]:
-        """Return the oldest results after a log index that no longer need to be in memory."""
+    def excess_results(
+        self, now_ms: int, after: int = 0, *, keeps_none: bool = False
+    ) -> list[KeptValue]:
+        """Return the oldest results after a log index that no longer need to be in memory.
+
+        With `keeps_none`, only their minimum age counts, and not their total size.
+        """
         excess: list[KeptValue] = []
-        excess_bytes = self.result_bytes - limits.RESULT_VALUE_BYTES_IN_MEMORY
+        excess_bytes = self.result_bytes - (
+            0 if keeps_none else limits.RESULT_VALUE_BYTES_IN_MEMORY
+        )
         for key in self.results:
             kept = self.by_key[key]
             is_young = now_ms - kept.written_at_ms < limits.RESULT_VALUE_MS_IN_MEMORY

@@ -13,6 +13,7 @@ from typing import Final
 from msgspec import structs
 
 from raftq.consensus.contract import Replica
+from raftq.core.state.values import KeptValue
 from raftq.history.gaps import common_gaps, gaps_through, gaps_without
 from raftq.history.messages import (
     CloseGaps,
@@ -50,6 +51,7 @@ class Upkeep:
     history: History
     until_applied: Callable[[int, float], Awaitable[None]]
     voters: Callable[[], list[str]]
+    memory_is_full: Callable[[], bool] = lambda: False
     _loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
 
     async def fill_gaps(self) -> None:
@@ -168,16 +170,18 @@ class Upkeep:
         """Run until cancelled."""
         while True:
             await asyncio.sleep(_INTERVAL_SECONDS)
-            result_bytes = self.replica.machine.values.result_bytes
-            if self.replica.is_leader and result_bytes > limits.RESULT_VALUE_BYTES_IN_MEMORY:
+            if self.replica.is_leader and self._excess_results():
                 with suppress(RaftqError):
                     await self._release()
+
+    def _excess_results(self, after: int = 0) -> list[KeptValue]:
+        """On a full node, the usual amount of results would use up the working room."""
+        machine, is_full = self.replica.machine, self.memory_is_full()
+        return machine.values.excess_results(machine.wall_now_ms, after, keeps_none=is_full)
 
     async def _release(self) -> None:
         """Drop the oldest results from memory, if a majority of the voters has them on disk."""
         replica, voters = self.replica, self.voters()
-        if not replica.machine.values.excess_results(replica.machine.wall_now_ms):
-            return
         statuses = [*filter(None, await asyncio.gather(*map(self._synced_status, voters)))]
 
         def is_safe(after: int, through: int) -> bool:
@@ -187,9 +191,7 @@ class Upkeep:
         if 2 * len(statuses) <= len(voters):
             return
         searched = 0
-        while excess := replica.machine.values.excess_results(
-            replica.machine.wall_now_ms, searched
-        ):
+        while excess := self._excess_results(searched):
             # Skip the results that lie in gaps, and release the next range that has no gap.
             indexes = [result.index for result in excess]
             rest = list(dropwhile(lambda index: not is_safe(index - 1, index), indexes))

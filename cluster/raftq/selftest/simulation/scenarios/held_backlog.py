@@ -1,11 +1,16 @@
 """Started tasks finish although an urgent backlog is held back, while nodes die."""
 
+import asyncio
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from raftq.consensus.contract import Replica
 from raftq.protocol import limits
-from raftq.protocol.commands import SuspendItem
+from raftq.protocol.commands import EvictOutcomes, SuspendItem
+from raftq.protocol.errors import RaftqError
 from raftq.selftest.simulation.harness.cluster import SimCluster
+from raftq.selftest.simulation.scenarios.cluster_faults import the_leader
 from raftq.selftest.simulation.scenarios.workloads import lease_one, own_queue, run_with_restarts
 from raftq.selftest.workload import ClientContext
 
@@ -21,6 +26,16 @@ async def held_backlog(cluster: SimCluster) -> None:
     await run_with_restarts(cluster, [partial(_wake_a_task, cluster)] * 3)
     for node in cluster.nodes:
         node.memory_percent = 0
+    await asyncio.sleep(1.0)
+    if (leader := await the_leader(cluster)) and leader.process and leader.replica:
+        process, replica = leader.process, leader.replica
+        process.call_soon(lambda: process.create_task(_evict_as_during_an_upgrade(replica)))
+
+
+async def _evict_as_during_an_upgrade(replica: Replica) -> None:
+    """Propose the older command, which a leader uses only while some members lack the newer one."""
+    with suppress(RaftqError):
+        await replica.propose(EvictOutcomes(), asyncio.get_running_loop().time() + 1.0)
 
 
 async def _wake_a_task(cluster: SimCluster, context: ClientContext) -> None:
