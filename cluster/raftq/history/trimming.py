@@ -172,7 +172,7 @@ class Trimmer:
         self._records_round: _Steps | None = None
         self._results_round: _Steps | None = None
         self._may_have_records = True
-        # No index tells the tasks with results from the others, so a search finds them.
+        # No index separates the tasks with results from the others, so a search finds them.
         self._searched_through: dict[int, int] = {}
         """By kind, the sequence number up to which only tasks with results are left."""
         self._result_bytes = Counter[int]()

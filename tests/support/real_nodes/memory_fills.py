@@ -38,7 +38,7 @@ from raftq.protocol.commands import (
     SuspendItem,
     WaitItem,
 )
-from raftq.protocol.errors import InvalidRequest, QueueFull, RateLimited
+from raftq.protocol.errors import CommitTimeout, InvalidRequest, QueueFull, RateLimited
 from raftq.protocol.feeds import FeedBatch, FeedEntry, pack_entries
 from raftq.protocol.history import AttemptReport
 from raftq.protocol.limits import DAY_MS, KIB, MIB, MINUTE_MS
@@ -364,6 +364,9 @@ async def fill(name, filler):
     except HeldBack:
         assert (await filler.client.queue("q")).counts["ready"], "the backlog was too small"
         return "leases are held back"
+    except CommitTimeout:  # The last retry of a rejected call can end at the client's deadline.
+        assert "memory_short" in str((await filler.client.cluster()).findings)
+        return RateLimited.code
     except (RateLimited, QueueFull, InvalidRequest) as error:
         causes = f"memory|unfinished tasks|{limits.BINDINGS_MAX}|{limits.LIMITS_MAX}"
         assert re.search(causes, error.message), error

@@ -25,6 +25,7 @@ from raftq.protocol.commands import (
     Fail,
     FailItem,
     RecordStep,
+    SetQueue,
     Signal,
     Suspend,
     SuspendItem,
@@ -33,7 +34,7 @@ from raftq.protocol.commands import (
 from raftq.protocol.errors import ErrorReason, RateLimited
 from raftq.protocol.fields import SweepAction
 from raftq.protocol.limits import KIB, MIB
-from raftq.protocol.options import NewTask, TaskFilter, TaskOptions
+from raftq.protocol.options import NewTask, QueueChanges, TaskFilter, TaskOptions
 from raftq.protocol.values import SetResult
 from raftq.server.admission import memory_advice, reserve
 from raftq.server.admission.reserve import Reserve
@@ -49,6 +50,7 @@ WINDOW = 8
 @pytest.fixture(autouse=True)
 def small_room(monkeypatch):
     monkeypatch.setattr(limits, "WORKING_ROOM_BYTES", ROOM_BYTES)
+    monkeypatch.setattr(limits, "FOLLOW_UPS_MAX", 40)
     monkeypatch.setattr(limits, "LEASE_WINDOW_TASKS", WINDOW)
     monkeypatch.setattr(reserve, "_OVERDRAFT_BYTES", ROOM_BYTES // 8 * 3)
     monkeypatch.setattr(memory_advice, "_NAMED_FROM_BYTES", ROOM_BYTES // 8)
@@ -179,6 +181,16 @@ async def test_a_full_node_drains_within_its_room(handler, tasks):
     assert leader.peak_bytes < before_bytes + ROOM_BYTES * Purpose.FINISH // 100 + MIB // 4
 
 
+@pytest.mark.parametrize("concurrency", [1, 3])
+@in_virtual_time
+async def test_fan_outs_leave_a_slot_of_their_queue_to_their_follow_ups(concurrency):
+    leader = FullLeader()
+    leader.apply(SetQueue("q", QueueChanges(concurrency=concurrency)))
+    leader.enqueue(count=12, payload=b"a", options=KEYED)
+    await leader.work(fanning_out(a=40))
+    assert not leader.unfinished()
+
+
 @pytest.mark.parametrize("options", [None, KEYED, TaskOptions(fair_key="tenant")])
 @in_virtual_time
 async def test_a_lease_takes_a_whole_window_and_no_more(options):
@@ -189,7 +201,7 @@ async def test_a_lease_takes_a_whole_window_and_no_more(options):
 
 
 @in_virtual_time
-async def test_the_order_of_a_queue_holds_while_no_fan_out_waits():
+async def test_the_order_of_a_queue_holds_while_fan_outs_fit():
     leader, order = FullLeader(), []
 
     async def handler(leader, lease):

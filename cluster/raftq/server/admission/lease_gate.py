@@ -78,7 +78,9 @@ class LeaseGate:
         self._candidates: dict[str, list[int]] = {}
         """By queue, the sequence numbers of the tasks from the last scan that may pass the rest."""
         self._fan_outs: dict[str, int] = {}
-        """By queue, the newest task whose fan-out waits. Newer tasks count as follow-ups."""
+        """By crowded queue, the sequence number above which tasks count as follow-ups."""
+        self._without_follow_ups: dict[str, int] = {}
+        """The crowded queues that had no ready follow-up, each with its count of enqueues then."""
         self._runner: asyncio.Task[None] | None = None
         self._history_timer: asyncio.TimerHandle | None = None
 
@@ -165,6 +167,8 @@ class LeaseGate:
         A fresh task gets its place after its lease, because with fair keys it is expensive to
         predict which tasks a lease takes. Whatever follows it in that lease counts as fresh too.
         """
+        if self._awaits_follow_ups(queue):
+            return 0
         count = 0
         for task in self._replica.machine.next_tasks(queue, limits.LEASE_WINDOW_TASKS):
             if self._kind(task) == "fresh":
@@ -174,6 +178,12 @@ class LeaseGate:
                 break
             count += 1
         return count
+
+    def _awaits_follow_ups(self, queue: str) -> bool:
+        """Another fan-out would have to wait, and might hold the last slot of its queue."""
+        if not (self._room.is_crowded(queue) and self._is_upgraded()):
+            return False
+        return self._without_follow_ups.get(queue) != self._replica.machine.queue(queue).enqueued
 
     def _place_fresh_tasks(self) -> None:
         machine = self._replica.machine
@@ -312,9 +322,14 @@ class LeaseGate:
                     counts[queue, kind] += 1
             await asyncio.sleep(_SCAN_PAUSE_SECONDS)
             await self._replica.between_entries()
-        self._fan_outs = self._room.newest_waiting_fan_outs(self._replica.machine)
+        self._fan_outs = self._room.crowded_queues(self._replica.machine)
+        self._without_follow_ups = {}
         for queue, fan_out in self._fan_outs.items():
-            found[queue].update(dict.fromkeys(await self._newest_ready(queue, fan_out)))
+            enqueued = self._replica.machine.queue(queue).enqueued
+            if follow_ups := await self._newest_ready(queue, fan_out):
+                found[queue].update(dict.fromkeys(follow_ups))
+            else:
+                self._without_follow_ups[queue] = enqueued
         if self._is_upgraded():
             self._candidates = {queue: list(tasks) for queue, tasks in found.items() if tasks}
 

@@ -166,9 +166,10 @@ class Reserve:
             fan_outs = [item.token for item in items if fans_out(item)]
             purpose = self._fan_out_purpose(fan_outs, machine) if fan_outs else Purpose.FINISH
             if not self._has_room(machine, purpose, sum([x.task_bytes for x in writes])):
-                self.room.add_waiting_fan_outs(machine, fan_outs)
+                self.room.note_fan_outs(machine, fan_outs, are_waiting=True)
                 raise error
             self.room.take(added_bytes)
+            self.room.note_fan_outs(machine, fan_outs, are_waiting=False)
         self._overdraft_bytes = max(self._overdraft_bytes - freed_step_bytes, 0)
 
     def _fan_out_purpose(self, tokens: list[int], machine: Machine) -> Purpose:

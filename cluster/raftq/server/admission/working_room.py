@@ -12,6 +12,7 @@ from enum import IntEnum
 from typing import Final
 
 from raftq.core.machine import Machine
+from raftq.core.queries.memory import TASK_BYTES
 from raftq.core.tasks.task import TaskRecord
 from raftq.protocol import limits
 
@@ -54,6 +55,8 @@ class WorkingRoom:
         self._taken_bytes = self._taken_at_index = 0
         self._waiting_fan_outs: set[int] = set()
         """The tokens of the leases whose fan-outs were rejected."""
+        self._crowded: dict[str, int] = {}
+        """By queue, the oldest task whose fan-out found or left no room for another one."""
 
     def left(self, machine: Machine, purpose: Purpose) -> int:
         """Return the bytes that may still be added for a purpose; this may be negative."""
@@ -72,7 +75,7 @@ class WorkingRoom:
         """Every restart opens a new room, so it takes at most a quarter of the last headroom."""
         room_bytes = limits.WORKING_ROOM_BYTES
         headroom_bytes = self.memory_left(100) + _SPARE_ROOMS * room_bytes
-        return max(min(room_bytes, headroom_bytes // 4), room_bytes // _SPARE_ROOMS)
+        return max(min(room_bytes, headroom_bytes // 4), room_bytes // 4)
 
     def take(self, size_bytes: int) -> None:
         """Count an admitted write until the next entry is applied, for a burst of requests."""
@@ -81,13 +84,28 @@ class WorkingRoom:
     def was_created_inside(self, task: TaskRecord) -> bool:
         return task.sequence > self._last_outside_sequence
 
-    def add_waiting_fan_outs(self, machine: Machine, tokens: list[int]) -> None:
-        self._waiting_fan_outs = {*filter(machine.is_lease_held, self._waiting_fan_outs), *tokens}
+    def note_fan_outs(self, machine: Machine, tokens: list[int], *, are_waiting: bool) -> None:
+        """Record the leases of some fan-outs, after these were admitted or rejected."""
+        if are_waiting:
+            self._waiting_fan_outs.update(tokens)
+        if are_waiting or not self._fits_fan_out(machine):
+            for task in filter(None, map(machine.record_with_token, tokens)):
+                oldest = self._crowded.get(task.queue, task.sequence)
+                self._crowded[task.queue] = min(oldest, task.sequence)
 
-    def newest_waiting_fan_outs(self, machine: Machine) -> dict[str, int]:
-        """Return, by queue, the highest sequence number of a task whose fan-out must wait."""
-        newest: dict[str, int] = {}
-        for task in map(machine.record_with_token, self._waiting_fan_outs):
-            if task is not None and task.lease is not None:
-                newest[task.queue] = max(task.sequence, newest.get(task.queue, 0))
-        return newest
+    def is_crowded(self, queue: str) -> bool:
+        """Return whether a queue's follow-ups must run before more of its tasks fan out."""
+        return queue in self._crowded
+
+    def crowded_queues(self, machine: Machine) -> dict[str, int]:
+        """Return those queues, each with the sequence number above which tasks may free memory."""
+        self._waiting_fan_outs = set(filter(machine.is_lease_held, self._waiting_fan_outs))
+        if not self._waiting_fan_outs and self._fits_fan_out(machine):
+            self._crowded.clear()
+        crowded = self._crowded.copy()
+        for task in filter(None, map(machine.record_with_token, self._waiting_fan_outs)):
+            crowded[task.queue] = max(task.sequence, crowded.get(task.queue, 0))
+        return crowded
+
+    def _fits_fan_out(self, machine: Machine) -> bool:
+        return self.left(machine, Purpose.GROW) > limits.FOLLOW_UPS_MAX * TASK_BYTES
