@@ -100,8 +100,8 @@ class Since:
     CONCURRENT_WAITS: Final = 11
     """A task may suspend at one wait at a time, and keeps that wait until it ends."""
     FOLLOW_UPS_OF_BRIDGES: Final = 12
-    """The retries, chain links and callbacks of Celery and Dramatiq count as new tasks, so a worker
-    waits with them while the cluster is full."""
+    """The retries, chain links and callbacks of Celery and Dramatiq count as new tasks. At a quota,
+    Celery's worker waits with them, and Dramatiq's attempt fails."""
 
     # The manual omits the following rules and formats. `storage/DESIGN.md` has their details.
     IDEMPOTENCY: Final = 3  # Responses are stored for retries.

@@ -107,17 +107,28 @@ def test_every_flow_waits_through_an_outage(project, shop, caplog):
 
 
 @pytest.mark.parametrize("time_limit_ms", [1_500])
+def test_a_worker_waits_beyond_the_time_limit_but_not_at_shutdown(project, shop, caplog):
+    shop.start(["retry"])
+    project.cluster.kill_all()
+    shop.gate.set()
+    wait_until(lambda: "Time limit exceeded" in caplog.text)
+    waits = caplog.text.count("waiting for the raftq")
+    wait_until(lambda: caplog.text.count("waiting for the raftq") > waits)
+    stopping = threading.Thread(target=shop.worker.stop)
+    stopping.start()
+    wait_until(lambda: "Unexpected failure in after_process_message" in caplog.text)
+    project.cluster.start()
+    stopping.join()
+    assert shop.runs == ["retry"]
+
+
 @pytest.mark.parametrize("release", [released.FIFTH_COMMIT])
-def test_on_old_nodes_a_worker_waits_beyond_the_time_limit_but_not_at_shutdown(
-    project, shop, caplog
-):
+def test_at_the_quota_of_an_old_node_the_attempt_fails_and_frees_its_thread(project, shop):
     shop.gate.set()
     shop.send("retry")
     project.client.set_quota(max_tasks=1)
     shop.worker.start()
-    wait_until(lambda: "Time limit exceeded" in caplog.text)
-    waits = caplog.text.count("its quota is")
-    wait_until(lambda: caplog.text.count("its quota is") > waits)
-    shop.worker.stop()
-    (task,) = project.client.tasks()
-    assert (task.state, task.failures, shop.runs) == ("scheduled", 1, ["retry"])
+    wait_until(
+        lambda: [(x.state, x.failures) for x in project.client.tasks()] == [("scheduled", 1)]
+    )
+    assert shop.runs == ["retry"]

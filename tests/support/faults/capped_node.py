@@ -1,8 +1,8 @@
 """Runs a node with a memory limit: `capped_node.py ulimit|cgroup|enforced MIB FLAGS...`.
 
 With `cgroup`, the node only reads the limit from a file, and `CappedCluster` measures what a cgroup
-would be charged. `enforced` creates a real cgroup, which needs root and cgroup v1. Its data directory
-must then be on a disk, because a cgroup is charged for the files of a tmpfs.
+would be charged. `enforced` creates a real cgroup, which needs root and cgroup v1. Its data
+directory must then be on a disk, because a cgroup is charged for the files of a tmpfs.
 """
 
 import os

@@ -365,8 +365,11 @@ async def fill(name, filler):
         assert (await filler.client.queue("q")).counts["ready"], "the backlog was too small"
         return "leases are held back"
     except CommitTimeout:  # The last retry of a rejected call can end at the client's deadline.
-        assert "memory_short" in str((await filler.client.cluster()).findings)
-        return RateLimited.code
+        is_short = "memory_short" in str((await filler.client.cluster()).findings)
+        assert (
+            is_short or (await filler.client.queue("q")).enqueued > limits.TASKS_LIVE_MAX - 20_000
+        )
+        return RateLimited.code if is_short else QueueFull.code
     except (RateLimited, QueueFull, InvalidRequest) as error:
         causes = f"memory|unfinished tasks|{limits.BINDINGS_MAX}|{limits.LIMITS_MAX}"
         assert re.search(causes, error.message), error
@@ -411,7 +414,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("kinds", nargs="*", help=", ".join(KINDS))
     parser.add_argument("--limit", choices=LIMITS, default="ulimit")
-    parser.add_argument("--mib", type=int, default=512)
+    parser.add_argument("--mib", type=int, default=256)
     parser.add_argument("--nodes", type=int, default=1)
     options = parser.parse_args()
     runs = [(name, options.nodes) for name in options.kinds or KINDS]

@@ -20,6 +20,7 @@ from raftq.protocol.commands import (
     Cancel,
     Edit,
     Enqueue,
+    EnqueueFollowUps,
     EnqueuePart,
     EvictRecorded,
     Fail,
@@ -143,6 +144,12 @@ def fanning_out(**widths):
     return handler
 
 
+async def bridged_fan_out(leader, lease):
+    for _ in range(20 if lease.payload == b"a" else 0):
+        await leader.write(EnqueueFollowUps(leader.follow_ups(1, b"b")))
+    await leader.write(Ack([AckItem(lease.token)]))
+
+
 async def two_steps(leader, lease):
     for name in ("first", "second"):
         await leader.write(RecordStep(lease.token, name, bytes(2 * KIB)))
@@ -167,6 +174,7 @@ async def dying(leader, lease):
         pytest.param(fanning_out(a=1, b=1), 200, id="chains"),
         pytest.param(fanning_out(a=40), 30, id="fan-outs"),
         pytest.param(fanning_out(a=20, b=20), 3, id="fan-outs that fan out"),
+        pytest.param(bridged_fan_out, 40, id="fan-outs of a bridge"),
         pytest.param(two_steps, 300, id="steps"),
         pytest.param(storing_a_value, 100, id="values"),
     ],
@@ -232,13 +240,15 @@ async def test_work_that_frees_nothing_stops_at_the_end_of_the_room(handler, opt
     assert ROOM_BYTES / 3 < leader.peak_bytes - before_bytes < 1.5 * ROOM_BYTES
 
 
+@pytest.mark.parametrize("handler", [returning(300), two_steps])
 @in_virtual_time
-async def test_dead_tasks_stop_another_queue_only_when_the_room_is_used_up():
+async def test_dead_tasks_stop_another_queue_only_when_the_room_is_used_up(handler):
     leader = FullLeader()
     leader.enqueue("mail", 20)
     leader.enqueue(count=100)
     await leader.work(dying)
-    await leader.work(returning(300), "mail")
+    assert leader.reserve.room.left(leader.machine, Purpose.GROW) < 0
+    await leader.work(handler, "mail")
     assert not leader.unfinished("mail")
     assert "starts fewer" in leader.finding().text
 

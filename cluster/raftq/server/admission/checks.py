@@ -282,7 +282,7 @@ def _is_control_message(command: ClientCommand, machine: Machine) -> bool:
     """
     if isinstance(command, Publish):
         task = command.task
-        queues = [binding.queue for binding in _matching_bindings(command.topic, machine)]
+        queues = [binding.queue for binding in matching_bindings(command.topic, machine)]
     elif isinstance(command, Enqueue) and len(command.tasks) == 1:
         task, queues = command.tasks[0], [command.queue]
     else:
@@ -298,7 +298,7 @@ def unfinished_tasks(machine: Machine, queue: str) -> int:
     return sum([count for state, count in counts.items() if state not in TERMINAL_STATES])
 
 
-def _matching_bindings(topic: str, machine: Machine) -> list[Binding]:
+def matching_bindings(topic: str, machine: Machine) -> list[Binding]:
     candidates = machine.bindings.candidates(topic)
     return [binding for binding in candidates if matches(binding.pattern, topic)]
 
@@ -328,7 +328,7 @@ def response_if_stored(command: ClientCommand, machine: Machine) -> Enqueued | P
 
 def _stored_copies(command: Publish, machine: Machine) -> Published | None:
     copies: dict[str, Copy] = {}
-    for binding in sorted(_matching_bindings(command.topic, machine), key=attrgetter("key")):
+    for binding in sorted(matching_bindings(command.topic, machine), key=attrgetter("key")):
         if binding.listener not in copies:
             task = machine.existing_task(binding.queue, copy_for(binding, command.task))
             if task is None:

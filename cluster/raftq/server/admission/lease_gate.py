@@ -240,7 +240,7 @@ class LeaseGate:
         kind = self._kind(task)
         if kind == "awaited" or has_progressed(task):
             return True  # It must run before its own steps, or those of its parent, can be freed.
-        return self._has_room(Purpose.FINISH if kind == "started" else Purpose.START)
+        return self._has_room(Purpose.START if kind == "fresh" else Purpose.FINISH)
 
     def _needs_place(self, task: TaskRecord) -> bool:
         if task.sequence in self._windows[task.queue]:

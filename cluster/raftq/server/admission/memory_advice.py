@@ -34,7 +34,8 @@ _TEXTS: Final = {
     ),
     MemoryHolder.VALUES: (
         "{:,} stored values",
-        "values leave when their TTL ends, so use a shorter one, such as Celery's result_expires",
+        "the results of bridges move to the history after two minutes, those of a chord's members "
+        "stay until it ends, and other values until their TTL ends",
     ),
     MemoryHolder.TOMBSTONES: (
         "the ids of {:,} finished tasks",

@@ -21,6 +21,7 @@ from raftq.protocol.commands import (
     Cancel,
     Edit,
     EndRuns,
+    EnqueueParts,
     Extend,
     Fail,
     KeyedSignalWithStart,
@@ -41,10 +42,10 @@ from raftq.protocol.feeds import Emit
 from raftq.protocol.fields import SweepAction
 from raftq.protocol.history import RetryTask
 from raftq.protocol.operations import LOGGED, Admission
-from raftq.protocol.topics import Bind, Binding
+from raftq.protocol.topics import Bind, Binding, Publish
 from raftq.protocol.values import AddToValue, SetValue
 from raftq.protocol.wire import codec
-from raftq.server.admission.checks import ClientCommand, is_awaited_signal
+from raftq.server.admission.checks import ClientCommand, is_awaited_signal, matching_bindings
 from raftq.server.admission.working_room import Purpose, WorkingRoom
 from raftq.server.admission.write_sizes import (
     SMALL_BYTES,
@@ -176,16 +177,20 @@ class Reserve:
         """The follow-ups that fill the room may have to fan out before any task can finish."""
         tasks = filter(None, map(machine.record_with_token, tokens))
         is_deeper = any(map(self.room.was_created_inside, tasks))
-        return Purpose.CONTINUE if is_deeper else Purpose.GROW
+        return Purpose.DEEPEN if is_deeper else Purpose.GROW
 
-    def _check_follow_ups(self, command: ClientCommand, machine: Machine) -> None:
+    def _check_follow_ups(self, command: EnqueueParts | Publish, machine: Machine) -> None:
         """Admit tasks that continue accepted work, although no ack carries them."""
         if (error := self._shortage_for_workers()) is None:
             return
         write = write_of(0, new_tasks(command))
         self._check_disk([write], error)
-        purpose = Purpose.GROW if write.tasks > 1 else Purpose.FINISH
-        if not self._has_room(machine, purpose, write.task_bytes):
+        if isinstance(command, Publish):
+            queues = [binding.queue for binding in matching_bindings(command.topic, machine)]
+        else:
+            queues = [part.queue for part in command.parts]
+        self.room.note_follow_ups(machine, queues)
+        if not self._has_room(machine, Purpose.CONTINUE, write.task_bytes):
             raise error
         self.room.take(write.memory_bytes)
 
@@ -212,13 +217,19 @@ class Reserve:
         left_bytes = self.room.left(machine, Purpose.GROW)
         if left_bytes > 0:
             self._overdraft_bytes = 0
-        elif self._overdraft_bytes >= _OVERDRAFT_BYTES or not _holds_memory(writes, machine):
+        elif self._overdraft_bytes >= self._overdraft_max(writes, machine):
             raise error
         if left_bytes < _SPARE_PER_BYTE * size_bytes and not self._may_finish(writes, machine):
             raise error
         if left_bytes <= 0:
             self._overdraft_bytes += size_bytes
         self.room.take(size_bytes)
+
+    def _overdraft_max(self, tokens: Iterable[int], machine: Machine) -> int:
+        """A first step gets only a part, because the task may sleep and need more when it wakes."""
+        if _holds_memory(tokens, machine):
+            return _OVERDRAFT_BYTES
+        return _OVERDRAFT_BYTES // 3 if self._has_room(machine, Purpose.START) else 0
 
     def _may_finish(self, tokens: Collection[int], machine: Machine) -> bool:
         """Give the last memory to a few leases, or it could run out before any task finishes."""
@@ -268,7 +279,7 @@ class Reserve:
             return
         cost_bytes = size_bytes + _OVERHEAD_BYTES
         has_disk_space = cost_bytes * _SPARE_PER_BYTE <= self.spare_disk_bytes()
-        if not (has_disk_space and self._has_room(machine, Purpose.START)):
+        if not (has_disk_space and self._has_room(machine, Purpose.FINISH)):
             if size_bytes > SMALL_BYTES:
                 raise error
             cost_bytes = _COST_BELOW_FLOOR_BYTES

@@ -6,7 +6,7 @@ since then by a fixed amount. See docs/decisions/admission-control.md.
 """
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final
@@ -29,12 +29,14 @@ class Purpose(IntEnum):
 
     GROW = 50
     """Steps, feed items and fan-outs."""
-    CONTINUE = 75
-    """Awaited signals, and the fan-outs of tasks that were created inside the room."""
+    DEEPEN = 75
+    """The fan-outs of tasks that were created inside the room."""
     START = 100
-    """The first lease of a task, and large values."""
+    """The first lease of a task."""
+    CONTINUE = 125
+    """Awaited signals, and the follow-ups of bridges, which hold a slot while they wait."""
     FINISH = 150
-    """Retries, results, errors and single follow-ups."""
+    """Retries, results, values, single follow-ups, and leases of a crowded queue's follow-ups."""
 
 
 @dataclass(eq=False, repr=False)
@@ -56,7 +58,7 @@ class WorkingRoom:
         self._waiting_fan_outs: set[int] = set()
         """The tokens of the leases whose fan-outs were rejected."""
         self._crowded: dict[str, int] = {}
-        """By queue, the oldest task whose fan-out found or left no room for another one."""
+        """The queues with no room for another fan-out, each with where its follow-ups begin."""
 
     def left(self, machine: Machine, purpose: Purpose) -> int:
         """Return the bytes that may still be added for a purpose; this may be negative."""
@@ -90,8 +92,16 @@ class WorkingRoom:
             self._waiting_fan_outs.update(tokens)
         if are_waiting or not self._fits_fan_out(machine):
             for task in filter(None, map(machine.record_with_token, tokens)):
-                oldest = self._crowded.get(task.queue, task.sequence)
-                self._crowded[task.queue] = min(oldest, task.sequence)
+                self._crowd(task.queue, task.sequence)
+
+    def note_follow_ups(self, machine: Machine, queues: Iterable[str]) -> None:
+        """Record the follow-ups of a bridge, which sends a fan-out one task at a time."""
+        if not self._fits_fan_out(machine):
+            for queue in queues:
+                self._crowd(queue, machine.last_sequence)
+
+    def _crowd(self, queue: str, sequence: int) -> None:
+        self._crowded[queue] = min(sequence, self._crowded.get(queue, sequence))
 
     def is_crowded(self, queue: str) -> bool:
         """Return whether a queue's follow-ups must run before more of its tasks fan out."""
