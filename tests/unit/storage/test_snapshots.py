@@ -42,7 +42,7 @@ DIRECTORY = Path("/data/snapshots")
 CURRENT = DIRECTORY / "current.snapshot"
 ASIDE = DIRECTORY / "previous.snapshot"
 SYNCS = {
-    "write.sync": "the new content",
+    "prepare.sync": "the new content",
     "finish.sync": "a received file",
     "_make_current.sync_directory": "its name",
     "_make_name_durable.sync_directory": "a name that a killed process left behind",
