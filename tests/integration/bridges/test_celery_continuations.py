@@ -87,7 +87,7 @@ def test_on_old_nodes_a_worker_waits_for_capacity_and_can_still_shut_down(projec
     assert worker.wait(60) == 0, project.lines("log", str)
     assert project.client.queue("celery").counts["ready"] == len(names)
 
-    project.client.set_quota(max_tasks=2 * len(names))
+    project.client.set_quota(max_tasks=10 * len(names))
     project.start(f"{WORKER} {QUIET} -P solo")
     expect_notes(project, names)
 
