@@ -45,7 +45,7 @@ async def _repair(cluster: SimCluster, context: ClientContext) -> None:
 
 async def _follow_up(cluster: SimCluster, context: ClientContext) -> None:
     """Send the follow-ups of a bridge to a queue that is full."""
-    client, queue = context.client, f"{own_queue(cluster)}-full"
+    client, queue = context.client, own_queue(cluster)
     await client.set_queue(queue, max_tasks=1)
     await client.bind(queue, queue)
     await client.enqueue(queue, b"")
