@@ -15,12 +15,14 @@ import time
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import wraps
-from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar
+from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, cast
 
 from raftq.celery.queues import MAILBOX_SUFFIX
 from raftq.client.arguments.times import seconds
 from raftq.client.consuming.cluster_url import ClusterUrl
+from raftq.client.consuming.follow_ups import is_rejected_as_new_task
 from raftq.client.consuming.outages import OUTAGE, until_done
+from raftq.protocol.errors import RaftqError
 
 
 class _HasUrl(Protocol):
@@ -100,16 +102,24 @@ def waits_in_continuation(method: Callable[Concatenate[S, P], T]) -> Callable[Co
 def until_sent(url: ClusterUrl, call: Callable[[], T]) -> T:
     """Retry a request of a continuation while the cluster is unavailable or full.
 
+    A warm shutdown ends the wait only if the running task can be requeued.
+
     Raises:
-        Reject: The worker began to shut down more than the URL's `timeout` ago. Celery then
-            requeues the running task, unless it has acked it.
+        Reject: The worker is shutting down. Celery requeues the task, unless it has acked it.
+        UnavailableError: The continuation counts as a new task, and the cluster rejects those.
     """
+    from celery import current_app
     from celery.exceptions import Reject, SoftTimeLimitExceeded
     from celery.worker import state
 
-    def gives_up() -> bool:
-        is_cold: Any = state.should_terminate  # It is an exit status, which can be 0.
-        return (is_cold is not None and is_cold is not False) or is_shutdown_overdue(url)
+    task = cast(Any, current_app).current_worker_task
+    can_requeue = task is not None and task.acks_late
+
+    def gives_up(error: RaftqError) -> bool:
+        exit_status: Any = state.should_terminate  # A cold shutdown sets it, possibly to 0.
+        is_cold = exit_status is not None and exit_status is not False
+        is_overdue = can_requeue and is_shutdown_overdue(url)
+        return is_cold or is_overdue or is_rejected_as_new_task(error)
 
     while True:
         try:
@@ -117,6 +127,8 @@ def until_sent(url: ClusterUrl, call: Callable[[], T]) -> T:
         except SoftTimeLimitExceeded:
             continue  # The limit is meant for the task's own code, which has finished.
         except OUTAGE as error:
+            if is_rejected_as_new_task(error):
+                raise
             reason = (
                 "the worker is shutting down, and could not send a task's retry or next task; "
                 f"that task runs again only if it has acks_late: {error}"

@@ -26,7 +26,6 @@ from raftq.dramatiq.failures import (
     reporting_failure,
     until_continued,
 )
-from raftq.protocol.errors import QueueFull
 from raftq.protocol.replies import LeasedTask
 
 RETRY_SECONDS = 30
@@ -85,11 +84,7 @@ class RaftqBroker(dramatiq.Broker):
 
         async def send(each: AsyncClient) -> None:
             delay_left = max(due_at - time.monotonic(), 0)
-            try:
-                await enqueue_follow_up(each, queue, payload, id=task_id, delay=delay_left)
-            except QueueFull as error:
-                # Older nodes apply their quotas, and only a free thread can drain the queue.
-                raise dramatiq.ConnectionFailed(error) from error
+            await enqueue_follow_up(each, queue, payload, id=task_id, delay=delay_left)
 
         until_continued(lambda: client.run(send))
 

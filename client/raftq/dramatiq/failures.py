@@ -13,7 +13,9 @@ from typing import Final, TypeVar
 from dramatiq import ConnectionFailed
 from dramatiq.middleware import Shutdown, TimeLimitExceeded
 
+from raftq.client.consuming.follow_ups import is_rejected_as_new_task
 from raftq.client.consuming.outages import OUTAGE, until_done
+from raftq.protocol.errors import RaftqError
 
 T = TypeVar("T")
 
@@ -51,9 +53,13 @@ def until_continued(call: Callable[[], T]) -> T:
     """Make a call. After an actor, retry it while the cluster is unavailable or full."""
     if (continuation := _continuation.get()) is None:
         return call()
+
+    def gives_up(error: RaftqError) -> bool:
+        return continuation.is_stopping() or is_rejected_as_new_task(error)
+
     while True:
         try:
-            return until_done(call, gives_up=continuation.is_stopping)
+            return until_done(call, gives_up=gives_up)
         except (TimeLimitExceeded, Shutdown):
             continue  # The interrupt is meant for the actor, which has finished.
 

@@ -193,6 +193,7 @@ class Operation(Struct, frozen=True):
 _DELETION: Final = VersionGate(Since.QUEUE_DELETION, "deleting a queue")
 _TOPICS: Final = VersionGate(Since.TOPICS, "a topic", NotReady)
 _VALUES: Final = VersionGate(Since.KEY_VALUE_STORE, "a value", NotReady)
+_FOLLOW_UPS: Final = VersionGate(Since.FOLLOW_UPS_OF_BRIDGES, "a follow-up without an ack")
 _GROUPS: Final = VersionGate(Since.GROUPS, "a group or a spread queue")
 _STEPS: Final = VersionGate(Since.DURABLE_STEPS, "a durable step", NotReady)
 _POSITIONS: Final = VersionGate(
@@ -219,7 +220,7 @@ OPERATIONS: Final = (
     Operation("enqueue_follow_ups", commands.EnqueueFollowUps, replies.Enqueued,
         "Enqueue tasks that continue accepted work, regardless of quotas",
         Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.NEW_TASKS, Work.ADDS,
-        Logged(Admission.FOLLOW_UPS, [])),
+        Logged(Admission.FOLLOW_UPS, [_FOLLOW_UPS])),
     Operation("lease", calls.LeaseCall, replies.Leased, "Lease tasks",
         Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.HOME, Work.WAITS,
         Execution.LEASE, [HttpRoute("POST /v1/queues/{queue}/leases")]),
@@ -464,7 +465,7 @@ OPERATIONS: Final = (
     Operation("publish_follow_up", topics.PublishFollowUp, topics.Published,
         "Publish a task that continues accepted work, regardless of quotas",
         Roles.WORK, Scoping.CLUSTER, Auditing.NEVER, Routing.HOME, Work.WAITS,
-        Logged(Admission.FOLLOW_UPS, [_TOPICS])),
+        Logged(Admission.FOLLOW_UPS, [_FOLLOW_UPS])),
     Operation("bind", topics.Bind, replies.Done, "Bind a queue to a topic pattern",
         Roles.DECLARE, Scoping.CLUSTER, Auditing.ALWAYS, Routing.HOME, Work.NONE,
         Logged(Admission.SETTING, [_TOPICS]), [HttpRoute("POST /v1/queues/{queue}/bind")]),

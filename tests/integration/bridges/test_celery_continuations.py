@@ -1,5 +1,6 @@
 """Celery's retries, chain links and callbacks are accepted work, unlike a task's own `delay`."""
 
+import signal
 from collections import Counter
 from pathlib import Path
 
@@ -29,6 +30,23 @@ def expect_notes(project, names):
         if "errback of a time limit" in notes:  # Celery calls it twice, on any broker.
             notes["errback of a time limit"] = 1
         assert notes == Counter(expected), project.lines("log", str)
+
+
+def count_waits(project):
+    return project.lines("log", str).count("waiting for the raftq")
+
+
+def run_into_outage(project, names, options, **settings):
+    """Stop the cluster while some flows run, and return their worker once it waits with them."""
+    send(project, names, **settings)
+    gate = project.directory / "closed"
+    gate.touch()
+    worker = project.start(f"{WORKER} {options}")
+    wait_until(lambda: len(project.lines("started")) == len(names))
+    project.cluster.kill_all()
+    gate.unlink()
+    wait_until(lambda: count_waits(project) > len(names))
+    return worker
 
 
 @pytest.mark.parametrize(
@@ -62,48 +80,59 @@ def test_the_only_worker_drains_a_full_queue_whose_tasks_all_continue(project):
 
 @pytest.mark.parametrize(("pool", "acks_late"), [("prefork", False), ("threads", True)])
 def test_every_flow_waits_through_an_outage(project, pool, acks_late):
-    send(project, FLOWS, task_acks_late=acks_late)
-    gate = project.directory / "closed"
-    gate.touch()
-    project.start(f"{WORKER} {QUIET} -P {pool} -c {len(FLOWS)}")
-    wait_until(lambda: len(project.lines("started")) == len(FLOWS))
-    project.cluster.kill_all()
-    gate.unlink()
+    run_into_outage(project, FLOWS, f"{QUIET} -P {pool} -c {len(FLOWS)}", task_acks_late=acks_late)
     wait_until(lambda: "delay fails" in project.lines("notes"))
-    wait_until(lambda: project.lines("log", str).count("waiting for the raftq") > len(FLOWS))
     project.cluster.start()
     expect_notes(project, FLOWS)
     assert len(project.lines("started")) == len(FLOWS)
 
 
 @pytest.mark.parametrize("release", [released.FIFTH_COMMIT])
-def test_on_old_nodes_a_worker_waits_for_capacity_and_can_still_shut_down(project):
-    names = ["retry", "chain", "replace", "routed link"]
-    send(project, names, task_acks_late=True)
-    project.client.set_quota(max_tasks=len(names))
-    worker = project.start(f"{WORKER} {QUIET} -c {len(names)}")
-    wait_until(lambda: project.lines("log", str).count("its quota is") > len(names))
-    worker.terminate()
-    assert worker.wait(60) == 0, project.lines("log", str)
-    assert project.client.queue("celery").counts["ready"] == len(names)
-
-    project.client.set_quota(max_tasks=10 * len(names))
+def test_at_the_quota_of_an_old_node_a_continuation_fails_and_frees_its_slot(project):
+    send(project, ["retry", "chain"])
+    project.client.enqueue("backlog", b"")
+    project.client.set_quota(max_tasks=1)
     project.start(f"{WORKER} {QUIET} -P solo")
-    expect_notes(project, names)
+    wait_until(lambda: len(project.lines("started")) == 2)
+    assert "counts as a new task" in project.lines("log", str)
 
 
-def test_a_worker_with_a_waiting_retry_and_heartbeats_shuts_down_in_an_outage(project):
-    send(project, ["retry"], task_acks_late=False)
-    gate = project.directory / "closed"
-    gate.touch()
-    worker = project.start(f"{WORKER} -c 1 --without-mingle --heartbeat-interval 1")
-    wait_until(lambda: project.lines("started"))
-    project.cluster.kill_all()
-    gate.unlink()
-    wait_until(lambda: "ForkPoolWorker-1] waiting for the raftq" in project.lines("log", str))
+@pytest.mark.parametrize("release", [released.FIFTH_COMMIT])
+def test_on_an_old_node_continuations_wait_through_an_outage(project):
+    run_into_outage(project, ["retry", "chain"], f"-P threads -c 2 {QUIET}")
+    project.cluster.start()
+    expect_notes(project, ["retry", "chain"])
+
+
+def test_a_warm_shutdown_requeues_a_task_with_a_waiting_retry_if_it_can(project):
+    options = "-c 1 --without-mingle --heartbeat-interval 1"
+    url = f"{project.url}?timeout=1s&lease=5s"
+    worker = run_into_outage(project, ["retry"], options, task_acks_late=True, broker_url=url)
     worker.terminate()
     assert worker.wait(90) == 0
     assert "could not send a task's retry" in project.lines("log", str)
+    project.cluster.start()
+    project.start(f"{WORKER} {QUIET} -P solo")
+    expect_notes(project, ["retry"])
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_a_warm_shutdown_waits_for_the_continuation_of_an_acked_task(project, pool):
+    worker = run_into_outage(project, ["retry", "chain"], f"-P {pool} -c 2 {QUIET}")
+    worker.terminate()
+    waits = count_waits(project)
+    wait_until(lambda: count_waits(project) > waits + 6)  # That outlasts the URL's timeout.
+    project.cluster.start()
+    assert worker.wait(90) == 0
+    project.start(f"{WORKER} {QUIET} -P solo")
+    expect_notes(project, ["retry", "chain"])
+
+
+def test_a_cold_shutdown_ends_the_wait_of_an_acked_task(project):
+    # With a result backend, the worker would wait to record that the task was cancelled.
+    worker = run_into_outage(project, ["retry"], f"-c 1 {QUIET}", result_backend=None)
+    worker.send_signal(signal.SIGQUIT)
+    assert worker.wait(90) is not None
 
 
 def test_a_failed_message_without_a_workflow_is_acked(project):

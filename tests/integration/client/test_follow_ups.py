@@ -1,12 +1,20 @@
 """The follow-ups of the bridges with tokens, with several groups, and during an upgrade."""
 
+from contextlib import suppress
+
 import pytest
 from tests.support.compatibility import released
+from tests.support.real_nodes.clusters import wait_until
 from tests.support.real_nodes.installations import installation
+from tests.support.real_nodes.nodes import make_leader
 from tests.support.real_nodes.secured import SecuredCluster, make_token
 
 from raftq.client import Client
-from raftq.client.consuming.follow_ups import enqueue_follow_up, publish_follow_up
+from raftq.client.consuming.follow_ups import (
+    enqueue_follow_up,
+    is_rejected_as_new_task,
+    publish_follow_up,
+)
 from raftq.local_cluster import LocalCluster
 from raftq.protocol.errors import Forbidden, QueueFull
 
@@ -21,6 +29,18 @@ def fill(client):
     client.bind("q", "q")
     client.enqueue("q", b"")
     client.set_queue("q", max_tasks=1)
+
+
+def passes_the_quota(client):
+    with suppress(QueueFull):
+        return follow_up(client, timeout=0.9).created
+
+
+def expect_rejection_as_new_task(client):
+    for send in (enqueue_follow_up, publish_follow_up):
+        with pytest.raises(QueueFull, match="counts as a new task") as caught:
+            follow_up(client, send, timeout=0.9)
+        assert is_rejected_as_new_task(caught.value)
 
 
 def test_only_a_token_that_may_work_on_the_queue_passes_its_quota(tmp_path):
@@ -40,9 +60,7 @@ def test_only_a_token_that_may_work_on_the_queue_passes_its_quota(tmp_path):
                 follow_up(client, target="other")
         with client_with(producer) as client:
             assert follow_up(client, target="other").created
-            for send in (enqueue_follow_up, publish_follow_up):
-                with pytest.raises(QueueFull):
-                    follow_up(client, send, timeout=0.5)
+            expect_rejection_as_new_task(client)
 
 
 def test_a_follow_up_passes_the_quota_of_a_spread_queue(tmp_path):
@@ -60,14 +78,13 @@ def test_follow_ups_are_new_tasks_until_every_node_is_upgraded(tmp_path):
         admin.bind("other", "other")
         cluster.nodes[0].upgrade()
         for leader in cluster.nodes:
-            admin.transfer_leadership(leader.id)
+            make_leader(admin, leader)
             for node in cluster.nodes:
                 with Client(node.native) as client:
                     assert follow_up(client, target="other").created
                     assert follow_up(client, publish_follow_up, "other")
-        with pytest.raises(QueueFull):
-            follow_up(admin, timeout=1)
+                    expect_rejection_as_new_task(client)
         cluster.nodes[1].upgrade()
         with Client(cluster.nodes[0].native) as client:
-            assert follow_up(client).created  # It waits until the leader has raised the version.
+            wait_until(lambda: passes_the_quota(client))
             assert follow_up(client, publish_follow_up)

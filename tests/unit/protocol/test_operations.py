@@ -35,7 +35,7 @@ RECORDED = """
 operation           roles scope  audit     gate   admission routing   flags
 enqueue             pwoa  denied -         -      cluster   enqueue   key evicted waits adds
 enqueue_parts       pwoa  denied -         -      cluster   enqueue   key evicted waits adds
-enqueue_follow_ups  wa    denied -         -      reserve   enqueue   key evicted waits adds
+enqueue_follow_ups  wa    denied -        12:fail reserve   enqueue   key evicted waits adds
 lease               wa    denied -         -      -         home      waits
 worker_lease        wa    denied -         -      -         home      waits
 replay_lease        wa    denied -         -      -         home      waits
@@ -97,7 +97,7 @@ queue               vpwoa denied -         -      -         all       read safe 
 set_queue           oa    denied all       -      reserve   all       key
 delete_queue        oa    denied all       4:fail free      all       key
 publish             pwoa  never  -         5:wait cluster   home      key evicted waits
-publish_follow_up   wa    never  -         5:wait reserve   home      key evicted waits
+publish_follow_up   wa    never  -        12:fail reserve   home      key evicted waits
 bind                woa   never  all       5:wait reserve   home      key
 unbind              woa   never  all       5:wait free      home      key
 bindings            vwoa  never  -         -      -         home      read list safe resend

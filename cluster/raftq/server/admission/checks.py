@@ -158,11 +158,6 @@ def _for_version(command: ClientCommand, version: int) -> ClientCommand:
         raise gate.error(f"{gate.feature} {NEEDS_ALL_NODES}", reason=ErrorReason.NEEDS_UPGRADE)
     if type(command) is SetResult and version < Since.RESULT_VALUES:
         return SetValue(*structs.astuple(command))  # The same write, but it stays in memory.
-    if version < Since.FOLLOW_UPS_OF_BRIDGES:  # The same tasks, but they count as new ones.
-        if type(command) is EnqueueFollowUps:
-            return EnqueueParts(command.parts)
-        if type(command) is PublishFollowUp:
-            return Publish(command.topic, command.task)
     return command
 
 
