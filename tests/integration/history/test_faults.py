@@ -92,7 +92,7 @@ def test_the_history_process_restarts_on_a_node_with_many_connections(single):
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(limit[0], 2_048), limit[1]))
         for _ in range(1_100):
             stack.enter_context(socket.create_connection((host, int(port))))
-        assert node.is_ready()  # It has accepted the earlier connections.
+        wait_until(node.is_ready, "the node to accept the earlier connections")
         os.kill(history_pid(node), signal.SIGKILL)
         assert_has_exactly(node, run(client, 1))
 
