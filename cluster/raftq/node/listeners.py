@@ -13,7 +13,6 @@ from tornado.httputil import HTTPConnection
 from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.consensus.contract import Replica
 from raftq.consensus.peers.network import listen_on
-from raftq.protocol import limits
 from raftq.protocol.replies import ClusterStatus, HelloReply
 from raftq.protocol.versions import NATIVE_PROTOCOL_VERSION
 from raftq.server.access.authentication import Access, Authenticator
@@ -63,11 +62,7 @@ class Server:
         self._cluster_status = cluster_status
         self.service = Service(replica, cluster_status, reserve, random, history)
         self._upkeep = Upkeep(
-            replica,
-            self.service.history,
-            self.service.queries.results.until_applied,
-            lambda: [node.id for node in cluster_status().nodes if node.is_voter],
-            lambda: reserve.memory_left(limits.MEMORY_FULL_PERCENT) < 0,
+            replica, self.service.history, self.service.queries.results.until_applied
         )
         self._background: list[asyncio.Task[None]] = []
         self.metrics = Metrics(
@@ -147,7 +142,7 @@ class Server:
             self._dashboard.charts.restore(time.time()),
             self._upkeep.fill_gaps(),
             self._upkeep.refill(),
-            self._upkeep.release_results(),
+            self.service.result_release.run(),
             self.service.erasing.compact_log(),
         )
         self._background = [asyncio.create_task(job) for job in jobs]

@@ -258,7 +258,7 @@ HISTORY_BACKLOG_BYTES_MAX: Final = 64 * MIB
 RESULT_VALUE_BYTES_IN_MEMORY: Final = 32 * MIB
 """Celery's and Dramatiq's results in memory, above which the oldest are kept only on disk."""
 RESULT_VALUE_MS_IN_MEMORY: Final = 2 * MINUTE_MS
-"""The minimum time for which such a result stays in memory, where a conditional write sees it."""
+"""How long conditional writes see such a result. Unless the node is full, it stays in memory."""
 
 MEMBERS_MAX: Final = 7
 """Nodes in the cluster. Each additional node slows down every commit."""

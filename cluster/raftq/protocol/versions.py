@@ -101,7 +101,7 @@ class Since:
     """A task may suspend at one wait at a time, and keeps that wait until it ends."""
     FOLLOW_UPS_OF_BRIDGES: Final = 12
     """The retries, chain links and callbacks of Celery and Dramatiq count as new tasks. At a quota,
-    Celery's worker waits with them, and Dramatiq's attempt fails."""
+    Celery's are rejected, and Dramatiq's attempt fails."""
 
     # The manual omits the following rules and formats. `storage/DESIGN.md` has their details.
     IDEMPOTENCY: Final = 3  # Responses are stored for retries.
@@ -131,3 +131,4 @@ class Since:
     BACKGROUND_ACKS: Final = 11
     RELEASE_SIGNAL: Final = 11
     RECORDED_OUTCOMES: Final = 12  # The command `EvictRecorded`.
+    EARLY_RESULT_RELEASE: Final = 12  # Every leader knows `EARLY_RELEASE_KEY`.

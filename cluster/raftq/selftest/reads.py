@@ -29,7 +29,7 @@ def read_everything(machine: Machine, sample_size: int) -> None:
     machine.schedules.statuses()
     machine.schedules.due(machine.wall_now_ms + 60_000)
     machine.bindings.rows()
-    machine.values.excess_results(machine.wall_now_ms)
+    machine.values.excess_results(machine.wall_now_ms, 0, kept_bytes=0, kept_ms=0)
     machine.schedules.next_at_ms()
     machine.next_lease_deadline_ms()
     machine.next_wall_due_at_ms()

@@ -18,6 +18,7 @@ from raftq.consensus.background.long_reads import LongReads
 from raftq.consensus.contract import Replica, ReplicaView
 from raftq.core.machine import Machine
 from raftq.core.state.effects import Applied
+from raftq.protocol import limits
 from raftq.protocol.calls import (
     AddMember,
     AnnounceWorker,
@@ -95,6 +96,7 @@ from raftq.server.history.answers import Answers
 from raftq.server.history.erasing import Erasing
 from raftq.server.history.link import HistoryConfig
 from raftq.server.history.local import History, peer_call_of
+from raftq.server.history.result_release import ResultRelease, ValueWrite
 from raftq.server.monitoring.findings import TaskProblems
 from raftq.server.preferred_leader import PreferredLeader
 from raftq.server.presence.queue_expiry import QueueExpiry
@@ -112,6 +114,7 @@ _PAYLOAD_READS_MAX: Final = 4
 _GROUP_CHANGES: Final = frozenset({PutGroup, SpreadQueue})
 _SWEEPS: Final = frozenset({Sweep, GroupSweep})
 _NEW_TASKS: Final = calls_with(Admission.NEW_TASKS)
+_VALUE_WRITES: Final = calls_with(Admission.VALUE)
 _FEED_READS: Final = calls_with(Execution.FEED)
 
 
@@ -160,6 +163,14 @@ class Service:
         self.propose: Final = evicted.propose
         """Admits a command on the leader and replicates it. If it raises a `RaftqError`, the
         command was rejected and had no effect; see `admit`."""
+        self.result_release = ResultRelease(
+            replica,
+            self.history,
+            voters=lambda: [node.id for node in cluster_status().nodes if node.is_voter],
+            memory_is_full=lambda: reserve.memory_left(limits.MEMORY_FULL_PERCENT) < 0,
+            read=self.queries.here,
+            submit=self._replicate,
+        )
         self._expiry = QueueExpiry(replica, self.waiters.is_polled, self.queries.workers)
         self._choices: LongReads[ChosenSweep] = LongReads(replica)
         self._preferred_leader = PreferredLeader(replica)
@@ -477,6 +488,11 @@ class Service:
                 if needs_choice(replica.machine, sweep, self._reserve.memory_left(100)):
                     choosing = self._sweep_chosen(sweep, deadline, idempotency_key)
                     return self._loop.create_task(choosing)
+            if type(command) in _VALUE_WRITES:
+                write, results = cast(ValueWrite, command), self.result_release
+                if results.needs_lookup(write):
+                    looking = results.propose_after_lookup(write, deadline, idempotency_key)
+                    return self._loop.create_task(looking)
             propose = self._shedder.propose if type(command) in _NEW_TASKS else self._replicate
             return propose(command, deadline, idempotency_key)
         except RaftqError as rejection:

@@ -2,9 +2,10 @@
 
 from raftq.node.main import main
 from raftq.protocol import limits
-from raftq.server.history import upkeep
+from raftq.server.history import result_release, upkeep
 
 if __name__ == "__main__":
     limits.RESULT_VALUE_BYTES_IN_MEMORY = limits.RESULT_VALUE_MS_IN_MEMORY = 0
     upkeep._INTERVAL_SECONDS = upkeep._REFILL_SECONDS_MIN = 0.1
+    result_release._INTERVAL_SECONDS = 0.1
     main()

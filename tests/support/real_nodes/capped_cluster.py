@@ -1,7 +1,9 @@
 """A cluster whose nodes have a memory limit, and a worker process that drains it."""
 
 import asyncio
+import os
 import re
+import signal
 import subprocess
 import sys
 import time
@@ -15,6 +17,7 @@ from raftq.local_cluster import LocalCluster
 from raftq.protocol.limits import KIB, MIB
 
 PROGRAM = str(Path(__file__).parents[1] / "faults/capped_node.py")
+BRIDGES = "tests.support.apps.draining_bridges"
 DEADLINE_SECONDS = 500
 LIMITS = ("ulimit", "cgroup", "enforced")
 """See `capped_node.py`."""
@@ -112,3 +115,33 @@ def draining_worker(cluster, queues):
             assert worker.poll() is None, "the worker has exited"
         finally:
             worker.kill()
+
+
+def enqueue_in_bridge(cluster, bridge, tasks):
+    """Send tasks of `draining_bridges.py` to the queue q."""
+    send = {"celery": "celery_task.delay", "dramatiq": "dramatiq_actor.send"}[bridge]
+    program = (
+        f"from {BRIDGES} import *; from concurrent.futures import ThreadPoolExecutor; "
+        f"[*ThreadPoolExecutor(8).map(lambda _: {send}() and None, range({tasks}))]"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True, **_process_options(cluster))
+
+
+@contextmanager
+def bridge_worker(cluster, bridge):
+    arguments = {
+        "celery": f"-A {BRIDGES} --quiet worker -P threads -c 8 --without-mingle",
+        "dramatiq": f"{BRIDGES}:broker --processes 1 --threads 8",
+    }[bridge]
+    command = [sys.executable, "-m", bridge, *arguments.split()]
+    with subprocess.Popen(command, start_new_session=True, **_process_options(cluster)) as worker:
+        try:
+            yield
+            assert worker.poll() is None, "the worker has exited"
+        finally:
+            os.killpg(worker.pid, signal.SIGKILL)
+
+
+def _process_options(cluster):
+    environment = {"RAFTQ_ADDRESSES": cluster.addresses, "C_FORCE_ROOT": "1"}
+    return {"cwd": Path(__file__).parents[3], "env": os.environ | environment}

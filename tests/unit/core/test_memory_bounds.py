@@ -28,21 +28,11 @@ def test_timers_that_move_often_stay_bounded_and_ordered():
 def test_only_old_results_over_the_budget_are_released(
     monkeypatch, early_ms, after, count_max, keys
 ):
-    monkeypatch.setattr(limits, "RESULT_VALUE_BYTES_IN_MEMORY", 2 * (2 + RESULT_OVERHEAD_BYTES))
     monkeypatch.setattr(limits, "DUE_PER_ENTRY_MAX", count_max)
     values = Values()
     for index, key in enumerate("abcd", 1):
         values.put(KeptValue(key, b"x", 0, index, 1_000))
         values.add_result(key)
-    excess = values.excess_results(1_000 + limits.RESULT_VALUE_MS_IN_MEMORY - early_ms, after)
+    kept_bytes = 2 * (2 + RESULT_OVERHEAD_BYTES)
+    excess = values.excess_results(1_500 - early_ms, after, kept_bytes=kept_bytes, kept_ms=500)
     assert "".join(result.key for result in excess) == keys
-
-
-def test_a_full_node_releases_all_old_results_but_no_young_one():
-    values = Values()
-    for index, key in enumerate("ab", 1):
-        values.put(KeptValue(key, b"x", 0, index, index))
-        values.add_result(key)
-    now_ms = 1 + limits.RESULT_VALUE_MS_IN_MEMORY
-    assert not values.excess_results(now_ms)
-    assert [result.key for result in values.excess_results(now_ms, keeps_none=True)] == ["a"]

@@ -71,8 +71,8 @@ class ValueMethods(ClientBase):
         """Store a value that may move from the nodes' memory to their history on disk.
 
         The arguments, the return value and the errors are those of `set_value`, and `values` and
-        `delete_values` work as usual. A value can move once it is two minutes old. `if_absent` and
-        `add_to_value` then treat it as missing, so never use this for locks or counters. Nodes of
+        `delete_values` work as usual. Once the value is two minutes old, `if_absent` and
+        `add_to_value` may treat it as missing, so never use this for locks or counters. Nodes of
         an older version keep the value in memory.
 
         Example:

@@ -47,12 +47,18 @@ def release_results(table: Table, command: ReleaseResults) -> Done:
 
 def add_to_value(table: Table, command: AddToValue) -> Sum | Rejected:
     kept = table.values.get(command.key, table.wall_now_ms)
-    if kept and not re.fullmatch(rb"-?[0-9]{1,16}", kept.value):
-        return Rejected(Conflict.code, f"the value of {command.key!r} is no whole number")
+    if kept and (rejection := counter_error(command.key, kept.value)):
+        return rejection
     number = command.amount + (int(kept.value) if kept else 0)
     if not command.at_least <= number <= command.at_most:
         return Sum(None, table.index)
     return _write(table, command.key, b"%d" % number, command.ttl_ms) or Sum(number, table.index)
+
+
+def counter_error(key: str, value: bytes) -> Rejected | None:
+    if re.fullmatch(rb"-?[0-9]{1,16}", value):
+        return None
+    return Rejected(Conflict.code, f"the value of {key!r} is no whole number")
 
 
 def delete_values(table: Table, keys: list[str]) -> Done:

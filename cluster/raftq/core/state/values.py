@@ -79,19 +79,14 @@ class Values:
         self.result_bytes += self.by_key[key].size_bytes + RESULT_OVERHEAD_BYTES
 
     def excess_results(
-        self, now_ms: int, after: int = 0, *, keeps_none: bool = False
+        self, now_ms: int, after: int, *, kept_bytes: int, kept_ms: int
     ) -> list[KeptValue]:
-        """Return the oldest results after a log index that no longer need to be in memory.
-
-        With `keeps_none`, only their minimum age counts, and not their total size.
-        """
+        """Return the oldest results after a log index that exceed both a total size and an age."""
         excess: list[KeptValue] = []
-        excess_bytes = self.result_bytes - (
-            0 if keeps_none else limits.RESULT_VALUE_BYTES_IN_MEMORY
-        )
+        excess_bytes = self.result_bytes - kept_bytes
         for key in self.results:
             kept = self.by_key[key]
-            is_young = now_ms - kept.written_at_ms < limits.RESULT_VALUE_MS_IN_MEMORY
+            is_young = now_ms - kept.written_at_ms < kept_ms
             if excess_bytes <= 0 or is_young or len(excess) >= limits.DUE_PER_ENTRY_MAX:
                 break
             if kept.index > after:

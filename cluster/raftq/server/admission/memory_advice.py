@@ -34,8 +34,8 @@ _TEXTS: Final = {
     ),
     MemoryHolder.VALUES: (
         "{:,} stored values",
-        "the results of bridges move to the history after two minutes, those of a chord's members "
-        "stay until it ends, and other values until their TTL ends",
+        "the results of bridges leave when a history holds them, those of a chord's members when "
+        "it ends, and other values when their TTL ends",
     ),
     MemoryHolder.TOMBSTONES: (
         "the ids of {:,} finished tasks",

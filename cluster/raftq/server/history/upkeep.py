@@ -1,19 +1,16 @@
-"""Fills the gaps of a history from peers, and releases results from memory."""
+"""Fills the gaps of a history from peers, and copies back what it has removed early."""
 
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
-from itertools import dropwhile, takewhile
 from operator import lt
 from typing import Final
 
 from msgspec import structs
 
 from raftq.consensus.contract import Replica
-from raftq.core.state.values import KeptValue
 from raftq.history.gaps import common_gaps, gaps_through, gaps_without
 from raftq.history.messages import (
     CloseGaps,
@@ -24,9 +21,7 @@ from raftq.history.messages import (
     Refilled,
     RowPage,
 )
-from raftq.protocol import limits
 from raftq.protocol.errors import RaftqError
-from raftq.protocol.values import ReleaseResults
 from raftq.server.history.link import HistoryUnavailable
 from raftq.server.history.local import SYNC_SECONDS, History, NoHistory
 
@@ -50,8 +45,6 @@ class Upkeep:
     replica: Replica
     history: History
     until_applied: Callable[[int, float], Awaitable[None]]
-    voters: Callable[[], list[str]]
-    memory_is_full: Callable[[], bool] = lambda: False
     _loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
 
     async def fill_gaps(self) -> None:
@@ -165,53 +158,3 @@ class Upkeep:
         is_whole = not gaps_without(gaps_through(source, own.through), own.gaps)
         has_more = any(map(lt, self._loss(source), self._loss(own)))
         return has_space and not own.is_disk_short and is_whole and has_more
-
-    async def release_results(self) -> None:
-        """Run until cancelled."""
-        while True:
-            await asyncio.sleep(_INTERVAL_SECONDS)
-            if self.replica.is_leader and self._excess_results():
-                with suppress(RaftqError):
-                    await self._release()
-
-    def _excess_results(self, after: int = 0) -> list[KeptValue]:
-        """On a full node, the usual amount of results would use up the working room."""
-        machine, is_full = self.replica.machine, self.memory_is_full()
-        return machine.values.excess_results(machine.wall_now_ms, after, keeps_none=is_full)
-
-    async def _release(self) -> None:
-        """Drop the oldest results from memory, if a majority of the voters has them on disk."""
-        replica, voters = self.replica, self.voters()
-        statuses = [*filter(None, await asyncio.gather(*map(self._synced_status, voters)))]
-
-        def is_safe(after: int, through: int) -> bool:
-            holding = [x for x in statuses if after >= x.cut.index and not x.lacks(after, through)]
-            return 2 * len(holding) > len(voters)
-
-        if 2 * len(statuses) <= len(voters):
-            return
-        searched = 0
-        while excess := self._excess_results(searched):
-            # Skip the results that lie in gaps, and release the next range that has no gap.
-            indexes = [result.index for result in excess]
-            rest = list(dropwhile(lambda index: not is_safe(index - 1, index), indexes))
-            if rest:
-                after = rest[0] - 1
-                *_, through = takewhile(partial(is_safe, after), rest)
-                deadline = self._loop.time() + SYNC_SECONDS
-                await replica.propose(ReleaseResults(after, through), deadline)
-            elif len(excess) < limits.DUE_PER_ENTRY_MAX:
-                return
-            else:
-                searched = indexes[-1]
-                await asyncio.sleep(0)
-
-    async def _synced_status(self, node: str) -> HistoryStatus | None:
-        history, request = self.history, GetStatus(sync=True)
-        try:
-            if node != self.replica.view().node:
-                return (await history.ask_peer(node, request, None))[1]
-            await history.ask(request, None)
-        except HistoryUnavailable:
-            return None
-        return history.status

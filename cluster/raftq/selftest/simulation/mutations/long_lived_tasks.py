@@ -17,6 +17,7 @@ from raftq.selftest.simulation.mutations.mutation import mutation
 from raftq.server.admission.lease_gate import LeaseGate
 from raftq.server.admission.working_room import WorkingRoom
 from raftq.server.history.recorder import Recorder
+from raftq.server.history.result_release import ResultRelease
 
 
 @mutation("feed-fencing", "a worker emits without its lease", "feeds", rule="stale-emit")
@@ -144,6 +145,21 @@ def _chosen_lease() -> list[Patch]:
 @mutation("working-room", "a full node starts no task", "full-memory", rule="stalled-when-full")
 def _working_room() -> list[Patch]:
     return returning(WorkingRoom, "left", 0)
+
+
+@mutation("early-release", "a full node keeps new results", "full-memory", rule="stalled-when-full")
+def _early_release() -> list[Patch]:
+    async def decline(_: ResultRelease) -> bool:
+        return False
+
+    return [(ResultRelease, "_announce_early_release", decline)]
+
+
+@mutation(
+    "result-lookup", "a conditional write sees only memory", "full-memory", rule="result-replaced"
+)
+def _result_lookup() -> list[Patch]:
+    return returning(ResultRelease, "needs_lookup", False)
 
 
 @mutation("recall", "an evicted task is not brought back", "recalls", rule="not-recalled")

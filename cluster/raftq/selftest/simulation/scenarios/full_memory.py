@@ -19,10 +19,11 @@ from raftq.selftest.simulation.scenarios.workloads import (
 from raftq.selftest.workload import ClientContext
 
 LIMITS: Final = {"WORKING_ROOM_BYTES": 32 * limits.KIB, "LEASE_WINDOW_TASKS": 4}
-"""The results and the follow-ups of the backlog each need several times this room."""
-_BACKLOG: Final = (b"fan out", b"result", b"chain", b"result", b"sleep", b"result") * 8
+"""The results, the values and the follow-ups of the backlog each need several times this room."""
+_BACKLOG: Final = (b"fan out", b"result", b"chain", b"value", b"sleep", b"result") * 8
 _FOLLOW_UPS: Final = {b"fan out": 8, b"chain": 1}
 _RESULT: Final = bytes(2 * limits.KIB)
+_VALUE: Final = bytes(12 * limits.KIB)
 _WORKERS: Final = 3
 _SECONDS_MAX: Final = 40
 
@@ -37,7 +38,7 @@ async def full_memory(cluster: SimCluster) -> None:
     for node in cluster.nodes:
         node.memory_percent, node.is_memory_short = limits.MEMORY_FULL_PERCENT + 1, True
         node.may_fork = cluster.random.random() < 0.5
-    await run_with_restarts(cluster, [partial(_work, queue)] * _WORKERS)
+    await run_with_restarts(cluster, [partial(_work, cluster, queue)] * _WORKERS)
     ends_at = cluster.world.now + _SECONDS_MAX
     while (left := _unfinished(cluster, queue)) and cluster.world.now < ends_at:
         await asyncio.sleep(0.2)
@@ -59,20 +60,22 @@ async def _enqueue(queue: str, accepted: list[bool], context: ClientContext) -> 
         accepted.append(True)
 
 
-async def _work(queue: str, context: ClientContext) -> None:
+async def _work(cluster: SimCluster, queue: str, context: ClientContext) -> None:
     """Run a few tasks at once. After a lost response or a long rejection, their leases expire."""
     leases = await context.client.lease(
         queue, worker=context.name, count=2, lease=2, wait=0.5, takes_failures=True
     )
-    runs = [_run(context, lease) for lease in leases]
+    runs = [_run(cluster, context, lease) for lease in leases]
     for outcome in await asyncio.gather(*runs, return_exceptions=True):
         if isinstance(outcome, BaseException):
             raise outcome
 
 
-async def _run(context: ClientContext, lease: LeasedTask) -> None:
+async def _run(cluster: SimCluster, context: ClientContext, lease: LeasedTask) -> None:
     client = context.client
     with suppress(LeaseLost):
+        if lease.payload == b"value":
+            await _store_once(cluster, context, lease.task_id.hex())
         if lease.payload == b"sleep":
             await client.checkpoint(lease.token, "after" if lease.has_steps else "before", _RESULT)
             if not lease.has_steps:
@@ -84,3 +87,12 @@ async def _run(context: ClientContext, lease: LeasedTask) -> None:
         follow_ups = [EnqueuePart(lease.queue, tasks)] if tasks else []
         result = _RESULT if lease.payload == b"result" else None
         await client.ack_many([AckItem(lease.token, result, follow_ups)])
+
+
+async def _store_once(cluster: SimCluster, context: ClientContext, key: str) -> None:
+    """Store a result as Celery does, and check that it is seen while it leaves memory."""
+    await context.client.set_result(key, _VALUE, ttl=600, if_absent=True)
+    for _ in range(3):
+        await context.pause(0.2)
+        is_written = await context.client.set_result(key, b"", ttl=600, if_absent=True)
+        cluster.expect(not is_written, "result-replaced", f"a conditional write replaced {key}")
