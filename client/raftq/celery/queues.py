@@ -17,10 +17,15 @@ from urllib.parse import quote, unquote
 from raftq.client import AsyncClient, Binding, TaskKeywords, TaskOptions
 from raftq.client.consuming.cluster_url import ClusterUrl
 from raftq.client.consuming.follow_ups import enqueue_follow_up, publish_follow_up
+from raftq.client.consuming.outages import OUTAGE
 from raftq.client.consuming.temporary_queue import TemporaryQueue, drop_queue
 from raftq.client.transport.fail_fast import full_timeout
 from raftq.client.transport.forks import PerProcess
-from raftq.protocol.errors import Forbidden, InvalidRequest, QueueFull, RaftqError
+from raftq.protocol.errors import (
+    Forbidden,
+    InvalidRequest,
+    RaftqError,
+)
 from raftq.protocol.limits import BINDINGS_MAX
 
 _RECLAIMED_AT_ONCE: Final = 100
@@ -146,8 +151,8 @@ async def _record(client: AsyncClient, binding: Binding) -> bool:
     if found := await client.values(key):
         return found[key] == pattern
     try:
-        return await client.set_value(key, pattern, ttl=None, if_absent=True)
-    except QueueFull:
+        return await client.set_value(key, pattern, ttl=None, if_absent=True, timeout="2s")
+    except OUTAGE:  # A full cluster takes values only from busy workers, but accepts a binding.
         return False
 
 

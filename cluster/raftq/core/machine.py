@@ -537,6 +537,11 @@ class Machine:
         queue = self._table.queues.get(name)
         return queue is not None and not queue.is_deleted
 
+    @property
+    def declarations(self) -> int:
+        """The number of queues, bindings and schedules."""
+        return len(self._table.queues) + len(self.bindings.by_key) + len(self.schedules)
+
     def queue_list(self) -> QueueList:
         return QueueList([self.queue(name) for name in self.queues()])
 

@@ -368,6 +368,8 @@ LEASE_WINDOW_TASKS: Final = 256
 """Unfinished tasks of one queue that were started above `MEMORY_WINDOW_PERCENT`."""
 FINISHING_LEASES_MAX: Final = 4
 """Running tasks that may use the last memory for steps, so that they finish and free their own."""
+FLOOR_DECLARATIONS_MAX: Final = 1_000
+"""Further queues, bindings and schedules that a full node accepts, so that workers can start."""
 DISK_RESERVE_BYTES: Final = 256 * MIB
 """Free space below which enqueues are rejected, so that acks and compaction can continue."""
 JOURNAL_RESERVE_BYTES: Final = 64 * MIB

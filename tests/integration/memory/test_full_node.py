@@ -12,13 +12,16 @@ from tests.support.apps import mixed_backlog
 from tests.support.real_nodes.capped_cluster import (
     DEADLINE_SECONDS,
     CappedCluster,
+    bridge_worker,
     draining_worker,
+    enqueue_in_bridge,
     status_mib,
     write_snapshot,
 )
 
 from raftq.client import AsyncClient
 from raftq.protocol.commands import FailItem
+from raftq.protocol.values import EARLY_RELEASE_KEY
 
 pytestmark = [
     pytest.mark.fresh_processes,
@@ -58,12 +61,12 @@ async def until_done(client, queue, tasks):
             await asyncio.sleep(0.2)
 
 
-async def restart_full(cluster, client):
+async def restart_full(cluster, client, spare_mib=70):
     """Add tasks that no worker takes, and restart with little more memory than is resident."""
     for batch in range(40):
         keys = [f"{batch}-{number}".rjust(200, "k") for number in range(1_000)]
         await client.enqueue_many("idle", [client.new_task(b"x", unique_key=x) for x in keys])
-    cluster.restart(status_mib(cluster.nodes[0], "VmRSS") + 70)
+    cluster.restart(status_mib(cluster.nodes[0], "VmRSS") + spare_mib)
     assert "memory_short" in str((await client.cluster()).findings)
 
 
@@ -84,6 +87,20 @@ def test_a_node_whose_copy_cannot_fit_drains_and_writes_snapshots_and_backups(tm
             assert "snapshot_blocks" in log and "backup_blocks" in log
 
     with CappedCluster(tmp_path / "cluster", "cgroup", 4_096, snapshot_entries=200) as cluster:
+        asyncio.run(main(cluster))
+
+
+@pytest.mark.parametrize("bridge", ["celery", "dramatiq"])
+def test_a_new_worker_of_a_bridge_starts_and_its_results_leave_memory(tmp_path, bridge):
+    async def main(cluster):
+        async with cluster.watched(), AsyncClient(cluster.addresses, timeout=60) as client:
+            await asyncio.to_thread(enqueue_in_bridge, cluster, bridge, 500)
+            await restart_full(cluster, client, spare_mib=55)
+            with bridge_worker(cluster, bridge):
+                await until_done(client, "q", 500)
+            assert await client.values(EARLY_RELEASE_KEY, wait=30)
+
+    with CappedCluster(tmp_path, "cgroup", 4_096, snapshot_entries=5_000) as cluster:
         asyncio.run(main(cluster))
 
 

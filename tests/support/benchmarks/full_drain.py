@@ -13,6 +13,7 @@ from pathlib import Path
 from statistics import median
 
 from tests.support.real_nodes.capped_cluster import (
+    DEADLINE_SECONDS,
     CappedCluster,
     bridge_worker,
     draining_worker,
@@ -59,8 +60,9 @@ async def enqueue(client, queue, kind, tasks):
 
 
 async def until_done(client, tasks):
-    while (done := (await client.queue("q")).counts["done"]) < tasks:
-        await asyncio.sleep(0.05)
+    async with asyncio.timeout(DEADLINE_SECONDS):
+        while (done := (await client.queue("q")).counts["done"]) < tasks:
+            await asyncio.sleep(0.05)
     return done, time.monotonic()
 
 

@@ -130,7 +130,7 @@ def enqueue_in_bridge(cluster, bridge, tasks):
 @contextmanager
 def bridge_worker(cluster, bridge):
     arguments = {
-        "celery": f"-A {BRIDGES} --quiet worker -P threads -c 8 --without-mingle",
+        "celery": f"-A {BRIDGES} --quiet worker -P threads -c 8 -Q q,never-used",
         "dramatiq": f"{BRIDGES}:broker --processes 1 --threads 8",
     }[bridge]
     command = [sys.executable, "-m", bridge, *arguments.split()]

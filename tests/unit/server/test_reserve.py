@@ -30,7 +30,7 @@ from raftq.protocol.fields import SweepAction
 from raftq.protocol.limits import KIB, MIB
 from raftq.protocol.options import NewTask, QueueChanges, Schedule, TaskFilter
 from raftq.protocol.steps import FailedStep
-from raftq.protocol.topics import Bind
+from raftq.protocol.topics import Bind, Unbind
 from raftq.protocol.values import AddToValue, DeleteValues, SetValue
 from raftq.server.admission.checks import admit
 from raftq.server.admission.chosen_tasks import choose_tasks, needs_choice
@@ -147,17 +147,37 @@ def test_at_the_floor_leases_are_extended_and_settled_and_state_can_be_removed()
 
 
 @pytest.mark.parametrize("command", [SetQueue("new", QueueChanges()), Bind("q", "#"), schedule(9)])
-def test_small_declarations_pass_down_to_the_floor_and_existing_ones_always(command):
-    leader = Leader()
-    assert leader.admit(command) is command
-    leader.spare_bytes = 0
+def test_at_the_floor_a_limited_number_of_small_declarations_is_new(command, monkeypatch):
+    monkeypatch.setattr(limits, "FLOOR_DECLARATIONS_MAX", 3)
+    leader = Leader(spare_bytes=0)
+    for pattern in "ab":
+        leader.one(leader.admit(Bind("other", pattern)))
+    leader.one(Bind("other", "c"))
     assert leader.accepted(command) == 0
-    leader.one(command)
-    assert leader.admit(command) is command
+    for pattern in "abc":  # The temporary declarations of a worker have expired.
+        leader.one(Unbind("other", pattern))
+    leader.one(leader.admit(command))
+    for pattern in "abc":
+        leader.one(Bind("other", pattern))
+    assert leader.admit(command) is command  # It exists.
 
 
-def test_a_starting_worker_can_declare_its_large_schedule_again():
-    leader, command = Leader(), schedule(64 * KIB)
+def test_each_shortage_has_its_own_limit_of_declarations(monkeypatch):
+    monkeypatch.setattr(limits, "FLOOR_DECLARATIONS_MAX", 1)
+    leader = Leader(spare_bytes=0)
+    leader.one(leader.admit(Bind("q", "a")))
+    assert leader.accepted(Bind("q", "b")) == 0
+    leader.short = None
+    leader.enqueue(1)
+    assert leader.reserve.shortage() is None
+    leader.short = "disk"
+    assert leader.admit(Bind("q", "b"))
+
+
+@pytest.mark.parametrize("spare_bytes", [100 * MIB, 0])
+def test_a_starting_worker_can_declare_its_large_schedule_again(spare_bytes):
+    leader, command = Leader(spare_bytes), schedule(64 * KIB)
+    assert leader.accepted(command) == 0
     leader.one(command)
     assert leader.admit(command) is command
 

@@ -101,6 +101,8 @@ class Reserve:
         self._finishing_tokens: set[int] = set()
         """The leases that may use the last memory for their steps."""
         self._overdraft_bytes = 0
+        self._fewest_declarations = sys.maxsize
+        """The lowest `Machine.declarations` at the floor during this shortage."""
         self._credit_bytes = 0
         self._credited_token = 0
 
@@ -309,9 +311,17 @@ class Reserve:
                 exists = entry is not None
                 is_unchanged = entry is not None and entry.schedule == command.schedule
         is_small = len(codec.encode(command)) <= SMALL_BYTES
-        is_accepted = (is_small or is_unchanged) if self.is_available() else (is_small and exists)
+        if self.is_available():
+            is_accepted = is_small or is_unchanged
+        else:
+            is_accepted = is_unchanged or (is_small and (exists or self._may_declare(machine)))
         if not is_accepted:
             raise error
+
+    def _may_declare(self, machine: Machine) -> bool:
+        """A Celery worker takes no task until it has declared temporary queues of its own."""
+        self._fewest_declarations = min(self._fewest_declarations, machine.declarations)
+        return machine.declarations < self._fewest_declarations + limits.FLOOR_DECLARATIONS_MAX
 
     def shortage(self) -> UnavailableError | None:
         """Return the error to reject writes with while disk space or memory is short."""
@@ -323,6 +333,7 @@ class Reserve:
             text = f"the leader's memory is nearly used up: {advice}"
             reason = ErrorReason.MEMORY_SHORT
             return RateLimited(text, retry_after_ms=limits.RETRY_AFTER_MS, reason=reason)
+        self._fewest_declarations = sys.maxsize
         return None
 
     RULES: ClassVar[dict[Admission, Callable[..., ClientCommand | None] | None]] = {
