@@ -24,10 +24,12 @@ from raftq.client.transport.forks import PerProcess
 from raftq.protocol.errors import (
     Forbidden,
     InvalidRequest,
+    QueueFull,
     RaftqError,
 )
 from raftq.protocol.limits import BINDINGS_MAX
 
+_RECORD_SECONDS: Final = 2.0
 _RECLAIMED_AT_ONCE: Final = 100
 MAILBOX_SUFFIX: Final = ".pidbox"
 """Ends the names of the exchanges and queues of Celery's remote control."""
@@ -75,8 +77,11 @@ class Router:
 
     def bind_default(self, binding: Binding) -> None:
         """Record a default binding. A queue has one record, so further ones are stored as usual."""
-        if not self._url.client.run(lambda client: _record(client, binding)):
-            self.bind(binding)
+        # A full cluster takes values only from busy workers, but it still accepts a binding.
+        with suppress(*OUTAGE):
+            if self._url.client.run(lambda client: _record(client, binding, _RECORD_SECONDS)):
+                return
+        self.bind(binding)
 
     def add_shortcut(self, binding: Binding) -> None:
         with suppress(InvalidRequest):  # The cluster is at its limit, and the record is sufficient.
@@ -145,14 +150,14 @@ def _routing_key(pattern: str) -> str:
     return ".".join("" if word == "%" else unquote(word) for word in pattern.split(".")[2:])
 
 
-async def _record(client: AsyncClient, binding: Binding) -> bool:
+async def _record(client: AsyncClient, binding: Binding, timeout: float | None = None) -> bool:
     """Record a default binding unless the queue has another; return whether it is recorded."""
     key, pattern = _record_key(binding.queue), binding.pattern.encode()
     if found := await client.values(key):
         return found[key] == pattern
     try:
-        return await client.set_value(key, pattern, ttl=None, if_absent=True, timeout="2s")
-    except OUTAGE:  # A full cluster takes values only from busy workers, but accepts a binding.
+        return await client.set_value(key, pattern, ttl=None, if_absent=True, timeout=timeout)
+    except QueueFull:
         return False
 
 

@@ -143,5 +143,5 @@ def bridge_worker(cluster, bridge):
 
 
 def _process_options(cluster):
-    environment = {"RAFTQ_ADDRESSES": cluster.addresses, "C_FORCE_ROOT": "1"}
+    environment = {"RAFTQ_ADDRESSES": cluster.addresses, "PYTHONWARNINGS": "ignore"}
     return {"cwd": Path(__file__).parents[3], "env": os.environ | environment}
