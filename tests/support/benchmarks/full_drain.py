@@ -2,7 +2,8 @@
 
 The node accepts a backlog and is restarted with a limit of only 55 MiB above its resident memory.
 It also holds 100,000 tasks that no worker takes, so the work starts inside the working room. One
-worker process returns results of 300 bytes. `make bench-drain` runs this.
+worker process, of raftq or of a bridge, returns results of 300 bytes.
+`make bench-drain` runs this.
 """
 
 import argparse
