@@ -478,7 +478,7 @@ class Service:
                 replica.machine,
                 lambda: replica.wall_ms,
                 self._reserve.shortage,
-                self._reserve.is_available,
+                self._has_room_for_control,
             )
             command = self._reserve.admit(command, replica.machine)
             if type(command) is DeleteQueue or type(command) is GroupDeleteQueue:
@@ -502,6 +502,9 @@ class Service:
                 return answer_retry(replica, command, deadline, idempotency_key, rejection)
             finally:  # Its frames refer to it, and that cycle would keep the command in memory.
                 traceback.clear_frames(rejection.__traceback__)
+
+    def _has_room_for_control(self) -> bool:
+        return self._reserve.has_room_for_control(self._replica.machine)
 
     def _replicate(
         self, command: ClientCommand, deadline: float, idempotency_key: IdempotencyKey | None

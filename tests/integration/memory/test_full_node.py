@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from tests.support.apps import mixed_backlog
 from tests.support.real_nodes.capped_cluster import (
+    BRIDGES,
     DEADLINE_SECONDS,
     CappedCluster,
     bridge_worker,
@@ -98,6 +99,9 @@ def test_a_new_worker_of_a_bridge_starts_and_its_results_leave_memory(tmp_path, 
             await restart_full(cluster, client, spare_mib=55)
             with bridge_worker(cluster, bridge):
                 await until_done(client, "q", 500)
+                if bridge == "celery":
+                    ping = ["-m", "celery", "-A", BRIDGES, "inspect", "ping", "--timeout", "10"]
+                    assert "pong" in (await asyncio.to_thread(run, cluster, *ping)).stdout
             assert await client.values(EARLY_RELEASE_KEY, wait=30)
 
     with CappedCluster(tmp_path, "cgroup", 4_096, snapshot_entries=5_000) as cluster:

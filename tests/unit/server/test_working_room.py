@@ -390,3 +390,14 @@ async def test_the_room_of_a_new_leader_shrinks_near_the_end_of_the_headroom():
         leader.used_percent = used_percent
         rooms.append(leader.reserve.room.left(leader.machine, Purpose.START))
     assert ROOM_BYTES == rooms[0] > rooms[1] > rooms[2] > 0
+
+
+@in_virtual_time
+async def test_control_messages_stop_before_they_could_keep_a_task_from_starting():
+    leader, accepted = FullLeader(), 0
+    leader.apply(Enqueue("q", [NewTask(task_id(1), b"")]))
+    while leader.reserve.has_room_for_control(leader.machine):
+        leader.apply(Enqueue("mailbox", [NewTask(next(leader.ids), b"ping")]))
+        accepted += 1
+    assert accepted > 100
+    assert await leader.take(wait=1)

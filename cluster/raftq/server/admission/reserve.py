@@ -110,6 +110,10 @@ class Reserve:
         """Return whether both disk space and memory are above the floor."""
         return self.spare_disk_bytes() > 0 and self.memory_left(limits.MEMORY_FULL_PERCENT) > 0
 
+    def has_room_for_control(self, machine: Machine) -> bool:
+        """Return whether a control message fits, such as the ping of a worker's liveness probe."""
+        return self.spare_disk_bytes() > 0 and self._has_room(machine, Purpose.GROW)
+
     def admit(self, command: ClientCommand, machine: Machine) -> ClientCommand:
         """Return the command to propose.
 

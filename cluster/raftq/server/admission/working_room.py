@@ -28,7 +28,7 @@ class Purpose(IntEnum):
     """
 
     GROW = 50
-    """Steps, feed items and fan-outs."""
+    """Steps, feed items, fan-outs and control messages."""
     DEEPEN = 75
     """The fan-outs of tasks that were created inside the room."""
     START = 100
