@@ -90,13 +90,13 @@ from raftq.server.admission.evicted_tasks import EvictedTasks
 from raftq.server.admission.first_responses import answer_retry
 from raftq.server.admission.overload import LoadShedder
 from raftq.server.admission.reserve import Reserve
+from raftq.server.admission.result_release import ResultRelease, ValueWrite
 from raftq.server.events.hub import EventHub
 from raftq.server.feeds.readers import FeedReaders
 from raftq.server.history.answers import Answers
 from raftq.server.history.erasing import Erasing
 from raftq.server.history.link import HistoryConfig
 from raftq.server.history.local import History, peer_call_of
-from raftq.server.history.result_release import ResultRelease, ValueWrite
 from raftq.server.monitoring.findings import TaskProblems
 from raftq.server.preferred_leader import PreferredLeader
 from raftq.server.presence.queue_expiry import QueueExpiry

@@ -2,7 +2,8 @@
 
 from raftq.node.main import main
 from raftq.protocol import limits
-from raftq.server.history import result_release, upkeep
+from raftq.server.admission import result_release
+from raftq.server.history import upkeep
 
 if __name__ == "__main__":
     limits.RESULT_VALUE_BYTES_IN_MEMORY = limits.RESULT_VALUE_MS_IN_MEMORY = 0

@@ -4,6 +4,7 @@ A new operation adds a line to `RECORDED`. A change to an existing line is a cha
 """
 
 import asyncio
+import math
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -206,7 +207,7 @@ def machine_stub():
     """Return a state machine in which every task, lease and schedule belongs to the queue `q`."""
     machine = MagicMock(live_tasks=0, live_payload_bytes=0, durable_bytes=0, wall_now_ms=0)
     machine.configure_mock(entry_version=ENTRY_VERSION, last_token=sys.maxsize)
-    machine.values.fullness = 0
+    machine.values.fullness, machine.declarations = 0, math.inf
     machine.has_signal_key.return_value = False
     machine.has_queue.return_value = machine.lease_has_ended.return_value = False
     machine.existing_task.return_value = machine.record_of.return_value = None

@@ -12,8 +12,8 @@ from raftq.protocol.errors import Conflict, NotReady
 from raftq.protocol.idempotency import key_from_caller
 from raftq.protocol.values import AddToValue, DeleteValues, SetResult, SetValue, Value, ValueList
 from raftq.protocol.versions import Since
+from raftq.server.admission.result_release import ResultRelease
 from raftq.server.history.link import HistoryUnavailable
-from raftq.server.history.result_release import ResultRelease
 
 
 class Leader(Bench):

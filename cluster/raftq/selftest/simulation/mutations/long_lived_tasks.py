@@ -15,9 +15,9 @@ from raftq.protocol.history import Erase
 from raftq.selftest.patching import Inside, Patch, around, returning, wrapping
 from raftq.selftest.simulation.mutations.mutation import mutation
 from raftq.server.admission.lease_gate import LeaseGate
+from raftq.server.admission.result_release import ResultRelease
 from raftq.server.admission.working_room import WorkingRoom
 from raftq.server.history.recorder import Recorder
-from raftq.server.history.result_release import ResultRelease
 
 
 @mutation("feed-fencing", "a worker emits without its lease", "feeds", rule="stale-emit")
