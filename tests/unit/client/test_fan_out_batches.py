@@ -54,3 +54,13 @@ async def test_fan_outs_share_a_request_up_to_the_follow_ups_of_one_ack():
         node.settlements.add(ack(token, limits.FOLLOW_UPS_MAX // 2))
     await asyncio.gather(*node.settlements.senders)
     assert node.batches == [[1, 2], [3]]
+
+
+@in_virtual_time
+async def test_a_fan_out_that_does_not_fit_into_a_rejected_batch_passes_it():
+    node = Node()
+    node.rejected_tokens.add(1)
+    for token in (1, 2):
+        node.settlements.add(ack(token, limits.FOLLOW_UPS_MAX))
+    await asyncio.sleep(1)
+    assert node.batches == [[2]]

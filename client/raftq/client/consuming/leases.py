@@ -378,6 +378,8 @@ class _Outbox:
     """Whether the progress of their leases is recorded first."""
     items: deque[Settlement]
     sender: asyncio.Task[None] | None = None
+    fan_out_bytes: int = 0
+    """The size of the fan-outs that have joined its next batch."""
     is_sending: bool = False
 
 
@@ -411,7 +413,8 @@ class Settlements:
         has_progress = self.leases is not None and self.leases.has_progress(item.token)
         outbox = self._outbox(settling_method(self.client, item), group, has_progress)
         if fans_out(item):
-            outbox = self._fan_out_outbox(outbox.send, group, has_progress)
+            outbox = self._fan_out_outbox(item, outbox.send, group, has_progress)
+            outbox.fan_out_bytes += _size_bytes(item)
         elif may_wait and isinstance(item, AckItem) and outbox.sender is None:
             outbox = self._background_outbox(group, has_progress) or outbox
         outbox.items.append(item)
@@ -441,7 +444,9 @@ class Settlements:
                 return outbox
         return None
 
-    def _fan_out_outbox(self, send: _Send, group: int, has_progress: bool) -> _Outbox:
+    def _fan_out_outbox(
+        self, item: Settlement, send: _Send, group: int, has_progress: bool
+    ) -> _Outbox:
         """Return an idle outbox for a fan-out, which a full node may reject for a long time.
 
         No later outcome may wait behind it, because that outcome may be what frees the memory.
@@ -449,11 +454,18 @@ class Settlements:
         outboxes = (
             self._outbox(send, group, has_progress, number) for number in itertools.count(1)
         )
-        return next(outbox for outbox in outboxes if not outbox.is_sending)
+        spare_bytes = max(_BATCH_BYTES_MAX - _size_bytes(item), 0)
+        return next(
+            outbox
+            for outbox in outboxes
+            if not outbox.is_sending
+            and len(outbox.items) < self.batch_size
+            and outbox.fan_out_bytes <= spare_bytes
+        )
 
     async def _send_all(self, outbox: _Outbox) -> None:
         await asyncio.sleep(0)  # Outcomes from the same event-loop iteration join the batch.
-        outbox.is_sending = True
+        outbox.is_sending, outbox.fan_out_bytes = True, 0
         try:
             while outbox.items:
                 batch = self._next_batch(outbox.items)
