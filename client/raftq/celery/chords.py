@@ -4,6 +4,7 @@ Outcomes are deduplicated by task id and position, so a member that runs twice d
 """
 
 import logging
+from contextlib import suppress
 from functools import partial
 from math import inf
 from typing import Any, NamedTuple
@@ -45,10 +46,13 @@ class Chord:
         return f"{self._backend.cluster.name(self._backend.get_key_for_chord(self._id))}.{part}"
 
     def _set(self, part: object, value: object, if_absent: bool = False) -> bool:
-        stored = self._backend.encode(value)
-        stored = stored.encode() if isinstance(stored, str) else stored
         ttl = _CALLER_KEPT_SECONDS if part == "caller" else self._ttl  # It outlives the chord.
+        stored = self._encode(value)
         return self._client.set_value(self._key(part), stored, ttl=ttl, if_absent=if_absent)
+
+    def _encode(self, value: object) -> bytes:
+        stored: str | bytes = self._backend.encode(value)
+        return stored.encode() if isinstance(stored, str) else stored
 
     def _get(self, *parts: object) -> list[Any]:
         found = self._client.values([self._key(part) for part in parts])
@@ -86,9 +90,17 @@ class Chord:
         is_id_shared = sum(task_id == request.id for task_id, _ in members) > 1
         caller = f"{request.id}:{request.group_index}" if is_id_shared else request.id
         if self._set("caller", caller, if_absent=True) or self._get("caller") == [caller]:
-            self._call_body(request, list(members.values()))
+            if self._client.values(self._key("size")):  # Otherwise the chord has finished.
+                self._call_body(request, list(members.values()))
+            self._archive_caller(caller)
             keys += map(self._key, ["shape", *range(1, ended + 1)])
             until_done(partial(self._client.delete_values, keys))
+
+    def _archive_caller(self, caller: str) -> None:
+        """Let the claim move to the history, or an hour of chords could fill a node's memory."""
+        key, stored = self._key("caller"), self._encode(caller)
+        with suppress(RaftqError):  # The claim then stays in memory until it expires.
+            self._client.set_result(key, stored, ttl=_CALLER_KEPT_SECONDS)
 
     def _call_body(self, request: Any, members: list[_MemberOutcome]) -> None:
         body: Any = signature(request.chord, app=self._backend.app)

@@ -20,6 +20,7 @@ from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
 
 from raftq.celery import backend_settings, celery_internals
 from raftq.celery.backend import Backend
+from raftq.celery.chords import Chord
 from raftq.client import UnavailableError
 from raftq.client.consuming import cluster_url
 from raftq.local_cluster import LocalCluster
@@ -195,6 +196,29 @@ def test_chord_body_receives_each_position_once(url, monkeypatch, options, ids, 
         request = Context(id=ids[index], group="group", group_index=index)
         backend.on_chord_part_return(request, SUCCESS, index)
     assert bodies == [expected]
+
+
+@pytest.mark.parametrize("is_claim_visible", [True, False])
+def test_a_member_that_claims_a_finished_chord_calls_no_body(url, monkeypatch, is_claim_visible):
+    backend, bodies = make(url).backend, []
+    body = SimpleNamespace(delay=bodies.append)
+    monkeypatch.setattr("raftq.celery.chords.signature", lambda *_, **__: body)
+
+    def finish(chord, index):
+        chord.finish_member(Context(id="ab"[index], group_index=index), SUCCESS, index)
+
+    class DelayedChord(Chord):
+        def _set(self, part, value, if_absent=False):
+            if part == "caller":
+                finish(Chord(backend, "group"), 0)
+                if not is_claim_visible:  # It has been in the history for over two minutes.
+                    backend.cluster.client.delete_values(self._key(part))
+            return super()._set(part, value, if_absent)
+
+    backend.set_chord_size("group", 2)
+    finish(Chord(backend, "group"), 0)
+    finish(DelayedChord(backend, "group"), 1)
+    assert bodies == [[0, 1]]
 
 
 @pytest.mark.parametrize(
