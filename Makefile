@@ -97,6 +97,9 @@ test-memory: setup ## Fill a node that has a memory limit with each kind of stat
 test-memory-cluster: setup ## Run a backlog that outgrows the memory of three nodes, with a failover; ARGS=--help lists the options.
 	$(BIN)/python -m tests.support.real_nodes.growing_backlog $(ARGS)
 
+test-memory-workflows: setup ## Run chains, joins, chords and fan-outs on a full node; ARGS=--help lists the options.
+	$(BIN)/python -m tests.support.real_nodes.full_workflows $(ARGS)
+
 test-replays: setup ## Check 20,000 generated durable tasks under faults in testing mode; ARGS=--help lists the options.
 	$(BIN)/python -m tests.support.oracle testing-mode --programs 20000 $(ARGS)
 

@@ -39,6 +39,7 @@ from raftq.protocol.commands import (
     EvictOutcomes,
     EvictRecorded,
     FoundCluster,
+    FreeSlots,
     RecallTasks,
     RequeueItem,
     SetTimeBack,
@@ -67,6 +68,7 @@ SINCE: Final = {
     ChosenLease: 11,
     EvictOutcomes: 11,
     EvictRecorded: 12,
+    FreeSlots: 12,
     **dict.fromkeys(OF_FOLLOW_UPS, 12),
 }
 """The entry version that introduced each command."""

@@ -17,11 +17,14 @@ from tests.support.state_machine.samples import seeds
 from tests.support.state_machine.state_fields import DERIVED, StateComparison
 
 from raftq.core.machine import Machine
+from raftq.core.tasks import tombstones
+from raftq.protocol import limits
 from raftq.protocol.commands import Command
 from raftq.protocol.operations import LOGGED
 from raftq.protocol.replies import Done, Leased, Rejected, Settled, Swept
 from raftq.protocol.versions import ENTRY_VERSION
 from raftq.protocol.wire.entries import decode_entry
+from raftq.selftest.memory_spill import SpilledInMemory
 
 ENTRIES = 150
 USUAL_SEEDS = range(50)
@@ -54,7 +57,7 @@ class Replicas:
     def __init__(self, seed):
         self._rng = random.Random(seed)
         lay_out(self._rng.randrange(2))
-        self.running, self.reloaded = Machine(), Machine()
+        self.running, self.reloaded = Machine(), Machine(spill=SpilledInMemory)
         self.comparison = StateComparison()
         self.succeeded = set()
         self._index = 0
@@ -74,7 +77,7 @@ class Replicas:
                 self.succeeded.add(type(command))
         if self._rng.random() < reload_chance:
             lay_out(self._rng.randrange(2))
-            self.reloaded = Machine.load(self.reloaded.dump())
+            self.reloaded = Machine.load(self.reloaded.dump(), spill=SpilledInMemory)
             self.compare()
 
     def compare(self):
@@ -87,6 +90,9 @@ def run_log(seed):
     """Return the types of the commands that succeeded, and some values of each field."""
     with pytest.MonkeyPatch.context() as patch:
         restore_layout(patch)
+        if seed % 2:  # Only the reloaded replica spills.
+            patch.setattr(limits, "SPILLED_BYTES_MIN", 1)
+            patch.setattr(tombstones, "PER_CHUNK", 1)
         log, replicas = GeneratedLog(seed, patch), Replicas(seed)
         replicas.compare()
         for _ in range(ENTRIES):

@@ -16,7 +16,12 @@ from raftq.core.commands import clock, debounce, feeds, task_end
 from raftq.core.commands.enqueue_plan import existing_task
 from raftq.core.commands.execute import execute_entry
 from raftq.core.commands.groups import group_table
-from raftq.core.commands.lease import add_worker_hints, leasable_count, set_queue_timer
+from raftq.core.commands.lease import (
+    add_worker_hints,
+    leasable_count,
+    may_be_chosen,
+    set_queue_timer,
+)
 from raftq.core.queries.memory import Holding, MemoryHolder, held_bytes, holdings
 from raftq.core.queries.ready_times import batch_due_at_ms, oldest_ready_at_ms
 from raftq.core.queries.resumes import count_resumable, resumed_by
@@ -41,7 +46,15 @@ from raftq.core.state.table import Table
 from raftq.core.state.values import Values
 from raftq.core.tasks import packed_rows, tombstones
 from raftq.core.tasks.payloads import Payloads, PayloadsInMemory
-from raftq.core.tasks.task import CANCELLED, TaskRecord, is_final, round_payload, state_of
+from raftq.core.tasks.spill import Spill, keep_in_memory
+from raftq.core.tasks.task import (
+    CANCELLED,
+    TaskRecord,
+    is_final,
+    limit_key_of,
+    round_payload,
+    state_of,
+)
 from raftq.protocol import limits
 from raftq.protocol.errors import CorruptRecord, RequestError
 from raftq.protocol.fields import FINISHED_STATES, QueueName, TaskId, TaskState
@@ -86,12 +99,16 @@ class Machine:
         payloads: The store for task payloads. Defaults to an in-memory store.
         pause: Called periodically during long operations. The callback may read the state, in which
             an entry may be partly applied, but must not change it.
+        spill: May move large results, values and tombstones to the disk. By default they stay.
     """
 
     def __init__(
-        self, payloads: Payloads | None = None, pause: Callable[[], None] = lambda: None
+        self,
+        payloads: Payloads | None = None,
+        pause: Callable[[], None] = lambda: None,
+        spill: Spill = keep_in_memory,
     ) -> None:
-        self._table = Table(PayloadsInMemory() if payloads is None else payloads, pause)
+        self._table = Table(PayloadsInMemory() if payloads is None else payloads, pause, spill)
         self._hash_before: int | None = None
 
     def apply(self, raw: bytes, index: int) -> Applied:
@@ -240,10 +257,13 @@ class Machine:
 
     @property
     def snapshot_bytes(self) -> int:
+        table = self._table
+        needed_outcome_bytes = table.outcome_bytes - table.outcomes.result_bytes
         return (
             self.retained_bytes
-            + self.durable_bytes
-            + self._table.feeds.live_bytes
+            + needed_outcome_bytes
+            + (table.durable.size_bytes - table.durable.pinned_bytes)
+            + table.feeds.live_bytes
             + self.live_payload_bytes
             + _ROW_BYTES * self.live_tasks
         )
@@ -266,10 +286,25 @@ class Machine:
         tasks, values = self._table.tasks, self._table.values
         row_bytes = packed_rows.ROW_BYTES * (len(tasks) - len(tasks.objects))
         unpacked_count = len(self._table.outcomes) - len(tasks.packed_outcomes)
-        result_bytes = max(self._table.outcomes.result_bytes - _TOUCHED_BYTES * unpacked_count, 0)
-        value_bytes = max(values.size_bytes - _TOUCHED_BYTES * len(values.by_key), 0)
+        result_bytes = self._table.outcomes.result_bytes - self._table.spilled_result_bytes
+        value_bytes = values.size_bytes - values.spilled_bytes
         tombstone_bytes = tombstones.TOMBSTONE_BYTES * len(tasks.tombstones)
-        return row_bytes + tombstone_bytes + result_bytes + value_bytes
+        return (
+            row_bytes
+            + (tombstone_bytes - tasks.tombstones.spilled_bytes)
+            + max(result_bytes - _TOUCHED_BYTES * unpacked_count, 0)
+            + max(value_bytes - _TOUCHED_BYTES * len(values.by_key), 0)
+        )
+
+    @property
+    def spilled_bytes(self) -> int:
+        """The results, values and tombstones that this replica keeps on its disk."""
+        table = self._table
+        return (
+            table.spilled_result_bytes
+            + table.values.spilled_bytes
+            + table.tasks.tombstones.spilled_bytes
+        )
 
     @property
     def retained_tasks(self) -> int:
@@ -586,8 +621,25 @@ class Machine:
             numbers = [queue.peek()] if queue.has_fair_keys() else islice(queue, count_max)
             yield from map(self._table.task_in_line, numbers)
 
+    def may_be_chosen(self, task: TaskRecord) -> bool:
+        """Return whether a `ChosenLease` would consider a task now."""
+        return may_be_chosen(self._table, task)
+
+    def holds_slot(self, token: int) -> bool:
+        """Return whether a lease counts towards the concurrency limit of a queue or a key."""
+        table = self._table
+        task = table.by_token.get(token)
+        if task is None or task.lease is None or token in table.slotless_tokens:
+            return False
+        has_key_limit = table.limit_keys.concurrency(limit_key_of(task) or "") is not None
+        return has_key_limit or table.queues[task.queue].settings.concurrency is not None
+
+    def sequences_before(self, name: QueueName, before: int) -> Iterator[int]:
+        """Yield the sequence numbers of a queue's stored tasks below one, descending."""
+        return self._table.tasks.by_queue.before(name, before)
+
     def active_tasks(self, part_size: int) -> Iterator[list[TaskRecord]]:
-        """Yield the tasks that durable tasks wait for, and then those that were ever leased.
+        """Yield the tasks that durable tasks wait for, then those with parents or a past lease.
 
         Each list comes from at most `part_size` tasks, and may be empty. Entries may be applied
         between two lists, and a task may appear twice.
@@ -598,7 +650,11 @@ class Machine:
         sequences = list(unpacked)
         for at in range(0, len(sequences), part_size):
             tasks = map(unpacked.get, sequences[at : at + part_size])
-            yield [task for task in tasks if task and task.token]
+            yield [
+                task
+                for task in tasks
+                if task and (task.token or (task.extras and task.extras.parents))
+            ]
 
     def is_awaited(self, task_id: TaskId) -> bool:
         """Return whether a durable task has started a task or waits for it."""
@@ -664,6 +720,7 @@ class Machine:
         chunks: Iterable[bytes],
         payloads: Payloads | None = None,
         pause: Callable[[], None] = lambda: None,
+        spill: Spill = keep_in_memory,
     ) -> "Machine":
         """Rebuild a state machine from the chunks of a dump.
 
@@ -672,7 +729,7 @@ class Machine:
         Raises:
             CorruptRecord: The chunks are not a valid dump.
         """
-        machine = cls(payloads, pause)
+        machine = cls(payloads, pause, spill)
         load(machine._table, chunks)
         return machine
 

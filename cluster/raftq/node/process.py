@@ -30,6 +30,7 @@ from raftq.consensus.peers.network import TornadoNetwork
 from raftq.consensus.peers.tls import proven_node
 from raftq.consensus.replica.config import ReplicaConfig
 from raftq.consensus.replica.open_replica import open_replica
+from raftq.consensus.state_machine.spill_files import SpillFiles
 from raftq.node.config import cross_site_policy, exposures, sends_tokens_in_the_clear
 from raftq.node.credentials import Certificates, NodeCredentials
 from raftq.node.listeners import Server
@@ -44,7 +45,7 @@ from raftq.server.admission.reserve import Reserve
 from raftq.server.admission.working_room import WorkingRoom
 from raftq.server.history.link import HistoryConfig
 from raftq.server.monitoring.findings import history_findings
-from raftq.storage.data_dir import HISTORY_NAME, DataDir
+from raftq.storage.data_dir import HISTORY_NAME, SPILL_NAME, DataDir
 from raftq.storage.files import RealFiles, temporary_path
 
 _log = logging.getLogger(__name__)
@@ -135,6 +136,13 @@ class Node:
         usage = NodeMemory(time.monotonic, state=lambda: self.replica.machine)
         random, memory = SystemRandom(), MemoryWatch(time.monotonic, usage.used_and_allowed)
         without_copy = MemoryWatch(time.monotonic, usage.used_without_copy)
+        self._spill_files = self.replica.state.spill_files = SpillFiles(
+            directory=config.data_dir / SPILL_NAME,
+            memory_is_short=without_copy.is_short,
+            spare_disk_bytes=self._disk.spare_bytes,
+            on_damage=self.replica.stop_with,
+        )
+        self._spill_files.remove_all()
         self.server: Server = Server(
             self.replica,
             lambda: self._status(memory),
@@ -166,6 +174,11 @@ class Node:
             "raftq_memory_short",
             "Whether enqueues are rejected because this node's memory is nearly used up.",
             memory.is_short,
+        )
+        self.server.metrics.add_gauge(
+            "raftq_spilled_bytes",
+            "Results, values and ids that this node keeps on its disk because memory was short.",
+            lambda: self.replica.machine.spilled_bytes,
         )
         self.server.metrics.add_gauge(
             "raftq_event_loop_turn_seconds",
@@ -238,9 +251,10 @@ class Node:
             on(number, self._stop_requested.set)
         self._warn_of_exposure()
         try:
+            self._background = [asyncio.create_task(self._spill_files.run())]
             await self._start()
             jobs = (self._credentials.watch(), self._trimmer.run())
-            self._background = [asyncio.create_task(job) for job in jobs]
+            self._background += [asyncio.create_task(job) for job in jobs]
             for number in RELOADING:
                 on(number, self._credentials.reload)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, RELOADING)

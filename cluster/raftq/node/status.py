@@ -120,7 +120,7 @@ def _cluster_findings(replica: RaftReplica, nodes: list[NodeStatus]) -> Iterator
 
 def _backup_shortage(replica: RaftReplica) -> BackupShortage | None:
     stored = replica.machine.values.by_key.get(BACKUP_SHORTAGE_KEY)
-    return None if stored is None else BackupShortage.decode(stored.value)
+    return None if stored is None else BackupShortage.decode(bytes(stored.value))
 
 
 def _outdated(node: str) -> Finding:

@@ -182,7 +182,8 @@ class ChosenLease(Struct, array_like=True, frozen=True, tag=100, forbid_unknown_
 
     lease: Lease | WorkerLease | ReplayLease
     sequences: list[Index]
-    """Tasks that are no longer ready are skipped."""
+    """Tasks that are not ready are skipped. From entry version 12, a task that waits for its limit
+    key counts as ready if that key admits a task."""
 
 
 class Ack(Struct, array_like=True, frozen=True, tag=3, forbid_unknown_fields=True):
@@ -622,6 +623,16 @@ class EvictRecorded(Struct, array_like=True, frozen=True, tag=29, forbid_unknown
     """Outcomes from before this time leave even if they are younger than `RETRY_MEMORY_MS`."""
 
 
+class FreeSlots(Struct, array_like=True, frozen=True, tag=28, forbid_unknown_fields=True):
+    """Stop counting some leases towards the concurrency of their queues and keys (version 12).
+
+    Only the leader proposes it, for tasks that have returned but whose follow-ups do not fit into
+    memory. The tasks that would free that memory may need their slots.
+    """
+
+    tokens: list[Token]
+
+
 WAITING: Final = (TaskState.SCHEDULED, TaskState.BLOCKED, TaskState.READY)
 """The states of tasks that wait for their first or next attempt."""
 SWEPT_STATES: Final[Mapping[SweepAction, tuple[TaskState, ...]]] = {
@@ -702,6 +713,7 @@ Command: TypeAlias = (
     | RecallTasks
     | EvictOutcomes
     | EvictRecorded
+    | FreeSlots
 )
 
 

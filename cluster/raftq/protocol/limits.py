@@ -364,6 +364,8 @@ MEMORY_FULL_PERCENT: Final = 96
 the working room."""
 WORKING_ROOM_BYTES: Final = 8 * MIB
 """How far the state of a full node may exceed its lowest size before no further task starts."""
+SPILLED_BYTES_MIN: Final = 1 * KIB
+"""The smallest result or value that a node keeps on its disk while its memory is short."""
 LEASE_WINDOW_TASKS: Final = 256
 """Unfinished tasks of one queue that were started above `MEMORY_WINDOW_PERCENT`."""
 FINISHING_LEASES_MAX: Final = 4

@@ -11,8 +11,6 @@ BACKUP_DEADLINE_KEY: Final = "raftq:backup-deadline"
 """Holds the milliseconds from its write until the next scheduled backup is overdue."""
 BACKUP_SHORTAGE_KEY: Final = "raftq:backup-shortage"
 """Holds a `BackupShortage` in JSON, until a backup to its directory has enough space."""
-EARLY_RELEASE_KEY: Final = "raftq:early-release"
-"""Exists while results that conditional writes must see may be only in the history."""
 NUMBER_MAX: Final = 2**53
 Number: TypeAlias = Annotated[int, Meta(ge=-NUMBER_MAX, le=NUMBER_MAX)]
 Keys: TypeAlias = Annotated[list[Key], Meta(min_length=1, max_length=limits.VALUES_PER_CALL_MAX)]

@@ -131,4 +131,7 @@ class Since:
     BACKGROUND_ACKS: Final = 11
     RELEASE_SIGNAL: Final = 11
     RECORDED_OUTCOMES: Final = 12  # The command `EvictRecorded`.
-    EARLY_RESULT_RELEASE: Final = 12  # Every leader knows `EARLY_RELEASE_KEY`.
+    EARLY_RESULT_RELEASE: Final = 12  # Conditional writes see the results that left early.
+    SPILLING: Final = 12  # A leader that spills accepts more than an older follower could hold.
+    CHOSEN_PARKED_TASKS: Final = 12  # A `ChosenLease` may pass the older tasks of a limit key.
+    FREED_SLOTS: Final = 12  # The command `FreeSlots`.

@@ -49,6 +49,7 @@ def read_everything(machine: Machine, sample_size: int) -> None:
         machine.ready_count(queue)
         list(machine.next_tasks(queue, sample_size))
         machine.stored_tasks(queue)
+        list(islice(machine.sequences_before(queue, machine.last_sequence + 1), sample_size))
         machine.tasks_page(TaskFilter(queue=queue), 0, sample_size)
     for task in list(islice(machine.search(TaskFilter()), sample_size)):
         machine.task(task.id)
@@ -69,6 +70,8 @@ def read_everything(machine: Machine, sample_size: int) -> None:
         with suppress(Conflict):  # The task may have another payload.
             machine.existing_task(task.queue, NewTask(task.id, b""))
         machine.is_awaited(task.id)
+        machine.may_be_chosen(task)
+        machine.holds_slot(task.token)
         machine.has_signal_key(task.id)
         machine.durable_bytes_of(task.token)
         machine.is_lease_held(task.token)

@@ -12,6 +12,7 @@ from raftq.consensus.background.pausable import pause
 from raftq.consensus.contract import Replica
 from raftq.core.machine import Machine
 from raftq.core.queries.why import finished_reason
+from raftq.core.tasks.spill import spilled_bytes
 from raftq.core.tasks.task import TaskRecord
 from raftq.presentation.timeline_layout import paced
 from raftq.protocol import limits
@@ -81,6 +82,18 @@ _STATUS_BYTES: Final = 1_000
 """An upper estimate of the size of a task's status, without its variable-length fields."""
 _READS: Final = calls_with(Execution.READ, Execution.LIST)
 _LISTS: Final = calls_with(Execution.LIST)
+_SPILLED_READS_MAX: Final = 4
+"""Each read loads its own copy from the disk, before its response is charged to a budget."""
+
+
+def _reads_spilled(machine: Machine, call: ReadCall) -> bool:
+    if not machine.spilled_bytes:
+        return False
+    if isinstance(call, ValuesCall):
+        values = map(machine.values.by_key.get, call.keys)
+        return any(spilled_bytes(kept.value) for kept in values if kept)
+    task = machine.record_of(call.task_id) if isinstance(call, TaskCall | ResultCall) else None
+    return task is not None and spilled_bytes(task.result) > 0
 
 
 def is_read(call: Call) -> TypeGuard[ReadCall]:
@@ -105,6 +118,7 @@ class Queries:
         self.workers = Workers(lambda: int(self._loop.time() * 1_000))
         self._is_shutting_down = False
         self._lists: LongReads[ReadReply] = LongReads(replica)
+        self._spilled_reads = asyncio.Semaphore(_SPILLED_READS_MAX)
 
     def end_waits(self) -> None:
         """Make all waiting and future long polls return the current state immediately."""
@@ -116,6 +130,10 @@ class Queries:
         """Execute a query on the local state. The replica must not be in the middle of an entry."""
         if type(call) in _LISTS:
             return await self._lists.run(lambda machine: read(machine, self.workers, call))
+        if _reads_spilled(self._replica.machine, call):
+            async with self._spilled_reads:
+                await asyncio.sleep(0)  # The earlier responses are counted or rejected meanwhile.
+                await self._replica.between_entries()
         index = self._replica.applied_index
         try:
             reply = read(self._replica.machine, self.workers, call, index)
@@ -163,6 +181,8 @@ class Queries:
         replica = self._replica
         may_serve = replica.is_leader and replica.is_between_entries and not self._is_shutting_down
         if not may_serve or not call.wait_ms or call.consistency is Consistency.STALE:
+            return None
+        if _reads_spilled(replica.machine, call):
             return None
         status = replica.machine.task(call.task_id)
         if status is None or _may_be_retried(status):

@@ -90,7 +90,7 @@ from raftq.server.admission.evicted_tasks import EvictedTasks
 from raftq.server.admission.first_responses import answer_retry
 from raftq.server.admission.overload import LoadShedder
 from raftq.server.admission.reserve import Reserve
-from raftq.server.admission.result_release import ResultRelease, ValueWrite
+from raftq.server.admission.result_release import ResultRelease
 from raftq.server.events.hub import EventHub
 from raftq.server.feeds.readers import FeedReaders
 from raftq.server.history.answers import Answers
@@ -114,7 +114,6 @@ _PAYLOAD_READS_MAX: Final = 4
 _GROUP_CHANGES: Final = frozenset({PutGroup, SpreadQueue})
 _SWEEPS: Final = frozenset({Sweep, GroupSweep})
 _NEW_TASKS: Final = calls_with(Admission.NEW_TASKS)
-_VALUE_WRITES: Final = calls_with(Admission.VALUE)
 _FEED_READS: Final = calls_with(Execution.FEED)
 
 
@@ -168,8 +167,6 @@ class Service:
             self.history,
             voters=lambda: [node.id for node in cluster_status().nodes if node.is_voter],
             memory_is_full=lambda: reserve.memory_left(limits.MEMORY_FULL_PERCENT) < 0,
-            read=self.queries.here,
-            submit=self._replicate,
         )
         self._expiry = QueueExpiry(replica, self.waiters.is_polled, self.queries.workers)
         self._choices: LongReads[ChosenSweep] = LongReads(replica)
@@ -488,11 +485,6 @@ class Service:
                 if needs_choice(replica.machine, sweep, self._reserve.memory_left(100)):
                     choosing = self._sweep_chosen(sweep, deadline, idempotency_key)
                     return self._loop.create_task(choosing)
-            if type(command) in _VALUE_WRITES:
-                write, results = cast(ValueWrite, command), self.result_release
-                if results.needs_lookup(write):
-                    looking = results.propose_after_lookup(write, deadline, idempotency_key)
-                    return self._loop.create_task(looking)
             propose = self._shedder.propose if type(command) in _NEW_TASKS else self._replicate
             return propose(command, deadline, idempotency_key)
         except RaftqError as rejection:

@@ -55,6 +55,8 @@ IDENTITY_NAME: Final = "identity"
 _DIRECTORY_MODE: Final = 0o700
 HISTORY_NAME: Final = "history"
 """The directory of the history of tasks, which a node can do without."""
+SPILL_NAME: Final = "spill"
+"""The directory of the temporary files that extend a node's memory."""
 VOTE_NAME: Final = "vote"
 JOURNAL_NAME: Final = "journal"
 SNAPSHOTS_NAME: Final = "snapshots"

@@ -1,11 +1,7 @@
 """A node that starts with more state than it would have accepted still serves its users."""
 
 import asyncio
-import os
-import subprocess
 import sys
-from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 from tests.support.apps import mixed_backlog
@@ -13,62 +9,29 @@ from tests.support.real_nodes.capped_cluster import (
     BRIDGES,
     DEADLINE_SECONDS,
     CappedCluster,
+    app_worker,
     bridge_worker,
     draining_worker,
     enqueue_in_bridge,
-    status_mib,
+    restart_full,
+    run_python,
+    until_done,
     write_snapshot,
 )
+from tests.support.real_nodes.full_workflows import check_workflow
 
 from raftq.client import AsyncClient
 from raftq.protocol.commands import FailItem
-from raftq.protocol.values import EARLY_RELEASE_KEY
 
 pytestmark = [
     pytest.mark.fresh_processes,
     pytest.mark.only_if(sys.platform == "linux", reason="nodes measure memory in /proc"),
     pytest.mark.timeout(DEADLINE_SECONDS + 100),
 ]
-ROOT = Path(__file__).parents[3]
-
-
-def run(cluster, *arguments):
-    environment = os.environ | {"RAFTQ_ADDRESSES": cluster.addresses, "COLUMNS": "1000"}
-    command = [sys.executable, *arguments]
-    return subprocess.run(
-        command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False
-    )
 
 
 def raftq(cluster, *arguments):
-    return run(cluster, "-m", "raftq", *arguments, "--timeout=1m")
-
-
-@contextmanager
-def app_worker(cluster):
-    command = [sys.executable, "-m", "raftq", "worker", f"{mixed_backlog.__name__}:app"]
-    environment = os.environ | {"RAFTQ_ADDRESSES": cluster.addresses}
-    with subprocess.Popen(command, cwd=ROOT, env=environment) as worker:
-        try:
-            yield
-        finally:
-            worker.terminate()
-
-
-async def until_done(client, queue, tasks):
-    async with asyncio.timeout(DEADLINE_SECONDS):
-        while (counts := (await client.queue(queue)).counts)["done"] < tasks:
-            assert not counts["dead"]
-            await asyncio.sleep(0.2)
-
-
-async def restart_full(cluster, client, spare_mib=70):
-    """Add tasks that no worker takes, and restart with little more memory than is resident."""
-    for batch in range(40):
-        keys = [f"{batch}-{number}".rjust(200, "k") for number in range(1_000)]
-        await client.enqueue_many("idle", [client.new_task(b"x", unique_key=x) for x in keys])
-    cluster.restart(status_mib(cluster.nodes[0], "VmRSS") + spare_mib)
-    assert "memory_short" in str((await client.cluster()).findings)
+    return run_python(cluster, "-m", "raftq", *arguments, "--timeout=1m")
 
 
 def test_a_node_whose_copy_cannot_fit_drains_and_writes_snapshots_and_backups(tmp_path):
@@ -76,14 +39,14 @@ def test_a_node_whose_copy_cannot_fit_drains_and_writes_snapshots_and_backups(tm
         async with cluster.watched(), AsyncClient(cluster.addresses, timeout=60) as client:
             calls = "[task.draft() for task in [split] * 20 + [remind, report] * 200]"
             program = f"from {mixed_backlog.__name__} import *; app.enqueue_many({calls})"
-            run(cluster, "-c", program).check_returncode()
+            run_python(cluster, "-c", program).check_returncode()
             await restart_full(cluster, client)
-            with app_worker(cluster):
+            with app_worker(cluster, mixed_backlog):
                 await until_done(client, "default", 20 + 20 * 100 + 400)
             await write_snapshot(client, cluster.nodes[0])
             backup = str(tmp_path / "backup")
             await asyncio.to_thread(raftq, cluster, "backup", "take", backup)
-            assert run(cluster, "-m", "raftq", "backup", "verify", backup).returncode == 0
+            assert run_python(cluster, "-m", "raftq", "backup", "verify", backup).returncode == 0
             log = cluster.nodes[0].log.read_text()
             assert "snapshot_blocks" in log and "backup_blocks" in log
 
@@ -101,11 +64,20 @@ def test_a_new_worker_of_a_bridge_starts_and_its_results_leave_memory(tmp_path, 
                 await until_done(client, "q", 500)
                 if bridge == "celery":
                     ping = ["-m", "celery", "-A", BRIDGES, "inspect", "ping", "--timeout", "10"]
-                    assert "pong" in (await asyncio.to_thread(run, cluster, *ping)).stdout
-            assert await client.values(EARLY_RELEASE_KEY, wait=30)
+                    assert "pong" in (await asyncio.to_thread(run_python, cluster, *ping)).stdout
+            await client.set_result("probe", bytes(5_000), ttl=600)
+            async with asyncio.timeout(60):
+                while any((cluster.nodes[0].directory / "spill").iterdir()):
+                    await asyncio.sleep(0.2)
+            assert not await client.set_result("probe", b"", ttl=600, if_absent=True)
+            assert await client.values("probe") == {"probe": bytes(5_000)}
 
     with CappedCluster(tmp_path, "cgroup", 4_096, snapshot_entries=5_000) as cluster:
         asyncio.run(main(cluster))
+
+
+def test_a_join_whose_results_exceed_the_memory_finishes_across_a_restart(tmp_path):
+    asyncio.run(check_workflow("join", tmp_path))
 
 
 def test_doctor_and_why_name_the_dead_tasks_that_stop_another_queue(tmp_path):

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from raftq.consensus.contract import CallHandler, ReplicaListener, ReplicaView
 from raftq.core.machine import Machine
 from raftq.core.state.effects import Applied
+from raftq.core.tasks.spill import keep_in_memory
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import Command
 from raftq.protocol.errors import InvalidRequest, LeadershipLost, NoLeader, NotLeader, RaftqError
@@ -25,9 +26,9 @@ _WALL_AT_MS = 1_700_000_000_000
 class FakeReplica:
     """One member of a group whose other members accept everything."""
 
-    def __init__(self, is_leader: bool = True) -> None:
+    def __init__(self, is_leader: bool = True, spill=keep_in_memory) -> None:
         self.metadata: dict[str, dict[str, str]] = {}
-        self._machine = Machine()
+        self._machine = Machine(spill=spill)
         self._is_leader = is_leader
         self._leader: str | None = "n1" if is_leader else "n2"
         self._term = 1

@@ -8,6 +8,7 @@ from tests.support.fakes.fake_replica import FakeReplica
 
 from raftq.consensus.contract import ReplicaView
 from raftq.core.state.effects import Applied
+from raftq.core.tasks.spill import keep_in_memory
 from raftq.protocol.calls import Call, LeaseCall
 from raftq.protocol.commands import Command, Enqueue, Lease
 from raftq.protocol.idempotency import IdempotencyKey
@@ -21,9 +22,9 @@ SOON: Final = 5.0
 class Bench:
     """Lease waiters on a fake replica."""
 
-    def __init__(self) -> None:
+    def __init__(self, spill=keep_in_memory) -> None:
         self.loop = asyncio.get_running_loop()
-        self.replica = FakeReplica()
+        self.replica = FakeReplica(spill=spill)
         self.waiters = LeaseWaiters(self.replica)
         self.replica.attach(self, self._reject)
         self._tasks = 0

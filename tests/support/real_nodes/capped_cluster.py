@@ -19,6 +19,7 @@ from raftq.protocol.limits import KIB, MIB
 PROGRAM = str(Path(__file__).parents[1] / "faults/capped_node.py")
 BRIDGES = "tests.support.apps.draining_bridges"
 DEADLINE_SECONDS = 500
+STALL_SECONDS = 120
 LIMITS = ("ulimit", "cgroup", "enforced")
 """See `capped_node.py`."""
 
@@ -106,6 +107,40 @@ async def write_snapshot(client, node):
             await client.delete_values(["absent"], timeout=60)
 
 
+async def restart_full(cluster, client, spare_mib=70, idle_tasks=40_000):
+    """Add tasks that no worker takes, and restart with little more memory than is resident."""
+    for batch in range(idle_tasks // 1_000):
+        keys = [f"{batch}-{number}".rjust(200, "k") for number in range(1_000)]
+        await client.enqueue_many("idle", [client.new_task(b"x", unique_key=x) for x in keys])
+    cluster.restart(status_mib(cluster.nodes[0], "VmRSS") + spare_mib)
+    assert "memory_short" in str((await client.cluster()).findings)
+
+
+async def until_done(client, queue, tasks):
+    done, progressed_at = 0, time.monotonic()
+    while (counts := (await client.queue(queue)).counts)["done"] < tasks:
+        if counts["done"] > done:
+            done, progressed_at = counts["done"], time.monotonic()
+        assert not counts["dead"]
+        assert time.monotonic() - progressed_at < STALL_SECONDS, f"stalled with {counts}"
+        await asyncio.sleep(0.2)
+
+
+def run_python(cluster, *arguments):
+    command, options = [sys.executable, *arguments], _process_options(cluster)
+    return subprocess.run(command, capture_output=True, text=True, check=False, **options)
+
+
+@contextmanager
+def app_worker(cluster, module):
+    command = [sys.executable, "-m", "raftq", "worker", f"{module.__name__}:app"]
+    with subprocess.Popen(command, **_process_options(cluster)) as worker:
+        try:
+            yield
+        finally:
+            worker.terminate()
+
+
 @contextmanager
 def draining_worker(cluster, queues):
     command = [sys.executable, "-m", worker_module.__name__, cluster.addresses, *queues]
@@ -143,5 +178,9 @@ def bridge_worker(cluster, bridge):
 
 
 def _process_options(cluster):
-    environment = {"RAFTQ_ADDRESSES": cluster.addresses, "PYTHONWARNINGS": "ignore"}
+    environment = {
+        "RAFTQ_ADDRESSES": cluster.addresses,
+        "PYTHONWARNINGS": "ignore",
+        "COLUMNS": "1000",
+    }
     return {"cwd": Path(__file__).parents[3], "env": os.environ | environment}

@@ -18,6 +18,7 @@ from tests.support.apps.draining_worker import FAN_OUT
 from tests.support.real_nodes.capped_cluster import (
     DEADLINE_SECONDS,
     LIMITS,
+    STALL_SECONDS,
     CappedCluster,
     draining_worker,
     write_snapshot,
@@ -45,7 +46,6 @@ from raftq.protocol.limits import DAY_MS, KIB, MIB, MINUTE_MS
 from raftq.protocol.steps import FailedStep
 
 QUEUES = ("q", "other", "first")
-STALL_SECONDS = 120
 KINDS = {}
 """By name: a function that adds some state, the operations that store such state, and the number
 of rounds after which a built-in limit keeps it from growing, if there is one."""

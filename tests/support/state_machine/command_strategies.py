@@ -43,6 +43,7 @@ from raftq.protocol.commands import (
     FailItem,
     FireSchedule,
     FoundCluster,
+    FreeSlots,
     GroupDeleteQueue,
     GroupSetQueue,
     GroupSweep,
@@ -673,6 +674,7 @@ def _durable_commands(options, *often):
     return weighted(*usual, enqueues_of(tasks), _step_leases, _step_leases, *control, *often)
 
 
+_freed_slots = st.builds(FreeSlots, st.lists(_tokens, min_size=1, max_size=3))
 _early_evictions = st.builds(
     EvictRecorded,
     st.sampled_from([0, 0, START_AT_MS + 700]),
@@ -699,7 +701,10 @@ DURABLE: Final[dict[str, st.SearchStrategy[Command]]] = {
         st.one_of(*THEMES.values()), *[_replay_leases, emits, emits] * 3, OF_LIFECYCLE[EndRuns]
     ),
     "chosen leases": _durable_commands(
-        st.one_of(*THEMES.values(), _debounced), *[_chosen_leases] * 4, *OF_STEPS.values()
+        st.one_of(*THEMES.values(), _debounced),
+        *[_chosen_leases] * 4,
+        _freed_slots,
+        *OF_STEPS.values(),
     ),
     "evictions": _durable_commands(
         _dependent, reports, recalls, st.just(EvictOutcomes()), _early_evictions
@@ -771,6 +776,7 @@ KINDS: Final[Kinds] = {
     RecallTasks: recalls,
     EvictOutcomes: st.just(EvictOutcomes()),
     EvictRecorded: _early_evictions,
+    FreeSlots: _freed_slots,
     Emit: emits,
     SetTimeBack: st.builds(SetTimeBack, st.sampled_from([START_AT_MS - 700, START_AT_MS + 700])),
     StepTime: st.builds(
@@ -842,6 +848,8 @@ class Scene:
                 return Enqueue(drawn.queue, self._tasks(drawn.tasks))
             case EnqueueParts():
                 return replace(drawn, parts=self._parts(drawn.parts))
+            case FreeSlots():
+                return FreeSlots([*map(self._token, drawn.tokens)])
             case Emit():
                 return Emit([replace(x, token=self._token(x.token)) for x in drawn.items])
             case EndRuns():

@@ -53,6 +53,7 @@ from raftq.protocol.history import Erase
 from raftq.protocol.options import KeyLimit, NewTask, Rate, TaskFilter, TaskOptions
 from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL
 from raftq.protocol.topics import Bind, Unbind
+from raftq.protocol.values import ReleaseResults, SetResult
 from raftq.protocol.versions import ENTRY_VERSION
 from raftq.protocol.wire.entries import EntryIdempotencyKey, encode_entry
 
@@ -155,6 +156,7 @@ _MIXES = [
         _acks,
         *some.OF_TOPICS.values(),
         *some.OF_FOLLOW_UPS.values(),
+        *[some.KINDS[SetResult], st.just(ReleaseResults(0, 999))] * 2,
     ],
     [_rate_limits, _limited, _limited, _unique, _leases, some.KINDS[ChosenLease], _acks],
     [

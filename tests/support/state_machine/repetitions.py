@@ -40,6 +40,7 @@ from raftq.protocol.commands import (
     FailItem,
     FireSchedule,
     FoundCluster,
+    FreeSlots,
     GroupDeleteQueue,
     GroupSetQueue,
     GroupSweep,
@@ -273,6 +274,7 @@ STORIES: Final[Mapping[type[Command], Story]] = {
     # Only leaders propose it, and no client waits for the response.
     EvictOutcomes: Story([_TASK], EvictOutcomes(), hears=Done(False, 3)),
     EvictRecorded: Story([_TASK], EvictRecorded(0), hears=Done(False, 3)),
+    FreeSlots: Story(_LEASED, FreeSlots([1]), hears=Done(False, 4)),
     ReleaseResults: Story([SetResult("k", 0, b"1")], ReleaseResults(0, 9), hears=Done(False, 3)),
     # A leader never repeats it, and each one extends the holds of stored tasks.
     RecallTasks: Story([_TASK], RecallTasks([task_id(2)]), hears=Done(True, 3)),

@@ -51,6 +51,7 @@ from raftq.protocol.commands import (
     Fail,
     FireSchedule,
     FoundCluster,
+    FreeSlots,
     Lease,
     Requeue,
     SetLimit,
@@ -140,6 +141,8 @@ class SlowModel:
                 _forget_outcomes(world, 0)
                 _drop_tombstones(world)
                 return Done(before != [task.number for task in world.outcomes], world.index)
+            case FreeSlots():
+                return Done(leases.free_slots(world, command.tokens), world.index)
             case EvictRecorded():
                 return Done(
                     _evict_recorded(world, command.after_ms, command.before_ms), world.index
@@ -265,6 +268,7 @@ class SlowModel:
                 world.quota,
                 world.bindings,
                 world.values,
+                world.released_values,
                 world.schedules,
             )
         )

@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from raftq.core.tasks.task import is_final
 from raftq.core.tasks.tombstones import TOMBSTONE_BYTES
+from raftq.selftest.memory_spill import SpilledInMemory
 
 
 def _unordered(_owner, mapping):
@@ -49,8 +50,12 @@ _PER_ENTRY = "Each entry sets it before it is used."
 _PACKING = "It depends on which tasks are packed. The tasks themselves are compared."
 _CACHE = "It is a cache."
 _NUMBERING = "Each replica numbers these for itself."
+_SPILLING = "Each replica decides what it spills. The bytes themselves are compared."
 
 DERIVED = {
+    "Table.spilled_result_bytes": _SPILLING,
+    "Tombstones.spilled_bytes": _SPILLING,
+    "Values.spilled_bytes": _SPILLING,
     "Table.index": _PER_ENTRY,
     "Table.children_left": _PER_ENTRY,
     "Table.unlinks_left": _PER_ENTRY,
@@ -184,7 +189,7 @@ class StateComparison:
             return [(key, self._copy(item)) for key, item in value.items()]
         if isinstance(value, list | tuple | deque | array):
             return [self._copy(item) for item in value]
-        if isinstance(value, bytearray):
+        if isinstance(value, bytearray | SpilledInMemory):
             return bytes(value)
         if type(value).__module__.startswith("raftq.protocol"):
             return value  # A snapshot stores these structs whole.

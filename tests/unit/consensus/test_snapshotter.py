@@ -12,6 +12,7 @@ from raftq.consensus.raft.entry_versions import ENTRY_COMMAND
 from raftq.consensus.raft.member_list import MemberHistory
 from raftq.consensus.state_machine.replicated_state import ReplicatedState
 from raftq.consensus.state_machine.snapshotter import Snapshotter
+from raftq.consensus.state_machine.spill_files import SpillFiles
 from raftq.core.machine import Machine
 from raftq.protocol import limits
 from raftq.protocol.commands import Ack, AckItem, Command, Enqueue, Lease
@@ -393,3 +394,24 @@ def test_an_unforked_snapshot_on_a_full_disk_fails_and_the_next_one_may_fork(ben
     bench.files.capacity_bytes = None
     bench.snapshotter.may_fork = lambda: True
     bench.write()
+
+
+@pytest.mark.parametrize("becomes_short", [False, True])
+def test_a_load_starts_again_and_spills_only_if_memory_becomes_short(
+    bench, tmp_path, monkeypatch, becomes_short
+):
+    monkeypatch.setattr(limits, "WORKING_ROOM_BYTES", limits.KIB)
+    bench.lease(6, 1)
+    bench.apply(7, Ack([AckItem(1, bytes(5_000))]))
+    bench.write()
+    before, measurements = bench.state.machine.content_hash(), iter([False, becomes_short])
+    bench.state.spill_files = SpillFiles(
+        directory=tmp_path / "spill",
+        memory_is_short=lambda: next(measurements, False),
+        spare_disk_bytes=lambda: limits.MIB,
+        on_damage=pytest.fail,
+    )
+    bench.snapshotter.load()
+    assert bench.state.machine.spilled_bytes == (5_000 if becomes_short else 0)
+    assert bench.state.machine.content_hash() == before
+    assert bench.state.spill(bytes(5_000)) == bytes(5_000)

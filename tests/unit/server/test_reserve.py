@@ -174,12 +174,15 @@ def test_each_shortage_has_its_own_limit_of_declarations(monkeypatch):
     assert leader.admit(Bind("q", "b"))
 
 
-@pytest.mark.parametrize("spare_bytes", [100 * MIB, 0])
-def test_a_starting_worker_can_declare_its_large_schedule_again(spare_bytes):
-    leader, command = Leader(spare_bytes), schedule(64 * KIB)
+def test_a_large_schedule_can_be_declared_again_except_at_the_floor_of_the_disk():
+    leader, command = Leader(), schedule(64 * KIB)
     assert leader.accepted(command) == 0
     leader.one(command)
     assert leader.admit(command) is command
+    leader.use_memory(99)
+    assert leader.admit(command) is command
+    leader.short, leader.spare_bytes = "disk", 0
+    assert leader.accepted(command) == 0
 
 
 def test_the_last_part_of_the_key_value_store_is_left_to_workers(monkeypatch):

@@ -11,6 +11,8 @@ from tests.support.asyncs import in_virtual_time
 from tests.support.fakes.poll_bench import Bench
 from tests.support.state_machine.machines import task_id
 
+from raftq.core.tasks import tombstones
+from raftq.core.tasks.spill import keep_in_memory
 from raftq.node.status import memory_finding
 from raftq.protocol import limits
 from raftq.protocol.calls import ReplayLeaseCall, WhyCall
@@ -26,6 +28,7 @@ from raftq.protocol.commands import (
     Fail,
     FailItem,
     RecordStep,
+    SetLimit,
     SetQueue,
     Signal,
     Suspend,
@@ -35,8 +38,9 @@ from raftq.protocol.commands import (
 from raftq.protocol.errors import ErrorReason, RateLimited
 from raftq.protocol.fields import SweepAction
 from raftq.protocol.limits import KIB, MIB
-from raftq.protocol.options import NewTask, QueueChanges, TaskFilter, TaskOptions
+from raftq.protocol.options import KeyLimit, NewTask, QueueChanges, TaskFilter, TaskOptions
 from raftq.protocol.values import SetResult
+from raftq.selftest.memory_spill import SpilledInMemory
 from raftq.server.admission import memory_advice, reserve
 from raftq.server.admission.reserve import Reserve
 from raftq.server.admission.working_room import Purpose
@@ -60,8 +64,8 @@ def small_room(monkeypatch):
 class FullLeader(Bench):
     """A leader, and workers that repeat a rejected write without holding a slot."""
 
-    def __init__(self, has_history=True):
-        super().__init__()
+    def __init__(self, has_history=True, spill=keep_in_memory):
+        super().__init__(spill)
         self.used_percent, self.has_history = 97, has_history
         self.reserve = Reserve(
             memory_is_short=lambda: self.used_percent > limits.MEMORY_SHORT_PERCENT,
@@ -91,18 +95,20 @@ class FullLeader(Bench):
                 self.peak_bytes = max(self.peak_bytes, self.machine.held_bytes)
                 return
 
-    async def take(self, queue="q", wait=0):
+    async def take(self, *queues, wait=0):
         self._requests += 1
-        call = ReplayLeaseCall([queue], 100, 3_600_000, "w", str(self._requests), 0, 0, True)
+        call = ReplayLeaseCall(
+            [*queues] or ["q"], 100, 3_600_000, "w", str(self._requests), 0, 0, True
+        )
         self.replica.wall_ms += 1
         now = self.loop.time()
         return (await self.waiters.lease(call, now + 60, now + wait)).leases
 
-    async def work(self, handler, queue="q"):
+    async def work(self, handler, *queues):
         """Run tasks until none is leased for a while. Return the most that one lease took."""
         running, leases_max, idle_polls = [], 0, 0
         while idle_polls < 3:
-            leases = await self.take(queue, wait=1)
+            leases = await self.take(*queues, wait=1)
             idle_polls = 0 if leases else idle_polls + 1
             leases_max = max(leases_max, len(leases))
             running += [asyncio.create_task(handler(self, lease)) for lease in leases]
@@ -144,6 +150,13 @@ def fanning_out(**widths):
     return handler
 
 
+async def paging(leader, lease):
+    follow_ups = []
+    if 0 < len(lease.payload) < 20:
+        follow_ups = leader.follow_ups(39, b"") + leader.follow_ups(1, lease.payload + b"a")
+    await leader.write(Ack([AckItem(lease.token, None, follow_ups)]))
+
+
 async def bridged_fan_out(leader, lease):
     for _ in range(20 if lease.payload == b"a" else 0):
         await leader.write(EnqueueFollowUps(leader.follow_ups(1, b"b")))
@@ -174,6 +187,9 @@ async def dying(leader, lease):
         pytest.param(fanning_out(a=1, b=1), 200, id="chains"),
         pytest.param(fanning_out(a=40), 30, id="fan-outs"),
         pytest.param(fanning_out(a=20, b=20), 3, id="fan-outs that fan out"),
+        pytest.param(fanning_out(a=6, b=6, c=6, d=6), 1, id="a deep tree"),
+        pytest.param(fanning_out(a=40, b=3, c=3), 5, id="trees behind a full room"),
+        pytest.param(paging, 1, id="pages whose last follow-up is the next page"),
         pytest.param(bridged_fan_out, 40, id="fan-outs of a bridge"),
         pytest.param(two_steps, 300, id="steps"),
         pytest.param(storing_a_value, 100, id="values"),
@@ -187,6 +203,167 @@ async def test_a_full_node_drains_within_its_room(handler, tasks):
     await leader.work(handler)
     assert not leader.unfinished()
     assert leader.peak_bytes < before_bytes + ROOM_BYTES * Purpose.FINISH // 100 + MIB // 4
+
+
+def enqueue_joins(leader, joins, members):
+    for _ in range(joins):
+        parents = [NewTask(next(leader.ids), b"") for _ in range(members)]
+        options = TaskOptions(depends_on=[parent.id for parent in parents])
+        leader.apply(Enqueue("q", [*parents, NewTask(next(leader.ids), b"", options=options)]))
+
+
+@pytest.mark.parametrize(
+    ("joins", "members", "size_bytes"), [(600, 1, 900), (30, 20, 900), (1, 200, 10 * KIB)]
+)
+@in_virtual_time
+async def test_chains_and_joins_finish_although_their_results_exceed_the_room(
+    joins, members, size_bytes
+):
+    leader = FullLeader(spill=SpilledInMemory)
+    enqueue_joins(leader, joins, members)
+    await leader.work(returning(size_bytes))
+    assert not leader.unfinished()
+
+
+@in_virtual_time
+async def test_a_join_whose_results_cannot_be_spilled_stops_at_the_end_of_the_room():
+    leader = FullLeader()
+    enqueue_joins(leader, 1, 200)
+    await leader.work(returning(10 * KIB))
+    assert leader.unfinished() > 150 and "outcomes" in leader.finding().text
+
+
+@pytest.mark.parametrize(("used_percent", "passes"), [(90, False), (97, True)])
+@in_virtual_time
+async def test_the_next_link_of_a_chain_passes_the_backlog_only_on_a_full_node(
+    used_percent, passes
+):
+    leader = FullLeader()
+    leader.used_percent = used_percent
+    enqueue_joins(leader, 3 * WINDOW, 1)
+    leader.apply(Ack([AckItem(lease.token) for lease in await leader.take()]))
+    await asyncio.sleep(1)
+    tasks = [leader.machine.record_of(lease.task_id) for lease in await leader.take()]
+    assert {task.extras is not None for task in tasks} == {passes}
+
+
+@pytest.mark.parametrize(("spill", "drains"), [(SpilledInMemory, True), (keep_in_memory, False)])
+@in_virtual_time
+async def test_spilled_ids_of_finished_follow_ups_leave_room_for_more(spill, drains, monkeypatch):
+    monkeypatch.setattr(tombstones, "PER_CHUNK", 32)
+    leader = FullLeader(spill=spill)
+    leader.enqueue(count=120, payload=b"a")
+    leader.enqueue("mail", 20)
+    await leader.work(fanning_out(a=40))
+    await leader.work(returning(300), "mail")
+    assert (not leader.unfinished()) is drains and not leader.unfinished("mail")
+
+
+@pytest.mark.parametrize(("concurrency", "of_key"), [(None, 99), (1, 99), (3, 99), (None, 2)])
+@pytest.mark.parametrize("queues", ["q", "qr", "qrstu"])
+@in_virtual_time
+async def test_a_tree_finishes_in_what_dead_tasks_have_left_of_the_room(
+    queues, concurrency, of_key
+):
+    async def handler(leader, lease):
+        depth = len(lease.payload)
+        follow_ups = leader.follow_ups(5, bytes(depth + 1), queues[depth % len(queues)])
+        await leader.write(Ack([AckItem(lease.token, None, follow_ups if depth < 5 else [])]))
+
+    leader = FullLeader()
+    leader.enqueue(payload=b"a")
+    leader.enqueue("broken", 66)
+    await leader.work(dying, "broken")
+    assert leader.reserve.room.left(leader.machine, Purpose.GROW) < 0
+    leader.apply(*[SetQueue(queue, QueueChanges(concurrency=concurrency)) for queue in queues])
+    leader.apply(SetLimit("k", KeyLimit(concurrency=of_key)))
+    await leader.work(handler, *queues)
+    assert not any(map(leader.unfinished, queues))
+
+
+@pytest.mark.parametrize("options", [None, KEYED], ids=["unlimited parents", "limited parents"])
+@in_virtual_time
+async def test_fan_outs_drain_through_the_limit_of_their_follow_ups(options):
+    async def handler(leader, lease):
+        leased = [task for task in leader.machine.leased_records() if task.lease and task.extras]
+        assert sum(not leader.reserve.room.has_waiting_fan_out(task) for task in leased) <= 2
+        await fanning_out(a=40)(leader, lease)
+
+    leader = FullLeader()
+    leader.apply(SetLimit("k", KeyLimit(concurrency=2)))
+    leader.enqueue(count=20, payload=b"a", options=options)
+    await leader.work(handler)
+    assert not leader.unfinished()
+
+
+@pytest.mark.parametrize("options", [None, TaskOptions(fair_key="other")])
+@in_virtual_time
+async def test_a_busy_limit_key_of_the_newest_tasks_holds_back_no_other_task(options):
+    async def handler(leader, lease):
+        await asyncio.sleep(3_600 if lease.payload == b"b" else 0)
+        await fanning_out(a=40)(leader, lease)
+
+    leader = FullLeader()
+    leader.apply(SetLimit("k", KeyLimit(concurrency=1)))
+    leader.enqueue(count=4, payload=b"a", options=options)
+    leader.enqueue(count=50, options=options)
+    await leader.work(handler)
+    assert leader.machine.queue("q").counts["done"] >= 53
+
+
+@in_virtual_time
+async def test_fan_outs_to_an_unserved_queue_hold_back_no_other_task_of_their_key():
+    async def handler(leader, lease):
+        follow_ups = leader.follow_ups(40, b"", "unserved") if lease.payload == b"a" else []
+        await leader.write(Ack([AckItem(lease.token, None, follow_ups)]))
+
+    leader = FullLeader()
+    leader.apply(SetLimit("k", KeyLimit(concurrency=2)))
+    leader.enqueue(count=8, payload=b"a", options=KEYED)
+    leader.enqueue(count=30, options=KEYED)
+    await leader.work(handler)
+    waiting = [task for task in leader.machine.leased_records() if task.lease]
+    assert leader.unfinished() == len(waiting) > 2
+    assert (await leader.why(waiting[0].id))[0].rule == "memory"
+
+
+@in_virtual_time
+async def test_chains_whose_last_links_fan_out_finish_under_a_concurrency_limit():
+    async def handler(leader, lease):
+        extras = leader.machine.record_of(lease.task_id).extras
+        follow_ups = leader.follow_ups(40, b"") if extras and extras.parents else []
+        await leader.write(Ack([AckItem(lease.token, None, follow_ups)]))
+
+    leader = FullLeader()
+    leader.apply(SetQueue("q", QueueChanges(concurrency=2)))
+    enqueue_joins(leader, 20, 1)
+    await leader.work(handler)
+    assert not leader.unfinished()
+
+
+@pytest.mark.parametrize("concurrency", [None, 1])
+@pytest.mark.parametrize(("delay_ms", "options"), [(10, KEYED), (0, TaskOptions(order_key="o"))])
+@in_virtual_time
+async def test_follow_ups_that_become_ready_later_run_then(
+    monkeypatch, delay_ms, options, concurrency
+):
+    async def handler(leader, lease):
+        tasks = [NewTask(next(leader.ids), b"", 5, delay_ms, options=options) for _ in range(40)]
+        follow_ups = [EnqueuePart("q", tasks)] if lease.payload else []
+        await leader.write(Ack([AckItem(lease.token, None, follow_ups)]))
+
+    async def advance_time():
+        while True:
+            await asyncio.sleep(1)
+            leader.replica.wall_ms += 10
+
+    monkeypatch.setattr(limits, "TASKS_LOOKED_AT_MAX", 100)
+    leader, clock = FullLeader(), asyncio.create_task(advance_time())
+    leader.apply(SetQueue("q", QueueChanges(concurrency=concurrency)))
+    leader.enqueue(count=25)
+    await leader.work(handler)
+    clock.cancel()
+    assert not leader.unfinished()
 
 
 @pytest.mark.parametrize("concurrency", [1, 3])

@@ -7,8 +7,10 @@ from dataclasses import dataclass
 from raftq.consensus.background.pausable import pause
 from raftq.consensus.state_machine.hash_history import HashHistory
 from raftq.consensus.state_machine.payload_store import PayloadStore
+from raftq.consensus.state_machine.spill_files import SpillFiles
 from raftq.core.machine import Machine
 from raftq.core.state.effects import Applied
+from raftq.core.tasks.spill import Blob
 from raftq.protocol.errors import StorageError, UnsupportedFormat
 from raftq.storage.data_dir import DataDir
 
@@ -25,7 +27,8 @@ class ReplicatedState:
 
     def __post_init__(self) -> None:
         self.payloads = self.new_payloads()
-        self.machine = Machine(self.payloads, pause)
+        self.spill_files: SpillFiles | None = None
+        self.machine = Machine(self.payloads, pause, self.spill)
         self.base_index = 0
         """The index of the snapshot from which the state machine was loaded."""
         self.hashes = HashHistory()
@@ -54,6 +57,9 @@ class ReplicatedState:
         if self._identity.cluster_id is None:
             self.check_identity()
         return applied
+
+    def spill(self, data: bytes) -> Blob:
+        return data if self.spill_files is None else self.spill_files.store(data)
 
     def new_payloads(self) -> PayloadStore:
         """Return an empty payload store for a state machine that is about to be loaded."""

@@ -6,8 +6,9 @@ If its copy would not fit into memory, `UnforkedWriter` takes its place.
 Source: Redis' background save; docs/decisions/snapshots.md.
 """
 
+import gc
 import logging
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -21,6 +22,7 @@ from raftq.consensus.raft.log_entries import LogEntry
 from raftq.consensus.raft.member_list import MemberHistory
 from raftq.consensus.state_machine.payload_store import dump_chunks
 from raftq.consensus.state_machine.replicated_state import ReplicatedState
+from raftq.consensus.state_machine.spill_files import StateTooLarge
 from raftq.consensus.state_machine.unforked_writer import UnforkedWriter
 from raftq.core.machine import Machine
 from raftq.protocol import limits
@@ -277,12 +279,28 @@ class Snapshotter:
     def load(self) -> tuple[JournalEntry, JournalEntry]:
         """Load the snapshot and return its last and previous entries. May raise `CorruptRecord`."""
         self.on_load()
+        if (spill_files := self._state.spill_files) is None:
+            return self._load(iter)
+        with suppress(StateTooLarge):
+            return self._load(spill_files.watch_load)
+        # The results at the start of the file have taken the memory for the tasks that follow.
+        gc.collect()
+        with spill_files.forced():
+            return self._load(iter)
+
+    def _load(
+        self, watch: Callable[[Iterable[bytes]], Iterator[bytes]]
+    ) -> tuple[JournalEntry, JournalEntry]:
         loaded = self._store.load()
         assert loaded is not None, "the engine asked for a snapshot that does not exist"
         meta, chunks, index = loaded
         self._members.loaded(meta.configuration)
         payloads = self._state.new_payloads()
-        machine = Machine.load(chunks, payloads, pause)
+        try:
+            machine = Machine.load(watch(chunks), payloads, pause, self._state.spill)
+        except StateTooLarge:
+            index.close()
+            raise
         payloads.begin_with(index, machine.last_sequence)
         self._state.hashes.generation, self.chosen_node = meta.generation, meta.chosen_node
         self._state.install(machine, payloads, meta.last_index)

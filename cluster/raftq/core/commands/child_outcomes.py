@@ -19,6 +19,7 @@ from raftq.core.queries.why import cause_of
 from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Arrival, Durable
 from raftq.core.tasks.outcomes import outcome_bytes
+from raftq.core.tasks.spill import read_optional
 from raftq.core.tasks.task import CANCELLED, DONE, TaskRecord
 from raftq.protocol import limits
 from raftq.protocol.commands import OpenWait
@@ -83,7 +84,7 @@ def _outcome(task_id: bytes, task: TaskRecord | None) -> ChildOutcome | None:
         task.history[-1].error[:_ERROR_CHARACTERS] if task.history and task.result is None else ""
     )
     is_tombstone = not task.sequence
-    return ChildOutcome(task_id, task.state, task.result, error, is_tombstone)
+    return ChildOutcome(task_id, task.state, read_optional(task.result), error, is_tombstone)
 
 
 def _pin_if_needed(table: Table, task: TaskRecord, durable: Durable, child: TaskRecord) -> None:
@@ -105,6 +106,7 @@ def _pin_if_needed(table: Table, task: TaskRecord, durable: Durable, child: Task
     # Results that nobody may ever join must not use the capacity that steps and enqueues need.
     if fits_task and table.durable.size_bytes + size_bytes <= limits.DURABLE_BYTES_MAX // 2:
         durable.set_pinned(child.id, size_bytes)
+        table.durable.pinned_bytes += size_bytes
         table.durable.pins.setdefault(child.id, set()).add(task.sequence)
         table.mix(task.sequence, child.sequence)
 
@@ -131,6 +133,7 @@ def unpin(table: Table, task_id: bytes) -> None:
     """Remove all pins from a task that is about to be erased."""
     for sequence in sorted(table.durable.pins.pop(task_id, ())):
         with changing(table, table.tasks.objects[sequence]) as durable:
+            table.durable.pinned_bytes -= (durable.pinned or {})[task_id]
             durable.set_pinned(task_id, 0)
 
 

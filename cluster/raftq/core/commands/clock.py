@@ -44,6 +44,8 @@ def advance(table: Table, lease_advance_ms: int, wall_at_ms: int) -> None:
         deleted_queues.evict_unreferenced(table)
     if table.values.by_key:
         values.remove_expired(table)
+    if table.values.released.buckets:
+        table.values.released.remove_expired(table.wall_now_ms)
     table.lease_requests.evict_idle(table.lease_now_ms)
     table.stored_responses.evict_old(table.lease_now_ms)
 

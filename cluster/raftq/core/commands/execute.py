@@ -49,6 +49,7 @@ from raftq.protocol.commands import (
     Fail,
     FireSchedule,
     FoundCluster,
+    FreeSlots,
     KeyedSignal,
     KeyedSignalWithStart,
     Lease,
@@ -251,6 +252,8 @@ def execute(table: Table, command: Command) -> AppliedReply:
             return lease.lease(table, command.lease, command.sequences)
         case EvictOutcomes():
             return Done(task_end.evict_old(table, kept_max=0), table.index)
+        case FreeSlots():
+            return Done(settle.free_slots(table, command.tokens), table.index)
         case EvictRecorded():
             return Done(task_end.evict_recorded(table, command), table.index)
         case RecallTasks():

@@ -24,7 +24,9 @@ from raftq.core.tasks.task import (
     LeaseRecord,
     TaskRecord,
     has_progressed,
+    is_parked,
     is_resuming,
+    limit_key_of,
     line_number_of,
     resuming_number,
     round_payload,
@@ -64,8 +66,19 @@ def lease(table: Table, command: Lease, sequences: list[int] | None = None) -> G
 
 
 def _ready_among(table: Table, queue: str, sequences: list[int]) -> Iterator[TaskRecord]:
-    tasks = map(table.tasks.get_if_kept, sequences)
-    return (task for task in tasks if task and task.state is READY and task.queue == queue)
+    for task in filter(None, map(table.tasks.get_if_kept, sequences)):
+        if task.queue == queue and may_be_chosen(table, task):
+            if task.state is not READY:
+                table.take_out(task)
+                table.put_ready(task, at_front=True)
+            yield task
+
+
+def may_be_chosen(table: Table, task: TaskRecord) -> bool:
+    """Return whether a task is ready, or is parked under a limit key that admits a task now."""
+    if is_parked(task) and table.entry_version >= Since.CHOSEN_PARKED_TASKS:
+        return table.limit_keys.admits(limit_key_of(task) or "", table.wall_now_ms)
+    return task.state is READY
 
 
 def _lease_from(

@@ -86,10 +86,11 @@ def _restore(table: Table, recalled: RecalledTask) -> None:
     if tombstone is not None:
         task.payload_crc, task.moved_from = tombstone.payload_crc, tombstone.moved_from
     tasks.add_finished(task)
+    table.add_outcomes([task])
     if recalled.feed_position:
         table.feeds.add(task.sequence, Feed(recalled.feed_position, has_ended=True))
     table.work += 20
-    table.mix(crc32c(task.id), STATE_NUMBERS[recalled.state], result_number(task.result))
+    table.mix(crc32c(task.id), STATE_NUMBERS[recalled.state], result_number(recalled.result))
 
 
 def _record_of(table: Table, recalled: RecalledTask) -> TaskRecord:

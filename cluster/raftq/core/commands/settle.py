@@ -9,7 +9,6 @@ from raftq.core.commands import debounce, readiness, task_end, timeline
 from raftq.core.commands.durable_rules import is_release
 from raftq.core.commands.enqueue import enqueue_parts
 from raftq.core.commands.enqueue_plan import rejection_of
-from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.state.state_hash import fold_done, result_number
 from raftq.core.state.stored_responses import key_of_release
 from raftq.core.state.table import Table
@@ -126,11 +125,11 @@ def _finish_run(table: Table, items: Sequence[AckItem], begin: int) -> int:
     """
     by_token, now_ms, finished = table.by_token, table.wall_now_ms, table.finished
     tasks: list[TaskRecord] = []
-    queue_name = ""
+    queue_name, slotless = "", table.slotless_tokens
     for at in range(begin, min(begin + limits.SETTLED_AT_ONCE, len(items))):
         item = items[at]
         task = by_token.get(item.token)
-        if task is None or task.state is not LEASED or task.children:
+        if task is None or task.state is not LEASED or task.children or item.token in slotless:
             break
         if item.follow_ups or task.durable is not None or (task.queue != queue_name and tasks):
             break
@@ -157,7 +156,9 @@ def _finish_run(table: Table, items: Sequence[AckItem], begin: int) -> int:
         table.work += 2 * len(tasks)
         queue = table.queues[queue_name]
         table.lease_timers.note_cancelled(len(tasks))
-        _count_ended(table, queue, len(tasks))
+        queue.leased -= len(tasks)
+        if queue.settings.concurrency is not None:
+            table.became_ready[queue_name] = None
         table.count(queue, LEASED, DONE, len(tasks))
         table.hash = fold_done(table.hash, tasks)
         table.note(DONE, queue_name, [task.id for task in tasks], [task.label for task in tasks])
@@ -314,15 +315,28 @@ def _end_lease(table: Table, task: TaskRecord) -> LeaseRecord:
     lease = task.lease
     assert lease is not None
     task.lease = None
-    _count_ended(table, table.queues[task.queue], 1)
-    extras = task.extras
-    if extras is not None and extras.options.limit_key is not None and extras.home_queue is None:
-        table.limit_keys.release(extras.options.limit_key)
-        table.unpark(table.limit_keys.unpark(extras.options.limit_key, table.wall_now_ms))
+    if task.token in table.slotless_tokens:
+        table.slotless_tokens.remove(task.token)
+    else:
+        _offer_slots(table, task)
     return lease
 
 
-def _count_ended(table: Table, queue: ReadyQueue, count: int) -> None:
-    queue.leased -= count
-    if queue.settings.concurrency is not None:
-        table.became_ready[queue.name] = None
+def free_slots(table: Table, tokens: Sequence[int]) -> bool:
+    """Free the concurrency slots of leases that continue, and return whether any held one."""
+    before = len(table.slotless_tokens)
+    for task in filter(None, map(table.by_token.get, tokens)):
+        if task.state is LEASED and task.token not in table.slotless_tokens:
+            table.slotless_tokens.add(task.token)
+            _offer_slots(table, task)
+            table.mix(task.token)
+            table.work += 5
+    return len(table.slotless_tokens) > before
+
+
+def _offer_slots(table: Table, task: TaskRecord) -> None:
+    """Make the concurrency slots of a lease available to other tasks."""
+    if table.queues[task.queue].settings.concurrency is not None:
+        table.became_ready[task.queue] = None
+    if (key := table.return_slots(task)) is not None:
+        table.unpark(table.limit_keys.unpark(key, table.wall_now_ms))

@@ -454,6 +454,7 @@ def evict(table: Table, tasks: Sequence[TaskRecord]) -> None:
         feeds.evict(table, evicted)
     for task in evicted:
         table.by_token.pop(task.token, None)
+    table.remove_outcomes(evicted)
     table.mix(*[task.sequence for task in evicted])
 
 

@@ -68,7 +68,16 @@ def _shift_all(table: Table, by_ms: int) -> None:
         table.values.shift(kept, kept.written_at_ms + by_ms)
         table.work += 3
         table.may_pause()
+    _move_released_results(table, lambda at_ms: at_ms + by_ms)
     table.wall_now_ms += by_ms
+
+
+def _move_released_results(table: Table, moved: Callable[[int], int]) -> None:
+    released = table.values.released
+    for bucket, rows in list(released.buckets.items()):
+        released.move_times(bucket, table.wall_now_ms, moved)
+        table.work += len(rows) // 50
+        table.may_pause()
 
 
 def _shift_task(table: Table, task: TaskRecord, by_ms: int) -> None:
@@ -188,6 +197,7 @@ def set_time_back(table: Table, command: SetTimeBack) -> Done:
             table.values.shift(kept, step.moved(kept.written_at_ms))
         table.work += 3
         table.may_pause()
+    _move_released_results(table, step.moved)
     for name, next_at_ms in command.ticks:
         table.schedules.set_back(name, next_at_ms, table.index)
         table.mix(next_at_ms)

@@ -39,8 +39,8 @@ def held_bytes(table: Table) -> int:
     return (
         _ROW_BYTES * len(tasks)
         + _UNPACKED_BYTES * len(tasks.objects)
-        + _TOKEN_BYTES * len(table.by_token)
-        + _TOMBSTONE_BYTES * len(tasks.tombstones)
+        + _TOKEN_BYTES * (len(table.by_token) + len(table.slotless_tokens))
+        + _tombstone_bytes(table)
         + table.live_attempt_bytes
         + _step_bytes(table)
         + _result_bytes(table)
@@ -53,7 +53,7 @@ def holdings(table: Table) -> dict[MemoryHolder, Holding]:
     dead = sum([queue.counts[DEAD] for queue in table.queues.values()])
     retrying = table.retrying.by_queue.total()
     failed_task_bytes = TASK_BYTES + table.live_attempt_bytes // max(dead + retrying, 1)
-    outcomes, tombstones = len(table.outcomes), len(table.tasks.tombstones)
+    outcomes, tombstones = len(table.tasks) - table.live_tasks, len(table.tasks.tombstones)
     unpacked_outcomes = outcomes - len(table.tasks.packed_outcomes)
     outcome_bytes = _ROW_BYTES * outcomes + _UNPACKED_BYTES * unpacked_outcomes
     by_holder = {
@@ -62,7 +62,7 @@ def holdings(table: Table) -> dict[MemoryHolder, Holding]:
         MemoryHolder.STEPS: Holding(table.waiting.by_queue.total(), _step_bytes(table)),
         MemoryHolder.OUTCOMES: Holding(outcomes, outcome_bytes + _result_bytes(table)),
         MemoryHolder.VALUES: Holding(len(table.values.by_key), _value_bytes(table)),
-        MemoryHolder.TOMBSTONES: Holding(tombstones, _TOMBSTONE_BYTES * tombstones),
+        MemoryHolder.TOMBSTONES: Holding(tombstones, _tombstone_bytes(table)),
     }
     other_bytes = held_bytes(table) - sum([holding.size_bytes for holding in by_holder.values()])
     by_holder[MemoryHolder.BACKLOG] = Holding(
@@ -71,13 +71,20 @@ def holdings(table: Table) -> dict[MemoryHolder, Holding]:
     return by_holder
 
 
+def _tombstone_bytes(table: Table) -> int:
+    tombstones = table.tasks.tombstones
+    return _TOMBSTONE_BYTES * len(tombstones) - tombstones.spilled_bytes
+
+
 def _step_bytes(table: Table) -> int:
-    return table.durable.size_bytes + table.feeds.live_bytes
+    return table.durable.size_bytes - table.durable.pinned_bytes + table.feeds.live_bytes
 
 
 def _result_bytes(table: Table) -> int:
-    return table.outcomes.result_bytes + table.feeds.retained_bytes
+    return table.outcome_bytes - table.spilled_result_bytes + table.feeds.retained_bytes
 
 
 def _value_bytes(table: Table) -> int:
-    return table.values.size_bytes + RESULT_OVERHEAD_BYTES * len(table.values.by_key)
+    values = table.values
+    overhead_bytes = RESULT_OVERHEAD_BYTES * len(values.by_key) + values.released.size_bytes
+    return values.size_bytes - values.spilled_bytes + overhead_bytes

@@ -8,7 +8,9 @@ from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.state.refined_states import wait_of
 from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Durable
+from raftq.core.tasks.spill import read_optional
 from raftq.core.tasks.task import CANCELLED, DONE, TaskRecord, is_closed, ready_since_ms
+from raftq.protocol import limits
 from raftq.protocol.commands import OpenWait
 from raftq.protocol.replies import HeldTask, QueueStatus, TaskPage, TaskStatus
 from raftq.protocol.steps import ChildOutcome, PendingWait, StepList, Wait
@@ -35,7 +37,7 @@ def task_status(table: Table, task: TaskRecord, *, with_cause: bool = False) -> 
         attempts=task.failures + task.crashes + is_in_attempt,
         attempts_max=task.attempts_max or settings.attempts_max,
         token=task.token or None,
-        result=task.result,
+        result=read_optional(task.result),
         errors=[attempt.error for attempt in history if attempt.error],
         not_before_at_ms=task.not_before_at_ms,
         enqueued_at_ms=task.enqueued_at_ms,
@@ -126,12 +128,13 @@ def queue_status(table: Table, queue: ReadyQueue) -> QueueStatus:
 def task_page(table: Table, search: Search | NewestSearch, count_max: int) -> TaskPage:
     """Return a page of tasks, or, for a count of 0, only how many match."""
     tasks: list[TaskStatus] = []
-    matched = 0
+    matched = result_bytes = 0
     for task in search:
         matched += 1
         if count_max:
             tasks.append(task_status(table, task))
-            if matched >= count_max:
+            result_bytes += len(task.result or b"")  # Spilled results may exceed the memory.
+            if matched >= count_max or result_bytes > limits.LEASE_REPLY_BYTES_MAX:
                 return TaskPage(tasks, matched, task.sequence)
     return TaskPage(tasks, matched, search.next_after)
 

@@ -20,7 +20,6 @@ from raftq.core.state.groups import Groups
 from raftq.core.state.limit_keys import LimitRow
 from raftq.core.state.schedules import ScheduleRow
 from raftq.core.state.stored_responses import NEVER_MS, ResponseRow, UsedKeysRow
-from raftq.core.state.values import KeptValue
 from raftq.core.tasks.durable import Durable
 from raftq.core.tasks.id_table import SEQUENCE_MAX
 from raftq.core.tasks.names import NameCounts
@@ -195,7 +194,8 @@ class BindingsChunk(Struct, array_like=True, frozen=True, tag=28):
 class ValuesChunk(Struct, array_like=True, frozen=True, tag=29):
     """Items of the key-value store, in expiry order."""
 
-    rows: list[KeptValue]
+    rows: list[tuple[str, bytes, int, int, int]]
+    """The fields of `KeptValue`."""
 
 
 class UsedKeysChunk(Struct, array_like=True, frozen=True, tag=37):
@@ -230,6 +230,18 @@ class ResultKeysChunk(Struct, array_like=True, frozen=True, tag=39):
     first_index: int
     released_index: int
     keys: list[str]
+
+
+class ReleasedResultsChunk(Struct, array_like=True, frozen=True, tag=71):
+    """The buckets of `ReleasedResults`, in their order."""
+
+    rows: list[tuple[int, bytes]]
+
+
+class SlotlessChunk(Struct, array_like=True, frozen=True, tag=72):
+    """The leases whose concurrency slots were freed. It follows the limit keys."""
+
+    tokens: list[int]
 
 
 class DurableRowsChunk(Struct, array_like=True, frozen=True, tag=40):
@@ -356,6 +368,8 @@ Chunk: TypeAlias = (
     | FeedsChunk
     | SignalKeysChunk
     | RecordedSinceChunk
+    | SlotlessChunk
+    | ReleasedResultsChunk
     | CountChunk
     | PayloadRows
 )

@@ -135,6 +135,7 @@ def _dump_optional(table: Table) -> Iterator[chunks.Chunk]:
     )
     yield from map(chunks.UniqueKeysChunk, _parts(holders))
     yield from map(chunks.LimitKeysChunk, _parts(table.limit_keys.rows()))
+    yield from map(chunks.SlotlessChunk, _parts(sorted(table.slotless_tokens)))
     schedules = _sized(table.schedules.rows(), lambda row: 500 + len(row.schedule.payload))
     yield from map(chunks.SchedulesChunk, schedules)
     young, old = table.evicted_ids.rows()
@@ -149,10 +150,15 @@ def _dump_optional(table: Table) -> Iterator[chunks.Chunk]:
     yield from map(chunks.UsedKeysChunk, _sized(used_keys, lambda row: len(row[1])))
     yield from map(chunks.ExpiringQueuesChunk, _parts(sorted(table.expiring_queues.items())))
     yield from map(chunks.BindingsChunk, _sized(table.bindings.rows(), lambda _: 500))
-    yield from map(chunks.ValuesChunk, _sized(table.values.rows(), lambda row: 30 + row.size_bytes))
+    for kept in _sized(table.values.rows(), lambda row: 30 + row.size_bytes):
+        yield chunks.ValuesChunk(
+            [(x.key, bytes(x.value), x.ttl_ms, x.index, x.written_at_ms) for x in kept]
+        )
     if (values := table.values).first_result_index:
         for keys in list(_sized(values.results, len)) or [[]]:
             yield chunks.ResultKeysChunk(values.first_result_index, values.released_index, keys)
+    released = _sized(values.released.buckets.items(), lambda row: len(row[1]))
+    yield from map(chunks.ReleasedResultsChunk, released)
     yield from map(chunks.QueueHistoryChunk, _parts(sorted(table.history_ms.items())))
     yield from map(chunks.RecordedSinceChunk, _parts(sorted(table.recorded_since_ms.items())))
     objects = table.tasks.all_objects()

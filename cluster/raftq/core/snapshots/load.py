@@ -11,6 +11,7 @@ from raftq.core.snapshots import chunks
 from raftq.core.snapshots.task_rows import TaskRow, durable_of
 from raftq.core.state.table import Table
 from raftq.core.state.unique_keys import Holder
+from raftq.core.state.values import KeptValue
 from raftq.core.tasks.durable import shared
 from raftq.core.tasks.outcomes import attempt_bytes
 from raftq.core.tasks.packed_rows import ROW_BYTES, Columns
@@ -162,8 +163,8 @@ def _load_chunk(table: Table, chunk: chunks.Chunk) -> None:
             for binding in chunk.rows:
                 table.bindings.put(binding)
         case chunks.ValuesChunk():
-            for kept in chunk.rows:
-                table.values.put(kept)
+            for key, value, ttl_ms, index, written_at_ms in chunk.rows:
+                table.values.put(KeptValue(key, table.spill(value), ttl_ms, index, written_at_ms))
                 table.work += 3
                 table.may_pause()
         case chunks.ResultKeysChunk():
@@ -171,6 +172,9 @@ def _load_chunk(table: Table, chunk: chunks.Chunk) -> None:
             table.values.released_index = chunk.released_index
             for key in chunk.keys:
                 table.values.add_result(key)
+        case chunks.ReleasedResultsChunk():
+            for bucket, released in chunk.rows:
+                table.values.released.put_bucket(bucket, released)
         case chunks.HeldChunk():
             if not all(table.tasks.find(task_id) for task_id, _ in chunk.rows):
                 raise ValueError("a held task is missing")
@@ -194,6 +198,10 @@ def _load_chunk(table: Table, chunk: chunks.Chunk) -> None:
                 _load_unique_key(table, key, Holder(sequence, task_id, until_ms, final_state))
         case chunks.LimitKeysChunk():
             table.limit_keys.restore(chunk.rows)
+        case chunks.SlotlessChunk():
+            table.slotless_tokens.update(chunk.tokens)
+            for token in chunk.tokens:
+                table.return_slots(table.by_token[token])
         case chunks.SchedulesChunk():
             table.schedules.restore(chunk.rows)
         case chunks.DatedOutcomesChunk():
@@ -299,6 +307,7 @@ def _load_task_parts(table: Table, chunk: _TaskPartsChunk) -> None:
                 task = _task_of(table, sequence)
                 assert task.state is CANCELLED
                 table.add_resumable(task)
+                table.remove_outcomes([task])
                 _count_live(table, task)
 
 
@@ -458,6 +467,8 @@ def _index(table: Table, task: TaskRecord) -> None:
         _index_extras(table, task, task.extras)
     if task.state not in TERMINAL_STATES:
         _count_live(table, task)
+    else:
+        table.add_outcomes([task])
 
 
 def _count_live(table: Table, task: TaskRecord) -> None:

@@ -6,6 +6,7 @@ from msgspec import Meta, Struct, structs
 
 from raftq.core.tasks.durable import Durable
 from raftq.core.tasks.id_table import SEQUENCE_MAX
+from raftq.core.tasks.spill import read_optional
 from raftq.core.tasks.task import (
     NO_LABEL,
     NO_SEQUENCES,
@@ -128,7 +129,7 @@ def row_of(task: TaskRecord) -> TaskRow:
         None,
         task.released_by,
         task.lease,
-        task.result,
+        read_optional(task.result),
         task.finished_at_ms,
         task.payload_bytes,
         task.history,

@@ -8,7 +8,8 @@ from raftq.core.state.refined_states import is_retrying, is_waiting, needed_code
 from raftq.core.state.table import Table
 from raftq.core.state.values import RESULT_OVERHEAD_BYTES, Values
 from raftq.core.tasks.durable import Durable, DurableTasks, bytes_of, failure_bytes
-from raftq.core.tasks.outcomes import attempt_bytes
+from raftq.core.tasks.outcomes import attempt_bytes, outcome_bytes
+from raftq.core.tasks.spill import spilled_bytes
 from raftq.core.tasks.task import (
     BLOCKED,
     CANCELLED,
@@ -49,6 +50,7 @@ def check_invariants(table: Table) -> None:
     _check_family(table, tasks)
     _check_parents_finish_first(table, tasks)
     _check_results(table.values)
+    _check_outcome_sizes(table, [*filter(is_final, tasks)])
     retrying = Counter(task.queue for task in tasks if is_retrying(task))
     assert table.retrying.by_queue == retrying, "retrying tasks are miscounted"
     waiting = Counter(task.queue for task in tasks if is_waiting(task))
@@ -64,6 +66,12 @@ def check_invariants(table: Table) -> None:
     assert table.live_attempt_bytes == sum(map(attempt_bytes, live))
 
 
+def _check_outcome_sizes(table: Table, tasks: list[TaskRecord]) -> None:
+    assert table.outcome_bytes == sum(map(outcome_bytes, tasks)), "outcomes are miscounted"
+    spilled = sum(spilled_bytes(task.result) for task in tasks)
+    assert table.spilled_result_bytes == spilled, "spilled results are miscounted"
+
+
 def _check_feeds(table: Table, tasks: list[TaskRecord]) -> None:
     table.feeds.check()
     have_ended = {task.sequence: is_final(task) for task in tasks}
@@ -77,6 +85,8 @@ def _check_results(values: Values) -> None:
     assert all(a.index <= b.index for a, b in pairwise(results)), "results are out of order"
     size_bytes = sum(each.size_bytes + RESULT_OVERHEAD_BYTES for each in results)
     assert values.result_bytes == size_bytes, "the bytes of results are miscounted"
+    spilled = sum(spilled_bytes(each.value) for each in values.by_key.values())
+    assert values.spilled_bytes == spilled, "spilled values are miscounted"
 
 
 def _check_index(index: TaskStore, tasks: list[TaskRecord]) -> None:
@@ -128,7 +138,7 @@ def _check_counts(table: Table, tasks: list[TaskRecord]) -> None:
         assert not (queue.is_deleted and is_needed), f"{queue.name} is deleted, with tasks in it"
         resumable = sum(map(is_resumable, own))
         assert queue.resumable == resumable, f"{queue.name} miscounts its resumable tasks"
-        leased = sum(task.lease is not None for task in own)
+        leased = sum(x.lease is not None and x.token not in table.slotless_tokens for x in own)
         assert queue.leased == leased, f"{queue.name} miscounts its leases"
 
 
@@ -222,13 +232,14 @@ def _check_order(table: Table, tasks: list[TaskRecord]) -> None:
 
 
 def _check_limits(table: Table, tasks: list[TaskRecord]) -> None:
+    assert table.slotless_tokens <= {x.token for x in tasks if x.lease}, "a slotless lease ended"
     leased: Counter[str] = Counter()
     parked: Counter[str] = Counter()
     for task in tasks:
         extras = task.extras
         if extras is None or (key := extras.options.limit_key) is None:
             continue
-        if task.lease is not None and extras.home_queue is None:
+        if task.lease and extras.home_queue is None and task.token not in table.slotless_tokens:
             leased[key] += 1
         if extras.blocked_by is Blocked.LIMIT_KEY:
             parked[key] += 1
@@ -328,6 +339,7 @@ def _check_durable(table: Table, tasks: list[TaskRecord]) -> None:
     assert table.durable.size_bytes == expected.size_bytes, "durable tasks are miscounted"
     assert table.durable.watchers == expected.watchers, "watchers are out of date"
     assert table.durable.pins == expected.pins, "pins are out of date"
+    assert table.durable.pinned_bytes == expected.pinned_bytes, "pins are miscounted"
     resuming = [(x.queue, resuming_number(x)) for x in tasks if x.state is READY and is_resuming(x)]
     indexed = [(name, x) for name, queue in table.queues.items() for x in queue.resuming]
     assert sorted(indexed) == sorted(resuming), "the index of resuming tasks is out of date"

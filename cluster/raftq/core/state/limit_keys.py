@@ -89,6 +89,10 @@ class LimitKeys:
         state = self._keys.get(key)
         return state is None or state.admits(now_ms, needs_token=needs_token)
 
+    def concurrency(self, key: str) -> int | None:
+        state = self._keys.get(key)
+        return None if state is None else state.limit.concurrency
+
     def take(self, key: str, now_ms: int, *, needs_token: bool = True) -> None:
         """Count a new lease, which the key must admit. Call `unpark_next` afterwards."""
         state = self._state(key)

@@ -10,6 +10,7 @@ from typing import Final
 
 from google_crc32c import value as crc32c
 
+from raftq.core.tasks.spill import Blob
 from raftq.core.tasks.task import DONE, LEASED, READY, SCHEDULED, STATE_NUMBERS, TaskRecord
 from raftq.protocol.options import NewTask, TaskOptions
 
@@ -37,8 +38,8 @@ def fold_move(value: int, sequence: int, state: int, token: int) -> int:
     return (value ^ token) * PRIME & MASK
 
 
-def result_number(result: bytes | None) -> int:
-    return 0 if result is None else 1 + crc32c(result)
+def result_number(result: Blob | None) -> int:
+    return 0 if result is None else 1 + crc32c(bytes(result))
 
 
 def fold_done(value: int, tasks: Iterable[TaskRecord]) -> int:

@@ -38,8 +38,9 @@ from raftq.core.state.stored_responses import LeaseRequests, StoredResponses
 from raftq.core.state.unique_keys import UniqueKeys
 from raftq.core.state.values import Values
 from raftq.core.tasks.durable import DurableTasks, Overtaking
-from raftq.core.tasks.outcomes import EvictedIds, KeptOutcomes, attempt_bytes
+from raftq.core.tasks.outcomes import EvictedIds, KeptOutcomes, attempt_bytes, detail_bytes
 from raftq.core.tasks.payloads import Payloads
+from raftq.core.tasks.spill import Blob, Spill, keep_in_memory, spilled_bytes
 from raftq.core.tasks.task import (
     BLOCKED,
     DEAD,
@@ -85,6 +86,7 @@ class Table:
 
     payloads: Payloads
     _pause: Callable[[], None]
+    _spill: Spill = keep_in_memory
     work: int = 0
     """The estimated microseconds of work since the last pause, on an idle host."""
     _to_drop: list[int] = field(default_factory=list[int])
@@ -104,6 +106,10 @@ class Table:
     live_payload_bytes: int = 0
     live_attempt_bytes: int = 0
     """The memory of the unsuccessful attempts of the tasks that are unfinished or dead."""
+    outcome_bytes: int = 0
+    """The results, progress and errors of final tasks, including those that other tasks need."""
+    spilled_result_bytes: int = 0
+    """The part of `outcome_bytes` that this replica keeps on its disk."""
     queue_names: list[str] = field(default_factory=list[str])
     """Queue names by number. The name of an evicted queue is ""."""
     _free_numbers: list[int] = field(default_factory=list[int])
@@ -131,6 +137,8 @@ class Table:
     """The keys of the key-value store that the current entry wrote."""
     tasks: TaskStore = field(init=False)
     by_token: dict[int, TaskRecord] = field(init=False)
+    slotless_tokens: set[int] = field(default_factory=set[int])
+    """The leases that count towards no concurrency limit; see `FreeSlots`."""
     queues: dict[str, ReadyQueue] = field(default_factory=dict[str, ReadyQueue])
     lease_timers: LeaseTimers = field(init=False)
     start_timers: StartTimers = field(default_factory=StartTimers)
@@ -168,7 +176,7 @@ class Table:
     """How many more links to parents the current entry may remove."""
 
     def __post_init__(self) -> None:
-        self.tasks = TaskStore(self.queue_names)
+        self.tasks = TaskStore(self.queue_names, self.spill)
         self.by_token = self.tasks.by_token
         self.lease_timers = LeaseTimers(self.by_token)
         self.outcomes = KeptOutcomes(self.tasks.packed_outcomes)
@@ -363,6 +371,15 @@ class Table:
                 self.limit_keys.remove_parked(key, task.queue, task.priority, line_number_of(task))
             extras.blocked_by = None
 
+    def return_slots(self, task: TaskRecord) -> str | None:
+        """Stop counting a lease towards concurrency limits, and return its limit key, if any."""
+        self.queues[task.queue].leased -= 1
+        extras = task.extras
+        if extras is None or extras.options.limit_key is None or extras.home_queue is not None:
+            return None
+        self.limit_keys.release(extras.options.limit_key)
+        return extras.options.limit_key
+
     def unpark(self, line_numbers: Iterable[int]) -> None:
         for line_number in line_numbers:
             task = self.task_in_line(line_number)
@@ -448,10 +465,40 @@ class Table:
             if task.history is not None:
                 self.live_attempt_bytes -= attempt_bytes(task)
             self._to_drop.append(task.sequence)
+        self.add_outcomes(tasks)
         self.tasks.names.count_finished(tasks)
         self.live_tasks -= len(tasks)
         self.live_payload_bytes -= payload_bytes
         queue.payload_bytes -= payload_bytes
+
+    def add_outcomes(self, tasks: Iterable[TaskRecord]) -> None:
+        """Count what final tasks hold until their eviction, and possibly spill their results."""
+        for task in tasks:
+            if task.progress or task.history:
+                self.outcome_bytes += detail_bytes(task)
+            if result := task.result:
+                self.outcome_bytes += len(result)
+                if len(result) >= limits.SPILLED_BYTES_MIN:
+                    task.result = self.spill(bytes(result))
+                    self.spilled_result_bytes += spilled_bytes(task.result)
+
+    def remove_outcomes(self, tasks: Iterable[TaskRecord]) -> None:
+        for task in tasks:
+            if task.progress or task.history:
+                self.outcome_bytes -= detail_bytes(task)
+            if task.result:
+                self.outcome_bytes -= len(task.result)
+                if self.spilled_result_bytes:
+                    self.spilled_result_bytes -= spilled_bytes(task.result)
+
+    def spill(self, data: bytes) -> Blob:
+        """Return what to store for some bytes, which may now be on the disk."""
+        if len(data) < limits.SPILLED_BYTES_MIN or self.entry_version < Since.SPILLING:
+            return data
+        blob = self._spill(data)
+        if blob is not data:
+            self.work += 100 + len(data) // 1_000
+        return blob
 
     def begin_entry(self, index: int, version: int) -> None:
         """Start an entry, and drop the payloads of the tasks that the previous one finished."""

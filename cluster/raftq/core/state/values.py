@@ -9,6 +9,8 @@ from typing import Final
 from msgspec import Struct, structs
 
 from raftq.core.queues.number_heap import OBSOLETE_SLACK
+from raftq.core.state.released_results import ReleasedResults
+from raftq.core.tasks.spill import Blob, spilled_bytes
 from raftq.protocol import limits
 
 NEVER_MS: Final = 2**62
@@ -16,11 +18,11 @@ RESULT_OVERHEAD_BYTES: Final = 400
 """The memory that a result takes in addition to its key and value."""
 
 
-class KeptValue(Struct, array_like=True, frozen=True, gc=False):
+class KeptValue(Struct, frozen=True, gc=False):
     """A value, with the log index and wall time of its write."""
 
     key: str
-    value: bytes
+    value: Blob
     ttl_ms: int
     index: int
     written_at_ms: int
@@ -40,6 +42,8 @@ class Values:
     def __init__(self) -> None:
         self.by_key: dict[str, KeptValue] = {}
         self.size_bytes = 0
+        self.spilled_bytes = 0
+        """The part of `size_bytes` that this replica keeps on its disk."""
         self._by_second: dict[int, dict[str, None]] = {}
         """Keys in write order."""
         self._seconds: list[int] = []
@@ -51,15 +55,21 @@ class Values:
         """The log index of the first `SetResult`, or 0."""
         self.released_index = 0
         """Results that were written up to this log index may be only in the history."""
+        self.released = ReleasedResults()
 
     def get(self, key: str, now_ms: int) -> KeptValue | None:
         kept = self.by_key.get(key)
         return kept if kept is not None and kept.ends_at_ms > now_ms else None
 
+    def exists(self, key: str, now_ms: int) -> bool:
+        """Return whether a conditional write sees a value, which may have been released."""
+        return bool(self.get(key, now_ms) or self.released.get(key, now_ms))
+
     def put(self, kept: KeptValue) -> None:
         self.remove(kept.key)
         self.by_key[kept.key] = kept
         self.size_bytes += kept.size_bytes
+        self.spilled_bytes += spilled_bytes(kept.value)
         at_ms = _second_ms(kept)
         if at_ms not in self._by_second:
             self._by_second[at_ms] = {}
@@ -100,6 +110,7 @@ class Values:
                 del self.results[key]
                 self.result_bytes -= kept.size_bytes + RESULT_OVERHEAD_BYTES
             self.size_bytes -= kept.size_bytes
+            self.spilled_bytes -= spilled_bytes(kept.value)
             at_ms = _second_ms(kept)
             del self._by_second[at_ms][key]
             if not self._by_second[at_ms]:

@@ -353,6 +353,8 @@ class DurableTasks:
 
     def __init__(self) -> None:
         self.size_bytes = 0
+        self.pinned_bytes = 0
+        """The part of `size_bytes` that belongs to the pinned tasks."""
         self.watchers: dict[bytes, set[int]] = {}
         """By the id of a watched task, the sequence numbers of the tasks that watch it."""
         self.pins: dict[bytes, set[int]] = {}
@@ -360,6 +362,7 @@ class DurableTasks:
 
     def add(self, sequence: int, durable: Durable) -> None:
         self.size_bytes += durable.size_bytes
+        self.pinned_bytes += durable.pinned_bytes
         for task_id in durable.children or ():
             self.update_watcher(sequence, durable, task_id)
         for task_id in durable.pinned or ():
@@ -367,6 +370,7 @@ class DurableTasks:
 
     def remove(self, sequence: int, durable: Durable) -> None:
         self.size_bytes -= durable.size_bytes
+        self.pinned_bytes -= durable.pinned_bytes
         for task_id in durable.children or ():
             _discard(self.watchers, task_id, sequence)
         for task_id in durable.pinned or ():

@@ -198,11 +198,12 @@ def attempt_bytes(task: TaskRecord) -> int:
 def outcome_bytes(task: TaskRecord) -> int:
     """Return a task's retained size, including its errors, which can be as large as a result."""
     size = 0 if task.result is None else len(task.result)
-    if task.progress is not None:
-        size += len(task.progress)
-    if task.history is not None:
-        size += sum([len(attempt.error) for attempt in task.history])
-    return size
+    return size + detail_bytes(task) if task.progress or task.history else size
+
+
+def detail_bytes(task: TaskRecord) -> int:
+    """Return the size of a task's progress and errors."""
+    return len(task.progress or b"") + sum([len(attempt.error) for attempt in task.history or ()])
 
 
 GENERATION: Final = limits.FORGOTTEN_KEPT_MAX // 2

@@ -137,7 +137,7 @@ class _Block:
             if length > 0:
                 offset += length
         self.rows = bytearray().join(rows)
-        self.results = b"".join([task.result for task in tasks if task.result])
+        self.results = b"".join([bytes(task.result) for task in tasks if task.result])
         self.owned: tuple[int, ...] = ()
         """The numbers of the rows that are no longer used, because their tasks are objects."""
         self.sequence_pages: list[int] = []
@@ -207,7 +207,10 @@ def _packable(tasks: Sequence[TaskRecord]) -> list[TaskRecord]:
         and task.moved_from is None
         and task.retained_since_ms is not None
         and not (task.children or task.failures or task.crashes)
-        and (task.result is None or len(task.result) <= PACKED_RESULT_BYTES_MAX)
+        and (
+            task.result is None
+            or (type(task.result) is bytes and len(task.result) <= PACKED_RESULT_BYTES_MAX)
+        )
     ]
 
 

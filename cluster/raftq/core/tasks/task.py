@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from raftq.core.tasks.durable import Cancellation, Durable
 from raftq.core.tasks.id_table import SEQUENCE_BITS
+from raftq.core.tasks.spill import Blob
 from raftq.protocol import limits
 from raftq.protocol.fields import FINISHED_STATES, TERMINAL_STATES, OnParentFailure, TaskState
 from raftq.protocol.options import TaskOptions
@@ -203,7 +204,7 @@ class TaskRecord(Struct, gc=False, eq=False):
     """The most recent unsuccessful attempts, oldest first."""
     released_by: SettledBy | None = None
     lease: LeaseRecord | None = None
-    result: bytes | None = None
+    result: Blob | None = None
     finished_at_ms: int = 0
     progress: bytes | None = None
     children: set[int] | None = None
@@ -248,6 +249,15 @@ def must_wait_again(child: TaskRecord, parent: TaskRecord) -> bool:
     assert child.extras is not None
     is_released = parent.sequence not in child.extras.waits_for and not is_final(child)
     return is_released and parent.state not in FINISHED_STATES
+
+
+def limit_key_of(task: TaskRecord) -> str | None:
+    return None if task.extras is None else task.extras.options.limit_key
+
+
+def is_parked(task: TaskRecord) -> bool:
+    """Return whether a task would be ready if its limit key had admitted it."""
+    return task.extras is not None and task.extras.blocked_by is Blocked.LIMIT_KEY
 
 
 def is_suspended(task: TaskRecord) -> bool:

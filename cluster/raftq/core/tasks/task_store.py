@@ -18,6 +18,7 @@ from raftq.core.tasks.packed_outcomes import PackedOutcomes
 from raftq.core.tasks.queue_index import QueueIndex
 from raftq.core.tasks.runs import runs_of
 from raftq.core.tasks.shared_options import SharedOptions
+from raftq.core.tasks.spill import Spill, keep_in_memory
 from raftq.core.tasks.task import READY, TaskRecord, is_untouched
 from raftq.core.tasks.tombstones import Tombstones
 from raftq.protocol.options import NewTask
@@ -39,7 +40,7 @@ def _other_queues(task: TaskRecord) -> list[str]:
 class TaskStore:
     """The tasks of a state. `queue_names` lists the queues by number; the caller updates it."""
 
-    def __init__(self, queue_names: Sequence[str]) -> None:
+    def __init__(self, queue_names: Sequence[str], spill: Spill = keep_in_memory) -> None:
         self.names = Names()
         self.rows = packed_rows.Rows(queue_names, self.names.labels)
         self.objects: dict[int, TaskRecord] = {}
@@ -56,7 +57,7 @@ class TaskStore:
         """How often tasks refer to a queue other than by being in it; see `_other_queues`."""
         self.eviction_candidates: set[str] = set()
         """The queues that may have lost their last reference. The owner clears the set."""
-        self.tombstones = Tombstones(queue_names, self.eviction_candidates.add)
+        self.tombstones = Tombstones(queue_names, self.eviction_candidates.add, spill)
         self._options = SharedOptions()
         self._last_restored = 0
         self._staged_ids: id_table.StagedIds | None = None

@@ -8,6 +8,7 @@ monotonic clocks by which clients measure their deadlines.
 Tombstones are packed rows in a FIFO queue of chunks. Each has a number above all sequence numbers,
 which replaces the task's sequence number in the id table. Lookups by fencing token use `TokenEnds`.
 A tombstone costs 60 bytes: a row of 45, its record in the id table, and one byte for its token.
+A full chunk may be spilled, which leaves 15 bytes in memory.
 """
 
 from collections import OrderedDict, deque
@@ -16,6 +17,7 @@ from struct import Struct
 from typing import Final, NamedTuple, TypeAlias
 
 from raftq.core.tasks.id_table import SEQUENCE_MAX
+from raftq.core.tasks.spill import Blob, Spill, keep_in_memory, spilled_bytes
 from raftq.core.tasks.task import STATE_NUMBERS, SettledBy, TaskExtras, TaskRecord
 from raftq.protocol import limits
 from raftq.protocol.options import TaskOptions
@@ -58,13 +60,19 @@ class Tombstones:
     """
 
     def __init__(
-        self, queue_names: Sequence[str], on_unreferenced: Callable[[str], None] = lambda _: None
+        self,
+        queue_names: Sequence[str],
+        on_unreferenced: Callable[[str], None] = lambda _: None,
+        spill: Spill = keep_in_memory,
     ) -> None:
         self._queue_names = queue_names
         self._on_unreferenced = on_unreferenced
         self._newest_of_queue: OrderedDict[int, int] = OrderedDict()
         """By queue number, the number of the newest tombstone that refers to it; ascending."""
-        self._chunks: deque[bytearray] = deque()
+        self._spill = spill
+        self._chunks: deque[Blob] = deque()
+        """The first chunk is never spilled, because every log entry reads it."""
+        self.spilled_bytes = 0
         self._dropped = 0
         """The number of dropped rows at the start of the first chunk."""
         self._count = 0
@@ -132,27 +140,36 @@ class Tombstones:
         at = 0
         while at < len(rows):
             if not self._chunks or len(self._chunks[-1]) == PER_CHUNK * TOMBSTONE_BYTES:
-                self._chunks.append(bytearray())
+                self._chunks.append(b"")
             free = PER_CHUNK * TOMBSTONE_BYTES - len(self._chunks[-1])
-            self._chunks[-1] += rows[at : at + free]
+            self._put(len(self._chunks) - 1, bytes(self._chunks[-1]) + rows[at : at + free])
             at += free
+
+    def _put(self, chunk: int, rows: bytes) -> None:
+        may_spill = chunk > 0 and len(rows) == PER_CHUNK * TOMBSTONE_BYTES
+        blob = self._spill(rows) if may_spill else rows
+        self.spilled_bytes += spilled_bytes(blob) - spilled_bytes(self._chunks[chunk])
+        self._chunks[chunk] = blob
 
     def _read(self, number: int) -> Tombstone:
         chunk, row = divmod(number - self._base_number, PER_CHUNK)
-        return Tombstone(*_ROW.unpack_from(self._chunks[chunk], row * TOMBSTONE_BYTES))
+        return Tombstone(*_ROW.unpack_from(bytes(self._chunks[chunk]), row * TOMBSTONE_BYTES))
 
     def rename(self, number: int, task_id: bytes) -> None:
         chunk, row = divmod(number - self._base_number, PER_CHUNK)
         at = row * TOMBSTONE_BYTES
-        self._chunks[chunk][at : at + ID_BYTES] = task_id
+        rows = bytes(self._chunks[chunk])
+        self._put(chunk, rows[:at] + task_id + rows[at + ID_BYTES :])
 
     def renew(self, now_ms: int) -> Iterator[int]:
         """Set `since_ms` of all tombstones, and yield the number of rows after each chunk."""
         since = now_ms.to_bytes(8, "little")
-        for chunk in self._chunks:
-            count = len(chunk) // TOMBSTONE_BYTES
+        for chunk in range(len(self._chunks)):
+            rows = bytearray(bytes(self._chunks[chunk]))
+            count = len(rows) // TOMBSTONE_BYTES
             for offset, byte in enumerate(since, TOMBSTONE_BYTES - len(since)):
-                chunk[offset::TOMBSTONE_BYTES] = bytes([byte]) * count
+                rows[offset::TOMBSTONE_BYTES] = bytes([byte]) * count
+            self._put(chunk, bytes(rows))
             yield count
 
     def is_id_of(self, number: int, task_id: bytes) -> bool:
@@ -180,7 +197,7 @@ class Tombstones:
         part = bytearray()
         dropped = self._dropped
         for chunk in self._chunks:
-            part += memoryview(chunk)[dropped * TOMBSTONE_BYTES :]
+            part += memoryview(bytes(chunk))[dropped * TOMBSTONE_BYTES :]
             dropped = 0
             if len(part) >= _PART_BYTES:
                 yield bytes(part[:_PART_BYTES])
@@ -200,8 +217,10 @@ class Tombstones:
         tokens: list[int] = []
         too_many = self._count - limits.TOMBSTONES_KEPT_MAX
         old_ms, old_if_many_ms = now_ms - limits.TOMBSTONE_MS, now_ms - limits.TOMBSTONE_MS_MIN
+        chunk = b""
         for position in range(self._dropped, self._dropped + min(self._count, count_max)):
-            chunk = self._chunks[position // PER_CHUNK]
+            if not chunk or position % PER_CHUNK == 0:
+                chunk = bytes(self._chunks[position // PER_CHUNK])
             row: _Fields = _ROW.unpack_from(chunk, position % PER_CHUNK * TOMBSTONE_BYTES)
             since_ms = row[-1]
             if since_ms > old_ms and (len(old) >= too_many or since_ms > old_if_many_ms):
@@ -218,6 +237,8 @@ class Tombstones:
         self._dropped += count
         while self._dropped >= PER_CHUNK:
             self._chunks.popleft()
+            if self._chunks:
+                self._put(0, bytes(self._chunks[0]))
             self._dropped -= PER_CHUNK
             self._base_number += PER_CHUNK
         newest = self._newest_of_queue

@@ -6,8 +6,8 @@ lease, and keeps that place for as long as it holds such state. Plain tasks flow
 while tasks that record steps and then sleep fill it.
 
 A task that wakes up joins the end of its queue, where the tasks that are held back would block it
-forever. So do the follow-ups that must run before another fan-out fits. The gate therefore scans
-for such tasks, and for those that a durable task waits for, and has them leased first by a
+forever. So do a task whose parents have finished, and the follow-ups that must run before another
+fan-out fits. The gate has such tasks, and those that a durable task waits for, leased first by a
 `ChosenLease`. Its own state is not replicated; see docs/decisions/admission-control.md.
 """
 
@@ -16,15 +16,13 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import takewhile
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from raftq.consensus.contract import Replica
-from raftq.core.tasks.task import LEASED, READY, TaskRecord, has_progressed
+from raftq.core.tasks.task import LEASED, READY, TaskRecord, has_progressed, is_parked
 from raftq.protocol import limits
-from raftq.protocol.commands import WAITING, Requeue, RequeueItem
+from raftq.protocol.commands import WAITING, Command, FreeSlots, Requeue, RequeueItem
 from raftq.protocol.errors import RaftqError
-from raftq.protocol.options import TaskFilter
 from raftq.protocol.replies import Reason
 from raftq.protocol.versions import Since
 from raftq.server.admission.memory_advice import memory_advice
@@ -40,7 +38,7 @@ _TASK_GROWTH_FACTOR: Final = 8
 """The tasks in a window must fit into memory at this multiple of their usual size."""
 _NO_OP: Final = Requeue([RequeueItem(limits.TOKEN_MAX)])
 
-_Kind: TypeAlias = Literal["awaited", "started", "follow-up", "fresh", "passing"]
+_Kind: TypeAlias = Literal["awaited", "started", "dependent", "newest", "fresh", "passing"]
 """Each kind has its own places, because a parent keeps its place while its children run. A passing
 task needs no place, and is in the window only until it is leased."""
 
@@ -77,17 +75,18 @@ class LeaseGate:
         self._allowances: dict[str, _Allowance] = {}
         self._candidates: dict[str, list[int]] = {}
         """By queue, the sequence numbers of the tasks from the last scan that may pass the rest."""
-        self._fan_outs: dict[str, int] = {}
-        """By crowded queue, the sequence number above which tasks count as follow-ups."""
-        self._without_follow_ups: dict[str, int] = {}
-        """The crowded queues that had no ready follow-up, each with its count of enqueues then."""
+        self._newest: dict[str, dict[int, None]] = {}
+        """By crowded queue, the sequence numbers of its `NewestTasks`."""
         self._runner: asyncio.Task[None] | None = None
         self._history_timer: asyncio.TimerHandle | None = None
 
     def check(self) -> None:
         """Measure the memory, and start the background work if it is short."""
         is_short = self._is_above(limits.MEMORY_SHORT_PERCENT)
+        was_active = self.is_active
         self.is_active = is_short and self._is_above(limits.MEMORY_WINDOW_PERCENT)
+        if was_active and not self.is_active:
+            self._room.end_crowding()
         if not self.is_active:
             self._placed_token = None
         if is_short and (self._runner is None or self._runner.done()):
@@ -122,20 +121,26 @@ class LeaseGate:
         return self._replica.is_leader and not self._has_room(Purpose.START)
 
     def reason(self, task: TaskRecord | None) -> Reason | None:
-        """Explain why this node holds back a ready task, or return None if it does not."""
-        if task is None or task.state is not READY or not self._replica.is_leader:
+        """Explain why this node holds back a task, or return None if it does not."""
+        if task is None or not self._replica.is_leader:
+            return None
+        if task.state is not READY and not self._room.has_waiting_fan_out(task):
             return None
         self.check()
         if not self.is_active:
             return None
         self._allowance(task.queue)  # This counts the places.
-        if not self._has_memory_for(task):
+        if task.state is not READY:
+            text = "it has returned, and the leader has no memory for its follow-ups yet"
+        elif not self._has_memory_for(task):
             text = "the leader's memory is used up, so it starts no further task"
         elif not self._has_place_for(task):
             text = (
                 "the leader is short of memory, so it starts another task of this queue only when "
                 f"one of {len(self._windows[task.queue]):,} started ones has finished"
             )
+        elif self._kind(task) == "fresh" and self._awaits_follow_ups(task.queue):
+            text = "the leader has no memory for more follow-ups, so the newest tasks start first"
         else:
             return None
         holders, advice = memory_advice(self._replica.machine)
@@ -148,15 +153,18 @@ class LeaseGate:
         if cached is not None and cached.applied_index == index:
             return cached
         self._place_fresh_tasks()
+        newest = self._room.newest(queue).window(machine) if self._is_crowded(queue) else []
+        self._newest[queue] = dict.fromkeys(newest)
         window = self._windows[queue]
         for sequence, kind in list(window.items()):
             if not self._keeps_place(machine.record_at(sequence), kind):
                 del window[sequence]
         self._places[queue] = Counter(window.values())
+        candidates = dict.fromkeys(self._candidates.get(queue, ())) | self._newest[queue]
         chosen = [
             task.sequence
-            for task in map(machine.record_at, self._candidates.get(queue, ()))
-            if task and task.state is READY and task.queue == queue and self._admit(task)
+            for task in map(machine.record_at, candidates)
+            if task and task.queue == queue and machine.may_be_chosen(task) and self._admit(task)
         ]
         self._allowances[queue] = _Allowance(index, len(chosen) or self._front(queue), chosen)
         return self._allowances[queue]
@@ -180,10 +188,16 @@ class LeaseGate:
         return count
 
     def _awaits_follow_ups(self, queue: str) -> bool:
-        """Another fan-out would have to wait, and might hold the last slot of its queue."""
-        if not (self._room.is_crowded(queue) and self._is_upgraded()):
+        """Return whether the newest tasks can continue. An older task's fan-out would only wait."""
+        if not self._is_crowded(queue):
             return False
-        return self._without_follow_ups.get(queue) != self._replica.machine.queue(queue).enqueued
+        tasks = [*filter(None, map(self._replica.machine.record_at, self._newest[queue]))]
+        # A busy limit key must not hold back the tasks of other keys.
+        is_blocked = any(map(is_parked, tasks)) or all(map(self._room.has_waiting_fan_out, tasks))
+        return not (is_blocked and self._room.newest(queue).is_complete)
+
+    def _is_crowded(self, queue: str) -> bool:
+        return self._room.is_crowded(queue) and self._is_upgraded()
 
     def _place_fresh_tasks(self) -> None:
         machine = self._replica.machine
@@ -214,10 +228,14 @@ class LeaseGate:
             return "awaited"
         if self._has_started(task):
             return "started"
-        return "follow-up" if self._follows_fan_out(task) else "fresh"
+        if self._is_newest(task):
+            return "newest"
+        if task.extras and task.extras.parents and self._is_above(limits.MEMORY_FULL_PERCENT):
+            return "dependent"  # Its parents and their results stay until it has finished.
+        return "fresh"
 
-    def _follows_fan_out(self, task: TaskRecord) -> bool:
-        return task.sequence > self._fan_outs.get(task.queue, task.sequence)
+    def _is_newest(self, task: TaskRecord) -> bool:
+        return task.sequence in self._newest.get(task.queue, ())
 
     def _has_started(self, task: TaskRecord) -> bool:
         has_feed = task.sequence in self._replica.machine.feeds.by_sequence
@@ -228,8 +246,8 @@ class LeaseGate:
         if task is None or kind == "passing":
             return False
         if task.state not in WAITING:
-            # A follow-up whose own fan-out waits leaves its place to the next generation.
-            return task.state is LEASED and (kind != "follow-up" or self._follows_fan_out(task))
+            # A task whose own fan-out waits leaves its place to the next generation.
+            return task.state is LEASED and (kind != "newest" or self._is_newest(task))
         wait = task.durable and task.durable.wait
         # If A waits for B and B waits for C, then B and C compete for the "awaited" places. B
         # releases its place, or tasks like B could fill them all and deadlock, as no C could run.
@@ -240,7 +258,9 @@ class LeaseGate:
         kind = self._kind(task)
         if kind == "awaited" or has_progressed(task):
             return True  # It must run before its own steps, or those of its parent, can be freed.
-        return self._has_room(Purpose.START if kind == "fresh" else Purpose.FINISH)
+        if kind == "started":
+            return self._has_room(Purpose.FINISH)
+        return self._has_room(Purpose.START if kind == "fresh" else Purpose.PASS)
 
     def _needs_place(self, task: TaskRecord) -> bool:
         if task.sequence in self._windows[task.queue]:
@@ -269,15 +289,18 @@ class LeaseGate:
             last_token = replica.machine.last_token
             with suppress(RaftqError):  # The next round repeats what has failed.
                 await self._evict_outcomes()
+                await self._free_slots()
                 if self.is_active or (replica.machine.durable_bytes and not self._task_bytes):
                     await self._scan()
             self._serve_again()
             await asyncio.sleep(_BUSY_ROUND_SECONDS)
-            if not self._candidates or replica.machine.last_token == last_token:
+            has_choices = self._candidates or any(self._newest.values())
+            if not has_choices or replica.machine.last_token == last_token:
                 await asyncio.sleep(_ROUND_SECONDS)
         for state in (self._windows, self._places, self._task_bytes, self._candidates):
             state.clear()
-        self._fan_outs, self._placed_token = {}, None
+        self._newest, self._placed_token = {}, None
+        self._room.end_crowding()
         self._serve_again()
 
     async def _evict_outcomes(self) -> None:
@@ -290,8 +313,17 @@ class LeaseGate:
         if self._history is not None and self._memory_left(limits.MEMORY_SHORT_PERCENT) < 0:
             is_full = self._memory_left(limits.MEMORY_FULL_PERCENT) < 0
             eviction = self._history.early_eviction(at_once=is_full)
+        await self._propose(eviction or _NO_OP)
+
+    async def _free_slots(self) -> None:
+        machine = self._replica.machine
+        tokens = self._room.waiting_with_slots(machine)
+        if tokens and machine.entry_version >= Since.FREED_SLOTS:
+            await self._propose(FreeSlots(tokens))
+
+    async def _propose(self, command: Command) -> None:
         deadline = asyncio.get_running_loop().time() + limits.TIMEOUT_MS_DEFAULT / 1_000
-        await self._replica.propose(eviction or _NO_OP, deadline)
+        await self._replica.propose(command, deadline)
 
     def _is_upgraded(self) -> bool:
         return self._replica.machine.entry_version >= Since.MEMORY_COMMANDS
@@ -313,7 +345,7 @@ class LeaseGate:
                     size_bytes = task.durable.size_bytes
                     mean_bytes = self._task_bytes.get(queue, size_bytes)
                     self._task_bytes[queue] = (15 * mean_bytes + size_bytes) // 16
-                if task.state is not READY or (kind := self._kind(task)) in ("fresh", "follow-up"):
+                if task.state is not READY or (kind := self._kind(task)) in ("fresh", "newest"):
                     continue
                 has_place = task.sequence in self._windows[queue]
                 is_wanted = has_place or counts[queue, kind] < limits.LEASE_WINDOW_TASKS
@@ -322,29 +354,6 @@ class LeaseGate:
                     counts[queue, kind] += 1
             await asyncio.sleep(_SCAN_PAUSE_SECONDS)
             await self._replica.between_entries()
-        self._fan_outs = self._room.crowded_queues(self._replica.machine)
-        self._without_follow_ups = {}
-        for queue, fan_out in self._fan_outs.items():
-            enqueued = self._replica.machine.queue(queue).enqueued
-            if follow_ups := await self._newest_ready(queue, fan_out):
-                found[queue].update(dict.fromkeys(follow_ups))
-            else:
-                self._without_follow_ups[queue] = enqueued
+        self._room.review_crowding(self._replica.machine)
         if self._is_upgraded():
             self._candidates = {queue: list(tasks) for queue, tasks in found.items() if tasks}
-
-    async def _newest_ready(self, queue: str, after: int) -> list[int]:
-        """Return a window of a queue's newest ready tasks, down to a sequence number."""
-        sequences: list[int] = []
-        before: int | None = self._replica.machine.last_sequence + 1
-        while before is not None and before > after:
-            search = self._replica.machine.newest(TaskFilter(queue), before)
-            for task in takewhile(lambda task: task.sequence > after, search):
-                if task.state is READY:
-                    sequences.append(task.sequence)
-                if len(sequences) == limits.LEASE_WINDOW_TASKS:
-                    return sequences
-            before = search.next_after
-            await asyncio.sleep(_SCAN_PAUSE_SECONDS)
-            await self._replica.between_entries()
-        return sequences

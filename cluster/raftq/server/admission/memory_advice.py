@@ -30,7 +30,8 @@ _TEXTS: Final = {
     MemoryHolder.OUTCOMES: (
         "the outcomes of {:,} finished tasks",
         "outcomes leave when a history holds them or their TTL ends, so keep a history, or shorten "
-        "the TTL of further ones with `raftq queue set NAME --result-ttl 1m`",
+        "the TTL of further ones with `raftq queue set NAME --result-ttl 1m`; those that a later "
+        "task of a workflow needs stay until a worker has run that task",
     ),
     MemoryHolder.VALUES: (
         "{:,} stored values",

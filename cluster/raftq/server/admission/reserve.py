@@ -18,6 +18,8 @@ from raftq.core.tasks.task import TaskRecord, has_progressed, is_untouched
 from raftq.protocol import limits
 from raftq.protocol.commands import (
     Ack,
+    AckItem,
+    AgainItem,
     Cancel,
     Edit,
     EndRuns,
@@ -171,19 +173,27 @@ class Reserve:
         added_bytes = sum([write.memory_bytes for write in writes])
         if added_bytes > freed_step_bytes + _TINY_BYTES * len(ended):
             fan_outs = [item.token for item in items if fans_out(item)]
-            purpose = self._fan_out_purpose(fan_outs, machine) if fan_outs else Purpose.FINISH
-            if not self._has_room(machine, purpose, sum([x.task_bytes for x in writes])):
+            task_bytes = sum([write.task_bytes for write in writes])
+            purpose = Purpose.GROW if fan_outs else Purpose.FINISH
+            if not (
+                self._has_room(machine, purpose, task_bytes)
+                or self._may_deepen(items, machine, task_bytes)
+            ):
                 self.room.note_fan_outs(machine, fan_outs, are_waiting=True)
                 raise error
             self.room.take(added_bytes)
             self.room.note_fan_outs(machine, fan_outs, are_waiting=False)
         self._overdraft_bytes = max(self._overdraft_bytes - freed_step_bytes, 0)
 
-    def _fan_out_purpose(self, tokens: list[int], machine: Machine) -> Purpose:
+    def _may_deepen(self, items: Iterable[object], machine: Machine, task_bytes: int) -> bool:
         """The follow-ups that fill the room may have to fan out before any task can finish."""
-        tasks = filter(None, map(machine.record_with_token, tokens))
-        is_deeper = any(map(self.room.was_created_inside, tasks))
-        return Purpose.DEEPEN if is_deeper else Purpose.GROW
+        return self._has_room(machine, Purpose.DEEPEN, task_bytes) and any(
+            self.room.may_deepen(machine, task, {part.queue for part in item.follow_ups})
+            for item in items
+            if isinstance(item, AckItem | AgainItem)
+            and fans_out(item)
+            and (task := machine.record_with_token(item.token))
+        )
 
     def _check_follow_ups(self, command: EnqueueParts | Publish, machine: Machine) -> None:
         """Admit tasks that continue accepted work, although no ack carries them."""
@@ -314,11 +324,11 @@ class Reserve:
                 entry = machine.schedules.get(command.name)
                 exists = entry is not None
                 is_unchanged = entry is not None and entry.schedule == command.schedule
-        is_small = len(codec.encode(command)) <= SMALL_BYTES
-        if self.is_available():
-            is_accepted = is_small or is_unchanged
+        if len(codec.encode(command)) > SMALL_BYTES:
+            # An unchanged setting takes no memory, but it is written to the journal.
+            is_accepted = is_unchanged and self.spare_disk_bytes() > 0
         else:
-            is_accepted = is_unchanged or (is_small and (exists or self._may_declare(machine)))
+            is_accepted = self.is_available() or exists or self._may_declare(machine)
         if not is_accepted:
             raise error
 

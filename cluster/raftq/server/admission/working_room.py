@@ -13,8 +13,10 @@ from typing import Final
 
 from raftq.core.machine import Machine
 from raftq.core.queries.memory import TASK_BYTES
-from raftq.core.tasks.task import TaskRecord
+from raftq.core.state.effects import Applied
+from raftq.core.tasks.task import READY, TaskRecord
 from raftq.protocol import limits
+from raftq.server.admission.newest_tasks import NewestTasks
 
 _SPARE_ROOMS: Final = 8
 """The measured use includes at least this many rooms of headroom, which is not allocated."""
@@ -29,14 +31,16 @@ class Purpose(IntEnum):
 
     GROW = 50
     """Steps, feed items, fan-outs and control messages."""
-    DEEPEN = 75
-    """The fan-outs of tasks that were created inside the room."""
+    DEEPEN = 90
+    """The fan-outs of the newest tasks, which reach the end of a tree with the least memory."""
     START = 100
     """The first lease of a task."""
     CONTINUE = 125
     """Awaited signals, and the follow-ups of bridges, which hold a slot while they wait."""
+    PASS = 140
+    """The first lease of a task that passes the backlog, because its end frees memory."""
     FINISH = 150
-    """Retries, results, values, single follow-ups, and leases of a crowded queue's follow-ups."""
+    """Retries, results, values and single follow-ups."""
 
 
 @dataclass(eq=False, repr=False)
@@ -52,13 +56,12 @@ class WorkingRoom:
 
     def __post_init__(self) -> None:
         self._lowest_bytes = sys.maxsize
-        self._last_outside_sequence = sys.maxsize
-        """The sequence number of the newest task when memory became full."""
         self._taken_bytes = self._taken_at_index = 0
         self._waiting_fan_outs: set[int] = set()
         """The tokens of the leases whose fan-outs were rejected."""
-        self._crowded: dict[str, int] = {}
-        """The queues with no room for another fan-out, each with where its follow-ups begin."""
+        self._crowded: set[str] = set()
+        """The queues with no room for another fan-out."""
+        self._newest: dict[str, NewestTasks] = {}
 
     def left(self, machine: Machine, purpose: Purpose) -> int:
         """Return the bytes that may still be added for a purpose; this may be negative."""
@@ -66,11 +69,10 @@ class WorkingRoom:
             self._taken_bytes, self._taken_at_index = 0, machine.index
         allowed_bytes = self._size_bytes() * purpose // 100 - self._taken_bytes
         if (free_bytes := self.memory_left(limits.MEMORY_FULL_PERCENT)) >= 0:
-            self._lowest_bytes = self._last_outside_sequence = sys.maxsize
+            self._lowest_bytes = sys.maxsize
             return free_bytes + allowed_bytes
         held_bytes = machine.held_bytes
         self._lowest_bytes = min(self._lowest_bytes, held_bytes)
-        self._last_outside_sequence = min(self._last_outside_sequence, machine.last_sequence)
         return self._lowest_bytes + allowed_bytes - held_bytes
 
     def _size_bytes(self) -> int:
@@ -83,39 +85,56 @@ class WorkingRoom:
         """Count an admitted write until the next entry is applied, for a burst of requests."""
         self._taken_bytes += size_bytes
 
-    def was_created_inside(self, task: TaskRecord) -> bool:
-        return task.sequence > self._last_outside_sequence
+    def newest(self, queue: str) -> NewestTasks:
+        if queue not in self._newest:
+            self._newest[queue] = NewestTasks(queue)
+        return self._newest[queue]
+
+    def may_deepen(self, machine: Machine, task: TaskRecord, queues: Iterable[str]) -> bool:
+        """Return whether each queue of a fan-out has less than a window of newer tasks to run."""
+        unapplied = self._taken_bytes // TASK_BYTES if machine.index == self._taken_at_index else 0
+        windows = (self.newest(queue).window(machine) for queue in queues)
+        newer = max(sum(sequence > task.sequence for sequence in window) for window in windows)
+        return newer + unapplied < limits.LEASE_WINDOW_TASKS
+
+    def on_applied(self, machine: Machine, applied: Applied) -> None:
+        for event in applied.events:
+            if event.state is READY and (newest := self._newest.get(event.queue)):
+                newest.add_ready(map(machine.record_of, event.ids))
+
+    def waiting_with_slots(self, machine: Machine) -> list[int]:
+        """Return the tokens of the waiting fan-outs that count towards a concurrency limit."""
+        return sorted(filter(machine.holds_slot, self._waiting_fan_outs))
 
     def note_fan_outs(self, machine: Machine, tokens: list[int], *, are_waiting: bool) -> None:
         """Record the leases of some fan-outs, after these were admitted or rejected."""
         if are_waiting:
-            self._waiting_fan_outs.update(tokens)
+            self._waiting_fan_outs.update(filter(machine.is_lease_held, tokens))
         if are_waiting or not self._fits_fan_out(machine):
             for task in filter(None, map(machine.record_with_token, tokens)):
-                self._crowd(task.queue, task.sequence)
+                self._crowded.add(task.queue)
 
     def note_follow_ups(self, machine: Machine, queues: Iterable[str]) -> None:
         """Record the follow-ups of a bridge, which sends a fan-out one task at a time."""
         if not self._fits_fan_out(machine):
-            for queue in queues:
-                self._crowd(queue, machine.last_sequence)
+            self._crowded.update(queues)
 
-    def _crowd(self, queue: str, sequence: int) -> None:
-        self._crowded[queue] = min(sequence, self._crowded.get(queue, sequence))
+    def has_waiting_fan_out(self, task: TaskRecord) -> bool:
+        return task.lease is not None and task.token in self._waiting_fan_outs
 
     def is_crowded(self, queue: str) -> bool:
         """Return whether a queue's follow-ups must run before more of its tasks fan out."""
         return queue in self._crowded
 
-    def crowded_queues(self, machine: Machine) -> dict[str, int]:
-        """Return those queues, each with the sequence number above which tasks may free memory."""
+    def review_crowding(self, machine: Machine) -> None:
+        """End the crowding once fan-outs fit again."""
         self._waiting_fan_outs = set(filter(machine.is_lease_held, self._waiting_fan_outs))
         if not self._waiting_fan_outs and self._fits_fan_out(machine):
-            self._crowded.clear()
-        crowded = self._crowded.copy()
-        for task in filter(None, map(machine.record_with_token, self._waiting_fan_outs)):
-            crowded[task.queue] = max(task.sequence, crowded.get(task.queue, 0))
-        return crowded
+            self.end_crowding()
+
+    def end_crowding(self) -> None:
+        self._crowded.clear()
+        self._newest.clear()
 
     def _fits_fan_out(self, machine: Machine) -> bool:
         return self.left(machine, Purpose.GROW) > limits.FOLLOW_UPS_MAX * TASK_BYTES

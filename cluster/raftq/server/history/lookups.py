@@ -281,7 +281,7 @@ class Lookups:
                 if stored.value is not None:
                     value = stored.value if stored.ends_at_ms > clock_ms else None
                 elif kept := self._replica.machine.values.get(key, now_ms):
-                    value = kept.value  # An ordinary value has replaced it in the meantime.
+                    value = bytes(kept.value)  # An ordinary value has replaced it meanwhile.
             if value is not None:
                 values.append(Value(key, value))
                 bytes_left -= len(value)

@@ -210,7 +210,7 @@ class _EntryReader:
             case effects.FeedEnded(task):
                 self._feeds[task.sequence] = event
             case effects.ResultWritten(kept):
-                add(messages.Result(kept.key, kept.value, kept.ends_at_ms))
+                add(messages.Result(kept.key, bytes(kept.value), kept.ends_at_ms))
             case effects.ResultsRemoved(keys):
                 self._changes += [messages.Result(key, None) for key in keys]
             case ReportAttempts(items=items):
@@ -300,9 +300,10 @@ class _EntryReader:
             ttl_ms = ttl_ms if ttl_ms > limits.RETRY_MEMORY_MS else limits.RETRY_MEMORY_MS
             assert task.state is not None
             shared = Shared(label.name, task.queue, task.state, label.is_call, attempts_max, ttl_ms)
+            result = None if task.result is None else bytes(task.result)
             groups[shared].append(OutcomeRow(
                 task.sequence, task.id, task.enqueued_at_ms, due_at_ms, began_at_ms, worker,
-                task.token, call, task.result, details, index, at_ms, overrides,
+                task.token, call, result, details, index, at_ms, overrides,
             ))  # fmt: skip
         if groups:
             self._changes.append(messages.Outcomes(groups))

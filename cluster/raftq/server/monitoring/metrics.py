@@ -310,6 +310,6 @@ def backup_overdue_ms(replica: Replica) -> int:
     After each backup, `raftq backup take --keep` stores the milliseconds until the next deadline.
     """
     interval = replica.machine.values.by_key.get(BACKUP_DEADLINE_KEY)
-    if interval is None or not re.fullmatch(rb"\d{1,18}", interval.value):
+    if interval is None or not re.fullmatch(rb"\d{1,18}", bytes(interval.value)):
         return 0
-    return max(replica.wall_ms - interval.written_at_ms - int(interval.value), 0)
+    return max(replica.wall_ms - interval.written_at_ms - int(bytes(interval.value)), 0)

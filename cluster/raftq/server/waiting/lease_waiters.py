@@ -84,7 +84,7 @@ class LeaseWaiters:
         history: History | None = None,
         room: WorkingRoom | None = None,
     ) -> None:
-        room = room or WorkingRoom(memory_left)
+        room = self._room = room or WorkingRoom(memory_left)
         self.gate = LeaseGate(replica, memory_left, room, self.on_ready, history)
         self._replica = replica
         self._loop = asyncio.get_running_loop()
@@ -234,6 +234,8 @@ class LeaseWaiters:
         """Serve the waiters of queues with newly ready tasks, except unresponsive workers."""
         if applied.lapsed:
             self._drop_waiters_of(applied.lapsed)
+        if self.gate.is_active:
+            self._room.on_applied(self._replica.machine, applied)
         self.on_ready(applied.ready)
 
     def _drop_waiters_of(self, workers: Sequence[str]) -> None:

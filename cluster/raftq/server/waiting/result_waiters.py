@@ -119,9 +119,10 @@ class ResultWaiters(KeyedWaiters[TaskId, _Wait]):
         for task_id in applied.finished:
             if task_id not in self.by_key:
                 continue
+            status = self._finished_status(task_id, applied.index)
             for wait in self.by_key[task_id].values():
                 if applied.index > wait.after_index:
-                    wait.end(self._finished_status(task_id, applied.index))
+                    wait.end(status)
         if self._entries:
             self._wake(applied.index)
 

@@ -27,7 +27,7 @@ def read_values(machine: Machine, call: ValuesCall, index: int = 0) -> ValueList
             return ValueList(values, count, index)
         kept = machine.values.get(key, machine.wall_now_ms)
         if kept is not None and kept.index > after:
-            values.append(Value(key, kept.value))
+            values.append(Value(key, bytes(kept.value)))
             bytes_left -= kept.size_bytes
     return ValueList(values, len(call.keys), index)
 

@@ -28,6 +28,7 @@ from raftq.protocol.commands import (
     Fail,
     FailItem,
     FireSchedule,
+    FreeSlots,
     GroupSetQueue,
     Lease,
     RecalledTask,
@@ -85,7 +86,7 @@ from raftq.protocol.options import (
 from raftq.protocol.replies import Done, Leased, Rejected
 from raftq.protocol.steps import FailedStep
 from raftq.protocol.topics import Bind, Publish, PublishFollowUp
-from raftq.protocol.values import AddToValue, SetValue
+from raftq.protocol.values import AddToValue, ReleaseResults, SetResult, SetValue
 
 HOUR_MS = 3_600_000
 TICK_AT_MS = 2_000_000_000_000
@@ -132,6 +133,9 @@ async def before_the_snapshot(propose: Propose) -> None:
         Publish("orders.created", _new(80)),
         SetValue("result", HOUR_MS, b"7"),
         AddToValue("counter", 3, 0),
+        SetResult("released", HOUR_MS, b"8"),
+        ReleaseResults(0, 1_000),
+        FreeSlots([*range(1, 6)]),
         Enqueue("timestamp", [NewTask(task_id(82), payload(82), not_before_at_ms=TICK_AT_MS)]),
         SetQueue("recorded-again", QueueChanges(history_ms=0)),
         SetQueue("recorded-again", QueueChanges(history_ms=HOUR_MS)),

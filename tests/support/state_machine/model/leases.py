@@ -1,8 +1,14 @@
 """Selects the next tasks, applies the limits, and grants leases."""
 
 from tests.support.state_machine.model.debounce import outdate_dead
-from tests.support.state_machine.model.limit_keys import has_slot, is_free, is_gone, park
-from tests.support.state_machine.model.lines import change, charge, first_of_line
+from tests.support.state_machine.model.limit_keys import (
+    has_slot,
+    is_free,
+    is_gone,
+    is_released,
+    park,
+)
+from tests.support.state_machine.model.lines import change, charge, first_of_line, to_front
 from tests.support.state_machine.model.moves import end, notify_children, take_out
 from tests.support.state_machine.model.world import (
     EXPIRED,
@@ -44,7 +50,7 @@ def room(world: World, queue: str) -> int | None:
         return 0
     rooms: list[int] = []
     if settings.concurrency is not None:
-        held = world.where(lambda each: each.queue == queue and each.lease is not None)
+        held = world.where(lambda each: each.queue == queue and each.lease and each.lease.has_slot)
         rooms.append(max(0, settings.concurrency - len(held)))
     found = world.queue(queue)
     starts = None if found is None else found.starts.whole(world.wall_now_ms)
@@ -114,9 +120,13 @@ def _lease_from(world: World, queue: str, command: Lease, granted: list[SlowTask
         if is_prefetch and _queue_forbids_prefetch(world, queue):
             return False
         if chosen is not None and not _has_no_token(world, queue):
-            ready = {x.number: x for x in world.tasks if (x.state, x.queue) == (READY, queue)}
+            ready = {
+                x.number: x for x in world.tasks if x.queue == queue and _may_be_chosen(world, x)
+            }
             if (task := next(filter(None, map(ready.get, numbers)), None)) is None:
                 return True
+            if task.state is not READY:
+                to_front(world, task)
         if _passes_over(world, task, command):
             parked += 1
             continue
@@ -133,6 +143,12 @@ def _lease_from(world: World, queue: str, command: Lease, granted: list[SlowTask
         if is_worker and crashed:
             return False
     return True
+
+
+def _may_be_chosen(world: World, task: SlowTask) -> bool:
+    return task.state is READY or (
+        task.blocked_by == "limit_key" and is_free(world, task.limit_key)
+    )
 
 
 def _passes_over(world: World, task: SlowTask, command: Lease) -> bool:
@@ -186,6 +202,15 @@ def _grant(world: World, task: SlowTask, command: Lease) -> None:
         if task.limit_key is not None:
             is_gone(world, task.limit_key, task.queue)
     world.queue_made(task.queue).starts.take(tokens, world.wall_now_ms)
+
+
+def free_slots(world: World, tokens: list[int]) -> bool:
+    is_changed = False
+    for task in [holder(world, token) for token in tokens]:
+        if task and task.lease.has_slot:
+            task.lease.has_slot, is_changed = False, True
+            is_released(world, task.limit_key)
+    return is_changed
 
 
 def holder(world: World, token: int) -> SlowTask | None:

@@ -6,7 +6,7 @@ from tests.support.state_machine.model.world import BLOCKED, SlowLimit, SlowTask
 
 def held_slots(world: World, key: str) -> int:
     """Return how many tasks of a limit key are leased, in whatever queue."""
-    return len(world.where(lambda each: each.limit_key == key and each.lease is not None))
+    return len(world.where(lambda x: x.limit_key == key and x.lease and x.lease.has_slot))
 
 
 def has_slot(world: World, key: str | None) -> bool:

@@ -258,8 +258,8 @@ def finish(world: World, task: SlowTask, result: bytes | None) -> None:
 
 def release(world: World, task: SlowTask, by: str) -> None:
     """End the lease of a task, and free its slots."""
-    task.lease, task.ended_by = None, by
-    if task.limit_key is not None:
+    had_slot, task.lease, task.ended_by = task.lease.has_slot, None, by
+    if had_slot and task.limit_key is not None:
         limit_keys.is_released(world, task.limit_key)
 
 

@@ -5,6 +5,7 @@ from tests.support.state_machine.model import control, debounce, topics
 from tests.support.state_machine.model.moves import depends
 from tests.support.state_machine.model.world import DEAD, DONE, SlowTask, World
 
+from raftq.protocol import limits
 from raftq.protocol.history import Erase, ReportAttempts, RetryTask
 from raftq.protocol.replies import Done, Rejected
 from raftq.protocol.values import ReleaseResults, SetResult
@@ -75,6 +76,8 @@ def set_result(world, command):
     reply = topics.set_value(world, command)
     if reply == Done(True, world.index):
         world.result_indexes[world.steps] = world.index
+        until_ms = world.wall_now_ms + limits.RESULT_VALUE_MS_IN_MEMORY
+        world.results_visible_until_ms[world.steps] = until_ms
     return reply
 
 
@@ -85,7 +88,9 @@ def release_results(world, command):
         if command.after < world.result_indexes.get(step, 0) <= command.through
     ]
     for key in released:
-        del world.values[key]
+        value, ends_at_ms, step = world.values.pop(key)
+        until_ms = min(ends_at_ms, world.results_visible_until_ms[step])
+        world.released_values[key] = value, until_ms, step
     return Done(bool(released), world.index)
 
 

@@ -83,13 +83,14 @@ def _copy(binding, task):
 
 
 def value_of(world, key):
-    value, ends_at_ms, _ = world.values.get(key, (None, 0, 0))
+    value, ends_at_ms, _ = (world.released_values | world.values).get(key, (None, 0, 0))
     return value if ends_at_ms > world.wall_now_ms else None
 
 
 def _write(world, command, value):
     if len({command.key, *world.values}) > limits.VALUES_KEPT_MAX:
         return Rejected("queue_full", "", limits.RETRY_AFTER_MS)
+    world.released_values.pop(command.key, None)
     world.values[command.key] = (value, world.wall_now_ms + (command.ttl_ms or 2**60), world.step())
     return None
 
@@ -112,7 +113,10 @@ def add_to_value(world, command):
 
 
 def delete_values(world, command):
-    gone = [world.values.pop(x) for x in command.keys if value_of(world, x) is not None]
+    gone = [key for key in command.keys if value_of(world, key) is not None]
+    for key in gone:
+        world.values.pop(key, None)
+        world.released_values.pop(key, None)
     return Done(bool(gone), world.index)
 
 

@@ -28,6 +28,7 @@ class SlowLease:
     worker: str
     deadline_ms: int
     granted_at_ms: int
+    has_slot: bool = True
 
 
 @dataclass
@@ -322,6 +323,8 @@ class World:
     """The highest token whose settlement response was evicted early."""
     bindings: dict = field(default_factory=dict)
     values: dict = field(default_factory=dict)
+    released_values: dict = field(default_factory=dict)
+    results_visible_until_ms: dict = field(default_factory=dict)
     result_indexes: dict = field(default_factory=dict)
     """The log index of each write of a result, by the step of that write."""
     tokens: int = 0

@@ -20,6 +20,7 @@ from raftq.node.status import cluster_status
 from raftq.protocol import limits
 from raftq.protocol.errors import CorruptRecord, StorageError
 from raftq.selftest.memory_files import Kept
+from raftq.selftest.memory_spill import SimSpillFiles
 from raftq.selftest.simulation.environment.disk import DiskUser, ProcessFiles, SimDisk, SimOffload
 from raftq.selftest.simulation.environment.event_loop import (
     SimClock,
@@ -35,6 +36,7 @@ from raftq.storage.data_dir import (
     IDENTITY_NAME,
     JOURNAL_NAME,
     SNAPSHOTS_NAME,
+    SPILL_NAME,
     DataDir,
     new_identity,
     no_identity,
@@ -283,6 +285,12 @@ class SimNode:
         files = self.files_of[self.name] = ProcessFiles(self.disk, process)
         replica = self._open(process, files)
         replica.snapshotter.may_fork = lambda: self.may_fork
+        replica.state.spill_files = SimSpillFiles(
+            directory=self.path / SPILL_NAME,
+            memory_is_short=lambda: self.is_memory_short,
+            spare_disk_bytes=self._free_bytes,
+            on_damage=replica.stop_with,
+        )
         self.replica = replica
         self.on_started(self)
         self.is_wiped = False

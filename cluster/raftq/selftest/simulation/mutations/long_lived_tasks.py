@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from raftq.core.commands import feeds, lifecycle, open_waits, recall, task_end
 from raftq.core.state.effects import ResultWritten
 from raftq.core.state.feeds import Feeds
+from raftq.core.state.released_results import ReleasedResults
 from raftq.core.state.signal_keys import SignalKeys
 from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Durable
@@ -12,10 +13,10 @@ from raftq.core.tasks.task import TaskRecord
 from raftq.history import feeds as stored_feeds
 from raftq.protocol.feeds import FeedBatch
 from raftq.protocol.history import Erase
+from raftq.protocol.versions import ENTRY_VERSION, Since
 from raftq.selftest.patching import Inside, Patch, around, returning, wrapping
 from raftq.selftest.simulation.mutations.mutation import mutation
 from raftq.server.admission.lease_gate import LeaseGate
-from raftq.server.admission.result_release import ResultRelease
 from raftq.server.admission.working_room import WorkingRoom
 from raftq.server.history.recorder import Recorder
 
@@ -147,19 +148,23 @@ def _working_room() -> list[Patch]:
     return returning(WorkingRoom, "left", 0)
 
 
+@mutation(
+    "spill", "a full node keeps the results for a join", "full-memory", rule="stalled-when-full"
+)
+def _spill() -> list[Patch]:
+    return [(Since, "SPILLING", ENTRY_VERSION + 1)]
+
+
 @mutation("early-release", "a full node keeps new results", "full-memory", rule="stalled-when-full")
 def _early_release() -> list[Patch]:
-    async def decline(_: ResultRelease) -> bool:
-        return False
-
-    return [(ResultRelease, "_announce_early_release", decline)]
+    return [(Since, "EARLY_RESULT_RELEASE", ENTRY_VERSION + 1)]
 
 
 @mutation(
     "result-lookup", "a conditional write sees only memory", "full-memory", rule="result-replaced"
 )
 def _result_lookup() -> list[Patch]:
-    return returning(ResultRelease, "needs_lookup", False)
+    return returning(ReleasedResults, "add", None)
 
 
 @mutation("recall", "an evicted task is not brought back", "recalls", rule="not-recalled")

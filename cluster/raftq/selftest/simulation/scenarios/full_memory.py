@@ -18,12 +18,27 @@ from raftq.selftest.simulation.scenarios.workloads import (
 )
 from raftq.selftest.workload import ClientContext
 
-LIMITS: Final = {"WORKING_ROOM_BYTES": 32 * limits.KIB, "LEASE_WINDOW_TASKS": 4}
-"""The results, the values and the follow-ups of the backlog each need several times this room."""
-_BACKLOG: Final = (b"fan out", b"result", b"chain", b"value", b"sleep", b"result") * 8
+LIMITS: Final = {
+    "WORKING_ROOM_BYTES": 32 * limits.KIB,
+    "LEASE_WINDOW_TASKS": 4,
+    "SPILLED_BYTES_MIN": 16 * limits.KIB,
+}
+"""The results, the values, the follow-ups and the join of the backlog each need several times this
+room. Only the results for the join are spilled."""
+_BACKLOG: Final = (
+    b"fan out",
+    b"result",
+    b"chain",
+    b"value",
+    b"sleep",
+    b"result",
+    b"value",
+    b"value",
+) * 8
 _FOLLOW_UPS: Final = {b"fan out": 8, b"chain": 1}
 _RESULT: Final = bytes(2 * limits.KIB)
 _VALUE: Final = bytes(12 * limits.KIB)
+_JOINED_TASKS: Final = 20
 _WORKERS: Final = 3
 _SECONDS_MAX: Final = 40
 
@@ -55,8 +70,11 @@ def _unfinished(cluster: SimCluster, queue: str) -> int:
 async def _enqueue(queue: str, accepted: list[bool], context: ClientContext) -> None:
     client = context.client
     if not accepted:
-        await client.set_queue(queue, max_crashes=100)
-        await client.enqueue_many(queue, [client.new_task(x, fair_key="k") for x in _BACKLOG])
+        await client.set_queue(queue, max_crashes=100, concurrency=2 * _WORKERS)
+        members = [client.new_task(b"member") for _ in range(_JOINED_TASKS)]
+        join = client.new_task(b"join", depends_on=[member.id for member in members])
+        others = [client.new_task(payload, fair_key="k") for payload in _BACKLOG]
+        await client.enqueue_many(queue, [*members, join, *others])
         accepted.append(True)
 
 
@@ -76,6 +94,8 @@ async def _run(cluster: SimCluster, context: ClientContext, lease: LeasedTask) -
     with suppress(LeaseLost):
         if lease.payload == b"value":
             await _store_once(cluster, context, lease.task_id.hex())
+        if lease.payload == b"join":
+            await _read_parents(cluster, context, lease)
         if lease.payload == b"sleep":
             await client.checkpoint(lease.token, "after" if lease.has_steps else "before", _RESULT)
             if not lease.has_steps:
@@ -85,8 +105,20 @@ async def _run(cluster: SimCluster, context: ClientContext, lease: LeasedTask) -
             client.new_task(b"leaf", fair_key="k") for _ in range(_FOLLOW_UPS.get(lease.payload, 0))
         ]
         follow_ups = [EnqueuePart(lease.queue, tasks)] if tasks else []
-        result = _RESULT if lease.payload == b"result" else None
+        result = {b"result": _RESULT, b"member": _member_result(lease.task_id)}.get(lease.payload)
         await client.ack_many([AckItem(lease.token, result, follow_ups)])
+
+
+def _member_result(task_id: bytes) -> bytes:
+    return task_id * limits.KIB
+
+
+async def _read_parents(cluster: SimCluster, context: ClientContext, lease: LeasedTask) -> None:
+    options = (await context.client.task(lease.task_id)).options
+    assert options is not None
+    for parent in options.depends_on:
+        is_intact = (await context.client.task(parent)).result == _member_result(parent)
+        cluster.expect(is_intact, "result-replaced", f"the result of {parent.hex()} has changed")
 
 
 async def _store_once(cluster: SimCluster, context: ClientContext, key: str) -> None:
