@@ -265,7 +265,7 @@ class NodeMemory:
         return self._measure_free() if is_near and self.state is not None else _Free()
 
     def _used_of_ulimit(self, mapped_bytes: int, limit_bytes: int) -> int:
-        """Return how much of a limit on mapped memory is used: the larger of two estimates."""
+        """Estimate how much of a limit on mapped memory is used."""
         needed_bytes = mapped_bytes + _headroom_bytes(limit_bytes)
         # Measuring is slow, so it waits for a possible shortage.
         is_near = 100 * needed_bytes > limit_bytes * limits.MEMORY_SHORT_PERCENT
@@ -275,7 +275,15 @@ class NodeMemory:
         combined_estimate = needed_bytes - free.in_heap - free.in_pools
         # Neither can use the other's free memory, so only the smaller amount is surely available.
         unavailable_bytes = mapped_bytes - min(free.in_heap, free.in_pools)
-        return max(combined_estimate, _use_without_reuse(unavailable_bytes, limit_bytes))
+        used_bytes = max(combined_estimate, _use_without_reuse(unavailable_bytes, limit_bytes))
+        # A drain frees rows in the heap, but creates objects in the pools. The node must be full
+        # while it can still map its working room and a large table.
+        full_from_bytes = max(
+            limit_bytes * _MAPPED_SHORT_PERCENT // 100, limit_bytes - _HEADROOM_BYTES // 2
+        )
+        if unavailable_bytes > full_from_bytes:
+            return max(used_bytes, limit_bytes * limits.MEMORY_FULL_PERCENT // 100 + 1)
+        return used_bytes
 
     def _measure_free(self) -> _Free:
         """Visit every free block, and cache the result for 50 times as long as that took."""

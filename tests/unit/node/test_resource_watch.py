@@ -189,11 +189,15 @@ def test_workers_have_memory_left_when_new_tasks_are_rejected() -> None:
 
 
 def is_short(system, used_mib, state=None):
+    return memory_watch(system, used_mib, state).is_short()
+
+
+def memory_watch(system, used_mib, state=None):
     """Measure a process that has mapped and touched some memory."""
     pages = used_mib * limits.MIB // resource.getpagesize()
     (system / "proc/self").mkdir(parents=True)
     (system / "proc/self/statm").write_text(f"{pages} {pages} 0 0 0 {pages} 0")
-    return MemoryWatch(float, NodeMemory(float, system, state).used_and_allowed).is_short()
+    return MemoryWatch(float, NodeMemory(float, system, state).used_and_allowed)
 
 
 @pytest.mark.parametrize(
@@ -213,6 +217,19 @@ def test_reusable_memory_does_not_count_unless_little_can_be_mapped(
     monkeypatch.setattr(resource_watch, "free_heap_bytes", lambda: heap * limits.MIB)
     monkeypatch.setattr(resource_watch, "free_pool_bytes", lambda: pools * limits.MIB)
     assert is_short(tmp_path, mapped) is expected
+
+
+@pytest.mark.parametrize(
+    ("limit", "mapped", "pools", "is_full"),
+    [(256, 230, 0, False), (256, 238, 0, True), (256, 238, 30, False), (1_024, 960, 0, False)],
+)
+def test_a_node_with_only_free_heap_is_full_while_it_can_still_map_its_room(
+    tmp_path, monkeypatch, limit, mapped, pools, is_full
+):
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (limit * limits.MIB,) * 2)
+    monkeypatch.setattr(resource_watch, "free_heap_bytes", lambda: limit * limits.MIB // 2)
+    monkeypatch.setattr(resource_watch, "free_pool_bytes", lambda: pools * limits.MIB)
+    assert (memory_watch(tmp_path, mapped).spare_bytes() < 0) is is_full
 
 
 @pytest.mark.parametrize(("bulk_mib", "expected"), [(0, True), (200, False)])
