@@ -188,7 +188,7 @@ class NodeMemory:
         self._limit_files = _cgroup_limit_files(self.system)
         self._allowed = self._children_bytes = 0  # The memory limit and the child processes' use.
         self._slow_check_at = -1.0  # This is when to read those two again; -1 means at once.
-        self._resident = self._file_backed = 0
+        self._resident = self._file_backed = self._data = 0
 
     def used_and_allowed(self) -> Iterator[tuple[int, int]]:
         """Yield (used, limit) for the address space, the data segment and resident memory.
@@ -233,11 +233,12 @@ class NodeMemory:
             self._allowed = min([physical, *cgroup_limits])
             threshold_bytes = self._allowed * limits.MEMORY_SHORT_PERCENT // 100
             self._children_bytes = self._measure_children(threshold_bytes - self._resident)
+        has_grown, self._data = data > self._data, data
         pairs: list[tuple[int, int]] = []
         for used, kind in ((address_space, resource.RLIMIT_AS), (data, resource.RLIMIT_DATA)):
             soft, _ = resource.getrlimit(kind)  # A ulimit is per process, without its children.
             if soft != resource.RLIM_INFINITY:
-                pairs.append((self._used_of_ulimit(used, soft), soft))
+                pairs.append((self._used_of_ulimit(used, soft, has_grown=has_grown), soft))
         return pairs
 
     def _used_with_copy(self) -> int:
@@ -264,11 +265,18 @@ class NodeMemory:
         is_near = 100 * worst_case_bytes > self._allowed * limits.MEMORY_SHORT_PERCENT
         return self._measure_free() if is_near and self.state is not None else _Free()
 
-    def _used_of_ulimit(self, mapped_bytes: int, limit_bytes: int) -> int:
+    def _used_of_ulimit(self, mapped_bytes: int, limit_bytes: int, *, has_grown: bool) -> int:
         """Estimate how much of a limit on mapped memory is used."""
         needed_bytes = mapped_bytes + _headroom_bytes(limit_bytes)
         # Measuring is slow, so it waits for a possible shortage.
         is_near = 100 * needed_bytes > limit_bytes * limits.MEMORY_SHORT_PERCENT
+        # A drain frees rows in the heap, but creates objects in the pools. The node must be full
+        # while it can still map its working room and a large table.
+        full_from_bytes = max(
+            limit_bytes * _MAPPED_SHORT_PERCENT // 100, limit_bytes - _HEADROOM_BYTES // 2
+        )
+        if mapped_bytes > full_from_bytes and has_grown:
+            self._check_heap_at = -1.0  # What was free at the last measurement has been used.
         free = self._measure_free() if is_near else _Free()
         # malloc's heap and Python's pools rarely unmap memory. Unless their free memory is
         # subtracted, a node whose queues have drained would reject new tasks forever.
@@ -276,11 +284,6 @@ class NodeMemory:
         # Neither can use the other's free memory, so only the smaller amount is surely available.
         unavailable_bytes = mapped_bytes - min(free.in_heap, free.in_pools)
         used_bytes = max(combined_estimate, _use_without_reuse(unavailable_bytes, limit_bytes))
-        # A drain frees rows in the heap, but creates objects in the pools. The node must be full
-        # while it can still map its working room and a large table.
-        full_from_bytes = max(
-            limit_bytes * _MAPPED_SHORT_PERCENT // 100, limit_bytes - _HEADROOM_BYTES // 2
-        )
         if unavailable_bytes > full_from_bytes:
             return max(used_bytes, limit_bytes * limits.MEMORY_FULL_PERCENT // 100 + 1)
         return used_bytes

@@ -195,7 +195,7 @@ def is_short(system, used_mib, state=None):
 def memory_watch(system, used_mib, state=None):
     """Measure a process that has mapped and touched some memory."""
     pages = used_mib * limits.MIB // resource.getpagesize()
-    (system / "proc/self").mkdir(parents=True)
+    (system / "proc/self").mkdir(parents=True, exist_ok=True)
     (system / "proc/self/statm").write_text(f"{pages} {pages} 0 0 0 {pages} 0")
     return MemoryWatch(float, NodeMemory(float, system, state).used_and_allowed)
 
@@ -230,6 +230,17 @@ def test_a_node_with_only_free_heap_is_full_while_it_can_still_map_its_room(
     monkeypatch.setattr(resource_watch, "free_heap_bytes", lambda: limit * limits.MIB // 2)
     monkeypatch.setattr(resource_watch, "free_pool_bytes", lambda: pools * limits.MIB)
     assert (memory_watch(tmp_path, mapped).spare_bytes() < 0) is is_full
+
+
+def test_free_memory_is_measured_again_when_a_node_maps_more_near_its_limit(tmp_path, monkeypatch):
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (256 * limits.MIB,) * 2)
+    monkeypatch.setattr(resource_watch, "free_heap_bytes", lambda: 100 * limits.MIB)
+    monkeypatch.setattr(resource_watch, "free_pool_bytes", lambda: 20 * limits.MIB)
+    watch = memory_watch(tmp_path, 238)
+    assert watch.spare_bytes() > 0
+    monkeypatch.setattr(resource_watch, "free_pool_bytes", int)
+    memory_watch(tmp_path, 239)
+    assert MemoryWatch(float, watch.used_and_allowed).spare_bytes() < 0
 
 
 @pytest.mark.parametrize(("bulk_mib", "expected"), [(0, True), (200, False)])
