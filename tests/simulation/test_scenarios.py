@@ -39,7 +39,7 @@ WITH_ALL_COMMANDS: Final = (
     *("task-model", "topics", "schedules", "durable-steps", "administration"),
     "open-waits",
     *("feeds", "rounds", "graceful-cancel", "recalls", "corrected-clocks", "time-reset"),
-    *("group-mixed", "group-retires", "group-deletion", "held-backlog"),
+    *("group-mixed", "group-retires", "group-deletion", "held-backlog", "full-memory"),
 )
 
 
