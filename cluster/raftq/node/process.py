@@ -176,6 +176,11 @@ class Node:
             memory.is_short,
         )
         self.server.metrics.add_gauge(
+            "raftq_spilled_bytes",
+            "Results, values and ids that this node keeps on its disk because memory was short.",
+            lambda: self.replica.machine.spilled_bytes,
+        )
+        self.server.metrics.add_gauge(
             "raftq_event_loop_turn_seconds",
             "The longest event-loop iteration since the last scrape.",
             loop_monitor.longest_seconds,
