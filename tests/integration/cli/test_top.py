@@ -88,3 +88,16 @@ def test_killed_node_and_its_return_are_shown(shell: Shell) -> None:
 def test_top_without_a_cluster_exits_with_advice() -> None:
     ended = raftq("top", "--once", "--address", "127.0.0.1:1")
     assert (ended.code, ended.out) == (4, "") and "raftq dev" in ended.err
+
+
+def test_a_longer_timeout_waits_for_a_slow_node(cluster):
+    node = cluster.nodes[0]
+    words = ("top", "--once", "--interval", "200ms", "--address", node.native)
+    node.send(signal.SIGSTOP)
+    with start_raftq(*words, "--timeout", "60s") as waiting:
+        try:
+            assert [raftq(*words).code for _ in range(2)] == [4, 4]
+        finally:
+            node.send(signal.SIGCONT)
+        stdout, stderr = waiting.communicate(timeout=90)
+    assert waiting.returncode == 0 and node.id in stdout, stderr

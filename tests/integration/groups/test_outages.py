@@ -285,8 +285,10 @@ class Run:
     def command(self, s):
         words = [*s.name.split(), *s.row.call.format(**vars(s)).split()]
         words += ["--address", self.site.groups[0].addresses]
+        # Both samples of `top` wait for a group that is down, and then show it as such.
+        timeout = min(s.timeout, DEADLINE // 6) if s.name == "top" else s.timeout
         with pytest.raises(SystemExit) as ended:
-            run(words if s.name == "top" else [*words, "--timeout", f"{s.timeout}s"])
+            run([*words, "--timeout", f"{timeout}s"])
         text = self.output.texts.get(threading.current_thread(), "")
         is_answer = s.row.answer and s.row.answer in text and s.row.one_node
         if ended.value.code in (4, 124) and not is_answer:

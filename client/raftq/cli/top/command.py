@@ -9,12 +9,11 @@ import typer
 
 from raftq.cli import output
 from raftq.cli.config_file import client_settings
-from raftq.cli.options import Addresses, AsJson, CommonOptions, option
+from raftq.cli.options import Addresses, AsJson, CommonOptions, Timeout, option
 from raftq.cli.top.sampling import NodeConnections, Sampler, as_json
 from raftq.client import AsyncClient, RaftqError
 from raftq.client.arguments.times import seconds
 
-_TIMEOUT_SECONDS: Final = 2.0
 _PIPE_COLUMNS: Final = 1_000
 """Wide enough that output to a pipe is never truncated."""
 _INTERVAL_MIN_SECONDS: Final = 0.2
@@ -29,6 +28,7 @@ def top(
     ] = False,
     address: Addresses = "",
     json: AsJson = False,
+    timeout: Timeout = "2s",
 ) -> None:
     """Watch the leader, replication lag, and each queue's depth, rates and oldest ready task.
 
@@ -43,7 +43,7 @@ def top(
     is_live = not once and not json and sys.stdout.isatty()
 
     async def body(client: AsyncClient) -> None:
-        sampler = Sampler(client, nodes, _TIMEOUT_SECONDS)
+        sampler = Sampler(client, nodes, seconds(timeout))
         try:
             if is_live:
                 await _show(sampler, pause)
@@ -54,7 +54,7 @@ def top(
         finally:
             await nodes.close()
 
-    CommonOptions(address, f"{_TIMEOUT_SECONDS:g}s").run(body)
+    CommonOptions(address, timeout).run(body)
 
 
 async def _print(sampler: Sampler, pause: float, *, json: bool, once: bool) -> None:
