@@ -256,12 +256,16 @@ class Machine:
         return values + outcomes + table.schedules.payload_bytes
 
     @property
+    def needed_outcome_bytes(self) -> int:
+        """The size of the outcomes that stay because unfinished tasks need them."""
+        return self._table.outcome_bytes - self._table.outcomes.result_bytes
+
+    @property
     def snapshot_bytes(self) -> int:
         table = self._table
-        needed_outcome_bytes = table.outcome_bytes - table.outcomes.result_bytes
         return (
             self.retained_bytes
-            + needed_outcome_bytes
+            + self.needed_outcome_bytes
             + (table.durable.size_bytes - table.durable.pinned_bytes)
             + table.feeds.live_bytes
             + self.live_payload_bytes

@@ -139,7 +139,7 @@ class Node:
         self._spill_files = self.replica.state.spill_files = SpillFiles(
             directory=config.data_dir / SPILL_NAME,
             memory_is_short=without_copy.is_short,
-            spare_disk_bytes=self._disk.spare_bytes,
+            spare_disk_bytes=self._disk.spillable_bytes,
             on_damage=self.replica.stop_with,
         )
         self._spill_files.remove_all()

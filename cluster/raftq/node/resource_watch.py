@@ -77,6 +77,10 @@ class DiskWatch:
         self._measure()
         return self._spare_bytes
 
+    def spillable_bytes(self) -> int:
+        """Return the spare space without what the results of open joins take in a snapshot."""
+        return self.spare_bytes() - (0 if self.state is None else self.state().needed_outcome_bytes)
+
     def results_floor_bytes(self, unwritten_bytes: int) -> int:
         """Return the free space for which the history must remove even readable results.
 

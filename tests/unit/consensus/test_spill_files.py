@@ -1,8 +1,10 @@
 """A node that is short of memory keeps large bytes in files, and answers as before."""
 
 import asyncio
+import errno
 import os
 import time
+from unittest.mock import Mock
 
 import pytest
 from tests.support.asyncs import in_virtual_time
@@ -13,6 +15,7 @@ from raftq.consensus.background.forked_child import ForkedChild
 from raftq.consensus.state_machine.spill_files import SpillFiles
 from raftq.core.machine import Machine
 from raftq.core.tasks import tombstones
+from raftq.node.resource_watch import DiskWatch
 from raftq.protocol import limits
 from raftq.protocol.calls import ResultCall, TaskCall
 from raftq.protocol.commands import Ack, AckItem, Enqueue, EnqueuePart, EnqueueParts, Lease
@@ -55,7 +58,9 @@ def node(tmp_path, monkeypatch):
     return Node(tmp_path)
 
 
-@pytest.mark.parametrize("obstacle", ["", "ample memory", "full disk", "failed write", "old node"])
+@pytest.mark.parametrize(
+    "obstacle", ["", "ample memory", "full disk", "failed write", "failed measurement", "old node"]
+)
 def test_results_and_values_are_spilled_only_if_that_is_needed_and_possible(
     node, obstacle, monkeypatch
 ):
@@ -63,6 +68,8 @@ def test_results_and_values_are_spilled_only_if_that_is_needed_and_possible(
     node.spare_bytes = KIB if obstacle == "full disk" else MIB
     if obstacle == "failed write":
         node.spill.directory.touch()
+    if obstacle == "failed measurement":
+        node.spill.memory_is_short = Mock(side_effect=OSError(errno.EMFILE, "Too many open files"))
     if obstacle == "old node":
         monkeypatch.setattr(Since, "SPILLING", Since.SPILLING + 1)
     node.finish(1, LARGE)
@@ -73,6 +80,15 @@ def test_results_and_values_are_spilled_only_if_that_is_needed_and_possible(
     assert node.machine.held_bytes // len(LARGE) == (2 if obstacle else 0)
 
 
+@pytest.mark.parametrize(
+    ("inodes", "free_inodes", "files"), [(65_536, 60_000, 1), (65_536, 500, 0), (0, 0, 1)]
+)
+def test_the_last_inodes_are_left_to_the_journal(node, monkeypatch, inodes, free_inodes, files):
+    monkeypatch.setattr(os, "statvfs", lambda _: Mock(f_files=inodes, f_favail=free_inodes))
+    node.finish(1, LARGE)
+    assert node.machine.task(task_id(1)).result == LARGE and len(node.files()) == files
+
+
 @pytest.mark.parametrize("is_short", [False, True])
 def test_a_result_that_a_child_needs_counts_where_it_is(node, is_short):
     node.is_short = is_short
@@ -81,6 +97,8 @@ def test_a_result_that_a_child_needs_counts_where_it_is(node, is_short):
     node.finish(1, LARGE)
     assert (node.machine.held_bytes < len(LARGE)) is is_short
     assert node.machine.snapshot_bytes > len(LARGE)
+    disk = DiskWatch(lambda: 200 * MIB, None, float, state=lambda: node.machine)
+    assert disk.spare_bytes() - disk.spillable_bytes() == len(LARGE)
 
 
 def test_an_erasure_a_deletion_and_a_restart_remove_files(node, tmp_path):

@@ -23,6 +23,8 @@ from raftq.protocol.errors import CorruptRecord
 
 _SWEEP_SECONDS: Final = 1.0
 _REMOVALS_PER_ITERATION: Final = 100
+_RESERVED_INODES: Final = 10_000
+"""Small files can use up a disk's inodes long before its space, and the journal needs some too."""
 
 
 class StateTooLarge(Exception):
@@ -77,13 +79,17 @@ class SpillFiles:
 
     def store(self, data: bytes) -> Blob:
         """Write bytes to a file if memory is short. If the disk is full too, return them."""
-        if not (self._is_forced or self.memory_is_short()) or len(data) > self.spare_disk_bytes():
-            self._unspilled_bytes += len(data)
-            return data
-        try:
-            return self._write(data)
-        except OSError:
-            return data
+        # Even measuring can fail. An error would reject the command on this replica alone.
+        with suppress(OSError):
+            if (self._is_forced or self.memory_is_short()) and self._fits(data):
+                return self._write(data)
+        self._unspilled_bytes += len(data)
+        return data
+
+    def _fits(self, data: bytes) -> bool:
+        disk = os.statvfs(self.directory.parent)
+        has_inodes = disk.f_favail > _RESERVED_INODES or not disk.f_files  # Btrfs has no limit.
+        return has_inodes and len(data) <= self.spare_disk_bytes()
 
     def _write(self, data: bytes) -> Blob:
         if not os.path.isdir(self.directory):
