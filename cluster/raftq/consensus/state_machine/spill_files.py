@@ -81,17 +81,16 @@ class SpillFiles:
         """Write bytes to a file if memory is short. If the disk is full too, return them."""
         # Even measuring can fail. An error would reject the command on this replica alone.
         with suppress(OSError):
-            if (self._is_forced or self.memory_is_short()) and self._fits(data):
+            is_needed = self._is_forced or self.memory_is_short()
+            if is_needed and len(data) <= self.spare_disk_bytes():
                 return self._write(data)
         self._unspilled_bytes += len(data)
         return data
 
-    def _fits(self, data: bytes) -> bool:
-        disk = os.statvfs(self.directory.parent)
-        has_inodes = disk.f_favail > _RESERVED_INODES or not disk.f_files  # Btrfs has no limit.
-        return has_inodes and len(data) <= self.spare_disk_bytes()
-
     def _write(self, data: bytes) -> Blob:
+        disk = os.statvfs(self.directory.parent)
+        if disk.f_files and disk.f_favail <= _RESERVED_INODES:  # Btrfs has no such limit.
+            return data
         if not os.path.isdir(self.directory):
             self.directory.mkdir(mode=0o700)
         self._last_number += 1
