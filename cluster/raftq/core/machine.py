@@ -27,7 +27,7 @@ from raftq.core.queries.ready_times import batch_due_at_ms, oldest_ready_at_ms
 from raftq.core.queries.resumes import count_resumable, resumed_by
 from raftq.core.queries.search import NewestSearch, Search, TaskTest
 from raftq.core.queries.statuses import held_tasks, queue_status, step_list, task_page, task_status
-from raftq.core.queries.why import cause_of, reasons
+from raftq.core.queries.why import cause_of, first_blocker, reasons
 from raftq.core.snapshots.dump import dump
 from raftq.core.snapshots.load import load
 from raftq.core.snapshots.new_cluster import (
@@ -638,9 +638,14 @@ class Machine:
         has_key_limit = table.limit_keys.concurrency(limit_key_of(task) or "") is not None
         return has_key_limit or table.queues[task.queue].settings.concurrency is not None
 
-    def sequences_before(self, name: QueueName, before: int) -> Iterator[int]:
-        """Yield the sequence numbers of a queue's stored tasks below one, descending."""
+    def sequences_before(self, name: QueueName | None, before: int) -> Iterator[int]:
+        """Yield the stored sequence numbers below one, descending, of a queue or of all."""
+        if name is None:
+            return self._table.tasks.sequences_before(before, with_rows=True)
         return self._table.tasks.by_queue.before(name, before)
+
+    def first_blocker(self, sequence: int) -> int:
+        return first_blocker(self._table, sequence)
 
     def active_tasks(self, part_size: int) -> Iterator[list[TaskRecord]]:
         """Yield the tasks that durable tasks wait for, then those with parents or a past lease.

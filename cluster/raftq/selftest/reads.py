@@ -34,6 +34,8 @@ def read_everything(machine: Machine, sample_size: int) -> None:
     machine.next_lease_deadline_ms()
     machine.next_wall_due_at_ms()
     machine.newest_tasks_page(TaskFilter(), 0, sample_size)
+    for sequence in islice(machine.sequences_before(None, machine.last_sequence + 1), sample_size):
+        machine.first_blocker(sequence)
     list(islice(machine.newest(TaskFilter(), machine.last_sequence + 1), sample_size))
     oldest = machine.oldest(TaskFilter(is_waiting=True), 0, machine.last_sequence, None)
     list(islice(oldest, sample_size))

@@ -34,6 +34,12 @@ async def crawl(width: int, depth: int, key: str | None = None) -> None:
         current().follow_up(crawl.options(fair_key=key).draft(width, depth - 1, key))
 
 
+@app.task
+async def crawl_later(site: int) -> None:
+    for _ in range(10):
+        current().follow_up(crawl.options(delay=5, order_key=f"site-{site}").draft(10, 1))
+
+
 def chains():
     app.group(render.s(x, 900) | check_page.s(x) for x in range(5_000)).enqueue()
 
@@ -52,6 +58,7 @@ KINDS = {
     "children": (lambda: publish.enqueue(1_000), 1_001),
     "wide_fan_outs": (lambda: [crawl.enqueue(1_000, 1) for _ in range(200)], 200_200),
     "deep_fan_out": (lambda: crawl.enqueue(10, 5, "site"), 111_111),
+    "late_fan_outs": (lambda: [crawl_later.enqueue(site) for site in range(1_100)], 122_100),
 }
 """By name, a function that enqueues the work, and the number of tasks that it will have run."""
 

@@ -181,6 +181,21 @@ def _blocked(table: Table, task: TaskRecord, extras: TaskExtras) -> Reason:
             return _limit(table, extras.options.limit_key or "")
 
 
+def first_blocker(table: Table, sequence: int) -> int:
+    """Follow parents and order keys from a task to one that waits for neither, which may be it."""
+    for _ in range(limits.TASKS_LOOKED_AT_MAX):
+        task = table.tasks.objects.get(sequence)
+        if task is None or (extras := task.extras) is None:
+            break
+        if extras.blocked_by is Blocked.PARENTS and extras.waits_for:
+            sequence = max(extras.waits_for)
+        elif extras.blocked_by is Blocked.ORDER_KEY:
+            sequence = table.order_keys.holder(extras.options.order_key or "")
+        else:
+            break
+    return sequence
+
+
 def _parents(table: Table, extras: TaskExtras) -> Reason:
     waits_for = sorted(extras.waits_for)
     names = [_task_uuid(table, each) for each in waits_for[:_SHOWN_MAX]]

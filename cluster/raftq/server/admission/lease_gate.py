@@ -153,8 +153,7 @@ class LeaseGate:
         if cached is not None and cached.applied_index == index:
             return cached
         self._place_fresh_tasks()
-        newest = self._room.newest(queue).window(machine) if self._is_crowded(queue) else []
-        self._newest[queue] = dict.fromkeys(newest)
+        self._newest[queue] = dict.fromkeys(self._find_newest(queue))
         window = self._windows[queue]
         for sequence, kind in list(window.items()):
             if not self._keeps_place(machine.record_at(sequence), kind):
@@ -168,6 +167,17 @@ class LeaseGate:
         ]
         self._allowances[queue] = _Allowance(index, len(chosen) or self._front(queue), chosen)
         return self._allowances[queue]
+
+    def _find_newest(self, queue: str) -> list[int]:
+        """Return the window of a crowded queue. The critical task is in it, however old it is."""
+        if not self._is_crowded(queue):
+            return []
+        machine, newest = self._replica.machine, self._room.newest(queue)
+        window = newest.window(machine)
+        task = machine.record_at(self._room.critical_sequence(machine))
+        if task and newest.selects(task) and task.sequence not in window:
+            return [task.sequence, *window][: limits.LEASE_WINDOW_TASKS]
+        return window
 
     def _front(self, queue: str) -> int:
         """Return how many tasks may be leased from the front of a queue.

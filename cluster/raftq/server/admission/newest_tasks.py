@@ -1,4 +1,4 @@
-"""Finds a queue's newest ready, parked or leased tasks, with which a full node continues."""
+"""Finds the newest tasks, with which a full node continues."""
 
 from bisect import bisect_left
 from collections.abc import Iterable
@@ -8,13 +8,15 @@ from itertools import islice, takewhile
 from raftq.core.machine import Machine
 from raftq.core.tasks.task import LEASED, READY, TaskRecord, is_parked
 from raftq.protocol import limits
+from raftq.protocol.commands import WAITING
 
 
 @dataclass(eq=False, repr=False)
 class NewestTasks:
-    """Searches one queue downwards, and passes each finished or delayed task only once."""
+    """Searches downwards, and passes each task that it does not select only once."""
 
-    queue: str
+    queue: str | None
+    """Selects a queue's ready, parked and leased tasks, or with None, all unfinished tasks."""
     _stack: list[int] = field(default_factory=list[int])
     """The sequence numbers that have not been ruled out, ascending."""
     _highest: int = 0
@@ -38,11 +40,7 @@ class NewestTasks:
             if self.is_complete:
                 break
             task = machine.record_at(self._stack.pop())
-            if (
-                task
-                and task.queue == self.queue
-                and (task.state in (READY, LEASED) or is_parked(task))
-            ):
+            if task and self.selects(task):
                 self._window.append(task.sequence)
         self._stack += reversed(self._window)
         return self._window
@@ -55,6 +53,11 @@ class NewestTasks:
                 at = bisect_left(self._stack, task.sequence)
                 if self._stack[at : at + 1] != [task.sequence]:
                     self._stack.insert(at, task.sequence)
+
+    def selects(self, task: TaskRecord) -> bool:
+        if self.queue is None:
+            return task.state is LEASED or task.state in WAITING
+        return task.queue == self.queue and (task.state in (READY, LEASED) or is_parked(task))
 
     def _push_new(self, machine: Machine) -> None:
         end = machine.last_sequence + 1

@@ -187,13 +187,14 @@ class Reserve:
 
     def _may_deepen(self, items: Iterable[object], machine: Machine, task_bytes: int) -> bool:
         """The follow-ups that fill the room may have to fan out before any task can finish."""
-        return self._has_room(machine, Purpose.DEEPEN, task_bytes) and any(
-            self.room.may_deepen(machine, task, {part.queue for part in item.follow_ups})
+        purposes = (
+            self.room.fan_out_purpose(machine, task, {part.queue for part in item.follow_ups})
             for item in items
             if isinstance(item, AckItem | AgainItem)
             and fans_out(item)
             and (task := machine.record_with_token(item.token))
         )
+        return any(self._has_room(machine, purpose, task_bytes) for purpose in purposes)
 
     def _check_follow_ups(self, command: EnqueueParts | Publish, machine: Machine) -> None:
         """Admit tasks that continue accepted work, although no ack carries them."""

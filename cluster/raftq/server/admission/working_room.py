@@ -31,6 +31,8 @@ class Purpose(IntEnum):
 
     GROW = 50
     """Steps, feed items, fan-outs and control messages."""
+    REFILL = 68
+    """Fan-outs to queues that have few newer tasks to run."""
     DEEPEN = 90
     """The fan-outs of the newest tasks, which reach the end of a tree with the least memory."""
     START = 100
@@ -57,11 +59,12 @@ class WorkingRoom:
     def __post_init__(self) -> None:
         self._lowest_bytes = sys.maxsize
         self._taken_bytes = self._taken_at_index = 0
+        self._critical_sequence = self._critical_at_index = 0
         self._waiting_fan_outs: set[int] = set()
         """The tokens of the leases whose fan-outs were rejected."""
         self._crowded: set[str] = set()
         """The queues with no room for another fan-out."""
-        self._newest: dict[str, NewestTasks] = {}
+        self._newest: dict[str | None, NewestTasks] = {}
 
     def left(self, machine: Machine, purpose: Purpose) -> int:
         """Return the bytes that may still be added for a purpose; this may be negative."""
@@ -85,22 +88,41 @@ class WorkingRoom:
         """Count an admitted write until the next entry is applied, for a burst of requests."""
         self._taken_bytes += size_bytes
 
-    def newest(self, queue: str) -> NewestTasks:
+    def newest(self, queue: str | None) -> NewestTasks:
         if queue not in self._newest:
             self._newest[queue] = NewestTasks(queue)
         return self._newest[queue]
 
-    def may_deepen(self, machine: Machine, task: TaskRecord, queues: Iterable[str]) -> bool:
-        """Return whether each queue of a fan-out has less than a window of newer tasks to run."""
+    def critical_sequence(self, machine: Machine) -> int:
+        """Return the newest unfinished task of all queues, the one that blocks it, or 0."""
+        if self._critical_at_index != machine.index:
+            window = self.newest(None).window(machine)
+            self._critical_sequence = machine.first_blocker(window[0]) if window else 0
+            self._critical_at_index = machine.index
+        return self._critical_sequence
+
+    def fan_out_purpose(self, machine: Machine, task: TaskRecord, queues: Iterable[str]) -> Purpose:
+        """Return how much of the room a task may use for follow-ups in some queues.
+
+        Follow-ups may start late, or continue in another queue, before they fan out themselves. The
+        last part is therefore kept for tasks that have few newer ones in any queue and state.
+        """
         unapplied = self._taken_bytes // TASK_BYTES if machine.index == self._taken_at_index else 0
-        windows = (self.newest(queue).window(machine) for queue in queues)
-        newer = max(sum(sequence > task.sequence for sequence in window) for window in windows)
-        return newer + unapplied < limits.LEASE_WINDOW_TASKS
+
+        def has_few_newer(queue: str | None) -> bool:
+            newer = sum(sequence > task.sequence for sequence in self.newest(queue).window(machine))
+            return newer + unapplied < limits.LEASE_WINDOW_TASKS
+
+        is_critical = task.sequence == self.critical_sequence(machine)
+        if has_few_newer(None) or (is_critical and unapplied < limits.LEASE_WINDOW_TASKS):
+            return Purpose.DEEPEN
+        return Purpose.REFILL if all(map(has_few_newer, queues)) else Purpose.GROW
 
     def on_applied(self, machine: Machine, applied: Applied) -> None:
-        for event in applied.events:
-            if event.state is READY and (newest := self._newest.get(event.queue)):
-                newest.add_ready(map(machine.record_of, event.ids))
+        for event in applied.events if self._newest else ():
+            for queue in (event.queue, None):
+                if event.state is READY and (newest := self._newest.get(queue)):
+                    newest.add_ready(map(machine.record_of, event.ids))
 
     def waiting_with_slots(self, machine: Machine) -> list[int]:
         """Return the tokens of the waiting fan-outs that count towards a concurrency limit."""
