@@ -72,7 +72,8 @@ def _end_wait(table: Table, task: TaskRecord) -> None:
         return
     extras.confirm_by_ms = 0
     table.set_home_queue(task, task.queue)
-    extras.home_not_before_at_ms, task.not_before_at_ms = task.not_before_at_ms, 0
+    extras.set_home_start(task.not_before_at_ms)
+    task.not_before_at_ms = 0
     table.move(task, check_queue)
     readiness.place(table, task)
 

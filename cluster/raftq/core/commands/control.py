@@ -56,7 +56,7 @@ def confirm(table: Table, task_id: TaskId) -> SettledTask:
     extras = task.extras
     if extras is None or not extras.options.confirm_within_ms:
         return SettledTask(task.state, Conflict.code)
-    is_prepared = extras.blocked_by is Blocked.UNCONFIRMED or extras.home_queue is not None
+    is_prepared = extras.blocked_by is Blocked.UNCONFIRMED or extras.home.queue is not None
     if is_prepared and (task.state in WAITING or task.state is LEASED):
         _place_confirmed(table, task, extras)
     elif is_prepared or task.state in (DEAD, CANCELLED, EXPIRED):
@@ -71,9 +71,9 @@ def _place_confirmed(table: Table, task: TaskRecord, extras: TaskExtras) -> None
     else:
         table.take_out(task)
     extras.confirm_by_ms = 0
-    if (home := extras.home_queue) is not None:
+    if (home := extras.home.queue) is not None:
         table.set_home_queue(task, None)
-        task.not_before_at_ms = extras.home_not_before_at_ms
+        task.not_before_at_ms = extras.home.not_before_at_ms
         table.move(task, home)
     readiness.place(table, task)
 
@@ -107,8 +107,8 @@ def edit(table: Table, command: Edit) -> SettledTask | Rejected:
 def _set_home_start(table: Table, task: TaskRecord, at_ms: int) -> None:
     """Set when a task may start once it is confirmed, without postponing its check."""
     extras = task.extras
-    if extras is not None and extras.home_not_before_at_ms != at_ms:
-        extras.home_not_before_at_ms = at_ms
+    if extras is not None and extras.home.not_before_at_ms != at_ms:
+        extras.set_home_start(at_ms)
         table.mix(task.sequence, at_ms)
 
 

@@ -38,7 +38,7 @@ def evict_by_scan(table: Table) -> None:
     for task in table.tasks.objects_and_outcomes():
         named.update((task.queue, task.moved_from))
         if task.extras is not None:
-            named.update((task.extras.home_queue, task.extras.options.check_queue))
+            named.update((task.extras.home.queue, task.extras.options.check_queue))
         table.work += 1
         table.may_pause()
     for queue in list(table.queues.values()):

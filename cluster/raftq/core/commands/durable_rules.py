@@ -42,7 +42,7 @@ def begin_change(table: Table, task: TaskRecord) -> tuple[Durable, int]:
 
 def is_being_checked(task: TaskRecord) -> bool:
     """Return whether a task is in its check queue. Its real run would inherit the check's steps."""
-    return task.extras is not None and task.extras.home_queue is not None
+    return task.extras is not None and task.extras.home.queue is not None
 
 
 def is_release(table: Table, signal: str) -> bool:

@@ -256,7 +256,7 @@ def _answer_holder(table: Table, holder: Holder) -> EnqueuedTask:
 
 
 def _answer_known(table: Table, queue: str, new: NewTask, task: TaskRecord) -> EnqueuedTask:
-    home = None if task.extras is None else task.extras.home_queue
+    home = None if task.extras is None else task.extras.home.queue
     is_same_queue = queue in (task.queue, home, task.moved_from)
     is_same_payload = task.payload_crc == crc32c(new.payload) or (
         task.payload_crc == UNKNOWN_PAYLOAD_CRC

@@ -308,7 +308,7 @@ def _expire(table: Table, task: TaskRecord) -> bool:
 def _park(table: Table, queue: ReadyQueue, task: TaskRecord) -> bool:
     """Park the next task if its limit key does not admit it, and return whether it was parked."""
     extras = task.extras
-    if extras is None or extras.home_queue is not None:
+    if extras is None or extras.home.queue is not None:
         return False
     key = extras.options.limit_key
     needs_token = not is_resuming(task)
@@ -383,7 +383,7 @@ def _stop_waiting(table: Table, task: TaskRecord, *, needs_token: bool) -> None:
     """Cancel the expiry of a task that was just leased, and charge its limit key."""
     extras = task.extras
     assert extras is not None
-    if extras.home_queue is None:
+    if extras.home.queue is None:
         extras.expires_at_ms = 0
         if (key := extras.options.limit_key) is not None:
             table.limit_keys.take(key, table.wall_now_ms, needs_token=needs_token)

@@ -238,7 +238,7 @@ def _reuse_receiver(
     table: Table, task: TaskRecord, queue: str, new: NewTask
 ) -> Enqueued | Rejected:
     """Accept the task that already has the id of `new`, if its queue and name match too."""
-    home_queue = None if task.extras is None else task.extras.home_queue
+    home_queue = None if task.extras is None else task.extras.home.queue
     # Since its enqueue, the task may have left `home_queue` for its check queue, or been moved.
     belongs_to_queue = queue in (task.queue, home_queue, task.moved_from)
     if belongs_to_queue and _has_name_of(task, new):

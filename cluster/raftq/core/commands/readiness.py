@@ -87,7 +87,7 @@ def _blocked_by(task: TaskRecord) -> Blocked | None:
     extras = task.extras
     if extras is not None and extras.confirm_by_ms:
         return Blocked.UNCONFIRMED
-    if extras is not None and extras.waits_for and extras.home_queue is None:
+    if extras is not None and extras.waits_for and extras.home.queue is None:
         return None if is_suspended(task) else Blocked.PARENTS
     return None
 
@@ -95,7 +95,7 @@ def _blocked_by(task: TaskRecord) -> Blocked | None:
 def _has_order_key(table: Table, task: TaskRecord) -> bool:
     """Queue a task for its order key, if it has one, and return whether it may proceed."""
     extras = task.extras
-    if extras is None or extras.options.order_key is None or extras.home_queue is not None:
+    if extras is None or extras.options.order_key is None or extras.home.queue is not None:
         return True
     return table.order_keys.enter(extras.options.order_key, task.sequence)
 

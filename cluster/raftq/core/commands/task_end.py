@@ -104,7 +104,7 @@ def may_resume(table: Table, parent: TaskRecord, extras: TaskExtras) -> bool:
     An unconfirmed child cannot, because its confirmation is rejected while it is cancelled.
     """
     is_undecided = parent.state is DEAD or is_resumable(parent)
-    is_confirmed = not extras.confirm_by_ms and extras.home_queue is None
+    is_confirmed = not extras.confirm_by_ms and extras.home.queue is None
     can_wait = is_confirmed and extras.options.on_parent_failure is not OnParentFailure.RUN
     return is_undecided and can_wait and table.entry_version >= Since.RESUMABLE_WORKFLOWS
 
@@ -301,11 +301,11 @@ def _wait_again(table: Table, child: TaskRecord, parent: TaskRecord) -> None:
     """Make the next attempt of a child wait for a failed parent that has been retried.
 
     A waiting child is blocked now, unless another parent, a missing confirmation or its check queue
-    (`home_queue`) holds it back. A leased, dead or suspended one is blocked when it is next placed.
+    (`home.queue`) holds it back. A leased, dead or suspended one is blocked when it is next placed.
     """
     extras = child.extras
     assert extras is not None
-    was_held_back = bool(extras.waits_for or extras.confirm_by_ms or extras.home_queue)
+    was_held_back = bool(extras.waits_for or extras.confirm_by_ms or extras.home.queue)
     extras.wait_for([parent.sequence])
     table.mix(child.sequence, parent.sequence)
     if not was_held_back and child.state in WAITING and not is_suspended(child):

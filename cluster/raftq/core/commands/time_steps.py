@@ -110,8 +110,8 @@ def _shift_task(table: Table, task: TaskRecord, by_ms: int) -> None:
         task.enqueued_at_ms = min(task.enqueued_at_ms, start_ms)
     _move_past_times(table, task, lambda at_ms: _shifted(at_ms, by_ms))
     if (extras := task.extras) is not None:
-        home_ms = extras.home_not_before_at_ms
-        extras.home_not_before_at_ms = shifted_start(home_ms, is_fixed=has_timestamp)
+        home_ms = extras.home.not_before_at_ms
+        extras.set_home_start(shifted_start(home_ms, is_fixed=has_timestamp))
         _shift_deadlines(extras, by_ms)
         table.set_wait_timer(task)
 
@@ -246,4 +246,4 @@ def _set_extras_back(extras: TaskExtras, step: _StepBack) -> None:
     if extras.debounce is not None:
         extras.debounce.start_by_ms = step.moved(extras.debounce.start_by_ms)
     extras.confirm_by_ms = step.moved(extras.confirm_by_ms)
-    extras.home_not_before_at_ms = step.moved(extras.home_not_before_at_ms)
+    extras.set_home_start(step.moved(extras.home.not_before_at_ms))

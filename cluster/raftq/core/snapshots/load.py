@@ -486,5 +486,5 @@ def _index_extras(table: Table, task: TaskRecord, extras: TaskExtras) -> None:
         return
     if task.state is BLOCKED and extras.blocked_by is Blocked.LIMIT_KEY:
         table.limit_keys.park(key, task.queue, task.priority, task.sequence, table.wall_now_ms)
-    elif task.lease is not None and extras.home_queue is None:
+    elif task.lease is not None and extras.home.queue is None:
         table.limit_keys.count_leased(key)

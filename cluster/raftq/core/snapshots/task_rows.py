@@ -15,6 +15,7 @@ from raftq.core.tasks.task import (
     SettledBy,
     TaskExtras,
     TaskRecord,
+    shared_home,
 )
 from raftq.protocol import limits
 from raftq.protocol.fields import AttemptsMaxOrDefault, Priority, TaskId, TaskState
@@ -41,8 +42,7 @@ class ExtrasRow(Struct, array_like=True, frozen=True):
             self.expires_at_ms,
             self.blocked_by,
             self.confirm_by_ms,
-            self.home_queue,
-            self.home_not_before_at_ms,
+            shared_home(self.home_queue, self.home_not_before_at_ms),
             set(self.waits_for) or NO_SEQUENCES,
         )
 
@@ -146,8 +146,8 @@ def _extras_row(extras: TaskExtras) -> ExtrasRow:
         extras.expires_at_ms,
         extras.blocked_by,
         extras.confirm_by_ms,
-        extras.home_queue,
-        extras.home_not_before_at_ms,
+        extras.home.queue,
+        extras.home.not_before_at_ms,
         sorted(extras.waits_for),
     )
 

@@ -239,7 +239,7 @@ def _check_limits(table: Table, tasks: list[TaskRecord]) -> None:
         extras = task.extras
         if extras is None or (key := extras.options.limit_key) is None:
             continue
-        if task.lease and extras.home_queue is None and task.token not in table.slotless_tokens:
+        if task.lease and extras.home.queue is None and task.token not in table.slotless_tokens:
             leased[key] += 1
         if extras.blocked_by is Blocked.LIMIT_KEY:
             parked[key] += 1
@@ -287,8 +287,8 @@ def _check_parents_finish_first(table: Table, tasks: list[TaskRecord]) -> None:
             continue
         if extras.waits_for and task.state in WAITING and not is_suspended(task):
             is_held_back = extras.blocked_by in (Blocked.PARENTS, Blocked.UNCONFIRMED)
-            # A prepared task in its check queue has a `home_queue`. The check ignores parents.
-            assert is_held_back or extras.home_queue, "a task can start before its parents finish"
+            # A prepared task in its check queue has a `home.queue`. The check ignores parents.
+            assert is_held_back or extras.home.queue, "a task can start before its parents finish"
             assert task.sequence not in queued_for_keys, "a task can block its parent's order key"
         if table.entry_version >= Since.RETRIED_PARENTS:
             for sequence in sorted(set(extras.parents) - extras.waits_for - to_notify):

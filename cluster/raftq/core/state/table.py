@@ -57,6 +57,7 @@ from raftq.core.tasks.task import (
     line_number_of,
     ready_since_ms,
     resuming_number,
+    shared_home,
 )
 from raftq.core.tasks.task_store import TaskStore
 from raftq.protocol import limits
@@ -375,7 +376,7 @@ class Table:
         """Stop counting a lease towards concurrency limits, and return its limit key, if any."""
         self.queues[task.queue].leased -= 1
         extras = task.extras
-        if extras is None or extras.options.limit_key is None or extras.home_queue is not None:
+        if extras is None or extras.options.limit_key is None or extras.home.queue is not None:
             return None
         self.limit_keys.release(extras.options.limit_key)
         return extras.options.limit_key
@@ -426,7 +427,7 @@ class Table:
     def set_home_queue(self, task: TaskRecord, home_queue: str | None) -> None:
         assert task.extras is not None
         self.tasks.remove_references(task)
-        task.extras.home_queue = home_queue
+        task.extras.home = shared_home(home_queue, task.extras.home.not_before_at_ms)
         self.tasks.add_references(task)
 
     def set_wait_timer(self, task: TaskRecord) -> None:

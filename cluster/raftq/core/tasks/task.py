@@ -136,6 +136,22 @@ class Debounce(Struct, array_like=True, gc=False, eq=False):
 NO_SEQUENCES: Final[frozenset[int]] = frozenset()
 
 
+class Home(Struct, frozen=True, gc=False):
+    """The queue and start time to which a confirmation returns a task from its check queue."""
+
+    queue: str | None = None
+    """None unless the task is in its check queue."""
+    not_before_at_ms: int = 0
+
+
+_NO_HOME: Final = Home()
+
+
+def shared_home(queue: str | None, not_before_at_ms: int) -> Home:
+    """Return a `Home`. All tasks that were never checked share one object."""
+    return Home(queue, not_before_at_ms) if queue is not None or not_before_at_ms else _NO_HOME
+
+
 class TaskExtras(Struct, gc=False, eq=False):
     """The state that only a task with options needs.
 
@@ -148,10 +164,7 @@ class TaskExtras(Struct, gc=False, eq=False):
     blocked_by: Blocked | None = None
     confirm_by_ms: int = 0
     """The confirmation deadline; 0 once the task is confirmed or in its check queue."""
-    home_queue: str | None = None
-    """While the task is in its check queue, the queue to which a confirmation returns it."""
-    home_not_before_at_ms: int = 0
-    """While the task is in its check queue, its original start time."""
+    home: Home = _NO_HOME
     waits_for: set[int] | frozenset[int] = NO_SEQUENCES
     """The sequence numbers of the parents that its next attempt waits for."""
     wait_timer_ms: int = 0
@@ -167,6 +180,9 @@ class TaskExtras(Struct, gc=False, eq=False):
     """The number that a debounced call inherited with its position, or 0; see `line_number_of`."""
     outdated_by: bytes | None = None
     """For a dead debounced call, the id of a newer call that has started."""
+
+    def set_home_start(self, not_before_at_ms: int) -> None:
+        self.home = shared_home(self.home.queue, not_before_at_ms)
 
     def wait_for(self, parents: Iterable[int]) -> None:
         if isinstance(self.waits_for, set):

@@ -33,7 +33,7 @@ def _other_queues(task: TaskRecord) -> list[str]:
     """Return the queues that a task came from or may move to."""
     names = [task.moved_from]
     if task.extras is not None:
-        names += (task.extras.home_queue, task.extras.options.check_queue)
+        names += (task.extras.home.queue, task.extras.options.check_queue)
     return [name for name in names if name is not None]
 
 

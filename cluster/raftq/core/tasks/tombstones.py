@@ -250,7 +250,7 @@ def _encode_end(task: TaskRecord) -> int:
     assert task.state is not None
     end = STATE_NUMBERS[task.state] | (task.released_by or 0) << _SETTLING_SHIFT
     extras = task.extras
-    if extras is not None and extras.options.confirm_within_ms and extras.home_queue is None:
+    if extras is not None and extras.options.confirm_within_ms and extras.home.queue is None:
         end |= _IS_CONFIRMED
     return end
 
