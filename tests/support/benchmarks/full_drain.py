@@ -26,9 +26,9 @@ from raftq.client import AsyncClient
 from raftq.protocol import limits
 
 OPTIONS = {
-    "plain": lambda number: {},
-    "fair_key": lambda number: {"fair_key": f"tenant-{number % 100}"},
-    "unique_key": lambda number: {"unique_key": f"order-{number}"},
+    "plain": lambda queue, number: {},
+    "fair_key": lambda queue, number: {"fair_key": f"tenant-{number % 100}"},
+    "unique_key": lambda queue, number: {"unique_key": f"{queue}-{number}"},
 }
 BRIDGES = ("celery", "dramatiq")
 KINDS = [*OPTIONS, *BRIDGES]
@@ -56,7 +56,7 @@ async def tasks_per_second(directory, kind, tasks, is_full):
 
 async def enqueue(client, queue, kind, tasks):
     for at in range(0, tasks, 1_000):
-        options = [OPTIONS[kind](number) for number in range(at, at + 1_000)]
+        options = [OPTIONS[kind](queue, number) for number in range(at, at + 1_000)]
         await client.enqueue_many(queue, [client.new_task(b"x", **each) for each in options])
 
 
