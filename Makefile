@@ -65,8 +65,11 @@ test-exclusive: setup ## Run the tests whose deadlines need a free core, one at 
 test-extended: setup ## Run the tests of the tests, and the tests at scale.
 	$(BIN)/pytest $(IN_PARALLEL) 3 --suite extended $(ARGS)
 
-test-all: ## Run all four suites, Celery's own tests and the soak test.
-	$(MAKE) --jobs 1 --keep-going test test-slow test-exclusive test-extended test-celery soak ARGS=
+test-released: setup s3-server ## Run the previous release's examples, manual and API tests against today's package; ARGS=--sample runs a part.
+	$(BIN)/python -m tests.released $(ARGS)
+
+test-all: ## Run all four suites, the previous release's tests, Celery's own tests and the soak test.
+	$(MAKE) --jobs 1 --keep-going test test-slow test-exclusive test-extended test-released test-celery soak ARGS=
 
 # Replays, logging and interrupts depend on private parts of Python, and formats must not depend on it.
 PYTHON_INTERNALS := tests/unit/app/test_*replay*.py tests/unit/app/test_*step*.py \

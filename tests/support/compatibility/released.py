@@ -28,7 +28,7 @@ FIFTH_COMMIT: Final = "5416ceb9"
 RELEASES: Final = (COMMIT, SECOND_COMMIT, THIRD_COMMIT, FOURTH_COMMIT, FIFTH_COMMIT)
 _REPOSITORY: Final = Path(__file__).parents[3]
 _UNPACKED: Final = _REPOSITORY / "build" / "releases"
-_SOURCES: Final = ("cluster", "storage", "client")
+SOURCES: Final = ("cluster", "storage", "client")
 _ALONE: Final = "-S"
 """This disables `site`, which would put the current version on the path."""
 
@@ -46,7 +46,7 @@ class Release:
     @property
     def environment(self) -> Mapping[str, str]:
         """The environment in which Python imports only this version."""
-        paths = [str(self.directory / each) for each in _SOURCES]
+        paths = [str(self.directory / each) for each in SOURCES]
         return {
             "PYTHONPATH": os.pathsep.join([*paths, sysconfig.get_path("purelib")]),
             "PYTHONDONTWRITEBYTECODE": "",  # Each process would compile the whole version again.
@@ -74,21 +74,22 @@ def unpack(commit: str = COMMIT) -> Release:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not release.directory.exists():
             unfinished = _UNPACKED / f"{commit}.unfinished"
-            _extract(commit, unfinished)
+            extract(commit, unfinished, "pyproject.toml", *SOURCES)
             _write_metadata(Release(unfinished))
             unfinished.rename(release.directory)
     return release
 
 
-def _extract(commit: str, directory: Path) -> None:
+def extract(commit: str, directory: Path, *paths: str) -> None:
+    """Write some paths of a commit to a directory, or by default all of them."""
     archive = subprocess.run(
-        ["git", "-C", str(_REPOSITORY), "archive", commit, "pyproject.toml", *_SOURCES],
+        ["git", "-C", str(_REPOSITORY), "archive", commit, *paths],
         capture_output=True,
         check=False,
     )
     if archive.returncode:
         pytest.skip(f"no commit {commit} in the history here: {archive.stderr.decode().strip()}")
-    directory.mkdir(exist_ok=True)
+    directory.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "-xf", "-"], input=archive.stdout, cwd=directory, check=True)
 
 

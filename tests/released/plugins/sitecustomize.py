@@ -1,0 +1,5 @@
+"""Python imports this at startup, so the programs that the tests start also find moved code."""
+
+import moves
+
+moves.install(moves.MODULES, moves.NAMES)
