@@ -26,15 +26,16 @@ _install_aliases()
 # fmt: off
 # ruff: noqa: F405
 __all__ = [
-    "App", "ArgumentChangedWarning", "AsyncClient", "BatchItem", "BatchTask", "CancelRequested",
-    "Chain", "Client", "Conflict", "Context", "DoNotRetry", "Draft", "FailedTask", "Failure",
-    "FeedItem", "Flow", "Forbidden", "ForgottenTask", "Group", "Hook", "InvalidArguments",
-    "InvalidRequest", "InvalidStep", "InvalidTask", "Job", "Jobs", "KeyTaken", "NoLeader",
-    "NotEmitted", "NotRunning", "OutcomeUnknown", "Outgoing", "PayloadTooLarge", "QueueFull",
-    "RaftqError", "RateLimited", "ReceivedSignal", "ResultTimeout", "RetryLater", "SavedSchedule",
-    "Secret", "Signature", "Step", "StepTimeout", "Suspended", "Task", "TaskFailed", "TaskState",
-    "TimeLimitExceeded", "UnavailableError", "UnknownTask", "UnknownTaskName", "UnreadablePayload",
-    "UnreadableResult", "UnstorableResult", "WaitTimeout", "backoff", "current", "shared_task",
+    "AmbiguousKeyWarning", "App", "ArgumentChangedWarning", "AsyncClient", "BatchItem", "BatchTask",
+    "CancelRequested", "Chain", "Client", "Conflict", "Context", "DoNotRetry", "Draft",
+    "FailedTask", "Failure", "FeedItem", "Flow", "Forbidden", "ForgottenTask", "Group", "Hook",
+    "InvalidArguments", "InvalidRequest", "InvalidStep", "InvalidTask", "Job", "Jobs", "KeyTaken",
+    "NoLeader", "NotEmitted", "NotRunning", "OutcomeUnknown", "Outgoing", "PayloadTooLarge",
+    "QueueFull", "RaftqError", "RateLimited", "ReceivedSignal", "ResultTimeout", "RetryLater",
+    "SavedSchedule", "Secret", "Signature", "Step", "StepTimeout", "Suspended", "Task",
+    "TaskFailed", "TaskState", "TimeLimitExceeded", "UnavailableError", "UnknownTask",
+    "UnknownTaskName", "UnreadablePayload", "UnreadableResult", "UnstorableResult", "WaitTimeout",
+    "backoff", "current", "shared_task",
 ]
 # fmt: on
 

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from raftq.app.context import Context, current
     from raftq.app.durable.waits import ReceivedSignal
     from raftq.app.errors import (
+        AmbiguousKeyWarning,
         ArgumentChangedWarning,
         CancelRequested,
         DoNotRetry,
@@ -70,15 +71,16 @@ if TYPE_CHECKING:
 
 # fmt: off
 __all__ = [
-    "App", "ArgumentChangedWarning", "AsyncClient", "BatchItem", "BatchTask", "CancelRequested",
-    "Chain", "Client", "Conflict", "Context", "DoNotRetry", "Draft", "FailedTask", "Failure",
-    "FeedItem", "Flow", "Forbidden", "ForgottenTask", "Group", "Hook", "InvalidArguments",
-    "InvalidRequest", "InvalidStep", "InvalidTask", "Job", "Jobs", "KeyTaken", "NoLeader",
-    "NotEmitted", "NotRunning", "OutcomeUnknown", "Outgoing", "PayloadTooLarge", "QueueFull",
-    "RaftqError", "RateLimited", "ReceivedSignal", "ResultTimeout", "RetryLater", "SavedSchedule",
-    "Secret", "Signature", "Step", "StepTimeout", "Suspended", "Task", "TaskFailed", "TaskState",
-    "TimeLimitExceeded", "UnavailableError", "UnknownTask", "UnknownTaskName", "UnreadablePayload",
-    "UnreadableResult", "UnstorableResult", "WaitTimeout", "backoff", "current", "shared_task",
+    "AmbiguousKeyWarning", "App", "ArgumentChangedWarning", "AsyncClient", "BatchItem", "BatchTask",
+    "CancelRequested", "Chain", "Client", "Conflict", "Context", "DoNotRetry", "Draft",
+    "FailedTask", "Failure", "FeedItem", "Flow", "Forbidden", "ForgottenTask", "Group", "Hook",
+    "InvalidArguments", "InvalidRequest", "InvalidStep", "InvalidTask", "Job", "Jobs", "KeyTaken",
+    "NoLeader", "NotEmitted", "NotRunning", "OutcomeUnknown", "Outgoing", "PayloadTooLarge",
+    "QueueFull", "RaftqError", "RateLimited", "ReceivedSignal", "ResultTimeout", "RetryLater",
+    "SavedSchedule", "Secret", "Signature", "Step", "StepTimeout", "Suspended", "Task",
+    "TaskFailed", "TaskState", "TimeLimitExceeded", "UnavailableError", "UnknownTask",
+    "UnknownTaskName", "UnreadablePayload", "UnreadableResult", "UnstorableResult", "WaitTimeout",
+    "backoff", "current", "shared_task",
 ]
 # fmt: on
 
@@ -87,8 +89,8 @@ _EXPORTS = {
     "raftq.app.application.declarations": "shared_task",
     "raftq.app.application.schedules": "SavedSchedule",
     "raftq.app.errors": (
-        "ArgumentChangedWarning CancelRequested DoNotRetry InvalidArguments InvalidTask NotRunning "
-        "ResultTimeout "
+        "AmbiguousKeyWarning ArgumentChangedWarning CancelRequested DoNotRetry InvalidArguments "
+        "InvalidTask NotRunning ResultTimeout "
         "RetryLater TaskFailed TimeLimitExceeded UnknownTaskName UnreadablePayload "
         "UnreadableResult UnstorableResult InvalidStep StepTimeout Suspended WaitTimeout"
     ),

@@ -3,13 +3,14 @@
 import functools
 from collections.abc import Callable
 from dataclasses import dataclass
+from hashlib import sha256
 from pathlib import Path
 from typing import Any, Literal
 from uuid import UUID
 
 import pytest
 
-from raftq import App, Secret, current
+from raftq import AmbiguousKeyWarning, App, Secret, current
 from raftq.app.errors import InvalidArguments
 from raftq.app.serialization import envelope
 from raftq.app.tasks.arguments import CallArguments
@@ -245,6 +246,7 @@ def key_of(task, *args, **kwargs):
         (FIRST, "session: Session, user: str, note: Secret[str] = ''"),
     ],
 )
+@pytest.mark.filterwarnings("ignore::raftq.AmbiguousKeyWarning")
 def test_a_key_has_the_argument_that_it_names(decorator, parameters):
     assert key_of(declare(decorator, parameters, unique_key="{user}"), "ada", "x") == "ada"
 
@@ -252,7 +254,8 @@ def test_a_key_has_the_argument_that_it_names(decorator, parameters):
 def test_an_ambiguous_key_is_logged(caplog):
     task = declare(FIRST, "session, user, note", unique_key="{user}", name="keyed")
     assert key_of(task, user="ada", note="x") == "ada" and not caplog.messages
-    assert key_of(task, "ada", "x") == "ada" and caplog.messages == ["key_ambiguous"]
+    with pytest.warns(AmbiguousKeyWarning):
+        assert key_of(task, "ada", "x") == "ada" and caplog.messages == ["key_ambiguous"]
 
 
 @pytest.mark.parametrize(
@@ -263,15 +266,29 @@ def test_an_ambiguous_key_is_logged(caplog):
     ],
 )
 def test_the_key_of_a_call_that_looks_complete_has_no_secret(decorator, parameters):
-    with pytest.raises(InvalidArguments, match="by keyword"):
-        key_of(declare(decorator, parameters, unique_key="{user}"), "ada", PASSWORD)
+    with pytest.warns(AmbiguousKeyWarning) as caught:
+        key = key_of(declare(decorator, parameters, unique_key="{user}"), "ada", PASSWORD)
+    assert PASSWORD not in f"{key} {caught[0].message}"
+
+
+@pytest.mark.parametrize(
+    ("decorator", "parameters", "args"),
+    [
+        (giving(), "team: str, user: str", ("sales", "ada")),
+        (FIRST, "tenant: str, user: str, reason", ("ada", "payment")),
+    ],
+)
+def test_a_digest_stands_for_the_key_of_earlier_releases(decorator, parameters, args):
+    task = declare(decorator, f"{parameters}, token: Secret[str] = ''", unique_key="{user}")
+    with pytest.warns(AmbiguousKeyWarning):
+        assert key_of(task, *args) == sha256(b"ada").hexdigest()
 
 
 @pytest.mark.parametrize("session", ["session", "session: str"])
-def test_a_key_that_may_be_a_secret_is_rejected(session):
+def test_a_key_that_may_be_a_secret_is_hidden(session):
     task = declare(KEYWORD, f"password: Secret[Any], user, {session}", unique_key="{user}")
-    with pytest.raises(InvalidArguments, match="by keyword"):
-        key_of(task, PASSWORD, "ada")
+    with pytest.warns(AmbiguousKeyWarning):
+        assert PASSWORD not in key_of(task, PASSWORD, "ada")
     assert key_of(task, PASSWORD, user="ada") == "ada"
 
 

@@ -234,6 +234,10 @@ class Declarations:
             spread: False keeps the task in the home group although its queue is spread.
             on: Topic patterns, such as "orders.*", to listen to. See `App.publish`.
             serializer: Encodes arguments and results. Defaults to the App's serializer.
+            injected: The parameters that the function's decorators supply, such as `["session"]`,
+                or `[]` for none. A call passes the others. By default, they are inferred.
+            consumed: The parameters before a wrapper's `*args` that it keeps for itself, or `[]`
+                if it passes them all on. With this option, `injected` defaults to `[]`.
 
         Raises:
             InvalidTask: The function or a value is invalid, or another task has the same name.

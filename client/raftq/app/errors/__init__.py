@@ -43,6 +43,10 @@ class InvalidArguments(InvalidRequest, TypeError):
         self.argument: Final = argument
 
 
+class AmbiguousKeyWarning(UserWarning):
+    """A key may use the wrong argument, because a decorated task does not declare `injected`."""
+
+
 class ArgumentChangedWarning(UserWarning):
     """An argument was enqueued, but the task will receive part of it as another type or value."""
 

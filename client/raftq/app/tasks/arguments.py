@@ -7,13 +7,10 @@ enqueue. An argument that only changes its type causes one warning.
 
 import hashlib
 import inspect
-import traceback
-import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
-from pathlib import Path
 from typing import Any, Final, get_type_hints
 
 import msgspec
@@ -33,13 +30,13 @@ from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
 from raftq.app.serialization.stored_results import decode_kept, encode_kept, log_change
 from raftq.app.serialization.typed_values import TypedValues, value_type, with_class_tags
 from raftq.app.tasks.options import CALL_OPTIONS, documented_name
+from raftq.client.arguments.user_warnings import warn_caller
 from raftq.protocol.vocabulary import translate_option_name
 from raftq.protocol.wire.envelope import HIDDEN, MSGPACK
 
 _SHAPES_MAX: Final = 64
 _KEY_NAME_CHARACTERS_MAX: Final = 200
 _KEY_DIGEST_BYTES: Final = 16
-_PACKAGE: Final = f"{Path(__file__).parents[2]}/"
 
 
 @dataclass(frozen=True, slots=True)
@@ -341,7 +338,7 @@ class Arguments:
             raise self._invalid(name, problem)
         if warns and parameter.name not in self._warned:
             message = f"argument {name!r} of task {self._task!r} {problem}"
-            warnings.warn(message, ArgumentChangedWarning, stacklevel=_caller_stack_level())
+            warn_caller(message, ArgumentChangedWarning)
             self._warned.add(parameter.name)
         return stored
 
@@ -394,8 +391,11 @@ class Arguments:
 
     @cached_property
     def _annotations(self) -> dict[str, Any]:
+        return self._type_hints(self._function)
+
+    def _type_hints(self, annotated: Any) -> dict[str, Any]:
         try:
-            return get_type_hints(self._function, include_extras=True)
+            return get_type_hints(annotated, include_extras=True)
         except (NameError, AttributeError, TypeError, SyntaxError) as error:
             raise InvalidTask(
                 f"the annotations of task {self._task!r} cannot be evaluated: {error}; import "
@@ -413,12 +413,6 @@ class Arguments:
                 f"{error}"
             ) from None
         return Parameter(name, annotation, typed, is_secret(annotation))
-
-
-def _caller_stack_level() -> int:
-    """Return the `stacklevel` of the nearest caller outside raftq."""
-    paths = [frame.filename for frame in reversed(traceback.extract_stack())]
-    return next((level for level, path in enumerate(paths) if not path.startswith(_PACKAGE)), 1)
 
 
 def _type_name(value: object) -> str:

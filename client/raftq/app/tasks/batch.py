@@ -26,7 +26,6 @@ from raftq.app.serialization.exact_numbers import array_rows, is_array_type
 from raftq.app.serialization.secrets import Secret, SecretMask, is_secret
 from raftq.app.serialization.serializer import Serializer
 from raftq.app.tasks.arguments import Arguments, CallArguments
-from raftq.app.tasks.decorated_arguments import arguments_of
 from raftq.app.tasks.options import DeclarationOptions, check_range, check_time
 from raftq.app.tasks.retry_rules import terms
 from raftq.app.tasks.task import BatchItem, Declarer, Invocation, Task
@@ -122,14 +121,14 @@ class BatchTask(Task[[T], R], Generic[T, R]):
     def __repr__(self) -> str:
         return f"<batch task {self.name!r} on queue {self.queue!r}>"
 
-    def _make_arguments(self) -> Arguments:
+    def _make_arguments(self, own: Arguments) -> Arguments:
         try:
-            arguments_of(self.function, self.name, self.serializer).named(CallArguments([[]], {}))
+            own.named(CallArguments([[]], {}))
         except InvalidRequest:
             raise InvalidTask(
                 f"batch task {self.name!r} must take one argument, the list of items"
             ) from None
-        return _ItemArguments(self.function, self.name, self.serializer, _SIGNATURE)
+        return _ItemArguments(own)
 
     def _read(self, packed: envelope.Envelope, queue: str | None = None) -> Invocation:
         """Decode the call of one item or, in a child process, a batch call."""
@@ -262,9 +261,13 @@ class _Caller(Task[..., Any]):
 class _ItemArguments(Arguments):
     """The parameter and the result of one item, derived from the annotations of the lists."""
 
+    def __init__(self, of_list: Arguments) -> None:
+        super().__init__(of_list._function, of_list._task, of_list._serializer, _SIGNATURE)
+        self._of_list: Final = of_list
+
     @cached_property
     def _annotations(self) -> dict[str, Any]:
-        own = arguments_of(self._function, self._task, self._serializer)
+        own = self._of_list
         hints = own._annotations
         name, *_ = own.positional_names(CallArguments([[]], {})) or own.names
         items = hints.get(name, Any)

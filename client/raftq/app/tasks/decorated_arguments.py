@@ -1,4 +1,7 @@
-"""The parameters of a function whose decorator may inject arguments.
+"""The parameters of a function whose decorator may inject arguments, for a task without `injected`.
+
+Released programs depend on these rules and on the keys that they produce, so do not refine them:
+the right and the wrong readings of a call look alike. `injected_arguments` infers nothing.
 
 A wrapper that takes `*args, **kwargs` does not reveal what it injects. Keyword arguments reach the
 parameters that they name, but positional ones start at an unknown offset: 0 if the decorator passes
@@ -9,6 +12,7 @@ In a workflow, a parent's result may also precede `call.args`. `call.skipped` is
 """
 
 import inspect
+import json
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -20,32 +24,43 @@ from raftq.app.serialization.annotations import signature_of
 from raftq.app.serialization.round_trip import are_equal, is_kept
 from raftq.app.serialization.secrets import is_secret
 from raftq.app.serialization.serializer import Serializer, is_unreadable
-from raftq.app.serialization.stored_results import log_once
 from raftq.app.tasks.arguments import Arguments, CallArguments, Parameter
-from raftq.app.tasks.options import parameters_in
+from raftq.app.tasks.injected_arguments import (
+    VARIADIC,
+    InjectedArguments,
+    call_parameters,
+    consumable,
+    is_wrapper,
+    key_digest,
+    layers_of,
+    positional,
+    warn_of_key,
+)
+from raftq.app.tasks.options import Injection, parameters_in
 
-_VARIADIC: Final = {inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD}
-_ADVICE: Final = "a decorator may shift positional arguments, so pass them by keyword"
+_DECLARE: Final = "declare what its decorator supplies with @app.task(injected=[…])"
+_ADVICE: Final = (
+    f"a decorator may shift positional arguments, so pass them by keyword, or {_DECLARE}"
+)
+_FORMAT_ERRORS: Final = (LookupError, AttributeError, TypeError, ValueError)
 
 
-def arguments_of(function: Callable[..., object], task: str, serializer: Serializer) -> Arguments:
+def arguments_of(
+    function: Callable[..., object],
+    task: str,
+    serializer: Serializer,
+    declared: Injection | None = None,
+) -> Arguments:
     """Return the parameters of a task's function, as its callers see them."""
-    wrapped = getattr(function, "__wrapped__", None)
-    # `functools.wraps` copies the signature that an inner decorator has declared.
-    inherited = getattr(wrapped, "__signature__", None)
-    if wrapped is None or getattr(function, "__signature__", inherited) is not inherited:
+    if declared is not None:
+        return InjectedArguments(function, task, serializer, declared)
+    if not is_wrapper(function):
         return Arguments(function, task, serializer)
     own = signature_of(function, follow_wrapped=False)
-    if inherited is None and not _VARIADIC & {param.kind for param in own.parameters.values()}:
-        return _WrapperArguments(function, task, serializer, own)
-    signature = signature_of(function)
-    optional = [
-        param.replace(default=None)
-        if param.kind is param.KEYWORD_ONLY and param.default is param.empty
-        else param
-        for param in signature.parameters.values()
-    ]
-    return _ShiftedArguments(function, task, serializer, signature.replace(parameters=optional))
+    is_variadic = VARIADIC & {param.kind for param in own.parameters.values()}
+    if is_variadic or getattr(function, "__signature__", None) is not None:
+        return _ShiftedArguments(function, task, serializer)
+    return _WrapperArguments(function, task, serializer, own)
 
 
 class _WrapperArguments(Arguments):
@@ -75,7 +90,7 @@ class _WrapperArguments(Arguments):
         return {
             param.name: param.kind is not param.KEYWORD_ONLY
             for param in wrapper_parameters
-            if param.kind not in _VARIADIC and param.name not in signature_of(layer).parameters
+            if param.kind not in VARIADIC and param.name not in signature_of(layer).parameters
         }
 
 
@@ -84,8 +99,38 @@ class _ShiftedArguments(_WrapperArguments):
 
     _bind_signature = staticmethod(inspect.Signature.bind_partial)
 
+    def __init__(self, function: Callable[..., object], task: str, serializer: Serializer) -> None:
+        signature = signature_of(function)
+        self._layers: Final = layers_of(function)
+        inner = self._layers[-1]
+        takes_any_keyword = any(param.kind is param.VAR_KEYWORD for param in inner)
+        self._wrapper_keywords: Final = [
+            param
+            for param in ([] if takes_any_keyword else call_parameters(self._layers, Injection()))
+            if param.kind is param.KEYWORD_ONLY and param.name not in signature.parameters
+        ]
+        optional = [
+            param.replace(default=None)
+            if param.kind is param.KEYWORD_ONLY and param.default is param.empty
+            else param
+            for param in inner
+        ]
+        parameters = [*optional, *self._wrapper_keywords]
+        super().__init__(function, task, serializer, signature.replace(parameters=parameters))
+        self._has_warned_of_key = False
+
     def named(self, call: CallArguments) -> dict[str, object]:
-        return super().named(call.at(self._offset(call)))
+        named = super().named(call.at(self._offset(call)))
+        for param in self._wrapper_keywords:  # Their defaults would change released debounce keys.
+            if param.name not in call.kwargs:
+                named.pop(param.name, None)
+        return named
+
+    def _advice(self, kwargs: Mapping[str, object]) -> str:
+        advice = super()._advice(kwargs)
+        if not advice and (names := consumable(self._layers)):
+            return f"; if its wrapper keeps arguments, declare consumed={json.dumps(names)}"
+        return advice
 
     def positional_names(self, call: CallArguments) -> list[str]:
         return self._names(self._offset(call), call)
@@ -98,6 +143,10 @@ class _ShiftedArguments(_WrapperArguments):
 
     def encode(self, call: CallArguments) -> tuple[list[bytes], dict[str, bytes]]:
         offset = self._offset(call)
+        for param in self._wrapper_keywords:  # Only an inner wrapper can get one from a decorator.
+            is_required = param.default is param.empty and param in self._layers[0]
+            if is_required and param.name not in call.kwargs:
+                raise self._invalid(param.name, "is missing, and its decorator requires it")
         try:
             return super().encode(call.at(offset))
         except InvalidArguments as error:
@@ -126,7 +175,7 @@ class _ShiftedArguments(_WrapperArguments):
             chosen = self._leading_offset(offsets, call)
         # If the chosen offset has failed, this raises its error.
         best = decoded.get(chosen) or super().decode(call.at(chosen), is_json, edited)
-        readings = zip(best[0], *(positional for positional, _ in decoded.values()), strict=True)
+        readings = zip(best[0], *(args for args, _ in decoded.values()), strict=True)
         return [*map(self._unconverted, call.args, readings)], best[1]
 
     def secret_places(self, call: CallArguments) -> list[int | str]:
@@ -241,19 +290,71 @@ class _ShiftedArguments(_WrapperArguments):
 
     def format_key(self, call: CallArguments, template: str) -> str:
         """Fill in a key such as "user-{user_id}" at the first offset that supplies its fields."""
-        named = self.named(call)
         offsets = self._converted_values(self._untyped_counts(call), call.args)
-        keys: dict[str, Mapping[str, object]] = {}  # A reading is one offset's arguments by name.
-        for reading in (named, *map(super().named, map(call.at, offsets))):
-            with suppress(LookupError, AttributeError, TypeError, ValueError):
-                keys.setdefault(template.format_map(reading), reading)
-        best = next(iter(keys.values()), named)
+        keys = self._keys(call, template, [self._offset(call), *offsets])
+        if not keys:
+            return template.format_map(self.named(call))  # This raises the error.
+        key, reading = next(iter(keys.items()))
         # If the offset is in doubt or a wrapper renames arguments, a field could hold a secret.
         if len(keys) > 1 or any(self._possible_secrets.values()):
             places = self.secret_places(call)
             secrets = [id(call.args[place]) for place in places if isinstance(place, int)]
-            if any(id(best[name]) in secrets for name in parameters_in(template)):
-                raise ValueError(f"it may contain a secret; {_ADVICE}")
-        if len(keys) > 1 and len(self.offsets(call)) > 1:
-            log_once("key_ambiguous", self._task, f"{template!r} has several values; {_ADVICE}")
-        return template.format_map(best)
+            if any(id(reading[name]) in secrets for name in parameters_in(template)):
+                self._warn(call, template, is_digest=True)
+                # Version 0.3.0 rejected this call, and earlier ones read it at the leading offset.
+                leading = self._leading_offset(self._possible_offsets(call), call)
+                return key_digest(next(iter(self._keys(call, template, [leading])), key))
+        if not self._has_warned_of_key:
+            alternatives = {*keys}
+            if any(map(positional, self._layers[:-1])):  # A wrapper may keep those for itself.
+                alternatives.update(self._declarations(call, template).values())
+            if len(alternatives) > 1:
+                self._warn(call, template, is_digest=False)
+        return key
+
+    def _keys(
+        self, call: CallArguments, template: str, offsets: Sequence[int]
+    ) -> dict[str, Mapping[str, object]]:
+        """Map each key that the offsets produce to the arguments by name that produced it first."""
+        keys: dict[str, Mapping[str, object]] = {}
+        for reading in map(super().named, map(call.at, offsets)):
+            with suppress(*_FORMAT_ERRORS):
+                keys.setdefault(template.format_map(reading), reading)
+        return keys
+
+    def _warn(self, call: CallArguments, template: str, is_digest: bool) -> None:
+        if not self._has_warned_of_key:
+            warn_of_key(self._task, template, is_digest, self._declarations(call, template))
+            self._has_warned_of_key = True
+
+    def _declarations(self, call: CallArguments, template: str) -> dict[str, str]:
+        """Map a description of each declaration that accepts the call to the key that it gives."""
+        keys: dict[str, str] = {}
+        for leading, declared in self._candidates.items():
+            with suppress(InvalidArguments, *_FORMAT_ERRORS):
+                unknown = [None] * call.skipped
+                bound = declared.signature.bind_partial(*unknown, *call.args, **call.kwargs)
+                for index, value in enumerate(call.args, call.skipped):
+                    declared._encode_one(declared.parameter_at(index), value, warns=False)
+                given = ", ".join(bound.arguments)
+                bound.apply_defaults()
+                missing = [name for name in declared.names if name not in bound.arguments]
+                complete = Injection((*leading.injected, *missing), leading.consumed)
+                key = template.format_map(dict([*bound.arguments.items()][call.skipped :]))
+                keys[f"{complete} if this call passes ({given})"] = key
+        return keys
+
+    @cached_property
+    def _candidates(self) -> dict[Injection, Arguments]:
+        """The parameters of a call, for each number of injected and of consumed leading ones."""
+        passed = positional(self._layers[0]) if len(self._layers) > 1 else []
+        inner = tuple(name for name in self._positional if name not in passed)
+        own = tuple(consumable(self._layers))
+        candidates = [
+            Injection(inner[:injected], own[:consumed] if own else None)
+            for injected in range(len(inner) + 1)
+            for consumed in range(len(own) + 1)
+        ]
+        return {
+            x: arguments_of(self._function, self._task, self._serializer, x) for x in candidates
+        }

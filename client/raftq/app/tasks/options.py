@@ -3,6 +3,7 @@
 They include the keys that are computed from arguments, such as `"user-{user_id}"` or debounce keys.
 """
 
+import json
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -21,6 +22,7 @@ from raftq.client.arguments.error_messages import (
     reject_unknown_options,
 )
 from raftq.client.arguments.ids import AnyId, task_ids
+from raftq.client.arguments.iterables import strings
 from raftq.client.arguments.rates import RateText, rate_of
 from raftq.client.arguments.task_options import (
     DEBOUNCE_OPTIONS,
@@ -153,6 +155,8 @@ class DeclarationOptions(PolicyOptions, total=False):
     retry_for: Exceptions
     fail_on: Exceptions
     serializer: Serializer
+    injected: Sequence[str]
+    consumed: Sequence[str]
     keep_logs: bool
     check_queue: str
 
@@ -322,6 +326,26 @@ def limit_of(options: Mapping[str, Any]) -> KeyLimit | None:
     if concurrency is not None and (type(concurrency) is not int or concurrency < 1):
         raise InvalidRequest(f"concurrency is {concurrency!r}; it must be a number from 1")
     return KeyLimit(concurrency, None if rate is None else rate_of(rate))
+
+
+class Injection(msgspec.Struct, frozen=True):
+    """What a task declares about its decorators."""
+
+    injected: tuple[str, ...] = ()
+    consumed: tuple[str, ...] | None = None
+
+    def __str__(self) -> str:
+        consumed = "" if self.consumed is None else f", consumed={json.dumps(self.consumed)}"
+        return f"injected={json.dumps(self.injected)}{consumed}"
+
+
+def injection_of(options: Mapping[str, Any]) -> Injection | None:
+    """Return the options `injected` and `consumed`, if any, or raise InvalidRequest."""
+    given = {x: tuple(strings(x, options[x])) for x in Injection.__struct_fields__ if x in options}
+    for option, names in given.items():
+        if not all(type(name) is str for name in names):
+            raise InvalidRequest(f"{option} is {names!r}; expected names, such as ['session']")
+    return Injection(**given) if given else None
 
 
 def patterns_of(options: DeclarationOptions, policy: Policy) -> tuple[str, ...]:

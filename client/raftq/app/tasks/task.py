@@ -50,6 +50,7 @@ from raftq.app.tasks.options import (
     ExecutionKind,
     Policy,
     checked_options,
+    injection_of,
     limit_of,
     patterns_of,
 )
@@ -448,6 +449,7 @@ class Task(Enqueueable[P, R]):
                 options = {"limit_key": self.name, **options}
             super().__init__(self, Policy().with_options(options), {})
             self._patterns: Final = patterns_of(options, self._policy)
+            injection = injection_of(options)
         except InvalidRequest as error:
             raise InvalidTask(f"task {options.get('name', function.__name__)!r}: {error}") from None
         self.is_async = inspect.iscoroutinefunction(function)
@@ -455,9 +457,10 @@ class Task(Enqueueable[P, R]):
         self._retrying = RetryRules.of(options.get("retry_for"), options.get("fail_on", ()))
         self._keeps_logs: Final = bool(options.get("keep_logs"))
         self.serializer: Final = options.get("serializer", serializer)
+        own = arguments_of(function, self.name, self.serializer, injection)
         if isinstance(self.serializer, MsgpackSerializer):  # Another one may send the object.
-            check_not_method(function, arguments_of(function, self.name, self.serializer).signature)
-        self._arguments: Final = self._make_arguments()
+            check_not_method(function, own.signature)
+        self._arguments: Final = self._make_arguments(own)
         self._positional_names: _PositionalNames = self._arguments.positional_names
         """Names a call's arguments for searches. A bridge replaces it for a function of its own."""
         self._check_call: Callable[..., object] = lambda *_args, **_kwargs: None
@@ -471,8 +474,9 @@ class Task(Enqueueable[P, R]):
         self.__module__, self.__doc__ = function.__module__, function.__doc__
         self.__name__, self.__qualname__ = function.__name__, function.__qualname__
 
-    def _make_arguments(self) -> Arguments:
-        return arguments_of(self.function, self.name, self.serializer)
+    def _make_arguments(self, own: Arguments) -> Arguments:
+        """Return the parameters of a call, given those of the function."""
+        return own
 
     def __repr__(self) -> str:
         return f"<task {self.name!r} on queue {self.queue!r}>"
