@@ -48,7 +48,11 @@ GROUPS: Final = (
         errors.RequestError,
         "The request was rejected. Nothing happened, and retrying will not help.",
     ),
-    (errors.UnavailableError, "Nothing happened. Try again, perhaps on another node."),
+    (
+        errors.UnavailableError,
+        "Nothing happened. Try again, perhaps on another node. If a read of the history or of "
+        "findings gets no reply, its `NoLeader` also matches a handler of `OutcomeUnknown`.",
+    ),
     (
         errors.OutcomeUnknown,
         "The request may have been executed. Retry only with the same ids or tokens.",

@@ -63,6 +63,15 @@ def _prepare_help(command: Any, context: Any) -> None:
     command.help = re.sub(r"(?<!\n)\n(?!\n)", " ", command.help or "")
 
 
+def parsed_words(command: Any, context: Any, words: Sequence[str]) -> dict[str, Any] | None:
+    """Assign words to a command's parameters without running it, or return None if one is left."""
+    try:
+        values, left, _ = command.make_parser(typer.Context(command, context)).parse_args([*words])
+    except CommandLineError:
+        return None
+    return None if left else dict(values)
+
+
 def shown_names(names: Sequence[str]) -> list[str]:
     """Return the first long and the first short name of an option. The others are aliases."""
     long = [name for name in names if name.startswith("--")]

@@ -11,7 +11,7 @@ from django.db import DEFAULT_DB_ALIAS, IntegrityError, connections, transaction
 from django.utils.encoding import force_str
 from msgspec import structs
 
-from raftq.app.durable.transaction_guard import AUTOCOMMIT, TransactionGuard
+from raftq.app.durable.transaction_guard import AUTOCOMMIT, TransactionGuard, is_write
 from raftq.app.durable.transactions import (
     POSTGRESQL_LIMITS,
     PRUNE_BATCH_ROWS,
@@ -23,7 +23,10 @@ from raftq.app.durable.transactions import (
     transactional_step,
 )
 from raftq.app.errors import InvalidStep
+from raftq.app.serialization.stored_results import log_once
+from raftq.client.arguments.iterables import strings
 from raftq.client.arguments.times import Duration
+from raftq.client.arguments.user_warnings import warn_caller
 from raftq.django.django_internals import is_from_test_case
 
 P = ParamSpec("P")
@@ -32,7 +35,9 @@ _shared_connection: Final = threading.RLock()
 """Keeps concurrent steps from interleaving their savepoints on the connection of a test."""
 
 
-def transactional(function: Callable[P, R], /, using: str = DEFAULT_DB_ALIAS) -> Callable[P, R]:
+def transactional(
+    function: Callable[P, R], /, using: str = DEFAULT_DB_ALIAS, *, also_writes: Sequence[str] = ()
+) -> Callable[P, R]:
     """Wrap a step's function, so that its changes to the database happen exactly once.
 
     The function runs in `transaction.atomic`, and the step's value is committed together with its
@@ -47,13 +52,15 @@ def transactional(function: Callable[P, R], /, using: str = DEFAULT_DB_ALIAS) ->
 
     Args:
         function: A plain `def`, which `astep` runs in a thread. It may run several times.
-        using: The database alias. Defaults to "default". The function may read other databases,
-            but a write to one raises `InvalidStep`, also if a router has chosen it.
+        using: The database alias. Defaults to "default".
+        also_writes: The aliases of other databases that the function writes to. Such writes are
+            not part of the transaction, and may be repeated. An undeclared one causes a warning.
 
     Returns:
         The function to pass to `step` or `astep`. It cannot be called directly.
     """
-    return transactional_step(_Database(function, using), function)
+    database = _Database(function, using, strings("also_writes", also_writes))
+    return transactional_step(database, function)
 
 
 def prune(older_than: Duration = "30d", using: str = DEFAULT_DB_ALIAS) -> int:
@@ -77,9 +84,12 @@ def _rows(using: str) -> Any:
 
 
 class _Database:
-    def __init__(self, function: Callable[..., object], using: str) -> None:
+    def __init__(
+        self, function: Callable[..., object], using: str, also_writes: Sequence[str]
+    ) -> None:
         self._function: Final = function
         self._using: Final = using
+        self._also_writes: Final = also_writes
 
     def read(self, row_id: UUID) -> StepRow | None:
         with self._transaction():
@@ -110,10 +120,7 @@ class _Database:
             self._write(finish(value))
 
     def _guard(self, stack: ExitStack) -> TransactionGuard:
-        """Pass this thread's SQL statements to a new guard, until `stack` is closed.
-
-        The guard rejects what would escape the transaction, such as a write to another database.
-        """
+        """Pass this thread's SQL statements to a new guard, until `stack` is closed."""
         own = connections[self._using]
 
         def query(sql: str) -> object:
@@ -124,8 +131,11 @@ class _Database:
         def check(execute: Any, sql: Any, params: object, many: bool, context: Any) -> object:
             alias, cursor = context["connection"].alias, context["cursor"].cursor
             text = sql.as_string(cursor) if hasattr(sql, "as_string") else sql  # From psycopg.sql.
-            other_database = None if alias == own.alias else alias
-            guard.check(force_str(text, errors="replace"), other_database)
+            statement = force_str(text, errors="replace")
+            if alias == own.alias:
+                guard.check(statement)
+            elif alias not in self._also_writes and is_write(statement):
+                self._warn_of_write(alias)
             return execute(sql, params, many, context)
 
         guard = TransactionGuard(own.vendor, _rows(self._using).model._meta.db_table, query)
@@ -134,6 +144,16 @@ class _Database:
             connection.execute_wrappers.append(check)
             stack.callback(connection.execute_wrappers.remove, check)
         return guard
+
+    def _warn_of_write(self, alias: str) -> None:
+        name = getattr(self._function, "__qualname__", type(self._function).__name__)
+        message = (
+            f"the transactional step {name} writes to the database {alias!r} outside its "
+            f"transaction, so that write can happen twice; move it to a step with using={alias!r}, "
+            f"or pass also_writes=[{alias!r}] if it is idempotent"
+        )
+        log_once("write_outside_transaction", name, message)
+        warn_caller(message)
 
     def _write(self, write: RowWrite) -> None:
         connection, row, rows = connections[self._using], write.row, _rows(self._using)

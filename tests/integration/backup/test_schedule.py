@@ -8,6 +8,7 @@ import subprocess
 import sys
 from contextlib import contextmanager
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from tests.support.documentation.manual import Page
@@ -92,6 +93,19 @@ def test_listing_distinguishes_a_lost_cluster_from_its_empty_successor(cluster, 
     assert [backup["unfinished_tasks"] for backup in listed(root)] == [1, 0]
     assert "different clusters" in run(cluster, f"backup list {root}").err
     assert "raftq backup list" in raftq("backup", "verify", str(root)).err
+
+
+def test_script_can_name_its_backup_like_a_newer_command(cluster, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for words in ("silence", "silence --json", "list .", "list --help"):
+        assert run(cluster, f"backup {words}").code == 0
+    with monkeypatch.context() as patch:
+        patch.setattr("raftq.cli.commands.backup.sys", Mock())  # Its stdin is a terminal.
+        assert run(cluster, "backup list").code == 2
+    assert os.listdir() == ["nodes"]
+    for name, options in (("list", ""), ("silence", "--consistency stale")):
+        assert f"backup take {name}" in run(cluster, f"backup {name} {options}").err
+        assert run(cluster, f"backup verify {name}").code == 0
 
 
 def test_only_a_saved_backup_or_silence_ends_the_alert(cluster, root):

@@ -46,7 +46,7 @@ def test_verbatim_keys_are_those_of_the_release(tmp_path):
 @pytest.mark.extended
 def test_a_task_survives_an_upgrade_a_rollback_and_a_rotation(tmp_path):
     released = ["-S"], dict(unpack(FOURTH_COMMIT).environment), repr(TEXT)
-    upgraded = [], {}, f"Encrypt.verbatim({TEXT!r})"
+    upgraded = [], {}, repr(TEXT)
     rotated = [], {}, f"[{A!r}, *Encrypt.verbatim({TEXT!r})]"
 
     @contextmanager
@@ -71,9 +71,6 @@ def test_a_task_survives_an_upgrade_a_rollback_and_a_rotation(tmp_path):
             with running(version, "-c", enqueue.format(version is upgraded)) as producer:
                 assert producer.wait(SECONDS) == 0
         job = app.job("17")
-        with running(([], {}, repr(TEXT)), *worker) as unchanged:
-            assert unchanged.wait(SECONDS) != 0
-        assert job.status().attempts == 0
         for version, name, later in zip((released, upgraded, released), "abc", "bcd", strict=True):
             job.signal(name, name)
             with running(version, *worker):

@@ -4,6 +4,7 @@ import json
 import os
 import time
 import unittest
+import warnings
 from contextlib import suppress
 from unittest.mock import patch
 
@@ -96,20 +97,20 @@ class WithRealCommits(TransactionTestCase):
         assert outcome(transactional(create_and_raise)) == "LookupError"
         assert not Group.objects.exists()
 
-    def test_write_to_another_database_is_rejected_even_if_that_is_caught(self):
+    def test_write_to_another_database_warns_unless_it_is_declared(self):
         class Router:
             def db_for_write(self, _model, **_):
                 return "other"
 
         def create_in_both() -> None:
             create()
-            with suppress(Exception):
-                Group.objects.create(name="routed")
+            Group.objects.create(name="routed")
 
-        with override_settings(DATABASE_ROUTERS=[Router()]):
-            assert outcome(transactional(create_in_both)) == "InvalidStep"
-        assert outcome(transactional(create, using="other")) == "InvalidStep"
-        assert not any(Group.objects.using(alias).exists() for alias in connections)
+        with override_settings(DATABASE_ROUTERS=[Router()]), self.assertWarns(UserWarning):
+            assert outcome(transactional(create_in_both)) is None
+        with warnings.catch_warnings(action="error", category=UserWarning):
+            assert outcome(transactional(create, also_writes=["other"]), "other") == "staff"
+        assert [Group.objects.using(alias).count() for alias in connections] == [1, 2]
 
     def test_another_database_can_be_read_and_is_writable_after_the_commit(self):
         def count() -> int:

@@ -14,7 +14,7 @@ import types
 import typing
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
-from functools import cache, partial
+from functools import cache, partial, wraps
 from pathlib import Path
 
 import dramatiq
@@ -247,7 +247,20 @@ CLIENT_CASES = [
     client_case("values(keys)", NAMES),
     client_case("watch(queues)", NAMES, worker="w", wait=0),
 ]
+
+
+def declared_parameters(decorator, option, _world, names):
+    wrapper = wraps(lambda items, c=0, d=0: None)(lambda items, a=0, b=0, *args: None)
+    task = getattr(App(), decorator)(name="task", **{option: names})(wrapper)
+    return list(getattr(task._arguments, "_of_list", task._arguments).names)
+
+
 CASES = {
+    **{
+        f"App.{decorator}({option})": (names, partial(declared_parameters, decorator, option))
+        for decorator in ("task", "durable", "batch")
+        for option, names in (("injected", ["c", "d"]), ("consumed", ["a", "b"]))
+    },
     **dict(CLIENT_CASES),
     **dict(
         declaration_case(decorator, option, items)
@@ -304,6 +317,7 @@ WITHOUT_CASE = {
     "AsyncClient.add_group(addresses)": "only passes it to the parser of AsyncClient(addresses)",
     "run_worker(addresses)": "only passes it to AsyncClient",
     "run_worker(queues)": "only passes it to Worker",
+    "transactional(also_writes)": "only silences a warning; see django_site.py",
     "EnqueuedCall(args)": "only raftq creates it",
     "Run(follow_ups)": "only raftq creates it",
     "Run(log)": "only raftq creates it",
@@ -385,8 +399,9 @@ def test_enqueue_many_sends_every_task_of_a_generator(parameter):
 @pytest.mark.parametrize(
     "parameter", ["App.chain(work)", "App.schedule(args)", "AsyncClient.retry(args)"]
 )
-def test_set_is_rejected_where_order_matters(parameter):
-    assert effect(parameter, set) == REJECTED
+def test_set_is_accepted_with_a_warning_where_order_matters(parameter):
+    with pytest.warns(UserWarning, match="pass a list"):
+        assert effect(parameter, set) != REJECTED
 
 
 def test_empty_generator_of_ids_does_not_select_every_task():

@@ -5,7 +5,6 @@ from random import Random
 
 import pytest
 
-from raftq import InvalidRequest
 from raftq.codecs import Encrypt
 
 A, B = "Aa0+/" * 8 + "aaa=", "b1" * 32
@@ -20,12 +19,12 @@ TEXTS = [
 
 
 @pytest.mark.parametrize("keys", TEXTS, ids=range(len(TEXTS)))
-def test_the_syntax_of_a_file_is_part_of_a_key_only_on_request(keys):
-    with pytest.raises(InvalidRequest, match="verbatim") as rejected:
-        Encrypt(keys)
+def test_the_syntax_of_a_file_is_part_of_a_key_with_a_warning(keys):
+    with pytest.warns(UserWarning, match="verbatim") as caught:
+        codec = Encrypt(keys)
     kept = Encrypt.verbatim(keys)
-    assert Encrypt([B, *kept]).key_ids[1:] == Encrypt(kept).key_ids
-    assert A[:8] not in f"{rejected.value} {kept} {kept[0]}"
+    assert Encrypt([B, *kept]).key_ids[1:] == Encrypt(kept).key_ids == codec.key_ids
+    assert A[:8] not in f"{caught[0].message} {kept} {kept[0]}"
 
 
 def test_whitespace_around_strings_is_ignored():

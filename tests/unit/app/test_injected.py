@@ -217,6 +217,7 @@ def test_the_declaration_holds_on_every_route():
 
     app.schedule(every="1h", args=[Order(7), "schedule"])(invoice)
     with app.testing() as testing:
+        app.sync_schedules()
         app.chain(load.s(), invoice.s("chain")).enqueue()
         app.publish("orders.new", Order(7), "topic")
         invoice.enqueue(*as_annotated(invoice._arguments, ['{"number": 7}', "cli"], {})[0])

@@ -5,13 +5,13 @@ from unittest.mock import Mock
 import pytest
 
 from raftq import InvalidStep
-from raftq.app.durable.transaction_guard import TransactionGuard
+from raftq.app.durable.transaction_guard import TransactionGuard, is_write
 
 
-def is_rejected(statement, vendor, other_database=None):
+def is_rejected(statement, vendor):
     guard = TransactionGuard(vendor, "steps", lambda _: Mock(fetchall=lambda: [(0, None)]))
     try:
-        guard.check(statement, other_database)
+        guard.check(statement)
     except InvalidStep:
         return True
     return False
@@ -43,4 +43,4 @@ def test_escaped_quote_does_not_end_a_string_in_mysql():
 def test_statement_is_rejected_only_where_it_would_break_atomicity(statement, places):
     assert is_rejected(statement, "postgresql") == ("postgresql" in places)
     assert is_rejected(statement, "mysql") == ("mysql" in places)
-    assert is_rejected(statement, "postgresql", "other") == ("other" in places)
+    assert is_write(statement) == ("other" in places)

@@ -15,6 +15,7 @@ from tests.support.fakes.fake_node import (
     slowly,
 )
 
+from raftq.cli.output import exit_code
 from raftq.client import AsyncClient
 from raftq.protocol.calls import LeaseCall
 from raftq.protocol.errors import (
@@ -34,7 +35,6 @@ from raftq.protocol.errors import (
     RaftqError,
     RateLimited,
     ShuttingDown,
-    UnavailableError,
     UnknownMethod,
     UnknownTask,
     UnsupportedVersion,
@@ -201,7 +201,7 @@ def test_outcome_is_unknown_only_if_an_attempt_may_have_succeeded() -> None:
 
 
 @pytest.mark.parametrize("step", [Silent(), Break()], ids=["silent", "broken"])
-def test_the_outcome_of_a_read_is_never_unknown(step: Script) -> None:
+def test_an_unanswered_read_matches_the_handlers_of_every_release(step: Script) -> None:
     async def main() -> None:
         async with FakeCluster() as cluster, AsyncClient(cluster["n1"].address) as client:
             for node in cluster.nodes:
@@ -212,7 +212,10 @@ def test_the_outcome_of_a_read_is_never_unknown(step: Script) -> None:
                 client.search,
                 client.findings,
             ):
-                with pytest.raises(UnavailableError):
+                with pytest.raises(NoLeader) as raised:
                     await read(timeout=0.2)
+                was_unknown = read in (client.search, client.findings)
+                assert isinstance(raised.value, OutcomeUnknown) == was_unknown
+                assert (raised.value.code, exit_code(raised.value)) == ("no_leader", 4)
 
     run(main)

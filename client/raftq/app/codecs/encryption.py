@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from raftq.app.errors import UndecodableValue
+from raftq.client.arguments.user_warnings import warn_caller
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.wire.encoded import PREFIX, EncodedForm
 
@@ -83,23 +84,31 @@ class Encrypt:
 
     Args:
         keys: Random secrets of at least 32 characters, as a list or as one string with commas. The
-            first one encrypts, and all of them decrypt.
+            first one encrypts, and all of them decrypt. Quotes, comments and line breaks are
+            part of a key, and cause a warning.
         readable_errors: Whether to leave the messages and tracebacks of errors unencrypted, so that
             the dashboard shows them. They often quote arguments. Defaults to False.
 
     Raises:
-        InvalidRequest: There is no key, or a key is too short or includes the syntax of a file,
-            such as quotes, a comment or a line break.
+        InvalidRequest: There is no key, or a key is too short.
     """
 
     def __init__(
         self, keys: str | bytes | Iterable[str | bytes], *, readable_errors: bool = False
     ) -> None:
         secrets = _secrets_of(keys)
-        for number, secret in enumerate(secrets, 1):
-            _reject_file_syntax(secret, number)
+        numbered = [*enumerate(secrets, 1)]
         if isinstance(keys, str) and secrets[0][0] == secrets[-1][-1]:  # Quotes around all keys?
-            _reject_file_syntax(secrets[0] + secrets[-1][-1:], 1)
+            numbered.append((1, secrets[0] + secrets[-1][-1:]))
+        for number, secret in numbered:
+            if syntax := _file_syntax_in(secret):
+                warn_caller(
+                    f"key {number} of Encrypt includes {syntax} as a part of the key. If values "
+                    "are already encrypted with it, do not edit it: write "
+                    "Encrypt(Encrypt.verbatim(keys)). Otherwise pass only the keys, as a list or "
+                    "as one string with commas"
+                )
+                break
         self._keys: Final = [Key(secret) for secret in secrets]
         self.readable_errors: Final = readable_errors
 
@@ -113,7 +122,7 @@ class Encrypt:
 
     @staticmethod
     def verbatim(keys: str | bytes | Iterable[str | bytes]) -> list[bytes]:
-        """Return keys that include any quotes, comments and line breaks, as in earlier releases.
+        """Declare that any quotes, comments and line breaks are meant to be part of the keys.
 
         Example:
             >>> from raftq.codecs import Encrypt
@@ -148,23 +157,17 @@ def key_id_of(stored: bytes) -> bytes:
     return stored[len(_HEAD) : len(_HEAD) + _KEY_ID_BYTES]
 
 
-def _reject_file_syntax(secret: bytes, number: int) -> None:
-    """Reject a text key with quotes, comments or line breaks, which are unsafe to strip or keep.
+def _file_syntax_in(secret: bytes) -> str | None:
+    """Name the quotes, comments or line breaks in a text key, which is lost if they are edited.
 
-    Earlier releases made the syntax part of the key, so their processes could not decrypt what the
-    bare key encrypts. But a key that includes the syntax is lost as soon as the file is edited.
+    They cannot be stripped, because released versions have encrypted values with the whole text.
     """
     # A text key has 32 printable characters in a row, with NUL bytes between in UTF-16 or UTF-32.
     is_binary = not re.search(rb"(?:[ -~]\0{0,3}){32}", secret)
     if is_binary or isinstance(secret, _Verbatim):
-        return
-    for syntax, pattern in _FILE_SYNTAX.items():
-        if re.search(pattern, secret.decode(errors="replace")):
-            raise InvalidRequest(
-                f"key {number} of Encrypt includes {syntax}. If values are already encrypted with "
-                "it, do not edit it: write Encrypt(Encrypt.verbatim(keys)). Otherwise pass only "
-                "the keys, as a list or as one string with commas"
-            )
+        return None
+    text = secret.decode(errors="replace")
+    return next((name for name, pattern in _FILE_SYNTAX.items() if re.search(pattern, text)), None)
 
 
 def _secrets_of(keys: str | bytes | Iterable[object]) -> list[bytes]:

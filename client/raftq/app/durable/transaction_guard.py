@@ -43,15 +43,11 @@ class TransactionGuard:
                 raise InvalidStep(f"{engine} has no transactions; convert {table} to InnoDB")
             execute("SAVEPOINT raftq_step")
 
-    def check(self, statement: str, other_database: str | None = None) -> None:
+    def check(self, statement: str) -> None:
         """Raise InvalidStep unless the function may execute a statement."""
-        if self._is_mysql and other_database is None:
+        if self._is_mysql:
             statement = re.sub(r"\\.", "", statement)  # A backslash escapes a quote.
-        words = ";" + _QUOTED_OR_COMMENT.sub(_placeholder, statement).upper()
-        if other_database is not None:
-            if re.search(_WRITES, words):
-                self._reject(f"write to the database {other_database!r}, which is not its `using`")
-        elif match := re.search(_ENDS_IN_MYSQL if self._is_mysql else _ENDS, words):
+        if match := re.search(_ENDS_IN_MYSQL if self._is_mysql else _ENDS, _keywords(statement)):
             self._reject(f"execute {match[0][1:].split()[0]}, which would end its transaction")
 
     def finish(self, has_open_savepoint: bool = False) -> None:
@@ -72,6 +68,14 @@ class TransactionGuard:
     def _reject(self, action: str) -> None:
         self._problem = f"a transactional step cannot {action}; do that in another step"
         raise InvalidStep(self._problem)
+
+
+def is_write(statement: str) -> bool:
+    return re.search(_WRITES, _keywords(statement)) is not None
+
+
+def _keywords(statement: str) -> str:
+    return ";" + _QUOTED_OR_COMMENT.sub(_placeholder, statement).upper()
 
 
 def _placeholder(match: re.Match[str]) -> str:

@@ -7,6 +7,7 @@ second pass, and a string would be taken for a collection of its characters.
 from collections.abc import Iterable
 from typing import TypeVar
 
+from raftq.client.arguments.user_warnings import warn_caller
 from raftq.protocol.errors import InvalidRequest
 
 T = TypeVar("T")
@@ -26,7 +27,7 @@ def in_order(name: str, items: Iterable[T]) -> list[T]:
     """Like `listed`, for items whose meaning depends on their position."""
     ordered = listed(name, items)
     if len(ordered) > 1 and type(items) in (set, frozenset):
-        raise InvalidRequest(f"{name} must be a list, because a set has no order")
+        warn_caller(f"{name} is a set, whose order varies between runs; pass a list")
     return ordered
 
 

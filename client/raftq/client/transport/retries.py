@@ -56,13 +56,20 @@ from raftq.protocol.errors import (
 from raftq.protocol.feeds import FeedRead
 from raftq.protocol.fields import Consistency, TaskState
 from raftq.protocol.idempotency import IdempotencyKey, IdempotencyKeySource, new_idempotency_key
-from raftq.protocol.operations import CHANGES_NOTHING, NEEDS_IDEMPOTENCY_KEY, Admission, calls_with
+from raftq.protocol.operations import (
+    CHANGES_NOTHING,
+    NEEDS_IDEMPOTENCY_KEY,
+    Admission,
+    Execution,
+    calls_with,
+)
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import Enqueued, EnqueuedTask, Settled
 from raftq.protocol.values import ValuesCall
 
 _PAUSE_SECONDS: Final = 0.01
 _PAUSE_MAX_SECONDS: Final = 0.2
+_FORMERLY_UNKNOWN: Final = calls_with(Execution.HISTORY, Execution.UNREPLICATED)
 _NEW_TASKS: Final = calls_with(Admission.NEW_TASKS)
 _TARGET_SECONDS: Final = 0.5
 """The latency of enqueues above which further ones wait in the client."""
@@ -255,9 +262,12 @@ class ClusterTransport:
             if is_disconnected and self._connect_seconds is not None and not _is_long_poll(call):
                 stops_at = min(stops_at, dialling_since + self._connect_seconds)
             if loop.time() + pause >= stops_at and not self.is_closed:
-                if is_disconnected:
-                    raise cluster_unreachable(self._endpoints.seeds, errors)
-                raise _at_deadline(_dispute_among(errors) or last, may_have_happened)
+                raise _final_error(
+                    cluster_unreachable(self._endpoints.seeds, errors)
+                    if is_disconnected
+                    else _at_deadline(_dispute_among(errors) or last, may_have_happened),
+                    is_unanswered_read=given_up > 0 and type(call) in _FORMERLY_UNKNOWN,
+                )
             await wait_at_most(self._closed, pause)
 
     async def _until_admitted(self, ticket: Ticket, admitted: "asyncio.Future[bool]") -> None:
@@ -504,6 +514,16 @@ def _is_long_poll(call: Call) -> bool:
 def _dispute_among(errors: dict[Address, RaftqError]) -> RaftqError | None:
     """Return a node's report of a dispute, which explains more than a node that is down."""
     return next((x for x in errors.values() if x.has_reason(ErrorReason.STATE_DISPUTED)), None)
+
+
+class UnansweredRead(NoLeader, CommitTimeout, ConnectionLost):
+    """A read of the history or of findings got no reply. Releases have raised each base class."""
+
+
+def _final_error(error: RaftqError, is_unanswered_read: bool) -> RaftqError:
+    if is_unanswered_read and isinstance(error, NoLeader):
+        return UnansweredRead(error.message, **error.facts)
+    return error
 
 
 def _at_deadline(last: RaftqError, may_have_happened: bool) -> RaftqError:
