@@ -68,4 +68,4 @@ class _WithOldNames(SourceFileLoader):
 
 
 class Deleted(Exception):
-    """Stands in for a deleted name. It takes any positional arguments, as in a test's parameters."""
+    """Stands in for a deleted name. A test's parameters may call it."""
