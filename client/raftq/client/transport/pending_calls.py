@@ -19,6 +19,7 @@ from raftq.protocol.commands import Enqueue, Settlement
 from raftq.protocol.errors import ConnectionLost, InternalError, QueueFull, RaftqError, RequestError
 from raftq.protocol.replies import Enqueued, HelloReply, Reply, Settled
 from raftq.protocol.wire import codec
+from raftq.protocol.wire.unknown_fields import without_unknown_fields
 
 T = TypeVar("T")
 WRONG_ITEM_COUNT: Final = "the server's reply has a different number of items than the call"
@@ -148,7 +149,15 @@ def item_at(call: Call, raw: bytes) -> int | None:
 
 
 def reply_from_wire(kind: type[T], result: object) -> T:
-    """Convert an unpacked response to its reply type, or raise InternalError."""
+    """Convert an unpacked response to its reply type, ignoring unknown fields.
+
+    Raises:
+        InternalError: The response is malformed.
+    """
+    try:
+        return msgspec.convert(result, kind, builtin_types=(bytes,))
+    except msgspec.ValidationError:
+        result = without_unknown_fields(result, kind)
     try:
         return msgspec.convert(result, kind, builtin_types=(bytes,))
     except msgspec.ValidationError as problem:
