@@ -1,7 +1,8 @@
 """The options of tasks, queues, limits and schedules.
 
 Except for `NewTask`, they are encoded as maps without their defaults, because most tasks set few
-options and names are easier to use from other languages.
+options and names are easier to use from other languages. Before you add a field, read
+`added_fields.py`.
 """
 
 import sys

@@ -17,6 +17,7 @@ from raftq.client.transport.urls import SYSTEM_CA, FileToken, UrlParts, parse_ur
 from raftq.common.addresses import Address
 from raftq.common.paths import expand_home
 from raftq.common.text_files import BYTE_ORDER_MARK, NotUtf8, content_lines, decode_text
+from raftq.protocol.added_fields import CLIENT_NAME_SUFFIX
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.versions import NATIVE_PROTOCOL_VERSION
 
@@ -38,7 +39,8 @@ class ClientCredentials:
         """Return the parameters of the handshake of a client with this name."""
         if isinstance(self.token, FileToken):
             self.token = _reread(self.token)
-        return [NATIVE_PROTOCOL_VERSION, name, *([] if self.token is None else [str(self.token)])]
+        token = [] if self.token is None else [str(self.token)]
+        return [NATIVE_PROTOCOL_VERSION, f"{name}{CLIENT_NAME_SUFFIX}", *token]
 
     def current_addresses(self) -> list[Address]:
         """Return the nodes that the token's URL file lists now, and adopt its address map."""

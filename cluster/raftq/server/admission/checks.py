@@ -3,7 +3,7 @@
 A `VersionGate` names a feature and the first version of the log's entry format that has it.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import Final, TypeAlias, TypeGuard
 
@@ -12,6 +12,7 @@ from msgspec import UNSET, structs
 from raftq.core.machine import Machine
 from raftq.core.state.signal_keys import key_of
 from raftq.protocol import limits
+from raftq.protocol.added_fields import ADDED_FIELDS, Extensible
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import (
     Ack,
@@ -25,7 +26,9 @@ from raftq.protocol.commands import (
     EnqueueParts,
     KeyedSignal,
     KeyedSignalWithStart,
+    SetLimit,
     SetQueue,
+    SetQuota,
     SetSchedule,
     Settlement,
     Signal,
@@ -183,10 +186,24 @@ def _gates_of_fields(command: ClientCommand) -> Iterator[VersionGate]:
     if isinstance(command, EndRuns) and any(isinstance(x, AnyWaitItem) for x in command.items):
         yield OPEN_WAITS
     # These raise `Conflict`: retries of `NotReady` would stall a batch with other callers' tasks.
-    if any(options.name is not None for options in _options(command)):
-        yield VersionGate(Since.TASK_NAMES, "naming a task")
-    if _has_debounce(command):
-        yield VersionGate(Since.DEBOUNCING, "debouncing")
+    maps = _extensible_maps(command)
+    for field in ADDED_FIELDS:
+        if any(map(field.is_set_in, maps)):
+            yield VersionGate(field.since, field.feature)
+
+
+def _extensible_maps(command: ClientCommand) -> Sequence[Extensible | None]:
+    match command:
+        case SetSchedule(schedule=schedule):
+            return [schedule, schedule.options]
+        case Bind():
+            return [command.options]
+        case SetLimit():
+            return [command.limit]
+        case SetQuota():
+            return [command.quota]
+        case _:
+            return _options(command)
 
 
 def _has_debounce(command: ClientCommand) -> bool:

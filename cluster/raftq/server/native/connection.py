@@ -20,6 +20,7 @@ from tornado.iostream import StreamClosedError
 
 from raftq.consensus.peers.network import Stream, read_while, write_out
 from raftq.protocol import limits
+from raftq.protocol.added_fields import known_field_count
 from raftq.protocol.auth.grants import ANYBODY
 from raftq.protocol.calls import GIVE_UP, Call, GiveUp
 from raftq.protocol.errors import (
@@ -46,6 +47,7 @@ from raftq.server.admission.pacer import IterationQuota, Pacer
 from raftq.server.closing import close_with_message
 from raftq.server.http import problems
 from raftq.server.monitoring.metrics import Metrics
+from raftq.server.native.hidden_fields import HiddenFields, hidden_fields
 from raftq.server.native.subscriptions import METHODS as EVENT_METHODS
 from raftq.server.native.subscriptions import NativeSubscriptions
 from raftq.server.retries import RETRYABLE_ERRORS
@@ -97,8 +99,8 @@ class NativeContext:
 _hello_decoder: Final = msgspec.msgpack.Decoder(list[int | str | bool | None])
 
 
-def parse_hello(params: bytes) -> str | None:
-    """Parse `[version, client_name]` or `[version, client_name, token]`, and return the token.
+def parse_hello(params: bytes) -> tuple[str, str | None]:
+    """Parse `[version, client_name]` or `[version, client_name, token]` into the name and token.
 
     The size is checked here too, because a second hello may be as large as any other request.
 
@@ -111,9 +113,9 @@ def parse_hello(params: bytes) -> str | None:
     except codec.MALFORMED:
         values = []
     match values:
-        case [int(version), str()] if type(version) is int:
+        case [int(version), str(name)] if type(version) is int:
             token = None
-        case [int(version), str(), str() | None as token] if type(version) is int:
+        case [int(version), str(name), str() | None as token] if type(version) is int:
             pass
         case _:
             raise InvalidRequest("hello takes [version, client_name] and an optional token")
@@ -122,7 +124,7 @@ def parse_hello(params: bytes) -> str | None:
             f"this node speaks native protocol {NATIVE_PROTOCOL_VERSION}, not {version}",
             version=NATIVE_PROTOCOL_VERSION,
         )
-    return token
+    return name, token
 
 
 def encode_error(error: RaftqError, call_id: int | None = None) -> bytes:
@@ -160,6 +162,7 @@ class NativeConnection:
         self._may_read = asyncio.Event()
         self._may_read.set()
         self._has_handshake = False
+        self._hidden: HiddenFields | None = None
         self.grant = ANYBODY
         self._rejected_hello_id: int | None = None
         self.running: dict[int, asyncio.Future[Reply]] = {}
@@ -307,7 +310,7 @@ class NativeConnection:
             self._start(call_id, method, request)
 
     def _hello(self, call_id: int, params: bytes) -> None:
-        token = parse_hello(params)
+        client_name, token = parse_hello(params)
         try:
             grant = self._context.authenticator.authenticate(token, "native", self._host)
             # Otherwise the connection could outlive the revocation of its first token.
@@ -318,6 +321,8 @@ class NativeConnection:
             self._rejected_hello_id = call_id
             raise
         self.send(codec.encode([_RESPONSE, call_id, None, self._context.greet()]))
+        if not self._has_handshake:
+            self._hidden = hidden_fields(known_field_count(client_name))
         self._has_handshake = True
         if self._service.is_shutting_down:
             self.notify("shutting_down", [])
@@ -349,9 +354,8 @@ class NativeConnection:
         try:
             self.grant.require(name)
             size_bytes = self._memory.start_call(call, len(request.params))
-            answer = (
-                None if self.grant.queues else self._service.begin(call, deadline, idempotency_key)
-            )
+            needs_task = self.grant.queues or (self._hidden and self._hidden.may_be_erased_by(call))
+            answer = None if needs_task else self._service.begin(call, deadline, idempotency_key)
         except (NotLeader, NoLeader):
             answer = None
         except RaftqError as error:
@@ -373,7 +377,9 @@ class NativeConnection:
     def _execute(self, running: _RunningCall, *, may_have_happened: bool = False) -> None:
         """Execute a call with retries, which requires an asyncio task."""
         call, deadline, key = running.call, running.deadline, running.idempotency_key
-        if self.grant.queues:
+        if self._hidden and self._hidden.may_be_erased_by(call):
+            execution = self._execute_keeping(self._hidden, running)
+        elif self.grant.queues:
             execution = execute_as(self.grant, self._service, call, deadline, key)
         else:
             execution = self._service.execute(
@@ -386,6 +392,13 @@ class NativeConnection:
         answer = asyncio.ensure_future(execution)
         self.running[running.call_id] = answer
         answer.add_done_callback(partial(self._on_answer, running, True))
+
+    async def _execute_keeping(self, hidden: HiddenFields, running: _RunningCall) -> Reply:
+        """Replace a stored value, except for the fields that the client does not know."""
+        service, deadline = self._service, running.deadline
+        await service.catch_up(deadline)
+        call = hidden.restore(running.call, service.machine)
+        return await execute_as(self.grant, service, call, deadline, running.idempotency_key)
 
     def _on_answer(
         self, running: _RunningCall, is_final: bool, answer: "asyncio.Future[Reply]"
@@ -422,6 +435,8 @@ class NativeConnection:
     # ------------------------------------------------------------ writing
 
     def answer(self, call_id: int, name: str, reply: Reply | Subscribed, started_at: float) -> None:
+        if self._hidden is not None:
+            reply = self._hidden.omit(reply)
         response = codec.encode([_RESPONSE, call_id, None, codec.compact(reply)])
         if len(response) > _ERROR_BYTES and self.unsent_bytes + len(response) > SMALL_BYTES:
             try:
