@@ -10,6 +10,7 @@ from tests.support.asyncs import asynchronous, within
 from tests.support.fakes.server_bench import serving
 
 from raftq.protocol import groups, history, limits
+from raftq.protocol.added_fields import ADDED_FIELDS
 from raftq.protocol.commands import (
     AckItem,
     EnqueuePart,
@@ -146,6 +147,12 @@ def test_every_map_has_its_fields() -> None:
     for kind in (Backoff, Rate, KeyLimit, Quota, QueueChanges, TaskFilter, Schedule):
         for field in kind.__struct_fields__:
             assert f"`{field}`" in maps, (kind, field)
+
+
+def test_every_added_key_has_its_number() -> None:
+    section = PAGE.read_text().partition("\n## Added keys\n")[2].partition("\n## ")[0]
+    rows = re.findall(r"^\| (\d+) \|.*`(\w+)`", section, re.M)
+    assert rows == [(str(number), field.name) for number, field in enumerate(ADDED_FIELDS, 1)]
 
 
 def test_every_error_that_a_client_can_meet_is_explained() -> None:
