@@ -132,9 +132,8 @@ def test_every_mutation_has_a_program():
     assert set(MUTATIONS) == set(PROGRAMS)
 
 
-@pytest.mark.parametrize(
-    "name", sample_of(DISTINCT_PROGRAMS, DISTINCT_PROGRAMS[::2], pytest.mark.slow)
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", DISTINCT_PROGRAMS)
 def test_the_oracle_passes_while_every_rule_is_enabled(name):
     in_memory.run_at_every_point(PROGRAMS[name])
 

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 from tests.support.real_nodes.replicas import Group, run_group, until
 from tests.support.state_machine.machines import LEASE_MS, task_id
 
@@ -21,6 +22,7 @@ def _disk_bytes(directory: Path) -> int:
     return sum(each.stat().st_blocks * 512 for each in directory.rglob("*") if each.is_file())
 
 
+@pytest.mark.slow
 def test_the_disk_does_not_grow_with_tasks_that_are_done(tmp_path: Path) -> None:
     async def body(group: Group) -> None:
         await group.leader()

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import pytest
 from tests.support.asyncs import now
 from tests.support.real_nodes.replicas import TIMES, run_group
 from tests.support.state_machine.machines import task_id
@@ -21,6 +22,7 @@ async def read_slowly(stream, take):
         await asyncio.sleep(len(data) / BYTES_PER_SECOND)
 
 
+@pytest.mark.slow
 def test_a_large_task_is_forwarded_and_replicated_in_one_term(tmp_path, monkeypatch):
     """With two nodes, the leader's quorum depends on the link that carries both frames."""
 

@@ -95,6 +95,7 @@ async def work_with_pauses(leader, handler):
     ],
     ids=str,
 )
+@pytest.mark.slow
 @in_virtual_time
 async def test_follow_ups_that_start_late_have_room_to_fan_out(levels, concurrency):
     leader = FullLeader()
