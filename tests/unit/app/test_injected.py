@@ -1,6 +1,7 @@
 """Tasks that declare what their decorators supply, and the warning for those that do not."""
 
 import functools
+import inspect
 import re
 from uuid import UUID, uuid4
 
@@ -41,6 +42,31 @@ def loading(function):
     return functools.wraps(function)(lambda user_id, *args: function(f"user {user_id}", *args))
 
 
+def renaming(function):
+    return functools.wraps(function)(lambda a, b, **named: function(a, b, **named))
+
+
+def signed(function):
+    function.__signature__ = inspect.signature(function)
+    return function
+
+
+class Proxy:
+    """Applies a decorator while it poses as the function, as those of wrapt do."""
+
+    __class__ = type(signed)
+
+    def __init__(self, function, decorator=FIRST):
+        self.__wrapped__, self._call = function, decorator(function)
+
+    def __getattr__(self, name):
+        return getattr(self.__wrapped__, name)
+
+    def __call__(self, *args, **kwargs):
+        return self._call(*args, **kwargs)
+
+
+TENANT = {"injected": [], "consumed": ["tenant"]}
 SESSION = {"injected": ["session"]}
 AMBIGUOUS = [
     (FIRST, "session, order, language='en'", (99, "de"), SESSION),
@@ -51,7 +77,11 @@ AMBIGUOUS = [
     (giving(), "user, order, copies=1", (1, 99), {"injected": []}),
     (giving(), "user, order, token: Secret[int] = 0", (1, 99), {"injected": []}),
     (stacked, "tenant, user, order, session", (1, 99), {"injected": ["tenant", "session"]}),
-    (consuming, "order: int, copies: int = 1", (1, 99), {"injected": [], "consumed": ["tenant"]}),
+    (consuming, "order: int, copies: int = 1", (1, 99), TENANT),
+    (lambda function: consuming(signed(function)), "order, copies=1", (1, 99), TENANT),
+    (Proxy, "session, order, language='en'", (99, "de"), SESSION),
+    (functools.cache, "user, order, copies=1", (1, 99), {"injected": []}),
+    (renaming, "user, order, copies=1", (1, 99), {"injected": [], "consumed": []}),
     (audited, "order: int, copies: int = 1", (99, 1), {"injected": [], "consumed": []}),
     (loading, "user, order, copies=1", (1, 99), {"injected": ["user"], "consumed": ["user_id"]}),
 ]
@@ -125,6 +155,7 @@ def test_a_wrappers_positional_parameter_needs_its_own_declaration():
         (consuming, "password: Secret[str]", {"consumed": ["tenant"]}, {1}),
         (consuming, "password: Secret[str], note=''", {"injected": []}, {0, 1}),
         (audited, "password: Secret[str], note", {"consumed": []}, {0}),
+        (renaming, "user, password: Secret[str] = ''", {"consumed": []}, {1}),
         (loading, "key: Secret[str], note", {"injected": ["key"], "consumed": ["user_id"]}, {0}),
     ],
 )
@@ -164,9 +195,20 @@ def test_a_wrappers_keyword_is_part_of_the_call(options):
             task.enqueue(Order(7), **keywords)
 
 
-def test_an_outer_decorator_may_supply_an_inner_wrappers_keyword():
-    task = declare(lambda function: giving(tenant="acme")(in_tenant(function)), "order")
+@pytest.mark.parametrize("apply", [Proxy, lambda function, decorator: decorator(function)])
+def test_an_outer_decorator_may_supply_an_inner_wrappers_keyword(apply):
+    task = declare(lambda function: apply(in_tenant(function), giving(tenant="acme")), "order")
     assert called(task, 7) == task(7)
+
+
+def test_an_inner_wrapper_may_rename_an_injected_argument():
+    task = declare(lambda function: FIRST(audited(function)), "session", consumed=[], **SESSION)
+    assert called(task) == task()
+
+
+def test_a_call_that_the_wrapper_cannot_take_is_rejected():
+    with pytest.raises(InvalidArguments, match="decorator"):
+        declare(audited, "order", consumed=[]).enqueue(order=7)
 
 
 def test_a_wrapper_can_annotate_its_keyword():

@@ -30,6 +30,7 @@ from raftq.app.tasks.injected_arguments import (
     InjectedArguments,
     call_parameters,
     consumable,
+    is_variadic,
     is_wrapper,
     key_digest,
     layers_of,
@@ -56,15 +57,30 @@ def arguments_of(
         return InjectedArguments(function, task, serializer, declared)
     if not is_wrapper(function):
         return Arguments(function, task, serializer)
-    own = signature_of(function, follow_wrapped=False)
-    is_variadic = VARIADIC & {param.kind for param in own.parameters.values()}
-    if is_variadic or getattr(function, "__signature__", None) is not None:
-        return _ShiftedArguments(function, task, serializer)
-    return _WrapperArguments(function, task, serializer, own)
+    with suppress(ValueError):  # Not every wrapper has a signature.
+        own = signature_of(function, follow_wrapped=False)
+        has_inherited = getattr(function, "__signature__", None) is not None
+        if not has_inherited and not is_variadic(own.parameters.values()):
+            return _WrapperArguments(function, task, serializer, own)
+    return _ShiftedArguments(function, task, serializer)
 
 
 class _WrapperArguments(Arguments):
     """A wrapper's parameters, which have the annotations of the function's of the same names."""
+
+    _has_warned_of_key = False
+
+    @cached_property
+    def _layers(self) -> list[list[inspect.Parameter]]:
+        return layers_of(self._function)
+
+    def format_key(self, call: CallArguments, template: str) -> str:
+        key = super().format_key(call, template)
+        # A proxy reports the function's signature as its own, although it may inject arguments.
+        may_warn = not self._has_warned_of_key and is_variadic(self._layers[0])
+        if may_warn and len({key, *self._declarations(call, template).values()}) > 1:
+            self._warn(call, template, is_digest=False)
+        return key
 
     def secret_places(self, call: CallArguments) -> list[int | str]:
         places = super().secret_places(call)
@@ -93,6 +109,43 @@ class _WrapperArguments(Arguments):
             if param.kind not in VARIADIC and param.name not in signature_of(layer).parameters
         }
 
+    def _warn(self, call: CallArguments, template: str, is_digest: bool) -> None:
+        if not self._has_warned_of_key:
+            warn_of_key(self._task, template, is_digest, self._declarations(call, template))
+            self._has_warned_of_key = True
+
+    def _declarations(self, call: CallArguments, template: str) -> dict[str, str]:
+        """Map a description of each declaration that accepts the call to the key that it gives."""
+        keys: dict[str, str] = {}
+        for leading, declared in self._candidates.items():
+            with suppress(InvalidArguments, *_FORMAT_ERRORS):
+                unknown = [None] * call.skipped
+                bound = declared.signature.bind_partial(*unknown, *call.args, **call.kwargs)
+                for index, value in enumerate(call.args, call.skipped):
+                    declared._encode_one(declared.parameter_at(index), value, warns=False)
+                given = ", ".join(bound.arguments)
+                bound.apply_defaults()
+                missing = [name for name in declared.names if name not in bound.arguments]
+                complete = Injection((*leading.injected, *missing), leading.consumed)
+                key = template.format_map(dict([*bound.arguments.items()][call.skipped :]))
+                keys[f"{complete} if this call passes ({given})"] = key
+        return keys
+
+    @cached_property
+    def _candidates(self) -> dict[Injection, Arguments]:
+        """The parameters of a call, for each number of injected and of consumed leading ones."""
+        passed = [param.name for param in self._layers[0]]
+        inner = tuple(name for name in self._positional if name not in passed)
+        own = tuple(consumable(self._layers))
+        candidates = [
+            Injection(inner[:injected], own[:consumed] if own else None)
+            for injected in range(len(inner) + 1)
+            for consumed in range(len(own) + 1)
+        ]
+        return {
+            x: arguments_of(self._function, self._task, self._serializer, x) for x in candidates
+        }
+
 
 class _ShiftedArguments(_WrapperArguments):
     """The parameters of a function whose wrapper accepts any arguments."""
@@ -101,12 +154,12 @@ class _ShiftedArguments(_WrapperArguments):
 
     def __init__(self, function: Callable[..., object], task: str, serializer: Serializer) -> None:
         signature = signature_of(function)
-        self._layers: Final = layers_of(function)
-        inner = self._layers[-1]
+        layers = layers_of(function)
+        inner = layers[-1]
         takes_any_keyword = any(param.kind is param.VAR_KEYWORD for param in inner)
         self._wrapper_keywords: Final = [
             param
-            for param in ([] if takes_any_keyword else call_parameters(self._layers, Injection()))
+            for param in ([] if takes_any_keyword else call_parameters(layers, Injection()))
             if param.kind is param.KEYWORD_ONLY and param.name not in signature.parameters
         ]
         optional = [
@@ -117,7 +170,6 @@ class _ShiftedArguments(_WrapperArguments):
         ]
         parameters = [*optional, *self._wrapper_keywords]
         super().__init__(function, task, serializer, signature.replace(parameters=parameters))
-        self._has_warned_of_key = False
 
     def named(self, call: CallArguments) -> dict[str, object]:
         named = super().named(call.at(self._offset(call)))
@@ -321,40 +373,3 @@ class _ShiftedArguments(_WrapperArguments):
             with suppress(*_FORMAT_ERRORS):
                 keys.setdefault(template.format_map(reading), reading)
         return keys
-
-    def _warn(self, call: CallArguments, template: str, is_digest: bool) -> None:
-        if not self._has_warned_of_key:
-            warn_of_key(self._task, template, is_digest, self._declarations(call, template))
-            self._has_warned_of_key = True
-
-    def _declarations(self, call: CallArguments, template: str) -> dict[str, str]:
-        """Map a description of each declaration that accepts the call to the key that it gives."""
-        keys: dict[str, str] = {}
-        for leading, declared in self._candidates.items():
-            with suppress(InvalidArguments, *_FORMAT_ERRORS):
-                unknown = [None] * call.skipped
-                bound = declared.signature.bind_partial(*unknown, *call.args, **call.kwargs)
-                for index, value in enumerate(call.args, call.skipped):
-                    declared._encode_one(declared.parameter_at(index), value, warns=False)
-                given = ", ".join(bound.arguments)
-                bound.apply_defaults()
-                missing = [name for name in declared.names if name not in bound.arguments]
-                complete = Injection((*leading.injected, *missing), leading.consumed)
-                key = template.format_map(dict([*bound.arguments.items()][call.skipped :]))
-                keys[f"{complete} if this call passes ({given})"] = key
-        return keys
-
-    @cached_property
-    def _candidates(self) -> dict[Injection, Arguments]:
-        """The parameters of a call, for each number of injected and of consumed leading ones."""
-        passed = positional(self._layers[0]) if len(self._layers) > 1 else []
-        inner = tuple(name for name in self._positional if name not in passed)
-        own = tuple(consumable(self._layers))
-        candidates = [
-            Injection(inner[:injected], own[:consumed] if own else None)
-            for injected in range(len(inner) + 1)
-            for consumed in range(len(own) + 1)
-        ]
-        return {
-            x: arguments_of(self._function, self._task, self._serializer, x) for x in candidates
-        }

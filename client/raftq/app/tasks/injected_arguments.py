@@ -11,10 +11,10 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from inspect import Parameter, Signature
-from types import MethodType, SimpleNamespace
+from types import FunctionType, MethodType, SimpleNamespace
 from typing import Any, Final
 
-from raftq.app.errors import AmbiguousKeyWarning, InvalidTask
+from raftq.app.errors import AmbiguousKeyWarning, InvalidArguments, InvalidTask
 from raftq.app.serialization.annotations import signature_of
 from raftq.app.serialization.secrets import is_secret
 from raftq.app.serialization.serializer import Serializer
@@ -24,6 +24,9 @@ from raftq.app.tasks.options import Injection, parameters_in
 from raftq.client.arguments.user_warnings import warn_caller
 
 VARIADIC: Final = {Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD}
+_ANY_ARGUMENTS: Final = Signature(
+    [Parameter("args", Parameter.VAR_POSITIONAL), Parameter("kwargs", Parameter.VAR_KEYWORD)]
+)
 
 
 def is_wrapper(function: object) -> bool:
@@ -39,12 +42,25 @@ def layers_of(function: Any) -> list[list[Parameter]]:
     layers: list[list[Parameter]] = []
     layer: Any = function
     while is_wrapper(layer):
-        if not hasattr(layer, "__signature__"):
-            with suppress(TypeError, ValueError):  # Not every wrapper has a signature.
-                layers.append([*signature_of(layer, follow_wrapped=False).parameters.values()])
+        layers.append([*_own_signature(layer).parameters.values()])
         wrapped = layer.__wrapped__
         layer = MethodType(wrapped, layer.__self__) if type(layer) is MethodType else wrapped
     return [*layers, [*signature_of(function).parameters.values()]]
+
+
+def _own_signature(wrapper: Any) -> Signature:
+    """Return the signature of a wrapper's code, whatever it has copied from the function."""
+    is_method = type(wrapper) is MethodType
+    inner: Any = wrapper.__func__ if is_method else wrapper
+    if type(inner) is not FunctionType:  # A proxy, such as wrapt's, reveals nothing of its own.
+        return _ANY_ARGUMENTS
+    bare = FunctionType(inner.__code__, {}, None, inner.__defaults__, inner.__closure__)
+    bare.__kwdefaults__ = inner.__kwdefaults__
+    return inspect.signature(MethodType(bare, wrapper.__self__) if is_method else bare)
+
+
+def is_variadic(parameters: Iterable[Parameter]) -> bool:
+    return any(param.kind in VARIADIC for param in parameters)
 
 
 def call_parameters(layers: Sequence[list[Parameter]], declared: Injection) -> list[Parameter]:
@@ -57,7 +73,7 @@ def call_parameters(layers: Sequence[list[Parameter]], declared: Injection) -> l
     renamed = set(consumable(layers)).difference(declared.consumed or ())
     unnamed = set(positional(inner)).difference(param.name for param in outer)
     targets = (param for param in inner if param.name in unnamed)
-    outer = [next(targets, param) if param.name in renamed else param for param in outer]
+    outer = [*filter(None, (next(targets, None) if x.name in renamed else x for x in outer))]
     kinds = {param.kind for param in outer}
     merged = {param.name: param for param in outer if param.kind not in VARIADIC}
     for param in inner:
@@ -70,11 +86,11 @@ def call_parameters(layers: Sequence[list[Parameter]], declared: Injection) -> l
 
 
 def consumable(layers: Sequence[list[Parameter]]) -> list[str]:
-    """Return the parameters before a wrapper's `*args` that no inner layer has."""
+    """Return the positional parameters of variadic wrappers that no inner layer has."""
     return [
         name
         for depth, wrapper in enumerate(layers[:-1], 1)
-        if any(param.kind is param.VAR_POSITIONAL for param in wrapper)
+        if is_variadic(wrapper)
         for name in positional(wrapper)
         if all(param.name != name for inner in layers[depth:] for param in inner)
     ]
@@ -120,6 +136,7 @@ class InjectedArguments(Arguments):
         layers = layers_of(function)
         _check_names(function, task, declared, layers)
         super().__init__(function, task, serializer, _signature(call_parameters(layers, declared)))
+        self._outermost: Final = Signature(layers[0]) if len(layers) > 1 else _ANY_ARGUMENTS
         self._injected: Final = declared.injected
         undeclared = consumable(layers) if declared.consumed is None else []
         self._undeclared: Final = [name for name in undeclared if name not in self._injected]
@@ -138,7 +155,7 @@ class InjectedArguments(Arguments):
     @property
     def _missing_declaration(self) -> str:
         return (
-            f"consumed={json.dumps(self._undeclared)} besides injected if the wrapper keeps these "
+            f"consumed={json.dumps(self._undeclared)} if the wrapper keeps these "
             "arguments, or consumed=[] if it passes them on"
         )
 
@@ -150,7 +167,13 @@ class InjectedArguments(Arguments):
         for name in self._injected:
             if name in call.kwargs:
                 raise self._invalid(name, "is declared as injected, so a call cannot pass it")
-        return super()._bind(call)
+        bound = super()._bind(call)
+        try:
+            self._outermost.bind(*[None] * call.skipped, *call.args, **call.kwargs)
+        except TypeError as error:
+            problem = f"the decorator of task {self._task!r} does not accept this call: {error}"
+            raise InvalidArguments(problem) from None
+        return bound
 
     def secret_places(self, call: CallArguments) -> list[int | str]:
         places = super().secret_places(call)
@@ -177,9 +200,10 @@ class InjectedArguments(Arguments):
         with suppress(InvalidTask):
             return self._type_hints(self._function)
         inner = signature_of(self._function)
-        written = {"return": inner.return_annotation}
-        for param in (*inner.parameters.values(), *self.signature.parameters.values()):
-            written.setdefault(param.name, param.annotation)
+        written = {name: param.annotation for name, param in inner.parameters.items()}
+        written["return"] = inner.return_annotation
+        with suppress(NameError):  # From Python 3.14 on, reading them evaluates them.
+            written |= self._function.__annotations__  # A decorator may have added some.
         hints: dict[str, Any] = {}
         for name, annotation in written.items():
             holder = SimpleNamespace(
@@ -207,7 +231,7 @@ def _check_names(
     wrappers_own = [x for x in named if all(x != param.name for param in layers[-1])]
     for option, names, known, what in (
         ("injected", declared.injected, named, "its named parameters"),
-        ("consumed", declared.consumed or (), wrappers_own, "the parameters of its wrappers alone"),
+        ("consumed", declared.consumed or (), wrappers_own, "its wrappers' own parameters"),
     ):
         if unknown := [name for name in names if name not in known]:
             raise InvalidTask(
