@@ -1,4 +1,4 @@
-"""The product has no import cycles, and no two of its classes share a name."""
+"""The linter sees every module, there are no import cycles, and no two classes share a name."""
 
 import ast
 import tomllib
@@ -32,6 +32,16 @@ def find_cycle(imports: dict[str, set[str]]) -> str:
     return ""
 
 
+def test_import_linter_sees_every_module() -> None:
+    """If one is missing, add an `__init__.py` or list its package in `root_packages`."""
+    modules = {
+        ".".join(path.relative_to(ROOT / root).with_suffix("").parts).removesuffix(".__init__")
+        for root in SOURCE_ROOTS
+        for path in (ROOT / root / "raftq").rglob("*.py")
+    }
+    assert modules == grimp.build_graph(*PACKAGES, cache_dir=None).modules
+
+
 def test_modules_have_no_import_cycle(imports: dict[str, set[str]]) -> None:
     assert not find_cycle(imports)
 
@@ -40,7 +50,9 @@ def test_directories_have_no_import_cycle(imports: dict[str, set[str]]) -> None:
     packages = {module.rpartition(".")[0] for module in imports} | set(PACKAGES)
 
     def directory(module: str) -> str:
-        return module if module in packages else module.rpartition(".")[0]
+        parent = module.rpartition(".")[0]
+        # The top-level modules are unrelated: `_aliases` is below the App, and `codecs` above it.
+        return module if module in packages or parent == "raftq" else parent
 
     directories: defaultdict[str, set[str]] = defaultdict(set)
     for module, imported in imports.items():
