@@ -110,18 +110,18 @@ def explain(error: CommandLineError) -> tuple[str, str]:
     command = "raftq" if context is None else context.command_path
     advice = f"see `{command} --help`"
     option: str = getattr(error, "option_name", "")
-    if context is not None and hasattr(error, "possibilities"):
+    if context is not None and option and hasattr(error, "possibilities"):
         shown = [param for param in context.command.params if not getattr(param, "hidden", False)]
         known = [name for param in shown for name in param.opts]
         return f"there is no option {option}{option_hint(option, known)}", advice
     sentence = " ".join(error.format_message().split())
     for pattern, phrase in _PHRASES:
         sentence = re.sub(pattern, phrase, sentence)
-    # Only newer versions of Typer suggest a command.
-    unknown = re.fullmatch(r"No such command '(.*)'", sentence)
+    # Depending on their versions, Typer and Click may both suggest a command, or neither does.
+    unknown = re.fullmatch(r"No such command '(.*?)'(\. \(?Did you mean .*)?", sentence)
     commands = getattr(getattr(context, "command", None), "commands", ())
     if unknown and (near := difflib.get_close_matches(unknown[1], commands)):
-        sentence += f". Did you mean {', '.join(map(repr, near))}?"
+        sentence = f"No such command '{unknown[1]}'. Did you mean {', '.join(map(repr, near))}?"
     if sentence.partition(" ")[0].istitle():
         sentence = sentence[0].lower() + sentence[1:]
     return sentence, advice

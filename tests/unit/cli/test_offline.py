@@ -82,7 +82,17 @@ def test_the_version_is_one_line() -> None:
 def test_an_unknown_command_is_a_usage_error_with_a_suggestion() -> None:
     ended = raftq_inside("enqeue")
     assert (ended.code, ended.out) == (2, "")
-    assert "Did you mean" in ended.err and "enqueue" in ended.err
+    assert ended.err.count("Did you mean") == 1 and "enqueue" in ended.err
+
+
+@pytest.mark.parametrize(
+    ("command", "message"),
+    [("inspect", "missing argument 'path'"), ("certs new", "missing option '--node'")],
+)
+def test_a_missing_parameter_is_a_usage_error(command: str, message: str) -> None:
+    """With a Click that is too new for it, Typer passes None to the command instead."""
+    ended = raftq_inside(*command.split())
+    assert (ended.code, ended.err.splitlines()[0].lower()) == (2, f"raftq: {message}")
 
 
 @pytest.mark.parametrize("arguments", [("--help",), ("enqeue",)])
