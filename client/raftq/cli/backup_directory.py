@@ -24,7 +24,7 @@ from raftq.cli import output, times
 from raftq.cli.backup_download import usable_bytes
 from raftq.cli.options import CommonOptions
 from raftq.client import AsyncClient, RaftqError
-from raftq.common.directories import sync_directory
+from raftq.common.directories import create_directory, sync_directory
 from raftq.protocol.errors import StorageError
 from raftq.protocol.fields import FINISHED_STATES
 from raftq.protocol.groups import GroupState
@@ -139,7 +139,7 @@ class BackupDirectory:
     def locked(self) -> Generator[None]:
         """Exclude other runs, and exit with an error if the block cannot write the directory."""
         try:
-            self._root.mkdir(parents=True, exist_ok=True)
+            create_directory(self._root)
             with (self._root / "lock").open("w") as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 yield
@@ -261,6 +261,7 @@ class BackupDirectory:
     def _delete(self, backup: SavedBackup) -> None:
         self._clear_running()
         backup.path.rename(self._running)
+        sync_directory(self._root)  # A power loss must not leave a part of it under its name.
         self._clear_running()
 
     def _clear_running(self) -> None:

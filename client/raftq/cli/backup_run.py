@@ -18,6 +18,7 @@ from raftq.cli.options import GroupOptions
 from raftq.cli.survey import survey
 from raftq.client import AsyncClient, Consistency
 from raftq.client.arguments.times import seconds
+from raftq.common.directories import sync_directory
 from raftq.protocol.errors import StorageError
 from raftq.protocol.replies import ClusterStatus
 from raftq.storage.backups import BACKUP
@@ -128,9 +129,9 @@ class BackupRun:
         )
         saved = Path(str(summary["file"]))
         if "history_file" not in summary and (self.overwrite or self.with_history):
-            _history_of(saved).unlink(
-                missing_ok=True
-            )  # It belonged to the backup that was replaced.
+            # It belonged to the backup that was replaced, so a restore would reject it.
+            _history_of(saved).unlink(missing_ok=True)
+            sync_directory(saved.parent)
         if self._prints_fields:
             note = {} if self.with_history else {"history": _WITHOUT_HISTORY}
             output.print_fields(summary | note)

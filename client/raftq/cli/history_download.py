@@ -17,6 +17,7 @@ from raftq.cli.options import GroupOptions
 from raftq.client.transport.connection import Connection, open_connection
 from raftq.client.transport.endpoints import parse_addresses
 from raftq.client.transport.identity import ClusterIdentity
+from raftq.common.directories import sync_directory
 from raftq.history import backup_file
 from raftq.history.messages import (
     Answer,
@@ -56,6 +57,7 @@ def download_history(
             os.fsync(target.fileno())
         summary = backup_file.verify(temporary, header)
         os.replace(temporary, file)
+        sync_directory(file.parent)  # The backup must not appear without its history.
     except StorageError as error:
         output.abort(error.message, code=output.EXIT_FAILED)
     except OSError as error:

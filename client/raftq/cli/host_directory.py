@@ -19,7 +19,7 @@ from urllib.parse import quote, urlencode
 from raftq.cli.certificates import CA_DAYS, CertifiedKey, new_ca, new_node
 from raftq.client.transport.urls import UrlParts, parse_url
 from raftq.common.addresses import address_text
-from raftq.common.directories import sync_directory
+from raftq.common.directories import create_directory, sync_directory
 from raftq.common.text_files import decode_text, read_settings
 from raftq.protocol.auth.credentials import new_token, token_hash
 from raftq.protocol.auth.grants import Grant, patterns_of, roles_of
@@ -69,12 +69,13 @@ def create(path: Path, host: str, node_uid: int) -> None:
         SETTINGS_FILE: settings.encode(),  # A node cannot start before this last file exists.
     }
     for name, mode in (("", 0o750), ("node", 0o700), ("admin", 0o700), ("app", 0o755)):
-        (path / name).mkdir(mode, parents=True, exist_ok=True)
+        create_directory(path / name, mode)
         (path / name).chmod(mode)  # Docker creates the directories that it mounts.
     for name in ("node", "admin"):
         os.chown(path / name, node_uid, -1)
     write_files(path, files)
     (path / "n1.toml").symlink_to(SETTINGS_FILE)  # The unit raftqd@n1 reads this name.
+    sync_directory(path)
 
 
 class HostDirectory:

@@ -1,5 +1,6 @@
 """Durable changes to directories, for code outside the storage layer."""
 
+import errno
 import os
 from pathlib import Path
 
@@ -10,3 +11,20 @@ def sync_directory(directory: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def sync_name(path: Path) -> None:
+    """Make a new name durable, unless its directory is unreadable or does not support fsync."""
+    try:
+        sync_directory(path.parent)
+    except OSError as error:
+        if error.errno not in (errno.EACCES, errno.EPERM, errno.EINVAL, errno.ENOTSUP):
+            raise
+
+
+def create_directory(path: Path, mode: int = 0o777) -> None:
+    """Durably create a directory and its parents. It may exist from an interrupted attempt."""
+    missing_parents = [parent for parent in path.parents if not parent.exists()]
+    path.mkdir(mode, parents=True, exist_ok=True)
+    for directory in (path, *missing_parents):
+        sync_name(directory)

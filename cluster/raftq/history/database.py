@@ -15,6 +15,7 @@ from zlib import crc32
 
 import msgspec
 
+from raftq.common.directories import sync_name
 from raftq.history.messages import HistoryStatus, encode
 
 FILE_NAME: Final = "history.sqlite"
@@ -149,6 +150,7 @@ def open_for_writing(directory: Path) -> sqlite3.Connection:
     before a snapshot replaces that log.
     """
     directory.mkdir(mode=0o700, exist_ok=True)
+    sync_name(directory)  # SQLite syncs only its own directory.
     db = sqlite3.connect(directory / FILE_NAME, isolation_level=None)
     try:
         with errors_are_damage():

@@ -264,7 +264,6 @@ def main() -> None:
     gc.set_threshold(100_000)
     try:
         directory.mkdir(mode=0o700, exist_ok=True)
-        os.fsync(os.open(directory.parent, os.O_RDONLY))  # SQLite syncs only its own directory.
         # The process of a node that was killed may still be finishing a transaction.
         fcntl.flock(os.open(directory, os.O_RDONLY), fcntl.LOCK_EX)
         store = Store(directory, int(kept_ms), int(bytes_max))

@@ -5,6 +5,7 @@ import os
 from pathlib import Path
 
 from raftq.common.addresses import address_text
+from raftq.common.directories import sync_name
 from raftq.common.system_errors import explained
 from raftq.node.settings import NodeConfig
 from raftq.storage.data_dir import IDENTITY_NAME, JOURNAL_NAME, SNAPSHOTS_NAME, VOTE_NAME, DataDir
@@ -39,6 +40,7 @@ def open_data_dir(config: NodeConfig) -> DataDir:
         ) from None
     if config.started_file is not None and not config.started_file.exists():
         config.started_file.touch()
+        sync_name(config.started_file)
     return data_dir
 
 

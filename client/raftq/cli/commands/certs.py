@@ -10,6 +10,7 @@ import typer
 from raftq.cli import output
 from raftq.cli.certificates import CA_DAYS, BadCertificate, CertifiedKey, new_ca, new_node
 from raftq.cli.options import AsJson, Commands, require_name
+from raftq.common.directories import create_directory, sync_name
 from raftq.common.paths import expand_home
 
 app = Commands(help="Create the TLS certificates of a cluster.")
@@ -56,7 +57,7 @@ def new(
 def _write_all(directory: Path, hosts: dict[str, list[str]], days: int) -> list[Path]:
     """Generate everything before writing anything, and return the paths written."""
     now = datetime.now(UTC)
-    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    create_directory(directory, 0o700)
     made: dict[str, CertifiedKey] = {}
     ca = _read_ca(directory)
     if ca is None:
@@ -88,9 +89,12 @@ def _read_ca(directory: Path) -> CertifiedKey | None:
 
 
 def _write(path: Path, content: bytes) -> None:
-    """Create a file. A key is never readable by other users, not even briefly."""
+    """Durably create a file. A key is never readable by other users, not even briefly."""
     mode = 0o600 if path.suffix == ".key" else 0o644
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     with os.fdopen(descriptor, "wb") as file:
         os.fchmod(descriptor, mode)  # Override the umask.
         file.write(content)
+        file.flush()
+        os.fsync(descriptor)
+    sync_name(path)
