@@ -20,6 +20,7 @@ from raftq.consensus.peers.messages import (
     ForwardedCall,
     Heartbeat,
     HeartbeatResponse,
+    Memory,
     PeerHello,
     PreVote,
     PreVoteResponse,
@@ -28,6 +29,7 @@ from raftq.consensus.peers.messages import (
     RequestVoteResponse,
     StaleTermResponse,
     StateHashes,
+    TimeoutNow,
 )
 from raftq.consensus.raft.entry_versions import ENTRY_COMMAND
 from raftq.consensus.replica.config import Disk, Environment, ReplicaConfig
@@ -75,6 +77,7 @@ class Peers:
         self.sent, self.is_responsive, self.linked = [], True, {"n2": False, "n3": False}
         self.is_linked, self.reachable = self.linked.get, self.linked.copy
         self.cork = self.flush = self.set_peers = lambda *_: None
+        self.silent_peer = None
 
     async def start(self, receiver):
         self.receiver = receiver
@@ -84,10 +87,10 @@ class Peers:
     async def stop(self):
         self.is_responsive = False
 
-    def connect(self, peer, generation=0):
+    def connect(self, peer, generation=0, cluster_id=None, memory=Memory.KEPT):
         self.linked[peer] = True
         hello = PeerHello(
-            1, peer, "n1", None, "", {}, entry_version=ENTRY_VERSION, generation=generation
+            1, peer, "n1", cluster_id, "", {}, 0, memory, ENTRY_VERSION, generation=generation
         )
         self.receiver.on_link_up(peer, hello)
 
@@ -97,7 +100,7 @@ class Peers:
 
     def send(self, peer, message):
         self.sent.append(message)
-        if self.is_responsive and (response := response_to(message)):
+        if self.is_responsive and peer != self.silent_peer and (response := response_to(message)):
             asyncio.get_running_loop().call_soon(self.deliver, peer, response)
         return True
 
@@ -373,3 +376,70 @@ async def test_listener_is_notified_of_each_change_of_the_members(tmp_path):
         await replica.remove_member("n3", soon())
         assert replica.view().reachable == {"n1": True, "n2": True, "n4": False}
         assert listener.leaders == ["n1", "n1"]
+
+
+@pytest.mark.parametrize("memory", Memory)
+@pytest.mark.parametrize("kind", [PreVote, RequestVote])
+@in_virtual_time
+async def test_vote_counts_only_from_a_peer_that_kept_its_data(tmp_path, kind, memory):
+    async with following(tmp_path) as replica:
+        peers = replica.links
+        peers.is_responsive = False
+        peers.connect("n3", memory=memory)
+        replica.elector.on_leader_connection_lost()
+        await until(lambda: peers.received(PreVote))
+        for step in (PreVote, RequestVote):
+            if requests := peers.received(step):
+                peers.deliver("n3" if step is kind else "n2", response_to(requests[-1]))
+                await turns()
+        assert replica.engine.is_leader == (memory is Memory.KEPT)
+
+
+@pytest.mark.parametrize("memory", Memory)
+@in_virtual_time
+async def test_only_a_peer_that_kept_its_data_confirms_writes_and_reads(tmp_path, memory):
+    async with leading(tmp_path) as replica:
+        replica.links.silent_peer = "n2"
+        replica.links.connect("n3", memory=memory)
+        requests = replica.read_barrier(soon()), replica.propose(COMMAND, soon())
+        read, write = await asyncio.gather(*requests, return_exceptions=True)
+        if memory is Memory.KEPT:
+            assert not isinstance(read, Exception) and not isinstance(write, Exception)
+        else:
+            assert isinstance(read, NoLeader) and isinstance(write, CommitTimeout)
+
+
+@asynccontextmanager
+async def on_probation(path, ends_in_term):
+    """An empty replica that has met a member of a cluster, and has no leader."""
+    async with opened(path) as replica:
+        await replica.start()
+        replica.links.is_responsive = False
+        replica.links.connect("n2", cluster_id="c1")
+        if ends_in_term:
+            replica.membership.probation.end(ends_in_term)
+        replica.elector.on_leader_connection_lost()
+        yield replica
+
+
+@pytest.mark.parametrize("is_transfer", [False, True])
+@pytest.mark.parametrize(("ends_in_term", "votes"), [(None, False), (5, False), (4, True)])
+@in_virtual_time
+async def test_node_votes_only_in_terms_after_its_probation(
+    tmp_path, ends_in_term, votes, is_transfer
+):
+    async with on_probation(tmp_path, ends_in_term) as replica:
+        replica.links.deliver("n2", PreVote(1, 4, 9, 4))
+        replica.links.deliver("n2", RequestVote(5, 9, 4, is_transfer))
+        await turns()
+        assert [reply.granted for reply in replica.links.received(PreVoteResponse)] == [votes]
+        assert bool(replica.links.received(RequestVoteResponse)) == votes
+
+
+@pytest.mark.parametrize(("ends_in_term", "campaigns"), [(None, False), (1, True)])
+@in_virtual_time
+async def test_node_campaigns_only_after_its_probation(tmp_path, ends_in_term, campaigns):
+    async with on_probation(tmp_path, ends_in_term) as replica:
+        await asyncio.sleep(1)
+        assert bool(replica.links.received(PreVote)) == campaigns
+        assert replica.elector.admits("n2", TimeoutNow(0)) == campaigns
