@@ -112,6 +112,16 @@ def test_further_acks_do_not_prolong_the_delay(play):
     play(program)
 
 
+def test_each_delay_ends_without_another_command(play):
+    async def program(busy):
+        for lease in [await busy.lease(), await busy.lease()]:
+            ack = busy.ack(lease)
+            assert await busy.is_delayed(lease)
+            assert (await asyncio.wait_for(ack, DELAY_SECONDS))[0].state == "done"
+
+    play(program)
+
+
 async def with_child(busy):
     lease = await busy.lease()
     await busy.client.enqueue("other", b"", depends_on=[lease.uuid])

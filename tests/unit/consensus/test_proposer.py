@@ -12,7 +12,7 @@ from raftq.consensus.leader.proposer import Proposer
 from raftq.consensus.state_machine.replicated_state import ReplicatedState
 from raftq.core.state.effects import Applied, AppliedReply, Granted
 from raftq.protocol import limits
-from raftq.protocol.commands import Ack, AckItem, Enqueue, FoundCluster
+from raftq.protocol.commands import Ack, AckItem, BackgroundAck, Enqueue, FoundCluster
 from raftq.protocol.errors import (
     CommitTimeout,
     InternalError,
@@ -339,6 +339,16 @@ def test_losing_leadership_resolves_everything_truthfully() -> None:
         bench.commit(0)  # The entry commits after its callers have failed.
         bench.proposer.flush()
         assert len(bench.entries) == 1
+
+    run(body)
+
+
+@pytest.mark.parametrize("end", [Proposer.lose_leadership, lambda proposer: proposer.expire(LATER)])
+def test_delayed_ack_that_is_never_sent_fails_so_that_its_worker_retries(end) -> None:
+    async def body(bench: Bench) -> None:
+        reply = bench.proposer.submit(BackgroundAck([AckItem(1)]), LATER)
+        end(bench.proposer)
+        assert errors_of([reply]) == [NotLeader]
 
     run(body)
 
