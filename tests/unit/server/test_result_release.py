@@ -22,7 +22,8 @@ class Leader(Bench):
         results = ResultRelease(self.replica, self, lambda: ["n1"], lambda: is_full)
         self.running = asyncio.create_task(results.run())
 
-    async def ask(self, *_):
+    async def ask(self, request, _kind):
+        assert request.sync, "a result may leave memory only when it is durable in the history"
         if not self.has_history:
             raise HistoryUnavailable("it is switched off")
         self.status = HistoryStatus(through=self.replica.applied_index)

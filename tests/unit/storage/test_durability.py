@@ -1,5 +1,6 @@
 """Everything that promises durability syncs its real files and directories, in the right order."""
 
+import asyncio
 import io
 import os
 import shutil
@@ -7,7 +8,7 @@ import sqlite3
 from contextlib import closing, nullcontext
 from functools import partial
 from pathlib import Path
-from unittest.mock import Mock, patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 from tests.support.durability import durably
@@ -18,7 +19,7 @@ from raftq.cli import host_directory
 from raftq.common.directories import sync_directory
 from raftq.consensus.background.forked_child import ForkedChild
 from raftq.history import backup_file, database
-from raftq.history.messages import AddNote, GetStatus
+from raftq.history.messages import AddNote
 from raftq.history.process import HistoryServer
 from raftq.history.scrub import Scrubber
 from raftq.history.store import Store
@@ -27,6 +28,7 @@ from raftq.node import recover, restore
 from raftq.node.config import read_config
 from raftq.node.data_directory import open_data_dir
 from raftq.protocol.limits import HOUR_MS, MIB
+from raftq.server.history.local import History
 from raftq.storage.data_dir import DataDir
 from raftq.storage.divergence_marker import DivergenceMarker
 from raftq.storage.files import NoSpace, RealFiles, renew_file
@@ -252,11 +254,19 @@ def test_restored_directory_is_durable_before_it_gets_its_identity(tmp_path, tak
         assert restore.main([f"{tmp_path}/backup", *NODE, f"--data-dir={tmp_path}/new/n1"]) == 0
 
 
-def requested_sync(root):
+def sync_before_a_snapshot(root):
     store = Store(root, HOUR_MS, MIB)
+    server = HistoryServer(Mock(), root, store)
+
+    async def run():
+        history, synced = History(Mock(), None), asyncio.Event()
+        history.ask = AsyncMock(side_effect=lambda request, *_: server._execute(request))
+        history.sync(synced.set)
+        await synced.wait()
+
     with closing(store.db):
         store.add_note(AddNote("topic", b"", 1))
-        HistoryServer(Mock(), root, store)._execute(GetStatus(sync=True))
+        asyncio.run(run())
 
 
 def restored_history(root):
@@ -264,7 +274,7 @@ def restored_history(root):
     backup_file.restore(FIXTURES / "backup_history_1", header, root, 2**40, 9_000)
 
 
-@pytest.mark.parametrize("write", [requested_sync, restored_history])
+@pytest.mark.parametrize("write", [sync_before_a_snapshot, restored_history])
 def test_last_commit_of_a_synced_history_is_fully_synchronous(tmp_path, monkeypatch, write):
     """FULL syncs the WAL at each commit. Below NORMAL, a power loss can corrupt the database."""
     normal, full = 1, 2
