@@ -1,5 +1,6 @@
 """The pinned versions agree with pyproject.toml and with each other."""
 
+import re
 import tomllib
 
 import pytest
@@ -46,3 +47,10 @@ def test_the_image_has_the_versions_that_the_tests_use():
     assert image <= pins("requirements-dev.txt"), "run `make lock`"
     needed = {canonicalize_name(Requirement(line).name) for line in PROJECT["dependencies"]}
     assert needed <= {name for name, _ in image}, "run `make lock`"
+
+
+def test_the_check_of_the_bounds_names_only_tests_that_exist():
+    """CI runs it only when a dependency changes, so a renamed test would go unnoticed."""
+    tests = re.findall(r"(tests/\S+\.py)::(\w+)", (ROOT / ".ci/bounds").read_text())
+    missing = [name for path, name in tests if f"def {name}(" not in (ROOT / path).read_text()]
+    assert tests and not missing
