@@ -63,13 +63,13 @@ def _prepare_help(command: Any, context: Any) -> None:
     command.help = re.sub(r"(?<!\n)\n(?!\n)", " ", command.help or "")
 
 
-def parsed_words(command: Any, context: Any, words: Sequence[str]) -> dict[str, Any] | None:
-    """Assign words to a command's parameters without running it, or return None if one is left."""
+def takes_words(command: Any, context: Any, words: Sequence[str]) -> bool:
+    """Return whether a command has a parameter for each word, without running it."""
     try:
-        values, left, _ = command.make_parser(typer.Context(command, context)).parse_args([*words])
+        _, left, _ = command.make_parser(typer.Context(command, context)).parse_args([*words])
     except CommandLineError:
-        return None
-    return None if left else dict(values)
+        return False
+    return not left
 
 
 def shown_names(names: Sequence[str]) -> list[str]:

@@ -10,7 +10,7 @@ import typer
 from raftq.cli import output, times
 from raftq.cli.commands.restore import verify
 from raftq.cli.options import Addresses, AsJson, Commands, CommonOptions, Group, GroupOptions
-from raftq.cli.typer_internals import PlainGroup, parsed_words
+from raftq.cli.typer_internals import PlainGroup, takes_words
 from raftq.client import AsyncClient, Consistency
 from raftq.client.arguments.times import seconds
 from raftq.common.paths import expand_home
@@ -23,7 +23,8 @@ class _TakeByDefault(PlainGroup):
     def parse_args(self, ctx: typer.Context, args: list[str]) -> list[str]:  # type: ignore[override]  # Typer's own context is one
         if args and args[0] not in ("-h", "--help") and self.commands.keys().isdisjoint(args):
             args = ["take", *args]
-        elif name := self._file_named_like_a_command(ctx, args):
+        elif args and self._is_file_named_like_a_command(ctx, args):
+            name = args[0]
             output.notify(
                 f"raftq: warning: this writes a backup to the file {name!r}; use `raftq backup "
                 f"take {name}` for that, or see `raftq backup {name} --help`"
@@ -31,14 +32,15 @@ class _TakeByDefault(PlainGroup):
             args = ["take", *args]
         return super().parse_args(ctx, args)
 
-    def _file_named_like_a_command(self, ctx: typer.Context, args: list[str]) -> str | None:
+    def _is_file_named_like_a_command(self, ctx: typer.Context, args: list[str]) -> bool:
         """Keep the scripts working that are older than the commands `list` and `silence`."""
-        if (sys.stdin and sys.stdin.isatty()) or {"-h", "--help"}.intersection(args):
-            return None  # At a terminal, a forgotten directory must not start a backup.
-        name = (parsed_words(self.commands["take"], ctx, args) or {}).get("file")
-        if name == "silence" and args[0] == name:
-            return name if parsed_words(self.commands[name], ctx, args[1:]) is None else None
-        return name if name in ("list", "silence") else None
+        name, *rest = args
+        if name not in ("list", "silence") or {"-h", "--help"}.intersection(rest):
+            return False
+        if sys.stdin and sys.stdin.isatty():  # A forgotten directory must not start a backup.
+            return False
+        is_silence = name == "silence" and takes_words(self.commands[name], ctx, rest)
+        return not is_silence and takes_words(self.commands["take"], ctx, args)
 
 
 app = Commands(
