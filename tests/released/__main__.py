@@ -17,7 +17,7 @@ from tests.support.documentation.manual import ROOT
 HERE = Path(__file__).parent
 PLUGINS = HERE / "plugins"
 COMMIT = released.RELEASES[-1]
-DOCSTRINGS = "tests/test_docstrings.py"
+ADDED = "tests/added"
 
 ALL = (
     "tests/integration",
@@ -27,12 +27,21 @@ ALL = (
     "tests/unit/local_cluster",
     "tests/unit/testing",
     "tests/unit/worker",
-    DOCSTRINGS,
+    ADDED,
     # These test Raft and the stored formats, which no program sees.
     "--ignore=tests/integration/consensus",
     "--ignore-glob=tests/integration/operating/test_upgrade*",
 )
-SAMPLE = ("tests/unit/app", DOCSTRINGS)
+SAMPLE = (
+    "tests/integration/docs/test_tutorial.py",
+    "tests/integration/examples/test_orders.py",
+    "tests/integration/parity",
+    "tests/unit/app",
+    "tests/unit/cli",
+    "tests/unit/testing",
+    ADDED,
+    "--ignore=tests/unit/app/test_typing.py",
+)
 
 
 def prepare(directory):
@@ -45,7 +54,9 @@ def prepare(directory):
     for name in (*released.SOURCES, ".venv", "build/releases", "build/tools"):
         shutil.rmtree(directory / name, ignore_errors=True)
         (directory / name).symlink_to(ROOT / name)
-    shutil.copy(HERE / "docstrings.py", directory / DOCSTRINGS)
+    (directory / ADDED).mkdir()
+    for file in (HERE / "added").glob("*.py"):
+        shutil.copy(file, directory / ADDED / f"test_{file.name}")
 
 
 def main():

@@ -1,5 +1,6 @@
 """A pytest plugin that accepts exactly the failures that a file lists and explains."""
 
+import traceback
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -57,7 +58,7 @@ class ExpectedFailures:
         elif report.failed and call.excinfo is not None:
             if call.excinfo.errisinstance(ImportError):
                 report.sections.append(("A move excuses no test", "List it in moves.py."))
-            elif failure.error in call.excinfo.exconly():
+            elif failure.error in "".join(traceback.format_exception(call.excinfo.value)):
                 report.outcome, report.wasxfail = "skipped", f"{failure.reason}: {failure.change}"
             else:
                 report.sections.append(("Another error was expected", failure.error))

@@ -15,7 +15,7 @@ import raftq
 from raftq.testing import MemoryBroker
 from raftq.testing.memory import clients
 
-RELEASE = Path(__file__).parents[1]
+RELEASE = Path(__file__).parents[2]
 SOURCE = RELEASE / "build" / "releases" / RELEASE.name / "client"
 
 
