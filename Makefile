@@ -76,7 +76,7 @@ PYTHON_INTERNALS := tests/unit/app/test_*replay*.py tests/unit/app/test_*step*.p
 	tests/unit/app/test_exception_records.py tests/unit/app/test_deferred_annotations.py \
 	tests/unit/worker/executors tests/unit/worker/supervision/test_log*.py tests/unit/*/test_*interrupt*.py \
 	tests/unit/app/test_internals.py tests/unit/app/test_asyncio_idioms.py tests/unit/common/test_libc.py \
-	tests/unit/client/test_blocking.py tests/unit/client/test_thread_bridge.py \
+	tests/unit/app/test_injected.py tests/unit/client/test_blocking.py tests/unit/client/test_thread_bridge.py \
 	tests/integration/parity/test_sagas.py tests/property/test_replays.py tests/property/test_released_entries.py \
 	tests/unit/protocol/test_omitted_defaults.py tests/unit/node/test_formats.py tests/unit/server/test_feed_stream.py \
 	tests/integration/worker/test_live_stacks.py::test_the_stack_starts_in_the_application_and_has_the_hanging_line \

@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import cached_property
 from inspect import Parameter, Signature
 from types import FunctionType, MethodType, SimpleNamespace
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from raftq.app.errors import AmbiguousKeyWarning, InvalidArguments, InvalidTask
 from raftq.app.serialization.annotations import signature_of
@@ -21,6 +21,7 @@ from raftq.app.serialization.serializer import Serializer
 from raftq.app.serialization.stored_results import log_once
 from raftq.app.tasks.arguments import Arguments, CallArguments
 from raftq.app.tasks.options import Injection, parameters_in
+from raftq.app.tasks.wrapper_internals import own_signature
 from raftq.client.arguments.user_warnings import warn_caller
 
 VARIADIC: Final = {Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD}
@@ -41,22 +42,16 @@ def layers_of(function: Any) -> list[list[Parameter]]:
     """Return the parameters of each wrapper from the outside in, and then the function's."""
     layers: list[list[Parameter]] = []
     layer: Any = function
+    is_bound = False
     while is_wrapper(layer):
-        layers.append([*_own_signature(layer).parameters.values()])
-        wrapped = layer.__wrapped__
-        layer = MethodType(wrapped, layer.__self__) if type(layer) is MethodType else wrapped
+        if type(layer) is MethodType:
+            layer, is_bound = layer.__func__, True
+        # A proxy, such as wrapt's, reveals nothing of its own.
+        own = own_signature(layer) if type(layer) is FunctionType else _ANY_ARGUMENTS
+        parameters = [*own.parameters.values()]
+        layers.append(parameters[1:] if is_bound and positional(parameters) else parameters)
+        layer = cast(Any, layer).__wrapped__
     return [*layers, [*signature_of(function).parameters.values()]]
-
-
-def _own_signature(wrapper: Any) -> Signature:
-    """Return the signature of a wrapper's code, whatever it has copied from the function."""
-    is_method = type(wrapper) is MethodType
-    inner: Any = wrapper.__func__ if is_method else wrapper
-    if type(inner) is not FunctionType:  # A proxy, such as wrapt's, reveals nothing of its own.
-        return _ANY_ARGUMENTS
-    bare = FunctionType(inner.__code__, {}, None, inner.__defaults__, inner.__closure__)
-    bare.__kwdefaults__ = inner.__kwdefaults__
-    return inspect.signature(MethodType(bare, wrapper.__self__) if is_method else bare)
 
 
 def is_variadic(parameters: Iterable[Parameter]) -> bool:
