@@ -1,19 +1,22 @@
-"""Each mutation is caught in the seed that is listed here.
+"""Each mutation is caught in the scenario that is listed here.
 
-A change in production code can alter what a seed does, or remove what a mutation patches. The test
-then fails with instructions.
+The pinned seed only saves time. A change in production code can alter what a seed does, so the test
+then searches other seeds, and reports the new one in a warning.
 """
 
 import os
 import subprocess
 import sys
+import warnings
+from dataclasses import replace
 
 import pytest
 from tests.support.examples import marked
 from tests.support.faults.mutated import NAME_VARIABLE
 
+from raftq.selftest.simulation import runner
 from raftq.selftest.simulation.mutations import MUTATIONS, UNSEEN, mutated
-from raftq.selftest.simulation.runner import SCENARIO_FAILED, RunSpec, play
+from raftq.selftest.simulation.runner import Report, RunSpec, passes_unmutated, reveals_mutation
 from raftq.storage.record_chain import IncomingChain
 
 SEEDS: dict[str, tuple[str, int, int]] = {
@@ -195,22 +198,65 @@ SAMPLE = (
 )
 """CI runs these, which need different checks. `make test-all` runs the others."""
 
+SEARCHED_SEEDS = range(60)
+
 pytestmark = pytest.mark.slow
 
 
+def assert_caught(pinned):
+    report = runner.play(pinned, first_only=True)
+    if reveals_mutation(report):
+        return
+    for job in (replace(pinned, seed=seed) for seed in SEARCHED_SEEDS if seed != pinned.seed):
+        if reveals_mutation(runner.play(job, first_only=True)) and passes_unmutated(job):
+            warnings.warn(f"stale seed: pin {job.mutation} to {job.seed} in SEEDS", stacklevel=1)
+            return
+    pytest.fail(
+        f"no seed in {SEARCHED_SEEDS} reveals that {MUTATIONS[pinned.mutation].summary}. "
+        f"The pinned run reported {report.stale_patches + report.violations}. "
+        f"`raftq sim --mutate {pinned.mutation}` searches more seeds and scenarios."
+    )
+
+
+@pytest.mark.timeout(900)  # A search may need every seed.
+@pytest.mark.filterwarnings("default:stale seed")
 @pytest.mark.parametrize(
     "mutation", [*SAMPLE, *marked(pytest.mark.extended, sorted(SEEDS.keys() - SAMPLE))]
 )
 def test_mutation_is_caught(mutation: str) -> None:
-    report = play(RunSpec(*SEEDS[mutation], mutation), first_only=True)
-    hunt = f"`raftq sim --mutate {mutation}` finds another seed for SEEDS"
-    assert not report.stale_patches, (
-        f"{mutation} does not fit the code any more, or its seed does not reach it: "
-        f"{'; '.join(report.stale_patches)}. Fix the mutation; then {hunt}"
-    )
-    assert SCENARIO_FAILED not in report.rules, report.violations
-    assert report.rules, f"nothing notices that {MUTATIONS[mutation].summary}. {hunt}"
-    assert MUTATIONS[mutation].rule in ("", *report.rules), f"{report.violations}. {hunt}"
+    assert_caught(RunSpec(*SEEDS[mutation], mutation))
+
+
+def search_with_outcome(monkeypatch, with_mutation, without_mutation):
+    """Search among runs that are all clean, except that the last seed reports the given fields."""
+
+    def play(job, **_options):
+        fields = with_mutation if job.mutation else without_mutation
+        return Report(job, 1.0, 1.0, 1, 1, **(fields if job.seed == SEARCHED_SEEDS[-1] else {}))
+
+    monkeypatch.setattr(runner, "play", play)
+    assert_caught(RunSpec("freezes", 3, 0, "fencing"))
+
+
+def test_search_replaces_a_stale_seed(monkeypatch) -> None:
+    with pytest.warns(UserWarning, match=str(SEARCHED_SEEDS[-1])):
+        search_with_outcome(monkeypatch, {"rules": ["lost"]}, {})
+
+
+@pytest.mark.parametrize(
+    ("with_mutation", "without_mutation"),
+    [
+        ({}, {}),
+        ({"rules": ["lost"]}, {"rules": ["lost"]}),
+        ({"rules": [runner.SCENARIO_FAILED]}, {}),
+        ({"rules": ["lost"], "stale_patches": ["nothing called it"]}, {}),
+    ],
+)
+def test_search_fails_unless_the_mutation_causes_a_violation(
+    monkeypatch, with_mutation, without_mutation
+) -> None:
+    with pytest.raises(pytest.fail.Exception):
+        search_with_outcome(monkeypatch, with_mutation, without_mutation)
 
 
 @pytest.mark.parametrize("mutation", MUTATIONS)

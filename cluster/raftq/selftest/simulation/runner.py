@@ -11,7 +11,7 @@ import traceback
 from collections.abc import Generator, Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, as_completed, wait
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import takewhile
 from math import inf
 from multiprocessing.synchronize import Event
@@ -179,6 +179,19 @@ class Hunt:
     """False if the search was interrupted."""
 
 
+def reveals_mutation(report: Report) -> bool:
+    """Return whether a mutated run reached every patch and violated the expected rule."""
+    assert report.job.mutation is not None
+    if report.stale_patches or SCENARIO_FAILED in report.rules:
+        return False
+    rule = MUTATIONS[report.job.mutation].rule
+    return rule in report.rules if rule else bool(report.rules)
+
+
+def passes_unmutated(job: RunSpec) -> bool:
+    return not play(replace(job, mutation=None)).rules
+
+
 def hunt(mutation: str, *, budget: int) -> Hunt:
     """Run a mutation in its scenarios until a check catches it.
 
@@ -193,9 +206,7 @@ def hunt(mutation: str, *, budget: int) -> Hunt:
         seed = number // len(known.scenarios)
         report = play(RunSpec(scenario, known.nodes, seed, mutation), first_only=True)
         stale = report.stale_patches
-        is_caught = known.rule in report.rules if known.rule else bool(report.rules)
-        is_caught &= SCENARIO_FAILED not in report.rules
-        if is_caught and not stale and not play(RunSpec(scenario, known.nodes, seed)).rules:
+        if reveals_mutation(report) and passes_unmutated(report.job):
             return Hunt(mutation, number + 1, report)
     return Hunt(mutation, budget, None, stale)
 
