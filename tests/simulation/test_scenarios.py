@@ -1,4 +1,4 @@
-"""No scenario violates a guarantee, and together they apply every command.
+"""Each scenario reaches its fault without a violation, and together they apply every command.
 
 `make simulate` runs more seeds.
 """
@@ -17,9 +17,7 @@ from raftq.selftest.patching import patched
 from raftq.selftest.simulation.runner import RunSpec, play
 from raftq.selftest.simulation.scenarios import SCENARIOS
 
-ONLY_FIVE: Final = ("stale-acks", "stale-link")
-"""These scenarios need five nodes."""
-
+ONLY_FIVE: Final = tuple(name for name, scenario in SCENARIOS.items() if scenario.nodes_min == 5)
 QUICK: Final = ("mixed", "membership", "lagging-power", "transfer", "resolved-dispute")
 AT_SCALE: Final = ("many-groups",)
 OTHERS: Final = [name for name in SCENARIOS if name not in QUICK + ONLY_FIVE + AT_SCALE]
@@ -73,7 +71,7 @@ def run_once(scenario: str, nodes: int, seed: int):
 @pytest.mark.parametrize(("scenario", "nodes", "seed"), RUNS)
 def test_run_has_no_violations(scenario: str, nodes: int, seed: int) -> None:
     report, _ = run_once(scenario, nodes, seed)
-    assert not report.rules, report.violations
+    assert report.outcome == "passed", report.violations or report.missed
 
 
 @pytest.mark.slow

@@ -40,4 +40,4 @@ FOUND_IN_SIMULATOR: Final = (
 )
 def test_run_has_no_violations(scenario: str, nodes: int, seed: int) -> None:
     report = play(RunSpec(scenario, nodes, seed))
-    assert not report.rules, report.violations
+    assert report.outcome == "passed", report.violations or report.missed

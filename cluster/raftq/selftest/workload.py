@@ -63,6 +63,8 @@ class Load:
     large_results: float = 0.0
     """The fraction of acks with a large result, ten of which fill the result storage. If it is
     above 0, producers also retry old enqueues."""
+    acks_in_background: bool = False
+    """Whether workers let the leader delay most acks."""
 
 
 class RecordingClient(AsyncClient):
@@ -106,6 +108,8 @@ class ClientContext:
         self,
         queues: Sequence[str],
         handle: Callable[[Run], Awaitable[bytes | None]],
+        *,
+        acks_in_background: bool = False,
         **options: Any,
     ) -> None:
         """Run the production `Worker` until the client is asked to stop."""
@@ -119,6 +123,7 @@ class ClientContext:
             clock=asyncio.get_running_loop().time,
             **options,
         )
+        worker._acks_in_background = acks_in_background
         running = asyncio.create_task(worker.run())
         while not (self.is_stopping() or running.done()):
             await asyncio.sleep(0.1)
@@ -220,7 +225,11 @@ async def _settle(context: ClientContext, load: Load, lease: LeasedTask) -> None
     fate = random.random()
     with suppress(RaftqError):
         if fate < 0.70:
-            await client.ack(lease.token, _result(random, load))
+            result = _result(random, load)
+            if load.acks_in_background and lease.combines_waits and fate < 0.6:
+                await client._ack_in_background([AckItem(lease.token, result)])
+            else:
+                await client.ack(lease.token, result)
             if fate < 0.05:
                 await client.ack(lease.token)
         elif fate < 0.78:
@@ -250,7 +259,14 @@ async def runner(load: Load, context: ClientContext) -> None:
             raise ValueError("it did not work")
         return run.payload[:8]
 
-    await context.run_worker(QUEUES, handle, concurrency=3, lease=load.lease, prefetch=None)
+    await context.run_worker(
+        QUEUES,
+        handle,
+        concurrency=3,
+        lease=load.lease,
+        prefetch=None,
+        acks_in_background=load.acks_in_background,
+    )
 
 
 async def patient(load: Load, on_lost: Callable[[str], None], context: ClientContext) -> None:

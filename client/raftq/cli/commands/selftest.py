@@ -37,7 +37,8 @@ def sim(
 ) -> None:
     """Simulate clusters in virtual time with seeded faults, and check raftq's guarantees.
 
-    Exits with status 1 if a guarantee is violated or a mutation survives. Ctrl-C prints the results
+    Exits with status 1 if a guarantee is violated or a mutation survives. A run that does not
+    reach its fault is reported as missed, and neither passes nor fails. Ctrl-C prints the results
     so far.
     """
     _execute("raftq.selftest.simulation", context)

@@ -58,6 +58,7 @@ def _search(options: SimpleNamespace) -> int:
         print(json.dumps([report.as_json(each) for each in reports], indent=1))
     else:
         report.print_summary(reports, monotonic() - started_at)
+        report.print_missed(reports)
         for each in bad[:3]:
             report.print_violation(each)
     return 1 if bad else 0
@@ -68,12 +69,14 @@ def _replay(options: SimpleNamespace) -> int:
         raise UsageError("--seed needs --scenario")
     if options.mutate == "all":
         raise UsageError("--seed takes one mutation, not all")
-    job = RunSpec(options.scenario, options.nodes or 3, options.seed, options.mutate)
+    nodes = options.nodes or SCENARIOS[options.scenario].nodes_min
+    job = RunSpec(options.scenario, nodes, options.seed, options.mutate)
     found = play(job, whole_trace=True)
     if options.as_json:
         print(json.dumps(report.as_json(found), indent=1))
     else:
         print("\n".join(found.trace))
+        report.print_missed([found])
         if found.rules:
             report.print_violation(found)
     return 1 if found.rules else 0

@@ -1,5 +1,6 @@
 """The output of `raftq sim`: a progress bar, tables, and the trace around a violation."""
 
+from collections import Counter
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
@@ -42,6 +43,8 @@ def as_json(report: Report) -> dict[str, object]:
         "cpu_seconds": round(report.cpu_seconds, 3),
         "operations": report.operations,
         "entries": report.entries,
+        "outcome": report.outcome,
+        "missed": report.missed,
         "rules": report.rules,
         "violations": report.violations,
         "trace": report.trace,
@@ -79,7 +82,7 @@ def print_names() -> None:
 
 
 def print_summary(reports: Sequence[Report], seconds: float) -> None:
-    table = Table("scenario", "runs", "virtual s", "operations", "entries", "bad seeds")
+    table = Table("scenario", "runs", "passed", "virtual s", "operations", "entries", "bad seeds")
     for name in SCENARIOS:
         found = [each for each in reports if each.job.scenario == name]
         if found:
@@ -87,6 +90,7 @@ def print_summary(reports: Sequence[Report], seconds: float) -> None:
             table.add_row(
                 name,
                 str(len(found)),
+                str(sum(run.outcome == "passed" for run in found)),
                 f"{sum(each.virtual_seconds for each in found):.0f}",
                 str(sum(each.operations for each in found)),
                 str(sum(each.entries for each in found)),
@@ -100,6 +104,18 @@ def print_summary(reports: Sequence[Report], seconds: float) -> None:
         f"{len(reports)} runs, {virtual:.0f} virtual seconds in {seconds:.0f} s; "
         f"{virtual / max(cpu, 1e-9):.0f} virtual seconds per CPU second"
     )
+    outcomes = Counter(report.outcome for report in reports)
+    console.print(
+        f"{outcomes['passed']} passed, {outcomes['failed']} failed, "
+        f"{outcomes['missed']} missed their fault"
+    )
+
+
+def print_missed(reports: Sequence[Report]) -> None:
+    """Explain one run of each scenario that missed its fault."""
+    examples = {report.job.scenario: report for report in reports if report.outcome == "missed"}
+    for report in examples.values():
+        Console().print(f"[yellow]missed[/yellow]: {command_of(report.job)}\n  {report.missed}")
 
 
 def print_violation(report: Report) -> None:

@@ -17,7 +17,7 @@ from math import inf
 from multiprocessing.synchronize import Event
 from time import process_time
 from types import FrameType
-from typing import Final
+from typing import Final, Literal
 
 from raftq.selftest.simulation.harness.cluster import Result
 from raftq.selftest.simulation.mutations import MUTATIONS, mutated
@@ -89,6 +89,15 @@ class Report:
     trace: list[str] = field(default_factory=list[str])
     stale_patches: list[str] = field(default_factory=list[str])
     """Signs that the mutation no longer matches the code. See `WatchedPatches`."""
+    missed: str | None = None
+    """Why the run did not reach its fault, or None if it did."""
+
+    @property
+    def outcome(self) -> Literal["passed", "missed", "failed"]:
+        """A violation fails a run whether or not it reached its fault."""
+        if self.rules:
+            return "failed"
+        return "missed" if self.missed else "passed"
 
 
 def play(job: RunSpec, *, whole_trace: bool = False, first_only: bool = False) -> Report:
@@ -117,6 +126,7 @@ def play(job: RunSpec, *, whole_trace: bool = False, first_only: bool = False) -
         [str(violation) for violation in result.violations[:_FIRST_CHECKS]],
         result.trace if whole_trace else _trace_around(result),
         watched.stale(),
+        result.missed,
     )
 
 
@@ -160,7 +170,10 @@ def _pool(processes: int) -> ProcessPoolExecutor:
 
 
 def spread(seeds: int, first: int, scenarios: list[str], nodes: list[int]) -> Iterator[RunSpec]:
-    combinations = [(scenario, size) for size in nodes for scenario in scenarios]
+    """Cycle through the scenarios and sizes, skipping sizes that are too small unless all are."""
+    requested = [(scenario, size) for size in nodes for scenario in scenarios]
+    fitting = [(name, size) for name, size in requested if size >= SCENARIOS[name].nodes_min]
+    combinations = fitting or requested
     for number in range(seeds):
         scenario, size = combinations[number % len(combinations)]
         yield RunSpec(scenario, size, first + number // len(combinations))
@@ -189,13 +202,13 @@ def reveals_mutation(report: Report) -> bool:
 
 
 def passes_unmutated(job: RunSpec) -> bool:
-    return not play(replace(job, mutation=None)).rules
+    return play(replace(job, mutation=None)).outcome == "passed"
 
 
 def hunt(mutation: str, *, budget: int) -> Hunt:
     """Run a mutation in its scenarios until a check catches it.
 
-    A run counts only if it reaches every patch and the same seed is clean without the mutation.
+    A run counts only if it reaches every patch and the same seed passes without the mutation.
     """
     stale: list[str] = []
     known = MUTATIONS[mutation]

@@ -24,6 +24,7 @@ from typing import Final, Protocol, TypeVar
 
 from raftq.selftest.memory_files import Kept, MemoryFiles, PowerCut
 from raftq.selftest.simulation.environment.event_loop import ProcessKilled, SimProcess, World
+from raftq.selftest.simulation.environment.goals import Goal
 from raftq.storage.files import ReadableFile, WritableFile
 
 T = TypeVar("T")
@@ -57,11 +58,13 @@ class SimDisk:
     def rot(self, path: Path, bit: int) -> None:
         self.has_rotted = True
         self.files.flip_bit(path, bit)
+        self.world.reach(Goal.DAMAGED_FILE)
 
     def lose(self, paths: Iterable[Path]) -> None:
         self.has_rotted = True
         for path in paths:
             self.files.lose(path)
+            self.world.reach(Goal.DAMAGED_FILE)
 
     def _mount(self, files: MemoryFiles) -> None:
         self.files = files
@@ -71,10 +74,12 @@ class SimDisk:
     def _before_sync(self, path: Path) -> None:
         if self.syncs_to_fail and self.fails(path):
             self.syncs_to_fail -= 1
+            self.world.reach(Goal.FAILED_SYNC)
             raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     def hang(self, seconds: float) -> None:
         self.hangs_until = self.world.now + seconds
+        self.world.reach(Goal.FAULT)
 
     def sync_latency(self, spent: float = 0.0) -> float:
         """Return the next sync's latency. `spent` is how long the process has blocked so far in
@@ -132,6 +137,7 @@ class ProcessFiles:
             raise ProcessKilled from None
         except OSError:
             if syncs:
+                self._disk.world.reach(Goal.FAULT)
                 self._disk.on_failed_sync(self._process)
             raise
 

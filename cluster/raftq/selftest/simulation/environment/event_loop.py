@@ -29,6 +29,7 @@ from raftq.selftest.simulation.environment.asyncio_internals import (
     allow_pending_destruction,
     set_running_loop,
 )
+from raftq.selftest.simulation.environment.goals import Goal
 
 Ts = TypeVarTuple("Ts")
 
@@ -66,6 +67,7 @@ class World:
         """Every process ever started, so that `end` can clean them up in order."""
         self.resources = ExitStack()
         self.trace: list[str] = []
+        self.reached: set[Goal] = set()
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._sequence = 0
         self._until = 0.0
@@ -89,6 +91,9 @@ class World:
 
     def note(self, text: str) -> None:
         self.trace.append(f"{self.now:10.6f} {text}")
+
+    def reach(self, goal: Goal) -> None:
+        self.reached.add(goal)
 
     def run(self, until: float, is_done: Callable[[], bool] = lambda: False) -> None:
         """Run events up to `until`, or until `is_done`, which is polled every few milliseconds."""
@@ -206,6 +211,7 @@ class SimProcess(asyncio.AbstractEventLoop):
         world.processes.append(self)
 
     def pause(self) -> None:
+        self.world.reach(Goal.FAULT)
         self.is_paused = True
 
     def resume(self) -> None:
@@ -233,6 +239,7 @@ class SimProcess(asyncio.AbstractEventLoop):
             reads, seconds = self._stall
             self._stall = (reads - 1, seconds) if reads > 1 else None
             if self._stall is None:
+                self.world.reach(Goal.FAULT)
                 self.spent += seconds
         self._clock_reads += 1
         if self._clock_reads == _CLOCK_READS_MAX and self.on_error is not None:

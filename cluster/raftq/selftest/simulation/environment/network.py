@@ -25,6 +25,7 @@ from tornado.iostream import StreamClosedError
 
 from raftq.consensus.peers.network import Serve, Stream
 from raftq.selftest.simulation.environment.event_loop import SimProcess, World
+from raftq.selftest.simulation.environment.goals import Goal
 
 SEND_BUFFER_BYTES: Final = 256 * 1024
 
@@ -250,6 +251,7 @@ class SimNetwork:
         return (source, target) in self._blocked
 
     def block(self, source: str, target: str) -> None:
+        self.world.reach(Goal.FAULT)
         self._blocked.add((source, target))
 
     def unblock(self, source: str, target: str) -> None:
@@ -305,6 +307,7 @@ class SimNetwork:
 
     def break_connections(self, first: str, second: str) -> None:
         for end in self.connections_between(first, second):
+            self.world.reach(Goal.FAULT)
             end.lose_suffix()
             end.carry(None)
 
@@ -312,6 +315,7 @@ class SimNetwork:
         """Break all connections for `first` now, while `second` gets the rest after `lag`."""
         for end in self.connections_between(first, second):
             if end.host == second and not end.is_closed:
+                self.world.reach(Goal.FAULT)
                 end.delay_all(lag)
                 end.carry(None)
                 end.peer.break_now()

@@ -3,14 +3,17 @@
 import asyncio
 import gc
 from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from typing import Final, TypeAlias
 
+from raftq.consensus.guards.elector import Elector
+from raftq.consensus.leader import proposer
 from raftq.consensus.state_machine.offline import replay_directory
 from raftq.core.machine import Machine
+from raftq.protocol import limits
 from raftq.protocol.errors import StorageError
 from raftq.protocol.versions import Since
 from raftq.selftest.checks import Bounds, Violation, check_all
@@ -21,6 +24,7 @@ from raftq.selftest.observations import AppliedEntry
 from raftq.selftest.patching import Patch, patched
 from raftq.selftest.simulation.environment.disk import ProcessFiles
 from raftq.selftest.simulation.environment.event_loop import SimClock, World, new_process
+from raftq.selftest.simulation.environment.goals import Goal
 from raftq.selftest.simulation.environment.network import HostNetwork, SimNetwork
 from raftq.selftest.simulation.environment.production_patches import replaced
 from raftq.selftest.simulation.harness.bookkeepers import Bookkeeper
@@ -51,6 +55,14 @@ _SYNC_SECONDS: Final = 1.0
 
 _LEASE_DRIFT: Final = 0.021
 
+_FREQUENT_ACK_DELAYS: Final[list[Patch]] = [
+    (proposer, "ACK_DELAY_SECONDS", 0.05),
+    (limits, "DELAYED_ACK_LEASE_MS_MIN", 500),
+    (Elector, "has_readers", property(lambda elector: elector.has_waiters())),
+]
+"""With the production thresholds, simulated entries are too rare, leases too short and reads too
+frequent for a leader to delay an ack."""
+
 
 @dataclass(frozen=True, slots=True)
 class SimPlan:
@@ -62,6 +74,8 @@ class SimPlan:
     """The maximum error of the cluster's wall time. See `checks.Bounds`."""
     limits: Mapping[str, int] = field(default_factory=dict[str, int])
     """Overrides of `protocol.limits` for this run, in addition to the simulator's defaults."""
+    goals: tuple[Goal, ...] = (Goal.FAULT,)
+    """What must happen before the scenario ends, for the run to count as passed."""
 
 
 @dataclass(slots=True)
@@ -71,10 +85,12 @@ class Result:
     trace: list[str]
     operations: int
     entries: int
+    missed: str | None
+    """Why the run did not reach its fault, or None if it did."""
 
 
 class ScenarioAbandoned(Exception):
-    """Ends a scenario whose precondition does not hold. The run is still healed and checked."""
+    """Ends a scenario whose precondition does not hold. The run is checked, but cannot pass."""
 
 
 class SimCluster:
@@ -94,6 +110,8 @@ class SimCluster:
         """The queues of the clients whose calls are not in the history."""
         self.received_events: list[ReceivedEvents] = []
         self.violations: list[Violation] = []
+        self.missed: str | None = "the scenario did not finish"
+        """Why the run has not reached its fault. Only `play` clears this."""
         self.files_of: dict[str, ProcessFiles] = neighbour.files_of if neighbour else {}
         names = tuple(f"{prefix}n{number + 1}" for number in range(plan.nodes))
         self.nodes = [self._node(name, names) for name in names]
@@ -112,6 +130,10 @@ class SimCluster:
     def entry_version(self) -> int:
         """The entry version that all running members have applied."""
         return min((replica.machine.entry_version for replica in self.replicas), default=0)
+
+    @property
+    def missing_goals(self) -> list[Goal]:
+        return [goal for goal in self.plan.goals if goal not in self.world.reached]
 
     def _node(self, name: str, members: tuple[str, ...], node_id: str = "") -> SimNode:
         settings = self.plan.settings
@@ -246,8 +268,13 @@ class SimCluster:
         if must_stop():
             return False
         assert played and played[0].done(), "the scenario does not end"
-        with suppress(ScenarioAbandoned):
+        try:
             played[0].result()
+        except ScenarioAbandoned as reason:
+            self.missed = f"the scenario ended early: {reason}"
+        else:
+            missing = " or ".join(self.missing_goals)
+            self.missed = f"the scenario did not reach {missing}" if missing else None
         return True
 
     def heal(self) -> None:
@@ -348,10 +375,14 @@ def _hashes(machine: Machine) -> tuple[str, str]:
 @contextmanager
 def simulating(cluster: SimCluster, observing: Callable[[], list[Patch]]) -> Generator[None]:
     """Redirect production code to a cluster's world, and tear that down after the block."""
+    delays = _FREQUENT_ACK_DELAYS if cluster.plan.load.acks_in_background else []
     gc_was_enabled = gc.isenabled()
     gc.disable()  # Coroutines of dead processes must be closed at a deterministic time.
     try:
-        with replaced(cluster.world, cluster.files_of, cluster.plan.limits), patched(observing()):
+        with (
+            replaced(cluster.world, cluster.files_of, cluster.plan.limits),
+            patched([*delays, *observing()]),
+        ):
             try:
                 yield
             finally:
@@ -375,4 +406,5 @@ def result_of(*clusters: SimCluster) -> Result:
         world.trace,
         sum(len(cluster.history) for cluster in clusters),
         sum(isinstance(event, AppliedEntry) for event in events),
+        clusters[0].missed,
     )

@@ -28,6 +28,7 @@ from raftq.selftest.simulation.environment.event_loop import (
     World,
     new_process,
 )
+from raftq.selftest.simulation.environment.goals import Goal
 from raftq.selftest.simulation.environment.history_process import HISTORY_CONFIG, SimHistory
 from raftq.selftest.simulation.environment.network import HostNetwork, SimNetwork
 from raftq.selftest.simulation.environment.snapshot_child import ForkingStore, SimBackground
@@ -203,6 +204,7 @@ class SimNode:
         if process is None or not process.is_alive:
             return
         self.world.note(f"{self.name} killed")
+        self.world.reach(Goal.FAULT)
         self._end(process, sends_fin=True)
         if self._background is not None:
             self._background.node_was_killed()
@@ -220,6 +222,7 @@ class SimNode:
         """Cut the power. Unsynced data may be lost."""
         process = self.process
         self.world.note(f"{self.name} loses power")
+        self.world.reach(Goal.FAULT)
         if self._background is not None:
             self._background.stop()
         if process is not None and process.is_alive:
@@ -274,6 +277,7 @@ class SimNode:
     def request_stop(self) -> None:
         """Send SIGTERM."""
         self.world.note(f"{self.name} receives SIGTERM")
+        self.world.reach(Goal.FAULT)
         process = self.process
         if process is not None and self._stop_requested is not None:
             process.call_soon(self._stop_requested.set)

@@ -8,6 +8,7 @@ from typing import Concatenate, Final, ParamSpec
 from google_crc32c import value as crc32c
 
 from raftq.consensus.clocks.leader_clock import CARRIED_PACE, GRACE_MS, LeaderClock
+from raftq.consensus.leader.proposer import AckDelay
 from raftq.consensus.peers.messages import Memory
 from raftq.consensus.raft.member_list import encode_list
 from raftq.consensus.raft.raft_log import RaftLog
@@ -38,6 +39,7 @@ from raftq.selftest.observations import (
 from raftq.selftest.patching import Inside, Patch, wrapping
 from raftq.selftest.reads import read_everything
 from raftq.selftest.simulation.environment.event_loop import WALL_AT_MS, World
+from raftq.selftest.simulation.environment.goals import Goal
 from raftq.selftest.simulation.harness.denials import DenialTracker
 from raftq.selftest.simulation.harness.node import CLOCK_DRIFT, ObservedReplica, SimNode
 from raftq.storage.snapshots import SnapshotMeta, SnapshotStore
@@ -257,6 +259,7 @@ class Observer:
             wrapping(Engine, "propose_members", self._propose_members),
             wrapping(SnapshotStore, "_make_current", self._make_current),
             wrapping(MessageRouter, "snapshot_chunk", self._send_chunk),
+            wrapping(AckDelay, "holds", self._delay_acks),
         ]
 
     def _run_out(self, run_out: Inside, table: Table, task: TaskRecord) -> None:
@@ -302,7 +305,14 @@ class Observer:
     ) -> None:
         _, is_first, _ = chunk
         self.transfers[peer] += is_first  # A snapshot transfer counts once.
+        self.world.reach(Goal.SNAPSHOT_TRANSFER)
         send(router, peer, term, chunk)
+
+    def _delay_acks(self, holds: Inside, delay: AckDelay) -> bool:
+        is_delayed: bool = holds(delay)
+        if is_delayed:
+            self.world.reach(Goal.DELAYED_ACK)
+        return is_delayed
 
 
 def _meta_of(store: SnapshotStore) -> SnapshotMeta | None:

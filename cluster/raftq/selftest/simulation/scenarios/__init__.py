@@ -9,7 +9,14 @@ from functools import partial
 from typing import Final
 
 from raftq.protocol.fields import Consistency
-from raftq.selftest.simulation.harness.cluster import Act, Result, SimCluster, SimPlan
+from raftq.selftest.simulation.environment.goals import Goal
+from raftq.selftest.simulation.harness.cluster import (
+    Act,
+    Result,
+    ScenarioAbandoned,
+    SimCluster,
+    SimPlan,
+)
 from raftq.selftest.simulation.harness.node import NodeSettings
 from raftq.selftest.simulation.scenarios import (
     administration,
@@ -67,28 +74,47 @@ class Scenario:
     summary: str
     act: Act
     plan: SimPlan = _PLAN
+    nodes_min: int = 3
 
     def run(self, seed: str, nodes: int, *, first_only: bool = False) -> Result:
         cluster = SimCluster(seed, replace(self.plan, nodes=nodes))
-        return cluster.run(self.act, first_only=first_only)
+        return cluster.run(self._act_if_large_enough, first_only=first_only)
+
+    async def _act_if_large_enough(self, cluster: SimCluster) -> None:
+        if len(cluster.nodes) < self.nodes_min:
+            raise ScenarioAbandoned(f"it needs {self.nodes_min} nodes")
+        await self.act(cluster)
+
+
+def _reaching(goal: Goal, plan: SimPlan = _PLAN) -> SimPlan:
+    return replace(plan, goals=(*plan.goals, goal))
+
+
+def _delaying_acks(plan: SimPlan = _PLAN) -> SimPlan:
+    load = replace(plan.load, acks_in_background=True)
+    return _reaching(Goal.DELAYED_ACK, replace(plan, load=load))
 
 
 SCENARIOS: Final[dict[str, Scenario | groups.GroupScenario]] = {
-    "calm": Scenario("nothing happens", random_faults.calm, replace(_PLAN, seconds=3.0)),
-    "crashes": Scenario("processes are killed in the middle of writes", random_faults.crashes),
-    "power-loss": Scenario("a minority loses power", random_faults.power_loss),
-    "blackout": Scenario("the whole cluster loses power", random_faults.blackout),
+    "calm": Scenario("nothing happens", random_faults.calm, replace(_PLAN, seconds=3.0, goals=())),
+    "crashes": Scenario(
+        "processes are killed in the middle of writes", random_faults.crashes, _delaying_acks()
+    ),
+    "power-loss": Scenario("a minority loses power", random_faults.power_loss, _delaying_acks()),
+    "blackout": Scenario("the whole cluster loses power", random_faults.blackout, _delaying_acks()),
     "partitions": Scenario(
         "the network is cut, connections break and linger",
         random_faults.partitions,
-        replace(_PLAN, load=Load(keepers=1)),
+        _delaying_acks(replace(_PLAN, load=Load(keepers=1))),
     ),
     "flapping": Scenario(
         "connections break all the time, with responses in flight",
         random_faults.flapping,
-        replace(_PLAN, load=Load(workers=1, readers=0, keepers=3)),
+        _delaying_acks(replace(_PLAN, load=Load(workers=1, readers=0, keepers=3))),
     ),
-    "bad-disks": Scenario("disks are slow, full or fail, or lose files", random_faults.bad_disks),
+    "bad-disks": Scenario(
+        "disks are slow, full or fail, or lose files", random_faults.bad_disks, _delaying_acks()
+    ),
     "twins": Scenario(
         "a node is replaced under its id, and the old one comes back", membership.twins
     ),
@@ -100,20 +126,34 @@ SCENARIOS: Final[dict[str, Scenario | groups.GroupScenario]] = {
     "readded": Scenario(
         "a removed node is added again, and a follower lags",
         membership.readded,
-        replace(_PLAN, nodes=5),
+        nodes_min=5,
     ),
-    "transfer": Scenario("a leader hands over", membership.transfer, replace(_PLAN, load=_CALM)),
-    "unable": Scenario("an elected node cannot start leading", membership.unable),
+    "transfer": Scenario(
+        "a leader hands over",
+        membership.transfer,
+        replace(_PLAN, load=_CALM, goals=(Goal.SCRIPTED_FAULT,)),
+    ),
+    "unable": Scenario(
+        "an elected node cannot start leading", membership.unable, _reaching(Goal.SCRIPTED_FAULT)
+    ),
     "stranger": Scenario("a node of another cluster goes by a member's id", membership.stranger),
     "hung-disk": Scenario("the leader's disk hangs", disks.hung_disk),
     "full-disk": Scenario("the leader's disk is completely full", disks.full_disk),
-    "failed-vote": Scenario("a leader cannot store its successor's term", disks.failed_vote),
-    "lagging": Scenario(
-        "followers need snapshots, nodes die meanwhile", random_faults.lagging, _COMPACTING
+    "failed-vote": Scenario(
+        "a leader cannot store its successor's term", disks.failed_vote, _reaching(Goal.FAILED_SYNC)
     ),
-    "rolling-restart": Scenario("every node is stopped and started", random_faults.rolling_restart),
+    "lagging": Scenario(
+        "followers need snapshots, nodes die meanwhile",
+        random_faults.lagging,
+        _reaching(Goal.SNAPSHOT_TRANSFER, _delaying_acks(_COMPACTING)),
+    ),
+    "rolling-restart": Scenario(
+        "every node is stopped and started", random_faults.rolling_restart, _delaying_acks()
+    ),
     "clock-steps": Scenario(
-        "one wall clock jumps while leaders change", clocks.clock_steps, _CLOCKS
+        "one wall clock jumps while leaders change",
+        clocks.clock_steps,
+        _reaching(Goal.SCRIPTED_FAULT, _CLOCKS),
     ),
     "time-server": Scenario(
         "all wall clocks jump a day ahead, and back", clocks.wrong_time_server, _CLOCKS
@@ -139,7 +179,7 @@ SCENARIOS: Final[dict[str, Scenario | groups.GroupScenario]] = {
     "unheard": Scenario(
         "a leader with a wrong clock is disconnected before it receives another clock",
         clocks.isolated_clock,
-        _CLOCKS,
+        _reaching(Goal.SCRIPTED_FAULT, _CLOCKS),
     ),
     "silence": Scenario(
         "all clients freeze for a long time",
@@ -149,26 +189,32 @@ SCENARIOS: Final[dict[str, Scenario | groups.GroupScenario]] = {
     "short-memory": Scenario(
         "few finished tasks are remembered, while processes are killed",
         random_faults.crashes,
-        replace(_PLAN, seconds=4.0, limits={"RESULTS_KEPT_MAX": 10}),
+        _delaying_acks(replace(_PLAN, seconds=4.0, limits={"RESULTS_KEPT_MAX": 10})),
     ),
     "large-results": Scenario(
         "results push finished tasks out of memory, while processes are killed",
         random_faults.crashes,
-        replace(_PLAN, load=Load(large_results=0.3), limits={"RESULT_BYTES_KEPT_MAX": 5_000}),
+        _delaying_acks(
+            replace(_PLAN, load=Load(large_results=0.3), limits={"RESULT_BYTES_KEPT_MAX": 5_000})
+        ),
     ),
     "freezes": Scenario(
-        "nodes and workers freeze", random_faults.freezes, replace(_PLAN, load=Load(lease=1.0))
+        "nodes and workers freeze",
+        random_faults.freezes,
+        _delaying_acks(replace(_PLAN, load=Load(lease=1.0))),
     ),
     "new-disk": Scenario("a follower comes back with an empty disk", membership.new_disk),
     "rebuild": Scenario(
         "an empty follower receives one snapshot",
         catching_up.rebuild,
-        SimPlan(settings=_BUSY_LOG, load=_BACKLOG),
+        _reaching(Goal.SNAPSHOT_TRANSFER, SimPlan(settings=_BUSY_LOG, load=_BACKLOG)),
     ),
     "mixed": Scenario(
         "everything at once",
         random_faults.mixed,
-        SimPlan(settings=replace(_BUSY_LOG, snapshot_entries=120), load=Load(large_results=0.1)),
+        _delaying_acks(
+            SimPlan(settings=replace(_BUSY_LOG, snapshot_entries=120), load=Load(large_results=0.1))
+        ),
     ),
     "rejoin": Scenario("a follower rejoins without causing an election", leadership.rejoin, _IDLE),
     "deposed": Scenario("a leader is cut off from the others", leadership.deposed, _READERS),
@@ -180,14 +226,19 @@ SCENARIOS: Final[dict[str, Scenario | groups.GroupScenario]] = {
     "slow-snapshots": Scenario(
         "followers need snapshots while they write their own",
         random_faults.lagging,
-        SimPlan(settings=replace(_BUSY_LOG, snapshot_seconds=0.6)),
+        _reaching(
+            Goal.SNAPSHOT_TRANSFER,
+            _delaying_acks(SimPlan(settings=replace(_BUSY_LOG, snapshot_seconds=0.6))),
+        ),
     ),
     "steady": Scenario(
         "workers that extend in time keep their leases",
         leadership.steady,
         replace(_PLAN, seconds=8.0, load=Load(patient=3)),
     ),
-    "usurpers": Scenario("voters lose power after they voted", leadership.usurpers),
+    "usurpers": Scenario(
+        "voters lose power after they voted", leadership.usurpers, _reaching(Goal.SCRIPTED_FAULT)
+    ),
     "divergence": Scenario(
         "a leader comes back with a long divergent log", catching_up.divergence, _COMPACTING
     ),
@@ -196,14 +247,22 @@ SCENARIOS: Final[dict[str, Scenario | groups.GroupScenario]] = {
         catching_up.divergence,
         SimPlan(settings=replace(_SMALL_LOG, snapshot_entries=5_000)),
     ),
-    "stale-acks": Scenario("acks of one term arrive in another", stale_acks.stale_acks, _LIGHT),
+    "stale-acks": Scenario(
+        "acks of one term arrive in another",
+        stale_acks.stale_acks,
+        _reaching(Goal.SCRIPTED_FAULT, _LIGHT),
+        nodes_min=5,
+    ),
     "stale-link": Scenario(
         "acks of one term arrive in another, on an old connection",
         partial(stale_acks.stale_acks, breaks=True),
-        _LIGHT,
+        _reaching(Goal.SCRIPTED_FAULT, _LIGHT),
+        nodes_min=5,
     ),
     "lagging-power": Scenario(
-        "followers lose power while they get snapshots", catching_up.lagging_power, _COMPACTING
+        "followers lose power while they get snapshots",
+        catching_up.lagging_power,
+        _reaching(Goal.SNAPSHOT_TRANSFER, _COMPACTING),
     ),
     "short-freezes": Scenario(
         "the leader freezes briefly",
@@ -219,31 +278,47 @@ SCENARIOS: Final[dict[str, Scenario | groups.GroupScenario]] = {
     "received-power": Scenario(
         "a follower loses power as soon as it has got a snapshot",
         catching_up.received_power,
-        _COMPACTING,
+        _reaching(Goal.SCRIPTED_FAULT, _COMPACTING),
     ),
     "one-door": Scenario(
         "a follower loses the responses to the calls that it forwarded",
         leadership.single_gateway,
         replace(_PLAN, load=Load(call_timeout=0.9)),
     ),
-    "left-behind": Scenario("a candidate is cut off before the votes", leadership.left_behind),
+    "left-behind": Scenario(
+        "a candidate is cut off before the votes",
+        leadership.left_behind,
+        _reaching(Goal.SCRIPTED_FAULT),
+    ),
     "lost-pages": Scenario(
-        "a sync fails, the node starts again, then the power goes", disks.lost_pages
+        "a sync fails, the node starts again, then the power goes",
+        disks.lost_pages,
+        _reaching(Goal.FAILED_SYNC),
     ),
     "missing-files": Scenario(
-        "a follower comes back with files missing", disks.missing_files, _COMPACTING
+        "a follower comes back with files missing",
+        disks.missing_files,
+        _reaching(Goal.DAMAGED_FILE, _COMPACTING),
     ),
     "no-room": Scenario(
         "a follower has no free space for the snapshot that it needs",
         disks.no_space,
-        SimPlan(settings=replace(_BUSY_LOG, snapshot_entries=250)),
+        _reaching(
+            Goal.SNAPSHOT_TRANSFER, SimPlan(settings=replace(_BUSY_LOG, snapshot_entries=250))
+        ),
     ),
     "received-error": Scenario(
-        "the disk fails under a received snapshot", disks.received_error, _COMPACTING
+        "the disk fails under a received snapshot",
+        disks.received_error,
+        _reaching(Goal.FAILED_SYNC, _COMPACTING),
     ),
-    "failed-sync": Scenario("a sync fails, then the power goes", disks.failed_sync),
+    "failed-sync": Scenario(
+        "a sync fails, then the power goes", disks.failed_sync, _reaching(Goal.FAILED_SYNC)
+    ),
     "rot-in-majority": Scenario(
-        "damage to entries that only two nodes have", disks.rot_in_the_majority
+        "damage to entries that only two nodes have",
+        disks.rot_in_the_majority,
+        _reaching(Goal.DAMAGED_FILE),
     ),
     "membership": Scenario(
         "nodes are added, removed, replaced and emptied",
@@ -340,9 +415,13 @@ SCENARIOS: Final[dict[str, Scenario | groups.GroupScenario]] = {
     "forgetful": Scenario(
         "a follower comes back empty while the leader is down", membership.wiped_follower
     ),
-    "hasty": Scenario("two members are removed at once", membership.concurrent_removals),
+    "hasty": Scenario(
+        "two members are removed at once", membership.concurrent_removals, nodes_min=5
+    ),
     "learners-word": Scenario(
-        "a leader is cut off with a learner", membership.learners_in_quorum, _READERS
+        "a leader is cut off with a learner",
+        membership.learners_in_quorum,
+        _reaching(Goal.SCRIPTED_FAULT, _READERS),
     ),
     "backlog": Scenario(
         "many tasks wait, while processes are killed",
@@ -352,8 +431,10 @@ SCENARIOS: Final[dict[str, Scenario | groups.GroupScenario]] = {
     "rot-in-use": Scenario(
         "bits change in payloads that a running node is asked for",
         disks.rot_in_use,
-        SimPlan(settings=_SMALL_LOG, load=_BACKLOG),
+        _reaching(Goal.DAMAGED_FILE, SimPlan(settings=_SMALL_LOG, load=_BACKLOG)),
     ),
-    "bit-rot": Scenario("a bit changes while a node is down", disks.bit_rot),
+    "bit-rot": Scenario(
+        "a bit changes while a node is down", disks.bit_rot, _reaching(Goal.DAMAGED_FILE)
+    ),
     **groups.SCENARIOS,
 }

@@ -3,10 +3,12 @@
 import asyncio
 
 from raftq.selftest.memory_files import Keep
+from raftq.selftest.simulation.environment.goals import Goal
 from raftq.selftest.simulation.harness.cluster import SimCluster
 from raftq.selftest.simulation.harness.node import SimNode
 from raftq.selftest.simulation.scenarios.cluster_faults import (
     caught_up,
+    fault_rounds,
     leaders,
     others,
     require_leader,
@@ -19,13 +21,10 @@ from raftq.selftest.simulation.scenarios.cluster_faults import (
 async def lagging_power(cluster: SimCluster) -> None:
     """A follower, or the whole cluster, loses power during a snapshot transfer."""
     await asyncio.sleep(0.8)
-    end = cluster.world.now + cluster.plan.seconds
-    while cluster.world.now < end:
+    async for _ in fault_rounds(cluster):
         leader = await require_leader(cluster)
         node = others(cluster, leader)[0]
-        separate(cluster, [node], others(cluster, node))
-        await asyncio.sleep(cluster.random.uniform(0.5, 1.2))
-        cluster.network.heal()
+        await node.crash_for(cluster.random.uniform(0.5, 1.2))
         await asyncio.sleep(cluster.random.uniform(0.0, 0.4))
         victims = [node] if cluster.random.random() < 0.6 else list(cluster.nodes)
         for victim in victims:
@@ -75,6 +74,7 @@ async def received_power(cluster: SimCluster) -> None:
         node = others(cluster, leader)[0]
         await node.crash_for(cluster.random.uniform(0.8, 1.4))
         if await _loads_a_snapshot(cluster, node):
+            cluster.world.reach(Goal.SCRIPTED_FAULT)
             await node.crash_for(0.1, Keep.NOTHING)
         await asyncio.sleep(cluster.random.uniform(0.5, 1.0))
 

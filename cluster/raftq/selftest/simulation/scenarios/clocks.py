@@ -6,16 +6,18 @@ from itertools import permutations
 from typing import Final
 
 from raftq.selftest.simulation.environment.event_loop import WALL_AT_MS
+from raftq.selftest.simulation.environment.goals import Goal
 from raftq.selftest.simulation.harness.cluster import SimCluster
 from raftq.selftest.simulation.harness.node import SimNode
 from raftq.selftest.simulation.scenarios.cluster_faults import (
+    attempts,
     bring_back,
+    fault_rounds,
     freeze,
     leaders,
     others,
     pause,
     require_leader,
-    the_leader,
 )
 from raftq.selftest.simulation.scenarios.operator import Operator
 from raftq.server.schedules.firing import time_back_command
@@ -39,14 +41,14 @@ _NEAR_MS: Final = 8_000.0
 
 async def clock_steps(cluster: SimCluster) -> None:
     """One wall clock jumps while leaders change. Leases and delays must be unaffected."""
-    end = cluster.world.now + cluster.plan.seconds
     wrong = cluster.random.choice(cluster.nodes)
-    while cluster.world.now < end:
+    async for _ in fault_rounds(cluster):
         bound_ms = cluster.random.choice((_NEAR_MS, _FAR_MS))
         wrong.clock.wall_error_ms = cluster.random.uniform(-bound_ms, bound_ms)
         cluster.world.note(f"{wrong.name} wall clock is off by {wrong.clock.wall_error_ms:.0f} ms")
-        leader = await the_leader(cluster)
-        if leader is not None and cluster.random.random() < 0.4:
+        leader = await require_leader(cluster)
+        if cluster.random.random() < 0.4:
+            cluster.world.reach(Goal.SCRIPTED_FAULT)
             leader.kill()
             await bring_back(cluster, leader, 0.2)
         elif cluster.random.random() < 0.3:
@@ -61,10 +63,9 @@ async def wrong_time_server(cluster: SimCluster) -> None:
         for node in cluster.nodes:
             node.clock.wall_error_ms += step_ms
             await pause(cluster, 0.1)
-        leader = await the_leader(cluster)
-        if leader is not None:
-            leader.kill()
-            await bring_back(cluster, leader, 0.2)
+        leader = await require_leader(cluster)
+        leader.kill()
+        await bring_back(cluster, leader, 0.2)
         await asyncio.sleep(1.5)
 
 
@@ -95,19 +96,20 @@ async def time_reset(cluster: SimCluster) -> None:
             node.kill()
             node.clock.wall_error_ms += shift_ms
             node.start()
-        await the_leader(cluster)
+        await require_leader(cluster)
         await asyncio.sleep(1.0)
     await Operator(cluster).ask(
         "reset the time",
         lambda leader, until: leader.reset_time(partial(time_back_command, leader.machine), until),
     )
     for _ in range(2):  # Check this leader, and then its successor.
-        if (leader := await the_leader(cluster)) and leader.replica:
-            ahead_ms = leader.replica.machine.wall_now_ms - WALL_AT_MS - cluster.world.now_ms
-            text = f"wall time is {ahead_ms:.0f} ms ahead after its reset"
-            cluster.expect(ahead_ms < WALL_ERROR_MS, "time-ahead", text)
-            leader.kill()
-            await bring_back(cluster, leader, 0.2)
+        leader = await require_leader(cluster)
+        assert leader.replica is not None
+        ahead_ms = leader.replica.machine.wall_now_ms - WALL_AT_MS - cluster.world.now_ms
+        text = f"wall time is {ahead_ms:.0f} ms ahead after its reset"
+        cluster.expect(ahead_ms < WALL_ERROR_MS, "time-ahead", text)
+        leader.kill()
+        await bring_back(cluster, leader, 0.2)
         await asyncio.sleep(1.0)
 
 
@@ -141,9 +143,8 @@ async def two_clocks(cluster: SimCluster) -> None:
         await asyncio.sleep(cluster.random.uniform(2.0, 3.0))
     down.start()
     await asyncio.sleep(0.5)
-    leader = await the_leader(cluster)
-    if leader is not None:
-        await leader.crash_for(1.5)
+    leader = await require_leader(cluster)
+    await leader.crash_for(1.5)
     await asyncio.sleep(1.0)
 
 
@@ -156,11 +157,13 @@ async def isolated_clock(cluster: SimCluster) -> None:
     wrong = cluster.random.choice(cluster.nodes)
     wrong.clock.wall_error_ms = _FAR_MS
     cluster.world.note(f"{wrong.name} wall clock is off by {wrong.clock.wall_error_ms:.0f} ms")
-    for _ in range(8):
+    for _ in attempts(cluster, 8):
         leader = await require_leader(cluster)
         leader.kill()
         new = await _newly_elected(others(cluster, leader))
         if new is not None:
+            if new is wrong:
+                cluster.world.reach(Goal.SCRIPTED_FAULT)
             await asyncio.sleep(cluster.random.uniform(0.0, 0.002))
             for node in others(cluster, new):
                 cluster.network.break_connections(new.name, node.name)
@@ -192,6 +195,5 @@ async def silence(cluster: SimCluster) -> None:
         for client in cluster.clients:
             client.resume()
         await asyncio.sleep(1.5)
-    leader = await the_leader(cluster)
-    if leader is not None:
-        others(cluster, leader)[0].kill()
+    leader = await require_leader(cluster)
+    others(cluster, leader)[0].kill()

@@ -1,9 +1,11 @@
 """The faults and waiting helpers from which scenarios are built."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from itertools import count, takewhile
 from pathlib import Path
 from random import Random
+from typing import Final
 
 from raftq.consensus.peers.messages import Memory
 from raftq.protocol import limits
@@ -11,6 +13,12 @@ from raftq.protocol.errors import CorruptRecord, StorageError
 from raftq.selftest.memory_files import Keep, Kept
 from raftq.selftest.simulation.harness.cluster import ScenarioAbandoned, SimCluster
 from raftq.selftest.simulation.harness.node import SimNode
+
+_ELECTION_SECONDS: Final = 30.0
+"""How long a scenario waits for a leader that it needs."""
+
+_RETRY_UNTIL_SECONDS: Final = 60.0
+"""Until this virtual time, a scenario that has not reached its goals starts further rounds."""
 
 
 async def pause(cluster: SimCluster, mean: float) -> None:
@@ -27,17 +35,27 @@ async def wait_until(
     return holds()
 
 
+def _needs_another_round(cluster: SimCluster) -> bool:
+    return bool(cluster.missing_goals) and cluster.world.now < _RETRY_UNTIL_SECONDS
+
+
+def attempts(cluster: SimCluster, rounds: int) -> Iterator[int]:
+    """Iterate `rounds` times, and then until the plan's goals are reached."""
+    return takewhile(lambda number: number < rounds or _needs_another_round(cluster), count())
+
+
 async def fault_rounds(
-    cluster: SimCluster, *, warm_up: Awaitable[None]
+    cluster: SimCluster, *, warm_up: Awaitable[None] | None = None
 ) -> AsyncIterator[Callable[[Awaitable[None]], None]]:
-    """Iterate for the duration of the plan, which includes the warm-up.
+    """Iterate for the plan's duration, including the warm-up, and until its goals are reached.
 
     Each round gets a function that starts a background task. The loop waits for those at its end.
     """
     end = cluster.world.now + cluster.plan.seconds
-    await warm_up
+    if warm_up is not None:
+        await warm_up
     tasks: list[asyncio.Future[None]] = []
-    while cluster.world.now < end:
+    while cluster.world.now < end or _needs_another_round(cluster):
         yield lambda step: tasks.append(asyncio.ensure_future(step))
     await asyncio.gather(*tasks)
 
@@ -192,8 +210,8 @@ def partition(cluster: SimCluster) -> None:
     names = [node.name for node in cluster.nodes]
     random.shuffle(names)
     kind = random.choice(("one way", "one way", "around", "halves", "inbound"))
-    count = 1 if kind != "halves" else random.randint(1, len(names) - 1)
-    inside, outside = names[:count], names[count:]
+    size = 1 if kind != "halves" else random.randint(1, len(names) - 1)
+    inside, outside = names[:size], names[size:]
     if kind == "one way":
         outside = outside[:1]
     cluster.world.note(f"partition {kind}: {inside} | {outside}")
@@ -258,9 +276,9 @@ def vary_disks(cluster: SimCluster) -> None:
         node.disk.slowness = cluster.random.choice((1.0, 1.0, 30.0, 100.0))
 
 
-async def the_leader(cluster: SimCluster) -> SimNode | None:
+async def the_leader(cluster: SimCluster, seconds: float = 5.0) -> SimNode | None:
     """Wait for a leader, and return the one with the highest term."""
-    await wait_until(cluster, lambda: any(node.is_leader for node in cluster.nodes), 5.0, 0.01)
+    await wait_until(cluster, lambda: any(node.is_leader for node in cluster.nodes), seconds, 0.01)
     return max((node for node in cluster.nodes if node.is_leader), key=term_of, default=None)
 
 
@@ -268,16 +286,16 @@ async def require_leader(cluster: SimCluster, *, warm_up: float = 0.0) -> SimNod
     """Return the leader after a warm-up, or abandon the scenario if none is elected."""
     if warm_up:
         await asyncio.sleep(warm_up)
-    leader = await the_leader(cluster)
+    leader = await the_leader(cluster, _ELECTION_SECONDS)
     if leader is None:
-        raise ScenarioAbandoned
+        raise ScenarioAbandoned(f"no leader was elected within {_ELECTION_SECONDS:g} s")
     return leader
 
 
 async def leaders(cluster: SimCluster, *, rounds: int, warm_up: float) -> AsyncIterator[SimNode]:
     """After a warm-up, yield the leader of each round. Abandon the scenario if there is none."""
     await asyncio.sleep(warm_up)
-    for _ in range(rounds):
+    for _ in attempts(cluster, rounds):
         yield await require_leader(cluster)
 
 
@@ -306,6 +324,12 @@ async def settled(cluster: SimCluster) -> None:
         if len(indexes) == len(cluster.nodes) and max(indexes) - min(indexes) < 10:
             return
         await asyncio.sleep(0.05)
+
+
+async def require_spare_disk(cluster: SimCluster, node: SimNode) -> None:
+    """Wait until a node may lose its disk, or abandon the scenario."""
+    if not await wait_until(cluster, lambda: may_lose_disk(cluster, node), 20.0):
+        raise ScenarioAbandoned("another node is still on probation")
 
 
 async def caught_up(cluster: SimCluster, node: SimNode) -> None:

@@ -15,10 +15,10 @@ from raftq.selftest.simulation.scenarios.cluster_faults import (
     is_trusted_voter,
     kept,
     leaders,
-    may_lose_disk,
     others,
     remove_some,
     require_leader,
+    require_spare_disk,
     restart_empty,
     separate,
     settled,
@@ -126,8 +126,7 @@ async def missing_files(cluster: SimCluster) -> None:
     """
     async for leader in leaders(cluster, rounds=2, warm_up=1.5):
         node, *lagging = others(cluster, leader)
-        if not may_lose_disk(cluster, node):
-            return  # The previous victim has not caught up yet.
+        await require_spare_disk(cluster, node)
         lagging = lagging[: len(cluster.nodes) // 2]
         down = [each for each in cluster.nodes if each not in lagging]
         separate(cluster, lagging, down)
@@ -275,9 +274,7 @@ async def rot_in_use(cluster: SimCluster) -> None:
     await asyncio.sleep(1.2)
     for _ in range(3):
         await settled(cluster)
-        node = some_up(cluster)
-        if node is None:
-            return
+        node = some_up(cluster) or await require_leader(cluster)
         for _ in range(_BITS):
             _rot_log_or_snapshot(cluster, node)
         await asyncio.sleep(cluster.random.uniform(0.5, 1.5))

@@ -12,6 +12,7 @@ from raftq.consensus.replica.raft_replica import RaftReplica
 from raftq.core.state.effects import Event
 from raftq.protocol.errors import CommitTimeout
 from raftq.selftest.patching import Inside
+from raftq.selftest.simulation.environment.goals import Goal
 from raftq.selftest.simulation.harness.cluster import SimCluster
 from raftq.selftest.simulation.harness.node import SimNode
 from raftq.selftest.simulation.scenarios.cluster_faults import (
@@ -165,6 +166,7 @@ def _corrupt_hash(cluster: SimCluster, node: SimNode, bits: int = 1) -> None:
     node.replica.watcher = None  # The observer would report the planted difference itself.
     machine: Inside = node.replica.machine
     machine._table.hash ^= bits
+    cluster.world.reach(Goal.FAULT)
 
 
 async def _diverge_and_expect_stop(cluster: SimCluster, victim: SimNode) -> None:

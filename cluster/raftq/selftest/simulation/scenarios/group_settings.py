@@ -7,6 +7,7 @@ from raftq.client.methods.settings import QueueKeywords
 from raftq.protocol.fields import TaskState
 from raftq.protocol.groups import GroupState
 from raftq.protocol.placement import HOME
+from raftq.selftest.simulation.environment.goals import Goal
 from raftq.selftest.simulation.harness.cluster import SimCluster
 from raftq.selftest.simulation.harness.group_checks import newest_state
 from raftq.selftest.simulation.harness.group_clients import QUEUE, until_done
@@ -52,6 +53,7 @@ async def _change(installation: SimInstallation, distant: SimCluster | None = No
 
 def _slow_down(installation: SimInstallation, host: str, group: SimCluster, seconds: float) -> None:
     installation.network.slow.update({(host, node.name): seconds for node in group.nodes})
+    installation.world.reach(Goal.FAULT)
 
 
 async def pause_and_resume(installation: SimInstallation) -> None:

@@ -20,7 +20,7 @@ from raftq.selftest.simulation.harness.installation import (
 )
 from raftq.selftest.simulation.harness.restores import back_up, restore
 from raftq.selftest.simulation.scenarios import group_settings
-from raftq.selftest.simulation.scenarios.cluster_faults import kept, separate, the_leader
+from raftq.selftest.simulation.scenarios.cluster_faults import kept, require_leader, separate
 from raftq.selftest.simulation.scenarios.group_work import with_work
 
 _NOTICE_SECONDS: Final = 4.5
@@ -35,6 +35,7 @@ class GroupScenario:
     summary: str
     act: Act
     plan: GroupPlan = field(default_factory=GroupPlan)
+    nodes_min: int = 3
 
     def run(self, seed: str, nodes: int, *, first_only: bool = False) -> Result:
         return SimInstallation(seed, self.plan, nodes).run(self.act, first_only=first_only)
@@ -178,8 +179,7 @@ async def restoring(installation: SimInstallation) -> None:
     random = installation.random
     number = random.randrange(len(installation.groups))
     lost = installation.groups[number]
-    leader = await the_leader(lost)
-    assert leader is not None
+    leader = await require_leader(lost)
     backup = back_up(leader)
     await installation.operate(adding(installation.new_group()))
     for seconds in (100, 200):

@@ -10,7 +10,7 @@ from raftq.protocol import limits
 from raftq.protocol.commands import EvictOutcomes, SuspendItem
 from raftq.protocol.errors import RaftqError
 from raftq.selftest.simulation.harness.cluster import SimCluster
-from raftq.selftest.simulation.scenarios.cluster_faults import the_leader
+from raftq.selftest.simulation.scenarios.cluster_faults import require_leader
 from raftq.selftest.simulation.scenarios.workloads import lease_one, own_queue, run_with_restarts
 from raftq.selftest.workload import ClientContext
 
@@ -26,10 +26,10 @@ async def held_backlog(cluster: SimCluster) -> None:
     await run_with_restarts(cluster, [partial(_wake_a_task, cluster)] * 3)
     for node in cluster.nodes:
         node.memory_percent = 0
-    await asyncio.sleep(1.0)
-    if (leader := await the_leader(cluster)) and leader.process and leader.replica:
-        process, replica = leader.process, leader.replica
-        process.call_soon(lambda: process.create_task(_evict_as_during_an_upgrade(replica)))
+    leader = await require_leader(cluster, warm_up=1.0)
+    process, replica = leader.process, leader.replica
+    assert process is not None and replica is not None
+    process.call_soon(lambda: process.create_task(_evict_as_during_an_upgrade(replica)))
 
 
 async def _evict_as_during_an_upgrade(replica: Replica) -> None:

@@ -4,6 +4,7 @@ import asyncio
 from typing import Final
 
 from raftq.selftest.memory_files import Keep
+from raftq.selftest.simulation.environment.goals import Goal
 from raftq.selftest.simulation.harness.cluster import SimCluster
 from raftq.selftest.simulation.harness.node import SimNode
 from raftq.selftest.simulation.scenarios.cluster_faults import (
@@ -12,7 +13,6 @@ from raftq.selftest.simulation.scenarios.cluster_faults import (
     require_leader,
     separate,
     term_of,
-    the_leader,
 )
 
 _LOYAL: Final = ("reader1", "reader2", "reader3", "worker1", "worker2")
@@ -66,23 +66,21 @@ async def steady(cluster: SimCluster) -> None:
     await asyncio.sleep(1.5)
     end = cluster.world.now + cluster.plan.seconds
     while cluster.world.now < end:
-        leader = await the_leader(cluster)
-        if leader is not None and leader.process is not None:
-            if cluster.random.random() < 0.5:
-                await leader.crash_for(0.5)
-            else:
-                cluster.world.note(f"{leader.name} is frozen")
-                await leader.process.pause_for(1.2)
+        leader = await require_leader(cluster)
+        assert leader.process is not None
+        if cluster.random.random() < 0.5:
+            await leader.crash_for(0.5)
+        else:
+            cluster.world.note(f"{leader.name} is frozen")
+            await leader.process.pause_for(1.2)
         await asyncio.sleep(3.0)
 
 
 async def short_freezes(cluster: SimCluster) -> None:
     """The leader freezes too briefly for an election. Leases with pending extensions survive."""
-    await asyncio.sleep(3.2)
-    for _ in range(5):
-        leader = await the_leader(cluster)
-        if leader is not None and leader.process is not None:
-            await leader.process.pause_for(cluster.random.uniform(0.36, 0.4))
+    async for leader in leaders(cluster, rounds=5, warm_up=3.2):
+        assert leader.process is not None
+        await leader.process.pause_for(cluster.random.uniform(0.36, 0.4))
         await asyncio.sleep(0.7)
 
 
@@ -103,21 +101,17 @@ async def takeovers(cluster: SimCluster) -> None:
 
 async def no_majority(cluster: SimCluster) -> None:
     """All nodes are partitioned for longer than a call's timeout, so outcomes are unknown."""
-    await asyncio.sleep(0.8)
-    for _ in range(3):
-        leader = await the_leader(cluster)
-        for client in cluster.clients[::2]:
-            if leader is not None:  # These clients reach the leader only through another node.
-                cluster.network.block(client.name, leader.name)
-                cluster.network.break_connections(client.name, leader.name)
+    async for leader in leaders(cluster, rounds=3, warm_up=0.8):
+        for client in cluster.clients[::2]:  # These reach the leader only through another node.
+            cluster.network.block(client.name, leader.name)
+            cluster.network.break_connections(client.name, leader.name)
         for node in cluster.nodes:
             node.disk.slowness = cluster.random.choice((1.0, 60.0))
         await asyncio.sleep(1.5)
-        leader = await the_leader(cluster)
-        if leader is not None:  # Entries reach the followers, but their acks are lost.
-            for other in others(cluster, leader):
-                cluster.network.block(other.name, leader.name)
-            await asyncio.sleep(cluster.random.uniform(0.02, 0.1))
+        current = await require_leader(cluster)
+        for other in others(cluster, current):  # Entries reach them, but their acks are lost.
+            cluster.network.block(other.name, current.name)
+        await asyncio.sleep(cluster.random.uniform(0.02, 0.1))
         breaks = cluster.random.random() < 0.6
         for node in cluster.nodes:
             for other in others(cluster, node):
@@ -146,6 +140,7 @@ async def left_behind(cluster: SimCluster) -> None:
             ahead = [node for node in rest if term_of(node) > term]
         cluster.network.heal()
         for node in ahead[:1]:
+            cluster.world.reach(Goal.SCRIPTED_FAULT)
             cluster.world.note(f"{node.name} is left alone in term {term_of(node)}")
             separate(cluster, [node], others(cluster, node))
         await asyncio.sleep(1.0)
@@ -169,6 +164,7 @@ async def usurpers(cluster: SimCluster) -> None:
                 if node.is_elected and term_of(node) > voters[node.name]:
                     winner = node
         if winner is not None:
+            cluster.world.reach(Goal.SCRIPTED_FAULT)
             cluster.world.note(f"{winner.name} has won; its voters lose power")
             for node in (leader, *rest):
                 if node is not winner:

@@ -5,6 +5,7 @@ from typing import Any
 
 from raftq.protocol.errors import RemovedFromCluster
 from raftq.selftest.memory_files import Keep
+from raftq.selftest.simulation.environment.goals import Goal
 from raftq.selftest.simulation.harness.cluster import SimCluster
 from raftq.selftest.simulation.harness.node import SimNode
 from raftq.selftest.simulation.scenarios.cluster_faults import (
@@ -156,7 +157,9 @@ async def learners_in_quorum(cluster: SimCluster) -> None:
     for _ in range(2):
         leader = await require_leader(cluster)
         if leader in added:
-            return
+            break  # The learners have been promoted.
+        if not all(map(is_trusted_voter, added)):
+            cluster.world.reach(Goal.SCRIPTED_FAULT)
         separate(cluster, [leader, *added], [n for n in others(cluster, leader) if n not in added])
         await asyncio.sleep(2.0)
         cluster.network.heal()
@@ -238,8 +241,6 @@ async def readded(cluster: SimCluster) -> None:
     """A node is removed and added again, then meets a follower that knows only of the removal."""
     leader = await require_leader(cluster, warm_up=1.0)
     operator = Operator(cluster)
-    if len(cluster.nodes) < 5:
-        return  # The other nodes must form a majority without these two.
     node, lagging, *rest = others(cluster, leader)
     node.kill()
     await operator.remove(node)
@@ -260,6 +261,7 @@ async def transfer(cluster: SimCluster) -> None:
     leader = await require_leader(cluster, warm_up=1.0)
     node, operator, started_at = others(cluster, leader)[0], Operator(cluster), cluster.world.now
     await operator.transfer_to(node.node_id, seconds=1.0)
+    cluster.world.reach(Goal.SCRIPTED_FAULT)
     seconds = cluster.world.now - started_at
     text = f"{leader.name} tried for {seconds:.2f} s to hand over to {node.name}"
     is_quick = seconds < cluster.plan.settings.election_timeout
@@ -271,7 +273,13 @@ async def unable(cluster: SimCluster) -> None:
     leader = await require_leader(cluster, warm_up=1.0)
     node = others(cluster, leader)[0]
     replica: Any = node.replica  # The scenario replaces a private method.
-    replica.leadership._may_start_serving = lambda: False
+
+    def may_start_serving() -> bool:
+        if node.is_elected:
+            cluster.world.reach(Goal.SCRIPTED_FAULT)
+        return False
+
+    replica.leadership._may_start_serving = may_start_serving
     operator = Operator(cluster)
     await operator.transfer_to(node.node_id, seconds=1.0)
     await asyncio.sleep(8 * cluster.plan.settings.election_timeout)

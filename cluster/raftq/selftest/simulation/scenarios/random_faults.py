@@ -5,6 +5,7 @@ from typing import Final
 
 from raftq.selftest.simulation.harness.cluster import SimCluster
 from raftq.selftest.simulation.scenarios.cluster_faults import (
+    attempts,
     break_some,
     bring_back,
     crash,
@@ -61,7 +62,7 @@ async def power_loss(cluster: SimCluster) -> None:
 
 async def blackout(cluster: SimCluster) -> None:
     """The whole cluster loses power at once, and the nodes return at random times."""
-    for _ in range(max(1, int(cluster.plan.seconds / 2.5))):
+    for _ in attempts(cluster, max(1, int(cluster.plan.seconds / 2.5))):
         vary_disks(cluster)
         await asyncio.sleep(cluster.random.uniform(0.8, 2.0))
         up = [node for node in cluster.nodes if node.is_up]

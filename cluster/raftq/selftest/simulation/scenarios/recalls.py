@@ -3,14 +3,13 @@
 The leader recalls such a task from its history, and holds it in memory for `RECALL_MS`.
 """
 
-import asyncio
 from typing import Final
 
 from raftq.protocol.commands import WaitItem
 from raftq.protocol.errors import UnknownTask
 from raftq.protocol.fields import TaskState
 from raftq.selftest.simulation.harness.cluster import SimCluster
-from raftq.selftest.simulation.scenarios.cluster_faults import others, the_leader
+from raftq.selftest.simulation.scenarios.cluster_faults import others, require_leader
 from raftq.selftest.simulation.scenarios.workloads import lease_one, own_queue, run_with_restarts
 from raftq.selftest.workload import ClientContext
 
@@ -29,11 +28,9 @@ async def recalls(cluster: SimCluster) -> None:
     clients = _RecallClients(cluster)
     await run_with_restarts(cluster, [clients.run_task] * 3)
     # A follower that loads recalled tasks from a snapshot must evict them when its peers do.
-    await the_leader(cluster)
-    await asyncio.sleep(1.0)
-    if (leader := await the_leader(cluster)) is not None:
-        follower = others(cluster, leader)[0]
-        follower.restart()
+    await require_leader(cluster)
+    leader = await require_leader(cluster, warm_up=1.0)
+    others(cluster, leader)[0].restart()
 
 
 class _RecallClients:

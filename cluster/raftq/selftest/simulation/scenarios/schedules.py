@@ -14,8 +14,8 @@ from raftq.selftest.simulation.scenarios.cluster_faults import (
     may_lose_node,
     others,
     pause,
+    require_leader,
     separate,
-    the_leader,
     vary_disks,
 )
 from raftq.selftest.workload import ClientContext
@@ -33,9 +33,7 @@ async def schedules(cluster: SimCluster) -> None:
     returning: list[asyncio.Task[None]] = []
     await asyncio.sleep(1.5)
     while cluster.world.now < end:
-        leader = await the_leader(cluster)
-        if leader is None:
-            break
+        leader = await require_leader(cluster)
         await _until_about_a_tick(cluster, leader)
         if leader.is_up and may_lose_node(cluster):
             returning += await _inject_fault(cluster, leader)

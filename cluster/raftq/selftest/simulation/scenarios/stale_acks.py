@@ -9,6 +9,7 @@ commit an entry with two of five copies, and the other three could elect a leade
 import asyncio
 from functools import partial
 
+from raftq.selftest.simulation.environment.goals import Goal
 from raftq.selftest.simulation.harness.cluster import SimCluster
 from raftq.selftest.simulation.harness.node import SimNode
 from raftq.selftest.simulation.scenarios.cluster_faults import (
@@ -23,8 +24,6 @@ from raftq.selftest.simulation.scenarios.cluster_faults import (
 async def stale_acks(cluster: SimCluster, *, breaks: bool = False) -> None:
     """The old ack is delayed on a connection, which its sender replaces if `breaks` is set."""
     async for leader in leaders(cluster, rounds=3, warm_up=0.6):
-        if len(cluster.nodes) < 5:
-            return
         last_step = await _try(cluster, leader, breaks=breaks)
         cluster.world.note(f"the scenario got to: {last_step}")
         cluster.start_nodes()
@@ -96,6 +95,7 @@ async def _try(cluster: SimCluster, leader: SimNode, *, breaks: bool) -> str:
         network.release()
     else:
         network.unblock(follower.name, leader.name)
+    cluster.world.reach(Goal.SCRIPTED_FAULT)
     await asyncio.sleep(0.3)
     separate(cluster, [leader, near], [follower, far, middle])
     for first, second in ((follower, far), (follower, middle), (far, middle)):

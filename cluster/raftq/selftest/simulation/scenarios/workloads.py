@@ -25,8 +25,8 @@ from raftq.selftest.simulation.scenarios.cluster_faults import (
     fault_rounds,
     freeze,
     pause,
+    require_leader,
     some_up,
-    the_leader,
 )
 from raftq.selftest.workload import ClientContext, Program
 
@@ -101,7 +101,7 @@ async def run_with_restarts(cluster: SimCluster, programs: Sequence[Program]) ->
     """Repeat programs during random faults, and then while each node restarts from its snapshot."""
     await run_with_faults(cluster, "user", programs)
     for node in cluster.random.sample(cluster.nodes, len(cluster.nodes)):
-        await the_leader(cluster)
+        await require_leader(cluster)
         await asyncio.sleep(0.4)
         await crash(cluster, node, power=cluster.random.random() < 0.5)
         await bring_back(cluster, node, 0.3)
