@@ -58,13 +58,13 @@ class SimDisk:
     def rot(self, path: Path, bit: int) -> None:
         self.has_rotted = True
         self.files.flip_bit(path, bit)
-        self.world.reach(Goal.DAMAGED_FILE)
+        self.world.reach(Goal.FAULT, Goal.DAMAGED_FILE)
 
     def lose(self, paths: Iterable[Path]) -> None:
         self.has_rotted = True
         for path in paths:
             self.files.lose(path)
-            self.world.reach(Goal.DAMAGED_FILE)
+            self.world.reach(Goal.FAULT, Goal.DAMAGED_FILE)
 
     def _mount(self, files: MemoryFiles) -> None:
         self.files = files

@@ -92,8 +92,8 @@ class World:
     def note(self, text: str) -> None:
         self.trace.append(f"{self.now:10.6f} {text}")
 
-    def reach(self, goal: Goal) -> None:
-        self.reached.add(goal)
+    def reach(self, *goals: Goal) -> None:
+        self.reached.update(goals)
 
     def run(self, until: float, is_done: Callable[[], bool] = lambda: False) -> None:
         """Run events up to `until`, or until `is_done`, which is polled every few milliseconds."""
