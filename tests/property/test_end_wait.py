@@ -23,6 +23,8 @@ from raftq.protocol.commands import (
 from raftq.protocol.history import RetryTask
 from raftq.protocol.options import NewTask
 
+pytestmark = pytest.mark.slow
+
 ID, *CHILDREN = map(task_id, range(1, 6))
 
 

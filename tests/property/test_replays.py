@@ -31,6 +31,7 @@ def test_signals_that_have_arrived_are_received_without_a_replay():
     in_memory.run_at_every_point(program)
 
 
+@pytest.mark.slow
 @given_sample(strategies.programs(), sample=240, total=600)
 def test_programs_match_the_interpreter_under_many_faults(program):
     in_memory.run_at_some_points(program)

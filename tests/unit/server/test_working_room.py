@@ -44,6 +44,8 @@ from raftq.protocol.values import SetResult
 from raftq.selftest.memory_spill import SpilledInMemory
 from raftq.server.admission.working_room import Purpose
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def small_room(monkeypatch):
