@@ -176,6 +176,8 @@ def test_results_that_one_history_cuts_are_read_from_an_old_peer_and_copied_back
         assert client.values([*LARGE_RESULTS, "missing"]) == LARGE_RESULTS
         assert "history_copied" not in small.log.read_text()
         restart("100")
+        # The finding is also absent until the restarted history has reported its status.
+        wait_until(lambda: "history_copied" in small.log.read_text(), "the copy")
         wait_until(lambda: not cut_finding(small), "the refill")
         suspend(stopped := history_pid(cluster.nodes[1]))
         try:
