@@ -284,6 +284,26 @@ def test_a_digest_stands_for_the_key_of_earlier_releases(decorator, parameters, 
         assert key_of(task, *args) == sha256(b"ada").hexdigest()
 
 
+@pytest.mark.parametrize(
+    ("parameters", "args", "kwargs"),
+    [
+        ("user, team, session", ("ada", "sales"), {}),  # 0.2.0 found no user.
+        ("team: int, user: str, session", (7, "ada"), {}),  # It rejected 7 as the user.
+        ("team: UUID, user: str, session", (UUID(int=7), "ada"), {}),  # It converted the team.
+        ("user, team, session", ("ada",), {"team": "sales"}),  # It required the session.
+    ],
+)
+def test_a_call_that_no_release_ran_correctly_gets_no_digest(parameters, args, kwargs):
+    def decorator(function):
+        return functools.wraps(function)(lambda x, *a, **k: function(x, *a, session="db", **k))
+
+    parameters += ", token: Secret[str] = ''"
+    with pytest.raises(InvalidArguments, match=r"may contain a secret.*injected"):
+        key_of(declare(decorator, parameters, unique_key="{user}"), *args, **kwargs)
+    task = declare(decorator, parameters, unique_key="{user}", injected=["session"], consumed=[])
+    assert key_of(task, *args, **kwargs) == "ada"
+
+
 @pytest.mark.parametrize("session", ["session", "session: str"])
 def test_a_key_that_may_be_a_secret_is_hidden(session):
     task = declare(KEYWORD, f"password: Secret[Any], user, {session}", unique_key="{user}")

@@ -292,12 +292,13 @@ class _ShiftedArguments(_WrapperArguments):
 
     def _leading_offset(self, offsets: Collection[int], call: CallArguments) -> int:
         """Return the first offset with no required parameter missing after `args`, or the last."""
-        for offset in sorted(offsets):
-            later_names = self._positional[offset + len(call.args) :]
-            rest = [self.signature.parameters[name] for name in later_names]
-            if all(param.name in call.kwargs or param.default is not param.empty for param in rest):
-                return offset
-        return max(offsets)
+        complete = (offset for offset in sorted(offsets) if self._is_complete(offset, call))
+        return next(complete, max(offsets))
+
+    def _is_complete(self, offset: int, call: CallArguments) -> bool:
+        later_names = self._positional[offset + len(call.args) :]
+        rest = [self.signature.parameters[name] for name in later_names]
+        return all(param.name in call.kwargs or param.default is not param.empty for param in rest)
 
     def _offset(self, call: CallArguments) -> int:
         """Return the best offset that accepts the values, preferring one that changes none."""
@@ -352,10 +353,9 @@ class _ShiftedArguments(_WrapperArguments):
             places = self.secret_places(call)
             secrets = [id(call.args[place]) for place in places if isinstance(place, int)]
             if any(id(reading[name]) in secrets for name in parameters_in(template)):
+                digest = key_digest(self._key_before_0_3(call, template))
                 self._warn(call, template, is_digest=True)
-                # Version 0.3.0 rejected this call, and earlier ones read it at the leading offset.
-                leading = self._leading_offset(self._possible_offsets(call), call)
-                return key_digest(next(iter(self._keys(call, template, [leading])), key))
+                return digest
         if not self._has_warned_of_key:
             alternatives = {*keys}
             if any(map(positional, self._layers[:-1])):  # A wrapper may keep those for itself.
@@ -363,6 +363,20 @@ class _ShiftedArguments(_WrapperArguments):
             if len(alternatives) > 1:
                 self._warn(call, template, is_digest=False)
         return key
+
+    def _key_before_0_3(self, call: CallArguments, template: str) -> str:
+        """Return the key that 0.2.0 gave a call which 0.3.0 rejected, or raise ValueError.
+
+        That version read every call at the leading offset. A call stays rejected if it failed
+        there, or if its values would now be converted differently.
+        """
+        leading = self._leading_offset(self._possible_offsets(call), call)
+        accepted = self._converted_values(self._untyped_counts(call), call.args)
+        if leading in accepted and self._is_complete(leading, call):
+            has_same_values = accepted[leading] == accepted.get(self._offset(call))
+            if has_same_values and (keys := self._keys(call, template, [leading])):
+                return next(iter(keys))
+        raise ValueError(f"it may contain a secret; {_ADVICE}")
 
     def _keys(
         self, call: CallArguments, template: str, offsets: Sequence[int]
