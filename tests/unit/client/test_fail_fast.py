@@ -254,6 +254,60 @@ def test_a_survivor_answers_the_reads_that_need_no_leader(read, reply_seconds):
     run(main)
 
 
+@asynccontextmanager
+async def found_down_before_a_handshake(leader):
+    """Yield a client and a node whose handshake arrived only after a read had given up on it."""
+    async with FakeCluster(3, leader) as cluster, AsyncClient(cluster["n1"].address) as client:
+        client.directory.home.endpoints.has_groups = True
+        cluster["n1"].hello = cluster["n2"].hello = cluster["n3"].hello = Silent()
+        await seconds_to_fail(client.task(ID), "^home group: ")
+        await asyncio.sleep(1)  # The pending handshake times out.
+        await seconds_to_fail(client.task(ID), "^home group: ")
+        cluster["n1"].send(codec.encode([1, 1, None, cluster.greeting("n1")]))
+        await asyncio.sleep(0.1)
+        yield client, cluster["n1"]
+
+
+@pytest.mark.parametrize("leader", [None, "n2"], ids=["handshake", "notification"])
+def test_a_node_is_a_survivor_as_soon_as_it_reports_that_it_has_no_leader(leader):
+    async def main():
+        async with found_down_before_a_handshake(leader) as (client, survivor):
+            if leader:
+                survivor.push("leader", [None, 1])
+                await asyncio.sleep(0.1)
+            assert await client.task(ID, consistency=Consistency.STALE)
+            survivor.fallback = NoLeader("an election")
+            assert await seconds_to_fail(client.task(ID), "^home group: ") < 0.6
+
+    run(main)
+
+
+def test_a_node_that_hangs_after_it_has_found_a_leader_is_no_survivor():
+    async def main():
+        async with found_down_before_a_handshake(None) as (client, former):
+            former.push("leader", ["n2", 2])
+            former.fallback = Silent()
+            await asyncio.sleep(2)
+            assert await seconds_to_fail(client.cluster(), "^home group: ") < 0.6
+
+    run(main)
+
+
+def test_a_survivor_that_fails_is_replaced_by_another():
+    async def main():
+        async with FakeCluster(2, None) as cluster, AsyncClient(cluster.addresses) as client:
+            client.directory.home.endpoints.has_groups = True
+            cluster["n1"].fallback = cluster["n2"].fallback = NoLeader("an election")
+            await seconds_to_fail(client.task(ID))
+            cluster["n1"].fallback = slowly(0.6, success)
+            cluster["n2"].fallback = NotReady("it is starting")
+            cluster["n2"].push("leader", [None, 1])
+            await asyncio.sleep(0.1)
+            assert await client.task(ID, consistency=Consistency.STALE)
+
+    run(main)
+
+
 def test_a_survivor_answers_a_history_read_after_waiting_for_a_leader():
     async def main():
         async with found_down_with_a_survivor() as (client, survivor):

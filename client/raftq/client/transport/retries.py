@@ -420,7 +420,7 @@ class ClusterTransport:
         if hello.has_groups:  # A notification may have been missed.
             self._on_notification(address, "groups", [])
         self.connections[address] = connection
-        self._reported_leaders[address] = hello.leader
+        self._on_leader_reported(address, hello.leader)
         self._attempt_timeouts[address] = AttemptTimeouts(connection, self._endpoints, address)
         self._endpoints.learn(hello.nodes, hello.leader)
         if hello.leader != hello.node and self._endpoints.leads(address):
@@ -450,9 +450,13 @@ class ClusterTransport:
     def _on_notification(self, address: Address, method: str, params: list[object]) -> None:
         self._endpoints.on_notification(address, method, params)
         if method == "leader" and params:
-            self._reported_leaders[address] = params[0]
+            self._on_leader_reported(address, params[0])
         if method == "groups" and (on_changed := self._endpoints.on_groups_changed) is not None:
             on_changed()
+
+    def _on_leader_reported(self, address: Address, leader: object) -> None:
+        self._reported_leaders[address] = leader
+        self._endpoints.set_survivor(address, is_survivor=not leader)
 
     def _on_lost(self, address: Address) -> None:
         self.connections.pop(address, None)
