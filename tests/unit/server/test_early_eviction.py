@@ -120,12 +120,23 @@ def test_packed_outcomes_are_evicted_around_those_that_stay(driver, private_coun
     assert driver.machine.retained_tasks == driver.machine.retained_bytes == 0
 
 
-def history_of(tmp_path, version, **queues):
+def history_of(tmp_path, version, through=9, **queues):
     machine = SimpleNamespace(
         entry_version=version, history_ms=queues, expiring_queues={}, is_recorded=queues.get
     )
     replica = SimpleNamespace(machine=machine, wall_ms=limits.DAY_MS)
-    return History(replica, tmp_path and HistoryConfig(tmp_path, limits.DAY_MS, limits.MIB))
+    history = History(replica, tmp_path and HistoryConfig(tmp_path, limits.DAY_MS, limits.MIB))
+    history.status.through = through
+    return history
+
+
+@pytest.mark.parametrize("version", [11, 12])
+@asynchronous
+async def test_eviction_waits_until_a_starting_history_has_reported_its_gaps(tmp_path, version):
+    history = history_of(tmp_path, version, through=0)
+    assert history.early_eviction() is None
+    history.status.through = 1
+    assert history.early_eviction() is not None
 
 
 @asynchronous

@@ -87,7 +87,8 @@ class History:
 
         With `at_once`, even the newest ones leave as soon as they have been written.
         """
-        if self.link is None or self.link.problem:
+        # Until its first answer after a start, the gaps of the history are unknown.
+        if self.link is None or self.link.problem or not self.status.through:
             return None
         machine = self._replica.machine
         after_ms = max([self.status.cut.finished_ms, *(gap.until_ms for gap in self.status.gaps)])
