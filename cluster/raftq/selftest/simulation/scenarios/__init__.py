@@ -416,7 +416,8 @@ SCENARIOS: Final[dict[str, Scenario | groups.GroupScenario]] = {
         "a follower comes back empty while the leader is down", membership.wiped_follower
     ),
     "hasty": Scenario(
-        "two members are removed at once", membership.concurrent_removals, nodes_min=5
+        "a partitioned leader removes one of three members, or two of five at once",
+        membership.concurrent_removals,
     ),
     "learners-word": Scenario(
         "a leader is cut off with a learner",
