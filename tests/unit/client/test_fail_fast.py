@@ -282,28 +282,27 @@ def test_a_node_is_a_survivor_as_soon_as_it_reports_that_it_has_no_leader(leader
     run(main)
 
 
-def test_a_node_that_hangs_after_it_has_found_a_leader_is_no_survivor():
+@pytest.mark.parametrize("is_connected", [True, False])
+def test_a_node_that_hangs_after_its_report_delays_no_read(is_connected):
     async def main():
         async with found_down_before_a_handshake(None) as (client, former):
-            former.push("leader", ["n2", 2])
             former.fallback = Silent()
+            if not is_connected:
+                former.break_connections()
             await asyncio.sleep(2)
             assert await seconds_to_fail(client.cluster(), "^home group: ") < 0.6
 
     run(main)
 
 
-def test_a_survivor_that_fails_is_replaced_by_another():
+def test_a_node_without_a_leader_is_no_survivor_if_it_is_not_ready():
     async def main():
-        async with FakeCluster(2, None) as cluster, AsyncClient(cluster.addresses) as client:
-            client.directory.home.endpoints.has_groups = True
-            cluster["n1"].fallback = cluster["n2"].fallback = NoLeader("an election")
-            await seconds_to_fail(client.task(ID))
-            cluster["n1"].fallback = slowly(0.6, success)
-            cluster["n2"].fallback = NotReady("it is starting")
-            cluster["n2"].push("leader", [None, 1])
-            await asyncio.sleep(0.1)
-            assert await client.task(ID, consistency=Consistency.STALE)
+        async with found_down_before_a_handshake(None) as (client, starting):
+            starting.fallback = NotReady("it is starting")
+            began_at = now()
+            with pytest.raises(UnavailableError):
+                await client.cluster()
+            assert now() - began_at < 0.6
 
     run(main)
 

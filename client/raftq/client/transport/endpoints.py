@@ -61,8 +61,7 @@ class Endpoints:
         self._http_ports: set[Address] = set()
         self.outage: tuple[float, float] | None = None
         """The times of the first and the last failed attempt since the group last worked."""
-        self._survivors: dict[Address, float] = {}
-        """When each node was last seen to work without a leader."""
+        self._survivor: Address | None = None
 
     def drop_nodes(self) -> None:
         """Use only the seeds, because another cluster has replaced the one that was known."""
@@ -92,7 +91,6 @@ class Endpoints:
             at: failure for at, failure in list(self._failures.items()) if at in known
         }
         self._leaving = {at: since for at, since in list(self._leaving.items()) if at in known}
-        self._survivors = {at: seen for at, seen in list(self._survivors.items()) if at in known}
         if self.healthy_leader() is None:
             self._leader = leader
 
@@ -136,27 +134,24 @@ class Endpoints:
         return self.has_groups or self.identity.group is not None or is_expected
 
     def attempt_failed(self, address: Address, *, is_survivor: bool) -> None:
-        """Start or extend this Raft group's outage, which is tracked only if there are others."""
-        self.set_survivor(address, is_survivor=is_survivor)
+        """Start or extend this Raft group's outage, which is tracked only if there are others.
+
+        A *survivor* is a node that works but has no leader. The latest one is remembered for the
+        calls that need no leader.
+        """
         if self.is_one_of_several:
             now = self._clock()
             began_at = min(self._failing_since(now), now)
             self.outage = (began_at, now)
-
-    def set_survivor(self, address: Address, *, is_survivor: bool) -> None:
-        """Record whether a node is a *survivor*: one that works but has no leader."""
-        if is_survivor:
-            self._survivors[address] = self._clock()
-        else:
-            self._survivors.pop(address, None)
+            if is_survivor:
+                self._survivor = address
+            elif address == self._survivor:
+                self._survivor = None
 
     @property
     def survivor(self) -> Address | None:
         """While calls fail, a node that can still serve those that need no leader."""
-        if self.seconds_until_down == math.inf:
-            return None
-        seen_at = self._survivors.copy()  # Other threads change it.
-        return max(seen_at, key=lambda address: seen_at[address], default=None)
+        return self._survivor if self.seconds_until_down < math.inf else None
 
     @property
     def seconds_until_down(self) -> float:

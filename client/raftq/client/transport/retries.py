@@ -136,6 +136,8 @@ class ClusterTransport:
         """The timeouts of the newest connection to each address."""
         self._reported_leaders: dict[Address, object] = {}
         """The leader that the node at each address last reported on its newest connection."""
+        self._leaderless: dict[Address, bool] = {}
+        """Whether each node has reported no leader, and no attempt has failed there since."""
         self._opening: dict[Address, asyncio.Task[Connection]] = {}
         self._identifying: dict[asyncio.Task[None], None] = {}
         self._closed = asyncio.Event()
@@ -317,7 +319,11 @@ class ClusterTransport:
         """Return a node that can serve a call although the group's other calls fail there."""
         if self._endpoints.outage is None or needs_leader(call):
             return None
-        return self._endpoints.survivor
+        if survivor := self._endpoints.survivor:
+            return survivor
+        # After a late handshake or a resignation, no attempt may have reached the survivor yet.
+        untried = (address for address in self.connections if self._leaderless[address])
+        return None if self._has_leader() else next(filter(self._is_responsive, untried), None)
 
     def _attempt_failed(self, address: Address, error: RaftqError) -> None:
         """Record a failure, and whether the node is a survivor: responsive, but with no leader."""
@@ -326,6 +332,7 @@ class ClusterTransport:
             and self._is_responsive(address)
             and not self._reported_leaders[address]
         )
+        self._leaderless[address] = False
         self._endpoints.attempt_failed(address, is_survivor=is_survivor)
 
     def _learn_from(self, address: Address, error: UnavailableError) -> None:
@@ -456,7 +463,7 @@ class ClusterTransport:
 
     def _on_leader_reported(self, address: Address, leader: object) -> None:
         self._reported_leaders[address] = leader
-        self._endpoints.set_survivor(address, is_survivor=not leader)
+        self._leaderless[address] = not leader
 
     def _on_lost(self, address: Address) -> None:
         self.connections.pop(address, None)
