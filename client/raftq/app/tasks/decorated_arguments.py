@@ -368,7 +368,7 @@ class _ShiftedArguments(_WrapperArguments):
         """Return the key that 0.2.0 gave a call which 0.3.0 rejected, or raise ValueError.
 
         That version read every call at the leading offset. A call stays rejected if it failed
-        there, or if its values would now be converted differently.
+        there, or if it is now encoded at an offset that converts other values.
         """
         leading = self._leading_offset(self._possible_offsets(call), call)
         accepted = self._converted_values(self._untyped_counts(call), call.args)
