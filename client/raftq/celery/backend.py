@@ -25,6 +25,7 @@ from raftq.client.consuming.cluster_url import ClusterUrl
 from raftq.client.consuming.outages import OUTAGE, until_done
 from raftq.client.methods.values import FoundValues
 from raftq.client.transport.forks import PerProcess
+from raftq.client.transport.slow_transfers import allow_slow_transfers
 from raftq.protocol import limits
 from raftq.protocol.errors import ErrorReason
 from raftq.protocol.result_keys import celery_key, pointer_key
@@ -105,7 +106,10 @@ class Backend(KeyValueStoreBackend):
 
     def _write_outcome(self, call: Callable[[], Any]) -> Any:
         """Retry a worker's write indefinitely by default, because its work would be lost."""
-        return self.ensure(call, ()) if self._has_retry_policy else until_done(call)
+        if not self._has_retry_policy:
+            return until_done(call)
+        with allow_slow_transfers():
+            return self.ensure(call, ())
 
     def _name(self, key: str | bytes) -> str:
         return self.cluster.name(bytes_to_str(key))
@@ -297,7 +301,10 @@ class Backend(KeyValueStoreBackend):
         """
         timeout = min(max(ends_at - time.monotonic(), 1), 30)
         try:
-            return self.cluster.client.values(names, after=after, wait=wait or 0, timeout=timeout)
+            with allow_slow_transfers(ends_at - time.monotonic()):
+                return self.cluster.client.values(
+                    names, after=after, wait=wait or 0, timeout=timeout
+                )
         except UnavailableError as error:
             may_fail = wait is None and ends_at == inf and not self.always_retry
             if may_fail and error.has_reason(ErrorReason.UNREACHABLE):

@@ -28,7 +28,7 @@ from raftq.history.messages import (
     RowPage,
     encode,
 )
-from raftq.protocol.errors import Conflict, ConnectionLost, RaftqError, StorageError
+from raftq.protocol.errors import Conflict, RaftqError, StorageError
 from raftq.protocol.history import HistoryCall, HistoryContent
 from raftq.protocol.replies import ClusterStatus
 
@@ -162,11 +162,8 @@ class _Download:
 
     async def _ask(self, connection: Connection, request: PeerRequest) -> Answer:
         call = HistoryCall(encode(PeerCall(request, self._header.index)))
-        try:
-            async with asyncio.timeout(_REQUEST_SECONDS):
-                reply = await connection.call(call, int(_REQUEST_SECONDS * 1_000))
-        except TimeoutError:
-            raise ConnectionLost("the node did not answer in time") from None
+        # The node limits its read, and the connection ends if the transfer stops making progress.
+        reply = await connection.call(call, int(_REQUEST_SECONDS * 1_000))
         answer = msgspec.msgpack.decode(cast(HistoryContent, reply).content, type=Answer)
         if answer.status.through < self._header.index:
             raise Conflict(f"its history is not being written: {answer.status.problem}")

@@ -24,6 +24,7 @@ from raftq.client.transport.endpoints import Address
 from raftq.client.transport.frames import call_bytes, frame_of
 from raftq.client.transport.pending_calls import reply_from_wire
 from raftq.client.transport.retries import FailedCall, checked_reply, identify
+from raftq.client.transport.slow_transfers import idle_timeout
 from raftq.protocol import limits
 from raftq.protocol.calls import Call, may_wait
 from raftq.protocol.errors import (
@@ -185,9 +186,10 @@ class DirectCalls:
         key = keys.idempotency_key(False) if keys and connection.takes_idempotency_keys else None
         timeout_ms = min(max(int(timeout * 1_000), 1), limits.TIMEOUT_MS_MAX)
         frame = frame_of(connection.next_id, timeout_ms, call, raw, key)
+        idle = idle_timeout(began_at, timeout)
         problem: RaftqError
         try:
-            error, result = connection.exchange(frame, due_at, due_at + timeout)
+            error, result = connection.exchange(frame, due_at, due_at + timeout, idle)
         except OutcomeUnknown as unanswered:
             problem = unanswered
         except BaseException:

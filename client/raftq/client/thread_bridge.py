@@ -17,6 +17,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from contextvars import copy_context
 from typing import Any, Final, Generic, TypeVar
 
 from raftq.client.transport.retries import closed_error
@@ -121,11 +122,12 @@ class ThreadBridge:
 class ThreadCall(Generic[R]):
     """One submitted coroutine, which `call` creates on the loop."""
 
-    __slots__ = ("_bridge", "_call", "_is_cancelled", "_problem", "_task", "ended")
+    __slots__ = ("_bridge", "_call", "_context", "_is_cancelled", "_problem", "_task", "ended")
 
     def __init__(self, bridge: ThreadBridge, call: Callable[[], Coroutine[Any, Any, R]]) -> None:
         self._bridge = bridge
         self._call = call
+        self._context = copy_context()  # Otherwise it gets that of the thread that woke the loop.
         self._task: asyncio.Task[R] | None = None
         self._problem: Exception | None = None
         """The error that prevented the coroutine from starting, such as invalid arguments."""
@@ -137,7 +139,7 @@ class ThreadCall(Generic[R]):
         if self._is_cancelled:
             return  # The caller was interrupted.
         try:
-            self._task = self._bridge.loop.create_task(self._call())
+            self._task = self._bridge.loop.create_task(self._call(), context=self._context)
         except Exception as problem:
             self.reject(problem)
         else:

@@ -23,6 +23,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.outages import OUTAGE
 from raftq.client.direct_calls import Inline
 from raftq.client.groups import shared_views
+from raftq.client.transport.slow_transfers import allow_slow_transfers
 from raftq.protocol.errors import (
     DiskFull,
     ErrorReason,
@@ -69,9 +70,10 @@ class StepDriver(Struct):
         try:
             while True:
                 try:
-                    if self.turns is None:
-                        return self._access.run(Inline(request))
-                    return await request(await self._access.client())
+                    with allow_slow_transfers():
+                        if self.turns is None:
+                            return self._access.run(Inline(request))
+                        return await request(await self._access.client())
                 except OUTAGE as error:
                     self._check_may_retry(error)
                     awaited = _awaited_after(error)

@@ -44,6 +44,7 @@ from raftq.app.tasks.retry_rules import pause_ms
 from raftq.app.tasks.task import Invocation, Task
 from raftq.client.async_client import AsyncClient
 from raftq.client.transport.fail_fast import full_timeout
+from raftq.client.transport.slow_transfers import allow_slow_transfers
 from raftq.protocol import limits
 from raftq.protocol.commands import AgainItem
 from raftq.protocol.errors import Conflict, UnavailableError, UnknownTask
@@ -84,18 +85,19 @@ async def complete_call(
     """
     bytes_max = app._codecs.payload_bytes_max
     try:
-        if packed.extras.is_json:  # Only a call with JSON arguments can be a published event.
-            packed = await for_listener(client, run.task_id, packed)
-            run.name, run.payload = packed.name, envelope.packed(packed, bytes_max)
-        if packed.extras.takes is not None:  # It takes the results of its parents.
-            serializer = app._resolve_task(packed).serializer
-            packed = await with_results(client, run.task_id, packed, serializer, app._codecs)
-            run.payload = envelope.packed(packed, bytes_max)  # A child process decodes it again.
-        if packed.name == WHEN_FAILED:
-            packed = await with_failure(client, run, packed)
-            run.payload = envelope.packed(packed, bytes_max)
-        if packed.extras.failure_of is not None:
-            await check_still_failed(client, run, packed.extras.failure_of)
+        with allow_slow_transfers():
+            if packed.extras.is_json:  # A published event always has JSON arguments.
+                packed = await for_listener(client, run.task_id, packed)
+                run.name, run.payload = packed.name, envelope.packed(packed, bytes_max)
+            if packed.extras.takes is not None:  # It takes the results of its parents.
+                serializer = app._resolve_task(packed).serializer
+                packed = await with_results(client, run.task_id, packed, serializer, app._codecs)
+                run.payload = envelope.packed(packed, bytes_max)  # A child process decodes it.
+            if packed.name == WHEN_FAILED:
+                packed = await with_failure(client, run, packed)
+                run.payload = envelope.packed(packed, bytes_max)
+            if packed.extras.failure_of is not None:
+                await check_still_failed(client, run, packed.extras.failure_of)
     except UnavailableError as error:
         raise RequeueTask(
             f"could not fetch the task's name or its parents' results: {error}"

@@ -5,6 +5,7 @@ call has entries of its own, a marker that discards them takes the position in b
 """
 
 import asyncio
+import math
 from collections.abc import (
     AsyncGenerator,
     Awaitable,
@@ -33,6 +34,7 @@ from raftq.app.serialization.stored_results import item_decoder
 from raftq.client.arguments.times import Duration
 from raftq.client.async_client import AsyncClient
 from raftq.client.transport.clock import monotonic
+from raftq.client.transport.slow_transfers import allow_slow_transfers
 from raftq.protocol.errors import Conflict, InvalidRequest, RaftqError, UnavailableError
 from raftq.protocol.feeds import FeedPage, FeedRecord, parse_cursor
 from raftq.protocol.fields import FINISHED_STATES, TaskState
@@ -375,7 +377,8 @@ class _FeedReader:
                 time_left(self._deadline, waiting.CALL_SECONDS_MAX), waiting.CALL_SECONDS_MIN
             )
             try:
-                return await send(time_left(self._deadline, waiting.WAIT_SECONDS), timeout)
+                with allow_slow_transfers(time_left(self._deadline, math.inf)):
+                    return await send(time_left(self._deadline, waiting.WAIT_SECONDS), timeout)
             except UnavailableError:
                 if not time_left(self._deadline, waiting.PAUSE_SECONDS):
                     raise

@@ -17,6 +17,7 @@ from raftq.app.jobs.connections import Connections
 from raftq.client.arguments.times import Duration, seconds
 from raftq.client.async_client import AsyncClient
 from raftq.client.transport.clock import monotonic
+from raftq.client.transport.slow_transfers import allow_slow_transfers
 from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.protocol.errors import UnavailableError, UnknownTask
 from raftq.protocol.fields import FINISHED_STATES, TaskState
@@ -171,7 +172,8 @@ class OutcomeWaiter:
             timeout = max(time_left(self._deadline, CALL_SECONDS_MAX), CALL_SECONDS_MIN)
             newest = self._replacements.get(task_id, task_id)
             try:
-                status = await client.result(newest, wait=wait, timeout=timeout)
+                with allow_slow_transfers(self._deadline - monotonic()):
+                    status = await client.result(newest, wait=wait, timeout=timeout)
             except (UnknownTask, UnavailableError) as error:  # The cluster may recover in time.
                 return error
             if status.replaced_by is None:

@@ -20,6 +20,7 @@ from raftq.client.arguments.times import milliseconds
 from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.isolation import Isolation
 from raftq.client.consuming.outages import OUTAGE
+from raftq.client.transport.slow_transfers import allow_slow_transfers
 from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.protocol import limits
 from raftq.protocol.commands import (
@@ -49,6 +50,8 @@ _PROGRESS_INTERVAL_SECONDS: Final = 0.5
 _BACKGROUND_REQUESTS_MAX: Final = 4
 _BATCH_BYTES_MAX: Final = limits.REQUEST_BYTES_MAX // 2
 """A request over the size limit would be rejected together with every outcome in it."""
+_RETRY_BATCH_BYTES_MAX: Final = limits.MIB
+"""The limit after a failure. Nodes with slow links may never replicate a full batch in time."""
 _FOLLOW_UP_BYTES: Final = _BATCH_BYTES_MAX // limits.FOLLOW_UPS_MAX
 """A full node admits a batch as a whole, so it has no more follow-ups than one ack may have."""
 
@@ -67,6 +70,11 @@ def _log_error(level: int, event: str, error: RaftqError, **fields: object) -> N
     _log.log(level, event, extra={**fields, "error": str(error)})
 
 
+async def _lease(client: AsyncClient, queues: Sequence[str], **options: Any) -> list[LeasedTask]:
+    with allow_slow_transfers():
+        return await client.lease(queues, **options)
+
+
 @dataclass(frozen=True, slots=True)
 class LeaseTerms:
     """What all lease calls of one worker have in common."""
@@ -80,7 +88,8 @@ class LeaseTerms:
     def new_call(self, client: AsyncClient) -> Callable[..., Awaitable[list[LeasedTask]]]:
         """Return `client.lease` with these terms and a new request id, which retries share."""
         return partial(
-            client.lease,
+            _lease,
+            client,
             worker=self.worker,
             lease=self.lease_seconds,
             request_id=client.new_id().hex(),
@@ -466,21 +475,25 @@ class Settlements:
     async def _send_all(self, outbox: _Outbox) -> None:
         await asyncio.sleep(0)  # Outcomes from the same event-loop iteration join the batch.
         outbox.is_sending, outbox.fan_out_bytes = True, 0
+        bytes_max = _BATCH_BYTES_MAX
         try:
             while outbox.items:
-                batch = self._next_batch(outbox.items)
-                if not await self._send_batch(outbox, batch):
+                batch = self._next_batch(outbox.items, bytes_max)
+                if await self._send_batch(outbox, batch):
+                    bytes_max = min(bytes_max + bytes_max // 8, _BATCH_BYTES_MAX)
+                else:
+                    bytes_max = _RETRY_BATCH_BYTES_MAX
                     outbox.items.extendleft(reversed(batch))
                     await asyncio.sleep(_SETTLE_RETRY_SECONDS)
         finally:
             outbox.sender, outbox.is_sending = None, False
 
-    def _next_batch(self, items: deque[Settlement]) -> list[Settlement]:
+    def _next_batch(self, items: deque[Settlement], bytes_max: int) -> list[Settlement]:
         batch = [items.popleft()]
         size = _size_bytes(batch[0])
         while items and len(batch) < self.batch_size:
             size += _size_bytes(items[0])
-            if size > _BATCH_BYTES_MAX:
+            if size > bytes_max:
                 break
             batch.append(items.popleft())
         return batch
@@ -490,7 +503,8 @@ class Settlements:
         try:
             if outbox.has_progress and self.leases is not None:
                 await self.leases.flush_progress([item.token for item in batch])
-            settled = await outbox.send(batch)
+            with allow_slow_transfers():
+                settled = await outbox.send(batch)
         except OUTAGE as error:
             self.on_error(logging.WARNING, "settling_delayed", error, items=len(batch))
             return False

@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable
 from typing import Final, TypeVar
 
+from raftq.client.transport.slow_transfers import allow_slow_transfers
 from raftq.protocol.errors import OutcomeUnknown, RaftqError, UnavailableError
 
 T = TypeVar("T")
@@ -19,7 +20,8 @@ def until_done(
     """Retry a call while the cluster is unavailable or full, or until `gives_up` is true."""
     while True:
         try:
-            return call()
+            with allow_slow_transfers():
+                return call()
         except OUTAGE as error:
             if gives_up(error):
                 raise

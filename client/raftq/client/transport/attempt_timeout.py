@@ -7,16 +7,19 @@ long, since another node could only forward the call to it, and each further att
 long as the previous one.
 
 A large message would exceed these timeouts in every attempt. They therefore restart while a slow
-transfer makes progress in either direction, and a large request extends them by a grace period.
+transfer makes progress in either direction, or while the requests ahead are being answered. A large
+request also extends them by a grace period.
 """
 
 import asyncio
+import math
 from typing import Final
 
 from msgspec import Struct
 
 from raftq.client.transport.connection import ATTEMPT_SECONDS, Connection
 from raftq.client.transport.endpoints import Address, Endpoints
+from raftq.client.transport.slow_transfers import IdleTimeout
 from raftq.common.addresses import address_text
 from raftq.protocol.errors import CommitTimeout
 
@@ -34,6 +37,8 @@ class _PendingAttempt(Struct, gc=False):
     limit_seconds: float
     """The time allowed after `due_at` for a live node that is not the leader."""
     deadline: float
+    idle: IdleTimeout | None
+    progress_at: float = -math.inf
 
 
 class AttemptTimeouts:
@@ -52,7 +57,12 @@ class AttemptTimeouts:
         self._timer: asyncio.TimerHandle | None = None
 
     def track(
-        self, answer: "asyncio.Future[object]", due_at: float, deadline: float, given_up: int
+        self,
+        answer: "asyncio.Future[object]",
+        due_at: float,
+        deadline: float,
+        given_up: int,
+        idle: IdleTimeout | None = None,
     ) -> None:
         """Track a request. Call `untrack` when it has been answered or abandoned.
 
@@ -61,9 +71,10 @@ class AttemptTimeouts:
             due_at: When the node could first reply: now, or at the end of the call's own wait.
             deadline: The caller's deadline.
             given_up: The number of earlier attempts of this call that were abandoned.
+            idle: Extends the deadline while a transfer makes progress.
         """
         limit_seconds = ATTEMPT_SECONDS * (2 ** min(given_up, _DOUBLED_MAX) if given_up else 1)
-        self._attempts[answer] = _PendingAttempt(due_at, limit_seconds, deadline)
+        self._attempts[answer] = _PendingAttempt(due_at, limit_seconds, deadline, idle)
         self._schedule_check(min(due_at + _CHECK_SECONDS, deadline))
 
     def untrack(self, answer: "asyncio.Future[object]") -> None:
@@ -78,13 +89,19 @@ class AttemptTimeouts:
 
     def _check(self) -> None:
         self._timer = None
-        grace_seconds = self._connection.grace_seconds
-        progress_at = self._connection.last_progress_at
+        connection = self._connection
+        grace_seconds, queued = connection.grace_seconds, connection.queued_calls()
         is_silent = self._is_silent(grace_seconds)
         now = self._loop.time() + EARLY_SECONDS
         factor = LEADER_FACTOR if self._endpoints.leads(self._address) else 1
-        for answer, each in self._attempts.items():
-            due_at, limit_seconds, deadline = each.due_at, each.limit_seconds, each.deadline
+        for answer, attempt in self._attempts.items():
+            moved_up_at = connection.last_delivery_at if answer in queued else -math.inf
+            progress_at = max(attempt.progress_at, connection.last_progress_at, moved_up_at)
+            attempt.progress_at = progress_at
+            due_at, limit_seconds = attempt.due_at, attempt.limit_seconds
+            deadline = attempt.deadline
+            if attempt.idle is not None:
+                deadline = attempt.idle.extend(deadline, progress_at)
             first_check_at = due_at + _CHECK_SECONDS
             is_due = now >= first_check_at
             is_overdue = now >= max(due_at, progress_at) + factor * (limit_seconds + grace_seconds)

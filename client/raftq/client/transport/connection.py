@@ -1,8 +1,9 @@
 """A connection to one node: the handshake, concurrent calls, typed replies and notifications.
 
 Calls from one event-loop iteration are sent in one write. When the connection ends, all pending
-calls fail with `ConnectionLost`. A node that is silent while calls are pending is pinged, and the
-connection is closed if it does not respond, so that a long poll does not wait for a dead node.
+calls fail with `ConnectionLost`. A node that owes a reply and is silent is pinged, and the connection
+is closed if it does not respond, whether or not a caller still waits. Only bytes from the node count
+as a response: a firewall or a proxy can accept our writes and deliver none of them.
 """
 
 import asyncio
@@ -17,7 +18,7 @@ from raftq.client.transport.credentials import ClientCredentials
 from raftq.client.transport.dialling import dial, handshake_error
 from raftq.client.transport.frames import call_bytes, frame_of
 from raftq.client.transport.identity import ClusterIdentity
-from raftq.client.transport.pending_calls import PendingBatch, PendingCall, item_at
+from raftq.client.transport.pending_calls import BULK_BYTES, PendingBatch, PendingCall, item_at
 from raftq.protocol import limits
 from raftq.protocol.calls import GIVE_UP, Call, GiveUp, may_wait
 from raftq.protocol.errors import ConnectionLost, InternalError, NoLeader, RateLimited
@@ -29,6 +30,8 @@ from raftq.protocol.wire import codec
 ATTEMPT_SECONDS: Final = 0.75
 """How long a node may be silent when a reply is due."""
 _LARGE_REQUEST_BYTES: Final = 256 * limits.KIB
+_QUEUEING_SECONDS: Final = 3.0
+"""The delay that a transfer can add to other connections by filling the buffers of a slow link."""
 _GRACE_SECONDS_PER_MIB: Final = 0.2
 _GRACE_DOUBLED_MAX: Final = 2
 _WITH_NEW_TASKS: Final = calls_with(Admission.NEW_TASKS)
@@ -68,6 +71,14 @@ class Connection(asyncio.Protocol):
         self._outbox: list[bytes] = []
         self._flush_is_scheduled = False
         self._last_id = 0
+        self._last_bulk_id = 0
+        self._delivered_id = 0
+        """The highest id that was answered. The node has received every request up to it."""
+        self.last_delivery_at = -math.inf
+        """When `_delivered_id` last advanced."""
+        self._is_reply_owed = False
+        """Whether the node has sent nothing since the latest request."""
+        self.shares_link_with: Connection | None = None
         self._open: dict[int, PendingCall | PendingBatch] = {}
         self._batches: dict[bytes, PendingBatch] = {}
         """The batches of this event-loop iteration, keyed by the prefix that their calls share. The
@@ -83,7 +94,9 @@ class Connection(asyncio.Protocol):
         self.last_received_at = self._loop.time()
         self.last_progress_at = -math.inf
         """When the slow transfer of a request or a reply last made progress."""
+        self._received_bytes = 0
         self._arriving_since: float | None = None
+        """Since when every read has ended in the middle of a message."""
         self._grace_periods: dict[asyncio.Future[object], float] = {}
         self.first_bytes = b""
         """The first bytes received, which identify the peer if it is not a node."""
@@ -93,8 +106,34 @@ class Connection(asyncio.Protocol):
 
     @property
     def grace_seconds(self) -> float:
-        """The longest grace period of the pending requests, which applies to all of them."""
-        return max(self._grace_periods.values(), default=0.0)
+        """The extra time for every reply, because of large requests or a saturated link."""
+        other = self.shares_link_with
+        queueing_seconds = 0.0 if other is None else other.queueing_seconds
+        return max(self._grace_periods.values(), default=0.0) + queueing_seconds
+
+    @property
+    def queueing_seconds(self) -> float:
+        """How long this connection's traffic may now delay that of another on the same link."""
+        return _QUEUEING_SECONDS if self._is_transferring else 0.0
+
+    @property
+    def is_backlogged(self) -> bool:
+        """Whether a new request or its reply may have to wait behind bulk data."""
+        has_bulk = self._delivered_id < self._last_bulk_id
+        return (
+            has_bulk
+            or self._is_transferring
+            or any(batch.is_bulk for batch in self._batches.values())
+        )
+
+    @property
+    def _is_transferring(self) -> bool:
+        return self._loop.time() < self.last_progress_at + _QUEUEING_SECONDS
+
+    def queued_calls(self) -> "set[asyncio.Future[object]]":
+        """Return the calls that may still be in transit, because no later one was answered."""
+        queued = (sent for call_id, sent in self._open.items() if call_id > self._delivered_id)
+        return {future for sent in queued for future in sent.futures}
 
     async def hello(self) -> HelloReply:
         """Perform the handshake. This must be the first call, and may be repeated."""
@@ -193,6 +232,23 @@ class Connection(asyncio.Protocol):
                 del self._open[call_id]
                 return
 
+    def keep_open(self, future: "asyncio.Future[object]") -> "asyncio.Future[object] | None":
+        """Return a future for the late reply to a timed-out call.
+
+        A call that is cheap to send again is abandoned at once, and None is returned. Any other
+        stays pending until the node answers, which it does by the request's own timeout.
+        """
+        call_id = next((key for key, sent in self._open.items() if future in sent.futures), None)
+        if call_id is None:
+            return None
+        late: asyncio.Future[object] = self._loop.create_future()
+        if not self._open[call_id].redirect(future, late):
+            self.abandon(future)
+            return None
+        self._open[call_id] = self._open.pop(call_id)  # The next call to time out is found first.
+        late.add_done_callback(lambda done: done.cancelled() or done.exception())
+        return late
+
     def _hello_frame(self) -> bytes:
         return codec.encode([0, self._last_id + 1, "hello", self._hello_params])
 
@@ -200,15 +256,14 @@ class Connection(asyncio.Protocol):
         """Send a request with the next id, and register it as pending."""
         self._last_id += 1
         self._open[self._last_id] = awaited
+        if len(frame) > BULK_BYTES:
+            self._last_bulk_id = self._last_id
         self._write(frame)
-        if self._watch is None:
-            self._watched_since = self._loop.time()
-            self._watch = self._loop.call_later(_WATCH_SECONDS, self._check_liveness)
 
     def _check_liveness(self) -> None:
-        """While calls are pending, ping a silent node and disconnect if it does not respond."""
-        self._watch = None
-        if self.is_lost or not self._open:
+        """While a reply is outstanding, ping a silent node and disconnect if it stays silent."""
+        if self.is_lost or not (self._open or self._is_reply_owed):
+            self._watch = None
             self._pinged_at = None
             return
         now = self._loop.time()
@@ -246,15 +301,18 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self.last_received_at = self._loop.time()
+        self._is_reply_owed = False
         self.first_bytes = self.first_bytes or data
         if self._arriving_since is None:
             self._arriving_since = self.last_received_at
         elif self.last_received_at >= self._arriving_since + _SLOW_REPLY_SECONDS:
             self.last_progress_at = self.last_received_at
         try:
+            self._received_bytes += len(data)
             self._unpacker.feed(data)
             for message in self._unpacker:
-                self._arriving_since = None
+                if self._unpacker.tell() == self._received_bytes:
+                    self._arriving_since = None
                 self._on_message(message)
         except (ValueError, TypeError, msgpack.UnpackException, msgpack.BufferFull) as error:
             self._end(f"the server does not speak the native protocol: {error}")
@@ -264,13 +322,14 @@ class Connection(asyncio.Protocol):
             raise TypeError("a message is not an array")
         fields = cast("list[object]", message)
         match fields:
-            case [1, call_id, error, result] if isinstance(call_id, int) and call_id in self._open:
-                for batch in self._open.pop(call_id).answer(error, result):
-                    self._send_batch(batch)
+            case [1, call_id, error, result] if isinstance(call_id, int):
+                if self._delivered_id < call_id <= self._last_id:
+                    self._delivered_id, self.last_delivery_at = call_id, self.last_received_at
+                if call_id in self._open:  # Otherwise it answers a ping or an abandoned call.
+                    for batch in self._open.pop(call_id).answer(error, result):
+                        self._send_batch(batch)
             case [1, None, error, _]:
                 self._end(f"the node closed the connection: {codec.error_from_wire(error).message}")
-            case [1, int(), _, _]:
-                pass  # The reply to an abandoned call.
             case [2, "receiving", _]:
                 self.last_progress_at = self.last_received_at
             case [2, str(method), params] if isinstance(params, list):
@@ -281,6 +340,10 @@ class Connection(asyncio.Protocol):
     def _write(self, data: bytes) -> None:
         self._schedule_flush()
         self._outbox.append(data)
+        self._is_reply_owed = True
+        if self._watch is None:
+            self._watched_since = self._loop.time()
+            self._watch = self._loop.call_later(_WATCH_SECONDS, self._check_liveness)
 
     def _schedule_flush(self) -> None:
         if not self._flush_is_scheduled:

@@ -21,6 +21,7 @@ from raftq.client.transport.credentials import ClientCredentials
 from raftq.client.transport.dialling import dial_blocking
 from raftq.client.transport.endpoints import Address, Endpoints
 from raftq.client.transport.pending_calls import reply_from_wire
+from raftq.client.transport.slow_transfers import IdleTimeout
 from raftq.common.addresses import address_text
 from raftq.protocol import limits
 from raftq.protocol.errors import CommitTimeout, ConnectionLost
@@ -99,7 +100,9 @@ class DirectConnection:
             return False
         return not self._is_leaving and self._endpoints.leads(self.address)
 
-    def exchange(self, frame: bytes, due_at: float, deadline: float) -> tuple[object, object]:
+    def exchange(
+        self, frame: bytes, due_at: float, deadline: float, idle: IdleTimeout | None = None
+    ) -> tuple[object, object]:
         """Send a request with the id `next_id`, and return the (error, result) of its response.
 
         It abandons the request by the rules in `attempt_timeout.py`. `due_at` is when the node
@@ -117,6 +120,8 @@ class DirectConnection:
                     return response
                 now = received_at = monotonic()
                 pinged_at = None
+                if idle is not None:
+                    deadline = idle.extend(deadline, self._last_progress_at)
             else:
                 now = monotonic()
                 if pinged_at is not None and now >= pinged_at + _PING_SECONDS:

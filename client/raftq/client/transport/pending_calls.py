@@ -7,7 +7,7 @@ therefore resent individually, and only the call at fault receives the error.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final, TypeVar, cast, get_args
 
 import msgspec
@@ -23,6 +23,8 @@ from raftq.protocol.wire.unknown_fields import without_unknown_fields
 
 T = TypeVar("T")
 WRONG_ITEM_COUNT: Final = "the server's reply has a different number of items than the call"
+BULK_BYTES: Final = 32 * limits.KIB
+"""A larger request takes noticeable time on a slow link: a quarter of a second at 1 Mbit/s."""
 _BATCH_BYTES_MAX: Final = 256 * limits.KIB
 """A batch of this size accepts no more calls, because large requests gain nothing from batching."""
 _BATCH_CALLS_MAX: Final = 1_000
@@ -39,6 +41,16 @@ class PendingCall(Struct):
 
     _kind: type[Reply] | type[HelloReply]
     _future: "asyncio.Future[object]"
+
+    @property
+    def futures(self) -> "Collection[asyncio.Future[object]]":
+        return (self._future,)
+
+    def redirect(self, old: "asyncio.Future[object]", new: "asyncio.Future[object]") -> bool:
+        """Deliver the reply to another future. Either the request or its reply may be large."""
+        assert old is self._future
+        self._future = new
+        return True
 
     def answer(self, error: object, result: object) -> "Sequence[PendingBatch]":
         """Deliver the reply to the caller. Nothing needs to be resent."""
@@ -83,6 +95,21 @@ class PendingBatch(Struct, eq=False):
     @property
     def is_full(self) -> bool:
         return self._size >= _BATCH_BYTES_MAX or len(self._items) >= _BATCH_CALLS_MAX
+
+    @property
+    def is_bulk(self) -> bool:
+        return self._size > BULK_BYTES
+
+    @property
+    def futures(self) -> "Collection[asyncio.Future[object]]":
+        return self._items
+
+    def redirect(self, old: "asyncio.Future[object]", new: "asyncio.Future[object]") -> bool:
+        """Deliver the reply to a large call to another future. Return False for a small call."""
+        if len(self._items[old]) <= BULK_BYTES:
+            return False
+        self._items = {new if key is old else key: item for key, item in self._items.items()}
+        return True
 
     def raw(self) -> bytes:
         """Encode the batch. The result is empty if all callers have stopped waiting."""

@@ -13,11 +13,12 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
+from functools import partial
 from operator import attrgetter
 from random import Random
 from typing import Any, Final, NamedTuple, Protocol, cast
 
-from msgspec import structs
+from msgspec import Struct, structs
 
 from raftq.client.transport import task_ids
 from raftq.client.transport.attempt_timeout import EARLY_SECONDS, AttemptTimeouts
@@ -28,6 +29,8 @@ from raftq.client.transport.dialling import cluster_unreachable, unreachable
 from raftq.client.transport.endpoints import Address, Endpoints
 from raftq.client.transport.fail_fast import RECHECK_SECONDS, is_outage, may_fail_fast, needs_leader
 from raftq.client.transport.pending_calls import WRONG_ITEM_COUNT
+from raftq.client.transport.priority_connection import PRIORITY_CALLS, PriorityConnection
+from raftq.client.transport.slow_transfers import IdleTimeout, idle_timeout
 from raftq.common.congestion import WAIT_SHARE, CongestionWindow, Ticket
 from raftq.common.connecting import timeout_reason, waits_for_name_server
 from raftq.protocol import limits
@@ -102,6 +105,32 @@ class FailedCall(NamedTuple):
     key_source: IdempotencyKeySource | None
 
 
+class _Attempts(Struct):
+    """What the attempts of one call share."""
+
+    wait_ends_at: float
+    idle: IdleTimeout | None
+    given_up: int = 0
+    unanswered: "tuple[Connection, asyncio.Future[object]] | None" = None
+    """The latest request, if it timed out on a connection that is still open. The node may be
+    forwarding it over a slow link, so a retry there waits for it instead of sending a copy."""
+
+    def keep_open(self, connection: Connection, timed_out: "asyncio.Future[object]") -> None:
+        if (reply := connection.keep_open(timed_out)) is not None:
+            self.unanswered = connection, reply
+
+    def resume(self, connection: Connection) -> "asyncio.Future[object] | None":
+        """Return the reply to the unanswered request if it is on this connection, or abandon it."""
+        if self.unanswered is None:
+            return None
+        (sent_on, reply), self.unanswered = self.unanswered, None
+        if sent_on is connection:
+            return reply
+        reply.cancel()
+        sent_on.abandon(reply)
+        return None
+
+
 def identify(
     call: Call, random: Random, clock: Callable[[], float]
 ) -> tuple[bool, IdempotencyKeySource | None]:
@@ -134,6 +163,7 @@ class ClusterTransport:
         self.connections: dict[Address, Connection] = {}
         self._attempt_timeouts: dict[Address, AttemptTimeouts] = {}
         """The timeouts of the newest connection to each address."""
+        self._priority: dict[Address, PriorityConnection] = {}
         self._reported_leaders: dict[Address, object] = {}
         """The leader that the node at each address last reported on its newest connection."""
         self._leaderless: dict[Address, bool] = {}
@@ -152,12 +182,13 @@ class ClusterTransport:
         self._closed.set()
         for task in [*self._opening.values(), *self._identifying]:
             task.cancel()
-        for connection in list(self.connections.values()):
+        for connection in [*self.connections.values(), *self._priority.values()]:
             connection.close()
 
     async def close(self) -> None:
         """Close all connections. Pending calls fail immediately."""
         opening = [*self._opening.values(), *self._identifying]
+        opening += [second.opening for second in self._priority.values() if second.opening]
         self.end()
         if opening:
             await asyncio.wait(opening)
@@ -186,7 +217,8 @@ class ClusterTransport:
             is_new, key_source = identify(call, self._random, loop.time)
         else:
             is_new, key_source = first.is_new, first.key_source
-        attempts = given_up = 0
+        attempts = 0
+        shared = _Attempts(wait_ends_at, idle_timeout(began_at, timeout))
         # These have no tracebacks, which would keep this frame and the payload in a cycle.
         last: RaftqError | None = None
         errors: dict[Address, RaftqError] = {}
@@ -213,7 +245,7 @@ class ClusterTransport:
                 key = None if key_source is None else key_source.idempotency_key(may_have_happened)
                 if self._endpoints.outage is not None:
                     ends_at = min(deadline, self._give_up_at(call, began_at))
-                reply = await self._attempt(address, call, ends_at, wait_ends_at, given_up, key)
+                reply = await self._attempt(address, call, ends_at, shared, key)
             except UnavailableError as error:
                 error.with_traceback(None)
                 if last is None or loop.time() < ends_at:
@@ -234,7 +266,7 @@ class ClusterTransport:
             except OutcomeUnknown as error:
                 if type(error) is OutcomeUnknown:
                     raise  # The cluster itself no longer knows the outcome.
-                given_up += 1
+                shared.given_up += 1
                 if ticket is not None:
                     self._window.back_off(ticket)
                 may_have_happened = may_have_happened or type(call) not in CHANGES_NOTHING
@@ -268,7 +300,7 @@ class ClusterTransport:
                     cluster_unreachable(self._endpoints.seeds, errors)
                     if is_disconnected
                     else _at_deadline(_dispute_among(errors) or last, may_have_happened),
-                    is_unanswered_read=given_up > 0 and type(call) in _FORMERLY_UNKNOWN,
+                    is_unanswered_read=shared.given_up > 0 and type(call) in _FORMERLY_UNKNOWN,
                 )
             await wait_at_most(self._closed, pause)
 
@@ -356,36 +388,54 @@ class ClusterTransport:
         address: Address,
         call: Call,
         deadline: float,
-        wait_ends_at: float,
-        given_up: int,
+        shared: _Attempts,
         idempotency_key: IdempotencyKey | None,
     ) -> object:
         """Send a call to one node, and wait for the reply until the attempt times out."""
         connection = self.connections.get(address)
         if connection is None or connection.is_lost:
             connection = await self._connected(address, deadline)
+        timeouts = self._attempt_timeouts[address]
+        if type(call) in PRIORITY_CALLS and connection.is_backlogged and not connection.is_lost:
+            second = self._priority_connection(address, connection)
+            if opened := await second.get((deadline - self._loop.time()) / 2):
+                connection, timeouts = opened
         identity, cluster_id = self._endpoints.identity, connection.cluster_id
         if cluster_id != identity.cluster_id and not identity.accepts(address, cluster_id):
             connection.close()
             raise unreachable(address, "its cluster has been replaced")
-        now = self._loop.time()
+        now, wait_ends_at = self._loop.time(), shared.wait_ends_at
         wait_left = wait_ends_at - now if wait_ends_at > now else 0.0
         if may_wait(call) and call.wait_ms:
             call = structs.replace(call, wait_ms=int(wait_left * 1_000))
         timeout_ms = int((deadline - now - wait_left) * 1_000)
         if not 1 <= timeout_ms <= limits.TIMEOUT_MS_MAX:
             timeout_ms = min(max(timeout_ms, 1), limits.TIMEOUT_MS_MAX)
-        future = connection.call(call, timeout_ms, idempotency_key, given_up)
-        timeouts = self._attempt_timeouts[address]
-        timeouts.track(future, now + wait_left, deadline, given_up)
+        future = shared.resume(connection) if shared.unanswered else None
+        if future is None:
+            future = connection.call(call, timeout_ms, idempotency_key, shared.given_up)
+        timeouts.track(future, now + wait_left, deadline, shared.given_up, shared.idle)
         try:
             return await future
         except CommitTimeout:
-            connection.abandon(future)
+            shared.keep_open(connection, future)
             raise
         finally:
             timeouts.untrack(future)
             del future  # Its exception refers to this frame, so both would keep the payload alive.
+
+    def _priority_connection(self, address: Address, main: Connection) -> PriorityConnection:
+        if address not in self._priority:
+            connect = partial(
+                open_connection,
+                address,
+                self._name,
+                credentials=self._credentials,
+                identity=self._endpoints.identity,
+            )
+            new_timeouts = partial(AttemptTimeouts, endpoints=self._endpoints, address=address)
+            self._priority[address] = PriorityConnection(main, connect, new_timeouts)
+        return self._priority[address]
 
     async def _connected(self, address: Address, deadline: float) -> Connection:
         """Return a connection. Concurrent calls to one address share the connection attempt."""
@@ -467,6 +517,8 @@ class ClusterTransport:
 
     def _on_lost(self, address: Address) -> None:
         self.connections.pop(address, None)
+        if (second := self._priority.pop(address, None)) is not None:
+            second.close()
         self._endpoints.failed(address)
 
 

@@ -13,6 +13,7 @@ from raftq.app.jobs.feed_buffer import FeedBuffer
 from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.leases import HeldLeases
 from raftq.client.consuming.outages import OUTAGE
+from raftq.client.transport.slow_transfers import allow_slow_transfers
 from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.protocol.errors import LeaseLost, RaftqError
 from raftq.protocol.feeds import FeedBatch
@@ -129,7 +130,8 @@ class _GroupSender:
 
     async def _send(self, batches: Sequence[_Sending]) -> None:
         try:
-            replies = await self._client.emit([batch for _, batch, _ in batches])
+            with allow_slow_transfers():
+                replies = await self._client.emit([batch for _, batch, _ in batches])
         except OUTAGE as error:
             self._delay(error)
             return

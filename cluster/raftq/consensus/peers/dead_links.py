@@ -1,8 +1,10 @@
-"""Closes a connection whose peer is gone, but keeps one whose peer is merely busy.
+"""Closes a connection early if not even the peer's kernel responds.
 
 A node that loses its address, for example when a container moves or a cable is pulled, sends no
 FIN. TCP would keep such a connection for a quarter of an hour, and the dialing node would not
-reconnect before then. The kernel of a busy node, in contrast, still acknowledges packets.
+reconnect before then. The kernel of a busy node, in contrast, still acknowledges packets. So does a
+proxy, which is why `keepalive.py` has the general rule. This check is quicker, and also works with
+peers whose release sends no keepalives.
 
 Linux's TCP_USER_TIMEOUT cannot distinguish the two, because it also counts time during which the
 receive window is zero (tcp(7)). It is therefore only a backstop, and this module polls TCP_INFO.

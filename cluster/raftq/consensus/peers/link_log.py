@@ -26,11 +26,22 @@ class LinkLog:
         self._logged_at: dict[tuple[str, str], float] = {}
         self.rejections: dict[str, str] = {}
         """Why the latest connection with each peer was rejected, if it was."""
+        self._silent: set[str] = set()
+        """The peers whose latest link was closed because it was silent."""
+
+    def linked(self, peer: str) -> None:
+        self.rejections.pop(peer, None)
+        self._silent.discard(peer)
+
+    def silent(self, peer: str, seconds: int) -> None:
+        self._silent.add(peer)
+        _log.warning("peer_silent", extra={"peer": peer, "seconds": seconds})
 
     def rejected(self, peer: str, error: Exception) -> None:
         """Log why a connection closed, if an operator must fix it: a bad hello or certificate."""
         reason = _reason(error)
-        if reason is None:
+        is_still_silent = peer in self._silent and isinstance(error, TimeoutError)
+        if reason is None or is_still_silent:
             self.rejections.pop(peer, None)
         else:
             self.rejections[peer] = reason

@@ -42,6 +42,7 @@ class PeerHello(Struct, array_like=True, frozen=True, tag=0):
     of the sender's member list, and `entry_version` is the newest entry version that it can apply.
     `directory` identifies its data directory, because two processes may use the same node id.
     `generation` is that of its state, or None if its release cannot resolve disputes.
+    `silence_limit_seconds` is as in `Keepalive`, or 0 if its release does not know that message.
     """
 
     version: int
@@ -55,6 +56,13 @@ class PeerHello(Struct, array_like=True, frozen=True, tag=0):
     entry_version: Annotated[int, Meta(ge=0, le=2**16)] = 2
     directory: Name = ""
     generation: Sequence | None = None
+    silence_limit_seconds: Sequence = 0
+
+
+class Keepalive(Struct, array_like=True, frozen=True, tag=16):
+    """Shows that a link works, and sets how long the sender may be silent on it from now on."""
+
+    silence_limit_seconds: Sequence
 
 
 class AppendEntries(Struct, array_like=True, frozen=True, tag=1):
@@ -248,19 +256,21 @@ StateMessage: TypeAlias = StateHashes | StateRequest | StatePart
 PeerMessage: TypeAlias = (
     PeerHello | RaftMessage | ElectorMessage | MembershipMessage | ForwardMessage | StateMessage
 )
+LinkMessage: TypeAlias = PeerMessage | Keepalive
+"""What a link carries. It handles keepalives itself, and delivers the rest."""
 
 _encoder: Final = msgspec.msgpack.Encoder()
-_decoder: Final[msgspec.msgpack.Decoder[PeerMessage]] = msgspec.msgpack.Decoder(PeerMessage)
+_decoder: Final[msgspec.msgpack.Decoder[LinkMessage]] = msgspec.msgpack.Decoder(LinkMessage)
 
 
-def encode_frame(message: PeerMessage) -> bytearray:
+def encode_frame(message: LinkMessage) -> bytearray:
     frame = bytearray(FRAME_HEADER.size)
     _encoder.encode_into(message, frame, FRAME_HEADER.size)
     FRAME_HEADER.pack_into(frame, 0, len(frame) - FRAME_HEADER.size)
     return frame
 
 
-def decode_message(body: bytes | memoryview) -> PeerMessage:
+def decode_message(body: bytes | memoryview) -> LinkMessage:
     """Decode a frame's body, or raise `InvalidRequest` if it is malformed."""
     try:
         return _decoder.decode(body)

@@ -4,6 +4,7 @@ The node with the greater id dials. The other one dials too after a delay, becau
 know yet that it is a member. A peer's new connection supersedes the old one, which is closed and
 never read again, because its late messages could be acks from a previous process. The frames of one
 event-loop iteration share a write. A malformed frame closes its connection and changes nothing.
+`keepalive.py` describes when a silent link is replaced.
 """
 
 import asyncio
@@ -14,11 +15,15 @@ from dataclasses import dataclass
 from random import Random
 from typing import Protocol
 
+from msgspec import structs
 from tornado.iostream import StreamClosedError
 
+from raftq.consensus.peers.keepalive import KeepaliveSchedule, LinkActivity
 from raftq.consensus.peers.link_log import LinkLog
 from raftq.consensus.peers.messages import (
     FRAME_HEADER,
+    Keepalive,
+    LinkMessage,
     NotMember,
     PeerHello,
     PeerMessage,
@@ -111,6 +116,7 @@ class TcpLinks:
         self._ending: set[asyncio.Task[None]] = set()  # Cancelled dialers that have yet to finish.
         self._receiver: LinkReceiver | None = None
         self._link_log = LinkLog()
+        self.keepalives = KeepaliveSchedule()
         self._is_corked = False  # Whether a caller will `flush`, so `send` need not schedule it.
         self._unflushed: list[_Link] = []
 
@@ -197,6 +203,13 @@ class TcpLinks:
             asyncio.get_running_loop().call_soon(self.flush)
         self._unflushed.append(link)
 
+    def check_liveness(self, now: float) -> None:
+        """Send keepalives and close dead links, if that is due. Call it several times a second."""
+        if self.keepalives.start_check(now):
+            limit_seconds = self.keepalives.silence_limit_seconds(now)
+            for link in list(self._links.values()):
+                link.check_liveness(limit_seconds, self._link_log)
+
     def is_linked(self, peer: str) -> bool:
         return peer in self._links
 
@@ -262,8 +275,8 @@ class TcpLinks:
         except asyncio.CancelledError:
             stream.close()
             raise
-        link = _Link(hello.sender, stream, self)
-        self._link_log.rejections.pop(link.peer, None)
+        link = _Link(hello, stream, self)
+        self._link_log.linked(link.peer)
         self._supersede(link)
         self.receiver.on_link_up(hello.sender, hello)
         try:
@@ -281,7 +294,7 @@ class TcpLinks:
         if dialled is not None:
             await finish_handshake(stream)
             self._require_proof(stream, dialled)
-            await write_out(stream, bytes(encode_frame(self.receiver.hello_for(dialled))))
+            await write_out(stream, self._hello_frame(dialled))
         try:
             header = await stream.read_bytes(FRAME_HEADER.size)
         except StreamClosedError as error:
@@ -304,7 +317,7 @@ class TcpLinks:
         self._check(hello, dialled)
         rejection = self.receiver.check_hello(hello)
         if rejection is None and dialled is None:
-            await write_out(stream, bytes(encode_frame(self.receiver.hello_for(hello.sender))))
+            await write_out(stream, self._hello_frame(hello.sender))
             # It may have been removed during the write.
             rejection = self.receiver.check_hello(hello)
         if rejection is not None:
@@ -312,6 +325,11 @@ class TcpLinks:
                 await write_out(stream, bytes(encode_frame(rejection.farewell)))
             raise InvalidRequest(rejection.reason)
         return hello
+
+    def _hello_frame(self, peer: str) -> bytes:
+        seconds = self.keepalives.silence_limit_seconds(asyncio.get_running_loop().time())
+        hello = structs.replace(self.receiver.hello_for(peer), silence_limit_seconds=seconds)
+        return bytes(encode_frame(hello))
 
     def _require_proof(self, stream: Stream, node: str) -> None:
         """Reject a connection whose certificate belongs to a different node."""
@@ -353,8 +371,9 @@ class TcpLinks:
 class _Link:
     """One established connection to a peer."""
 
-    def __init__(self, peer: str, stream: Stream, links: TcpLinks) -> None:
-        self.peer = peer
+    def __init__(self, hello: PeerHello, stream: Stream, links: TcpLinks) -> None:
+        self.peer = hello.sender
+        self._activity = LinkActivity(hello.silence_limit_seconds)
         self._stream = stream
         self._links = links
         self._receiver = links.receiver
@@ -363,10 +382,24 @@ class _Link:
         self._unsent_bytes = 0
         self.is_congested = False
 
-    def send(self, message: PeerMessage) -> None:
+    def check_liveness(self, own_limit_seconds: int, log: LinkLog) -> None:
+        activity = self._activity
+        if not activity.peer_limit_seconds:
+            return
+        activity.silent_checks += 1
+        has_sent, activity.has_sent = activity.has_sent, False
+        if activity.is_dead:
+            log.silent(self.peer, activity.peer_limit_seconds)
+            self.close()
+        elif not has_sent or activity.announced_limit_seconds != own_limit_seconds:
+            activity.announced_limit_seconds = own_limit_seconds
+            self.send(Keepalive(own_limit_seconds))
+
+    def send(self, message: LinkMessage) -> None:
         """Queue a frame for the write at the end of this event-loop iteration."""
         if not self._outbox:
             self._links.schedule_flush(self)
+            self._activity.has_sent = True
         frame = encode_frame(message)
         self._outbox.append(frame)
         self._unsent_bytes += len(frame)
@@ -413,6 +446,7 @@ class _Link:
         await read_while(self._stream, self._take)
 
     def _take(self, data: bytes) -> bool:
+        self._activity.silent_checks = 0
         links = self._links
         links.cork()
         try:
@@ -435,7 +469,9 @@ class _Link:
             # A copy, because forwarded calls keep a reference to the frame they came in.
             message = decode_message(bytes(memoryview(buffer)[offset + FRAME_HEADER.size : end]))
             offset = end
-            if self._links.is_current(self):
+            if isinstance(message, Keepalive):
+                self._activity.peer_limit_seconds = message.silence_limit_seconds
+            elif self._links.is_current(self):
                 self._receiver.on_message(self.peer, message)
         del buffer[:offset]
         earlier_bytes = max(len(buffer) - len(data), 0)

@@ -91,6 +91,7 @@ class RaftReplica:
 
         # The components depend on each other in cycles. The lambdas and `router.join` close those.
         self.links = environment.links
+        self.links.keepalives.election_timeout = config.times.timeout
         self.progress = ProgressTracker()
         boot_id = f"{environment.random.getrandbits(64):016x}"
         if not disk.identity.directory_id:
@@ -657,6 +658,7 @@ class RaftReplica:
         if not self._is_running:
             return
         try:
+            self.links.check_liveness(self._now())
             if self.router.is_installing:
                 self.router.resume_install()
                 self.wake()

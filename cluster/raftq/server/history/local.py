@@ -158,13 +158,18 @@ class History:
         return [node for node, is_up in view.reachable.items() if is_up and node != view.node]
 
     async def ask_peer(
-        self, peer: str, request: PeerRequest, kind: Any, min_index: int = 0
+        self,
+        peer: str,
+        request: PeerRequest,
+        kind: Any,
+        min_index: int = 0,
+        seconds: float = READ_SECONDS,
     ) -> tuple[Any, HistoryStatus]:
         """Return a peer's answer and the status of its history, or raise `HistoryUnavailable`."""
         call = HistoryCall(encode(PeerCall(request, min_index)))
         began_at = self._loop.time()
         try:
-            reply = await self._replica.ask(peer, call, began_at + READ_SECONDS)
+            reply = await self._replica.ask(peer, call, began_at + seconds)
             self.silent_peers.discard(peer)
             assert isinstance(reply, HistoryContent)
             answer = msgspec.msgpack.decode(reply.content, type=Answer)

@@ -28,6 +28,8 @@ from raftq.server.history.local import SYNC_SECONDS, History, NoHistory
 _log = logging.getLogger(__name__)
 
 _INTERVAL_SECONDS: Final = 1.0
+_PAGE_SECONDS: Final = 600.0
+"""Only the transfer can take this long. The peer limits its read, and a dead link ends the call."""
 _FILL_SECONDS_MAX: Final = 30.0
 """The longest pause between attempts to fill a gap that the peers have too."""
 _REFILL_SECONDS_MIN: Final = 2.0
@@ -104,7 +106,9 @@ class Upkeep:
         status = source
         while cursor is not None:
             request = GetPage(after, through, cursor, with_timelines=True)
-            page, status = await self.history.ask_peer(peer, request, RowPage)
+            page, status = await self.history.ask_peer(
+                peer, request, RowPage, seconds=_PAGE_SECONDS
+            )
             if status.history_id != source.history_id:
                 raise HistoryUnavailable("the peer has replaced its history")
             if page.rows:

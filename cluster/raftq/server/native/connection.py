@@ -247,7 +247,6 @@ class NativeConnection:
             # An unauthenticated client must not make this node buffer 16 MiB.
             raise InvalidRequest(f"a hello must have at most {limits.HELLO_BYTES_MAX} bytes")
         for raw in self._reader.feed(data):
-            self._report_receiving_at = None
             if self._context.quota.take():
                 self._handle(read_request(raw))
             else:
@@ -258,6 +257,8 @@ class NativeConnection:
             self._active_at = self._loop.time()
             if self._reader.incomplete:
                 self._report_receiving(self._active_at)
+            else:
+                self._report_receiving_at = None
         return not self._backlog and self._has_capacity()
 
     def _report_receiving(self, now: float) -> None:
