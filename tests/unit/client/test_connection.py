@@ -378,3 +378,17 @@ def test_a_burst_of_requests_starts_to_leave_before_the_iteration_ends() -> None
         assert len([data for data in writes if data]) == 2
 
     connected(body)
+
+
+@pytest.mark.parametrize("is_dead", [True, False])
+def test_an_abandoned_call_still_reveals_a_dead_connection(is_dead):
+    async def body(node, connection):
+        node.fallback, node.hello = Silent(), Silent() if is_dead else None
+        connection.abandon(connection.call(QueueCall("q"), 1_000))
+        await asyncio.sleep(2.1)
+        assert connection.is_lost == is_dead
+        hellos = node.hellos
+        await asyncio.sleep(30)
+        assert node.hellos == hellos, "an idle connection is not pinged"
+
+    connected(body)

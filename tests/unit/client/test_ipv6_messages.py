@@ -19,7 +19,7 @@ IN_BRACKETS = r"\[::1\]:7601"
 async def test_timeout_has_the_address_in_brackets():
     loop = asyncio.get_running_loop()
     answer, now = loop.create_future(), loop.time()
-    connection = Mock(grace_seconds=0, last_progress_at=now, last_received_at=now)
+    connection = Mock(grace_seconds=0, last_progress_at=now, last_received_at=now, queued_calls=set)
     AttemptTimeouts(connection, Mock(), ADDRESS).track(answer, now, deadline=now, given_up=0)
     with pytest.raises(CommitTimeout, match=IN_BRACKETS):
         await within(5, answer)

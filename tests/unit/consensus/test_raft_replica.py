@@ -14,6 +14,7 @@ from tests.unit.consensus.log_events import log_events
 
 from raftq.consensus.guards.elector import ElectionTimes
 from raftq.consensus.health.divergence import DISPUTE_GRACE_SECONDS
+from raftq.consensus.peers.keepalive import KeepaliveSchedule
 from raftq.consensus.peers.messages import (
     AppendEntries,
     AppendEntriesResponse,
@@ -76,7 +77,8 @@ class Peers:
     def __init__(self):
         self.sent, self.is_responsive, self.linked = [], True, {"n2": False, "n3": False}
         self.is_linked, self.reachable = self.linked.get, self.linked.copy
-        self.cork = self.flush = self.set_peers = lambda *_: None
+        self.cork = self.flush = self.set_peers = self.check_liveness = lambda *_: None
+        self.keepalives = KeepaliveSchedule()
         self.silent_peer = None
 
     async def start(self, receiver):

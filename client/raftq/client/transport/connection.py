@@ -1,9 +1,9 @@
 """A connection to one node: the handshake, concurrent calls, typed replies and notifications.
 
 Calls from one event-loop iteration are sent in one write. When the connection ends, all pending
-calls fail with `ConnectionLost`. A node that owes a reply and is silent is pinged, and the connection
-is closed if it does not respond, whether or not a caller still waits. Only bytes from the node count
-as a response: a firewall or a proxy can accept our writes and deliver none of them.
+calls fail with `ConnectionLost`. A node that owes a reply and is silent is pinged, and the
+connection is closed if it does not respond, whether or not a caller still waits. Only bytes from
+the node count as a response, because a proxy can accept our writes and deliver none of them.
 """
 
 import asyncio
