@@ -25,6 +25,7 @@ class SlowLink:
         self.port = port
         self.forwarded_bytes = 0
         self.stalls_at_bytes = math.inf
+        self.stall_seconds = 1_000
         self.tasks = []
         self.is_accepting = True
         self.new_connections_delay = 0.0
@@ -46,7 +47,7 @@ class SlowLink:
         while data := await reader.read(4 * KIB):
             if self.forwarded_bytes > self.stalls_at_bytes:
                 self.stalls_at_bytes = math.inf
-                await asyncio.Event().wait()
+                await asyncio.sleep(self.stall_seconds)
             await asyncio.sleep(delay + len(data) / (64 * KIB))
             self.forwarded_bytes += len(data)
             writer.write(data)
@@ -316,5 +317,27 @@ def test_a_follower_that_forwards_slowly_gets_no_second_copy(size_bytes, is_lead
             assert (await client.enqueue("q", bytes(size_bytes))).created
             assert len(cluster["n2"].calls) == 1
             assert len(cluster["n1"].calls) == is_leader_reachable
+
+    run(main)
+
+
+@pytest.mark.parametrize("stalls_at_kib", [300, 700], ids=["upload", "download"])
+def test_a_long_transfer_survives_the_stall_of_a_retransmission(stalls_at_kib):
+    async def main():
+        async with slow_client() as (client, link):
+            link.stalls_at_bytes, link.stall_seconds = stalls_at_kib * KIB, 3
+            await client.enqueue("q", bytes(400 * KIB))
+            assert await client.lease("q", worker="w")
+            assert len(link.tasks) == 1 and link.forwarded_bytes < 810 * KIB
+
+    run(main)
+
+
+def test_a_finished_transfer_does_not_delay_the_replacement_of_a_connection():
+    async def main():
+        async with slow_client() as (client, link):
+            await client.enqueue("q", bytes(400 * KIB))
+            link.stalls_at_bytes = 0
+            assert (await client.enqueue("q", b"", timeout=2.5)).created
 
     run(main)

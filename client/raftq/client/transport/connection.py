@@ -31,7 +31,7 @@ ATTEMPT_SECONDS: Final = 0.75
 """How long a node may be silent when a reply is due."""
 _LARGE_REQUEST_BYTES: Final = 256 * limits.KIB
 _QUEUEING_SECONDS: Final = 3.0
-"""The delay that a transfer can add to other connections by filling the buffers of a slow link."""
+"""How long a full buffer, or the retransmission that it causes, may delay data on a slow link."""
 _GRACE_SECONDS_PER_MIB: Final = 0.2
 _GRACE_DOUBLED_MAX: Final = 2
 _WITH_NEW_TASKS: Final = calls_with(Admission.NEW_TASKS)
@@ -94,6 +94,10 @@ class Connection(asyncio.Protocol):
         self.last_received_at = self._loop.time()
         self.last_progress_at = -math.inf
         """When the slow transfer of a request or a reply last made progress."""
+        self._transfer_began_at = math.inf
+        """The first progress since the latest reply."""
+        self._transfer_seconds = 0.0
+        """The longest that one message of the current backlog has been in transit."""
         self._received_bytes = 0
         self._arriving_since: float | None = None
         """Since when every read has ended in the middle of a message."""
@@ -106,10 +110,16 @@ class Connection(asyncio.Protocol):
 
     @property
     def grace_seconds(self) -> float:
-        """The extra time for every reply, because of large requests or a saturated link."""
+        """The extra time for every reply, because of large requests or a saturated link.
+
+        A transfer may stall for as long as it has already taken, up to a limit. On a fast link that
+        adds nothing, so a frozen node is abandoned as quickly as without it.
+        """
         other = self.shares_link_with
-        queueing_seconds = 0.0 if other is None else other.queueing_seconds
-        return max(self._grace_periods.values(), default=0.0) + queueing_seconds
+        stall_seconds = self._transfer_seconds if other is None else other.queueing_seconds
+        return max(self._grace_periods.values(), default=0.0) + min(
+            stall_seconds, _QUEUEING_SECONDS
+        )
 
     @property
     def queueing_seconds(self) -> float:
@@ -306,7 +316,7 @@ class Connection(asyncio.Protocol):
         if self._arriving_since is None:
             self._arriving_since = self.last_received_at
         elif self.last_received_at >= self._arriving_since + _SLOW_REPLY_SECONDS:
-            self.last_progress_at = self.last_received_at
+            self._record_progress()
         try:
             self._received_bytes += len(data)
             self._unpacker.feed(data)
@@ -317,6 +327,11 @@ class Connection(asyncio.Protocol):
         except (ValueError, TypeError, msgpack.UnpackException, msgpack.BufferFull) as error:
             self._end(f"the server does not speak the native protocol: {error}")
 
+    def _record_progress(self) -> None:
+        now = self.last_progress_at = self.last_received_at
+        self._transfer_began_at = min(self._transfer_began_at, now)
+        self._transfer_seconds = max(self._transfer_seconds, now - self._transfer_began_at)
+
     def _on_message(self, message: object) -> None:
         if not isinstance(message, list):
             raise TypeError("a message is not an array")
@@ -325,13 +340,16 @@ class Connection(asyncio.Protocol):
             case [1, call_id, error, result] if isinstance(call_id, int):
                 if self._delivered_id < call_id <= self._last_id:
                     self._delivered_id, self.last_delivery_at = call_id, self.last_received_at
+                self._transfer_began_at = math.inf
+                if self._arriving_since is None and self._delivered_id >= self._last_bulk_id:
+                    self._transfer_seconds = 0.0
                 if call_id in self._open:  # Otherwise it answers a ping or an abandoned call.
                     for batch in self._open.pop(call_id).answer(error, result):
                         self._send_batch(batch)
             case [1, None, error, _]:
                 self._end(f"the node closed the connection: {codec.error_from_wire(error).message}")
             case [2, "receiving", _]:
-                self.last_progress_at = self.last_received_at
+                self._record_progress()
             case [2, str(method), params] if isinstance(params, list):
                 self._on_notification(method, cast("list[object]", params))
             case _:
