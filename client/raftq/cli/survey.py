@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from itertools import chain
 from typing import Final, NamedTuple, cast
 
 from msgspec import structs
@@ -25,6 +24,7 @@ from raftq.client.transport.endpoints import parse_addresses
 from raftq.client.transport.identity import ADDRESS_MAP_ADVICE, other_cluster
 from raftq.common.addresses import Address, address_text, parse_address
 from raftq.protocol.calls import ClusterCall
+from raftq.protocol.diagnosis import SILENT, combined_findings, subject_of
 from raftq.protocol.errors import Forbidden
 from raftq.protocol.fields import TERMINAL_STATES
 from raftq.protocol.groups import GroupEntry, GroupState, GroupTable
@@ -32,6 +32,8 @@ from raftq.protocol.placement import HOME
 from raftq.protocol.replies import ClusterStatus, Finding
 
 _STEP_SECONDS: Final = 2.0
+_REPLICATION_SECONDS: Final = 0.5
+"""How long a follower that keeps up may take to apply what the leader has committed."""
 _ADVICE: Final = {
     "has expired": "create a new one with `raftq certs new`, and send SIGHUP to the node",
     "certificate": "`raftq config show` shows which CA is trusted",
@@ -59,21 +61,52 @@ async def survey(addresses: str, nodes: Sequence[str] = (), cluster_id: str = ""
         *(_query_node(address, secrets, cluster_id) for address in given)
     )
     answers = [response for response in responses if isinstance(response, ClusterStatus)]
+    queried = list(zip(given, responses, strict=True))
     remaining = {node.id: node.native_address for answer in answers for node in answer.nodes}
     for answer in answers:
         remaining.pop(answer.node, None)
     if answers and not remaining and not nodes and settings.addresses.origin == "default":
-        responses = [*answers]  # The default assumes three nodes, but this cluster has fewer.
+        # The default assumes three nodes, but this cluster has fewer.
+        queried = [(address, response) for address, response in queried if response in answers]
     further = {parse_addresses(native)[0] for native in remaining.values() if native} - set(given)
     if len(cluster_ids := {answer.cluster_id for answer in answers} - {""}) == 1:
         (cluster_id,) = cluster_ids
-    responses += await asyncio.gather(
+    responses = await asyncio.gather(
         *(_query_node(node, secrets, cluster_id) for node in sorted(further))
     )
+    queried = [*queried, *zip(sorted(further), responses, strict=True)]
+    responses = await _requery_silent(queried, secrets, cluster_id)
     answers = [response for response in responses if isinstance(response, ClusterStatus)]
-    findings = [*_split_findings(answers), *chain(*(answer.findings for answer in answers))]
+    findings = [*_split_findings(answers), *combined_findings(answers)]
     findings += [response for response in responses if isinstance(response, Finding)]
     return Survey(answers, list(dict.fromkeys(findings)))
+
+
+async def _requery_silent(
+    queried: Sequence[tuple[Address, ClusterStatus | Finding]],
+    secrets: ClientCredentials,
+    cluster_id: str,
+) -> list[ClusterStatus | Finding]:
+    """Return the responses, with a later one from each node that answers us but not the leader.
+
+    Under load every follower is slightly behind. One that soon reaches the leader's earlier commit
+    index is not catching up: its responses are being lost.
+    """
+    silent = {
+        subject_of(finding)
+        for _, response in queried
+        if isinstance(response, ClusterStatus)
+        for finding in response.findings
+        if finding.code == SILENT
+    }
+
+    async def latest(address: Address, first: ClusterStatus | Finding) -> ClusterStatus | Finding:
+        if isinstance(first, Finding) or first.node not in silent:
+            return first
+        await asyncio.sleep(_REPLICATION_SECONDS)
+        return await _query_node(address, secrets, cluster_id)
+
+    return await asyncio.gather(*(latest(address, response) for address, response in queried))
 
 
 def is_foreign(status: ClusterStatus, cluster_id: str) -> bool:
@@ -145,9 +178,13 @@ class GroupReport:
     @property
     def addresses(self) -> list[str]:
         """The members' native addresses or, if the group is silent, those that are listed."""
+        listed = list(self.entry.addresses) if self.entry else []
         if self.status is None:
-            return list(self.entry.addresses) if self.entry else []
-        return [node.native_address for node in self.status.nodes if node.native_address]
+            return listed
+        known = [node.native_address for node in self.status.nodes if node.native_address]
+        if self.leader is None and len(known) < len(self.status.nodes):
+            return list(dict.fromkeys(known + listed))  # The node may be cut off since its start.
+        return known
 
     @property
     def leader_host(self) -> str | None:

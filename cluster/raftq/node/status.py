@@ -7,6 +7,16 @@ from raftq.consensus.health.divergence import dispute_advice
 from raftq.consensus.peers.messages import Memory
 from raftq.consensus.replica.raft_replica import RaftReplica
 from raftq.core.machine import Machine
+from raftq.protocol.diagnosis import (
+    AWAY,
+    CATCHING_UP,
+    LOADING_SNAPSHOT,
+    NO_LEADER,
+    SILENT,
+    STATE_DISPUTED,
+    catching_up_advice,
+    catching_up_text,
+)
 from raftq.protocol.replies import ClusterStatus, Finding, NodeStatus
 from raftq.protocol.upgrades import NODE_BEHIND
 from raftq.protocol.values import BACKUP_SHORTAGE_KEY, BackupShortage
@@ -84,10 +94,13 @@ def _cluster_findings(replica: RaftReplica, nodes: list[NodeStatus]) -> Iterator
         text = "the cluster has two voters, so it stops if either of them fails"
         advice = "start a third node; see docs/operating/members.md"
         yield Finding("two_voters", text, advice, is_note=True)
+    if replica.is_loading_snapshot and not replica.leadership.has_stopped:
+        text = f"{replica.config.node} is loading a snapshot"
+        yield Finding(LOADING_SNAPSHOT, text, "leave it running", is_note=True)
     if replica.divergence.is_disputed:
         names = ", ".join(sorted([replica.config.node, *replica.divergence.disputing_peers]))
         text = f"the states of {names} differ and none has a majority, so these nodes do not serve"
-        yield Finding("state_disputed", text, dispute_advice(replica.suggested_winner))
+        yield Finding(STATE_DISPUTED, text, dispute_advice(replica.suggested_winner))
     if replica.divergence.is_outdated:
         yield _outdated(replica.config.node)
     if replica.time.ahead_ms:
@@ -136,7 +149,9 @@ def _no_leader(replica: RaftReplica, voters: list[NodeStatus]) -> Finding:
     empty = [voter.id for voter in voters if voter.id in on_probation]
     away = ", ".join(voter.id for voter in voters if not voter.reachable)
     text = "a majority of the nodes must be running and reach each other"
-    advice = f"bring {away} back" if away else "an election takes a few seconds; try again"
+    advice = "an election takes a few seconds; try again"
+    if away:
+        advice = f"bring {away} back, or fix the network"
     if replica.leadership.has_stopped:
         text, advice = f"{node} has stopped", "ask another node, and read the log of this one"
     elif membership.join_advice:
@@ -153,7 +168,7 @@ def _no_leader(replica: RaftReplica, voters: list[NodeStatus]) -> Finding:
         advice = f"`raftq cluster add {node} {replica.config.addresses.get(node, 'HOST:PORT')}`"
     elif membership.probation.waits_to_found:
         text = f"the empty nodes are waiting a few seconds in case {away} already has a cluster"
-    return Finding("no_leader", f"no leader: {text}", advice)
+    return Finding(NO_LEADER, f"no leader: {text}", advice)
 
 
 def _member_findings(replica: RaftReplica, nodes: list[NodeStatus]) -> Iterator[Finding]:
@@ -161,6 +176,8 @@ def _member_findings(replica: RaftReplica, nodes: list[NodeStatus]) -> Iterator[
     if replica.membership.join_advice:
         rejected_by = replica.membership.probation.rejected_by
         rejections = {**dict.fromkeys(rejected_by, "its connection was rejected"), **rejections}
+    catching_up = _catching_up(replica, silent)
+    yield from catching_up.values()
     for node in nodes:
         has_diverged = node.id in replica.divergence.diverged_peers
         if has_diverged and node.id in replica.divergence.outdated_peers:
@@ -180,28 +197,47 @@ def _member_findings(replica: RaftReplica, nodes: list[NodeStatus]) -> Iterator[
             text = f"{replica.config.node} has no link to {node.id}: {rejections[node.id]}"
             yield Finding("refused", text, "look for `peer_refused` in the logs of both")
         elif not node.reachable:
-            advice = (
-                f"start it, or fix the network; if it is gone: `raftq cluster remove {node.id}`"
-            )
+            advice = "start it, or fix the network"
+            if replica.is_leader and replica.leadership.has_quorum():
+                # Any other node may be the one that is cut off.
+                advice += f"; if it is gone: `raftq cluster remove {node.id}`"
             text = f"{node.id} cannot be reached at {node.peer_address}"
             if not node.is_voter and not replica.members.members[node.id].directory:
                 text += ": it was added but has never joined, so it has no copy of the data"
-            yield Finding("away", text, advice)
+            yield Finding(AWAY, text, advice)
         elif node.trouble:
             yield Finding("trouble", f"{node.id}: {node.trouble}", "")
-        elif node.id in silent:
+        elif node.id in silent and node.id not in catching_up:
             advice = "its process or machine has stalled: restart it"
-            yield Finding("silent", f"{node.id} does not answer the leader", advice)
+            yield Finding(SILENT, f"{node.id} does not answer the leader", advice)
     for member, address in _moved(replica).items():
         listed = replica.members.members[member].address
         text = f"{member} is at {address}, but the member list has {listed}"
         yield Finding("moved", text, f"`raftq cluster add {member} {address}`")
     if replica.machine.cluster_id is not None:  # An empty node does not know the cluster's format.
-        behind = replica.membership.behind
-        yield from (_node_behind(node, behind[node.id]) for node in nodes if node.id in behind)
+        behind, has_leader = replica.membership.behind, replica.leadership.leader is not None
+        for node in nodes:
+            if node.id in behind:
+                yield _node_behind(node, behind[node.id], has_leader=has_leader)
 
 
-def _node_behind(node: NodeStatus, entry_version: int | None) -> Finding:
+def _catching_up(replica: RaftReplica, silent: list[str]) -> dict[str, Finding]:
+    """On a leader, report the followers that make progress but answer heartbeats late.
+
+    For a follower on which the quorum does not depend, such as a learner, this is a note.
+    """
+    findings: dict[str, Finding] = {}
+    for peer in replica.membership.quorum.others if replica.is_leader else ():
+        is_late = replica.links.is_linked(peer) and not replica.elector.is_responsive(peer)
+        if is_late and (activity := replica.router.activity_of(peer)):
+            has_acked = replica.progress[peer].match_index > 0  # A new link resets the index.
+            text = catching_up_text(peer, replica.leadership.lag(peer), is_exact=has_acked)
+            advice = catching_up_advice(activity)
+            findings[peer] = Finding(CATCHING_UP, text, advice, is_note=peer not in silent)
+    return findings
+
+
+def _node_behind(node: NodeStatus, entry_version: int | None, *, has_leader: bool) -> Finding:
     """Report a member that may still need an upgrade.
 
     It is a note, not a problem, because scripts run `doctor` between the restarts of an upgrade.
@@ -214,9 +250,9 @@ def _node_behind(node: NodeStatus, entry_version: int | None) -> Finding:
             f"{node.id} is {state}: it runs raftq {node.version or '0.1.0'} with log format "
             f"{entry_version}, and the newest format is {ENTRY_VERSION}"
         )
-    action = (
-        f"upgrade {node.id}" if node.reachable else f"upgrade and start {node.id}, or remove it"
-    )
+    action = f"upgrade {node.id}" if node.reachable else f"upgrade and start {node.id}"
+    if has_leader and not node.reachable:
+        action += ", or remove it"
     advice = f"{action}; the cluster uses new features only once every member has them"
     return Finding(NODE_BEHIND, text, advice, is_note=True)
 

@@ -95,6 +95,7 @@ class Node:
         self.sent: list[tuple[str, ElectorMessage | TimeoutNow]] = []
         self.health = FakeHealth()
         self.clocks = FakeClocks()
+        self.progress = ProgressTracker()
         self.elector = Elector(
             self.raft,
             FakeLog(10, 4),
@@ -103,7 +104,7 @@ class Node:
             lambda: 0.5,
             lambda peer, message: self.sent.append((peer, message)),
             self.clocks,
-            ProgressTracker(),
+            self.progress,
             SimpleNamespace(may_campaign=True, may_vote=lambda _term: True),
             self.health,
         )
@@ -137,6 +138,16 @@ def test_tick_is_due_at_the_election_timeout_or_the_next_heartbeat(node: Node) -
     assert node.elector.heartbeat_round == 1
     node.elector.confirm_read(lambda _: None)
     assert node.elector.due_at <= node.now
+
+
+def test_a_follower_is_active_only_while_it_acknowledges_new_entries(node: Node) -> None:
+    node.become_leader()
+    for match_index, is_active in [(0, False), (3, True), (3, False), (0, False), (2, True)]:
+        node.progress["n2"].match_index = match_index
+        node.now += 5 * TIMES.timeout
+        node.elector.tick()
+        assert node.elector.was_active("n2") is is_active
+        assert not node.elector.is_responsive("n2")
 
 
 def test_timeout_starts_a_pre_vote_and_no_election_before_a_majority_grants_it(node: Node) -> None:

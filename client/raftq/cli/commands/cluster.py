@@ -87,6 +87,7 @@ async def status(client: AsyncClient, common: GroupOptions) -> None:
             if node.trouble:
                 output.notify(f"{node.id}: {node.trouble}")
     if cluster.leader is None:
+        output.notify(f"this is the view of {cluster.node} only; `raftq doctor` asks every node")
         raise typer.Exit(output.EXIT_UNAVAILABLE)
 
 

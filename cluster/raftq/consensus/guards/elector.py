@@ -147,6 +147,14 @@ class Elector:
         asked_at = self._sent_at.get(self._progress[peer].answered_round, -inf)
         return self._clock() - asked_at < _UNRESPONSIVE_TIMEOUTS * self._times.timeout
 
+    def was_active(self, peer: str, seconds_ago: float = 0.0) -> bool:
+        """Return whether a peer has shown progress since shortly before `seconds_ago`.
+
+        A peer on a slow link is active but not responsive, because heartbeats queue after the data.
+        """
+        idle_seconds = self._clock() - seconds_ago - self._progress[peer].active_at
+        return idle_seconds < _UNRESPONSIVE_TIMEOUTS * self._times.timeout
+
     def tick(self) -> None:
         """Send heartbeats as a leader, or start a pre-vote as a follower, if that is due."""
         now = self._clock()
@@ -183,6 +191,10 @@ class Elector:
         self._sent_at[self.heartbeat_round] = now
         self._sent_at.pop(self.heartbeat_round - ROUNDS_TIMED_MAX, None)
         for peer in self.quorum.others:
+            progress = self._progress[peer]
+            if progress.match_index > progress.sampled_match_index:
+                progress.active_at = now
+            progress.sampled_match_index = progress.match_index
             self._send(peer, Heartbeat(self._raft.term, self.heartbeat_round))
 
     def _start_pre_vote(self, now: float) -> None:
@@ -301,11 +313,12 @@ class Elector:
                 progress = self._progress[peer]
                 if is_current:
                     progress.answered_round = max(round_, progress.answered_round)
+                    progress.active_at = self._clock()
                 if message.has_waiters:
                     self._reader_seen_at = self._clock()
                 if is_current and peer in self.quorum.counted:
                     progress.confirmed_round = max(round_, progress.confirmed_round)
-                    round_trip = self._clock() - self._sent_at.get(round_, -inf)
+                    round_trip = progress.active_at - self._sent_at.get(round_, -inf)
                     self._clocks.record_clock(peer, wall_at_ms, round_trip * 1_000)
                     self._clocks.record_held_jump(peer, message.held_jump_ms)
                     raft.record_contact(peer)

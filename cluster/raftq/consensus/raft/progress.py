@@ -1,6 +1,7 @@
 """What a leader knows about each of its followers."""
 
 from dataclasses import dataclass
+from math import inf
 
 
 @dataclass(slots=True)
@@ -20,6 +21,10 @@ class FollowerProgress:
     answered_round: int = 0
     confirmed_round: int = 0
     """The newest round that the follower answered while it counted towards the quorum."""
+    active_at: float = -inf
+    """When the follower last sent a heartbeat response, however late, or acknowledged entries."""
+    sampled_match_index: int = 0
+    """The match index at the latest heartbeat. Sampling it saves reading the clock at each ack."""
 
     # Flow control. The router and the engine maintain these.
     is_congested: bool = False

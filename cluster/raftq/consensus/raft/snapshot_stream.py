@@ -33,6 +33,8 @@ class Transfer:
     """The bytes that were sent since the transfer last yielded to the event loop."""
     last_round: int | None = None
     """The last heartbeat round before the last part, once that part has been sent."""
+    sent_at: float = 0.0
+    """When the last part was sent."""
 
     @property
     def is_sent(self) -> bool:

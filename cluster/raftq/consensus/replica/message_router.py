@@ -262,6 +262,7 @@ class MessageRouter:
         transfer.burst_bytes += len(data)
         if is_last:
             transfer.last_round = self._elector.heartbeat_round
+            transfer.sent_at = self._clock()
             self._engine.end_transfer(peer, index + 1)
             self._hold_back(peer, _INSTALL_SECONDS_MAX)
         elif transfer.burst_bytes >= limits.SNAPSHOT_BYTES_PER_TURN:
@@ -318,6 +319,20 @@ class MessageRouter:
             self._engine.is_leader
             and any(peer.match_index < peer.catch_up_index for peer in self._progress.values())
         )
+
+    def activity_of(self, peer: str) -> str | None:
+        """On a leader, describe what a follower is busy with, or return None if it has stalled.
+
+        A follower sends nothing while it installs a snapshot. One that was active until the last
+        part is assumed to be installing, for as long as replication waits for it.
+        """
+        transfer = self._transfers.get(peer)
+        if self._elector.was_active(peer):
+            return "receiving log entries" if transfer is None else "receiving a snapshot"
+        if transfer is None or not transfer.is_sent:
+            return None
+        was_receiving = self._elector.was_active(peer, self._clock() - transfer.sent_at)
+        return "installing a snapshot" if was_receiving else None
 
     # ------------------------------------------------------------ to the links
 

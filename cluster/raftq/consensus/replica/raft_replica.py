@@ -538,10 +538,14 @@ class RaftReplica:
         """Return the metadata from each member's latest hello."""
         return {self.config.node: self.config.metadata, **self.router.metadata}
 
+    @property
+    def is_loading_snapshot(self) -> bool:
+        return not self._loading.is_idle or self.router.is_installing
+
     def _not_ready_reason(self) -> str | None:
         if self.failed.done():
             return f"stopped: {self.failed.result()}"
-        if not self._loading.is_idle or self.router.is_installing:
+        if self.is_loading_snapshot:
             return "loading a snapshot"
         if not self._is_running:
             return "not running"

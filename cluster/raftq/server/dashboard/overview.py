@@ -3,9 +3,10 @@
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
+from msgspec.structs import replace
 
 from raftq.consensus.background.long_reads import LongReads
 from raftq.consensus.background.pausable import pause
@@ -14,6 +15,7 @@ from raftq.core.machine import Machine
 from raftq.presentation.timeline_layout import paced
 from raftq.protocol.auth.grants import Grant
 from raftq.protocol.calls import MemberCall
+from raftq.protocol.diagnosis import combined_findings
 from raftq.protocol.errors import NotReady, RaftqError
 from raftq.protocol.replies import ClusterStatus, QueueStatus
 from raftq.protocol.wire.json_form import to_json
@@ -53,14 +55,19 @@ class Dashboard:
             return self._cache[grant.queues]
 
     async def _gather(self, grant: Grant, deadline: float) -> bytes:
-        members: dict[str, object] = {}
+        answers: dict[str, ClusterStatus] = {}
 
         async def ask(member: str) -> None:
             with suppress(RaftqError):  # The dashboard shows the member as missing.
-                members[member] = to_json(await self._service.execute(MemberCall(member), deadline))
+                answer = await self._service.execute(MemberCall(member), deadline)
+                answers[member] = cast(ClusterStatus, answer)
 
         status = self.status()
         await asyncio.gather(*(ask(node.id) for node in status.nodes))
+        # The page shows the findings of every status, so only one carries the combined list.
+        findings = combined_findings([*({status.node: status} | answers).values()])
+        status = replace(status, findings=findings)
+        members = {node: to_json(replace(answer, findings=[])) for node, answer in answers.items()}
         queues: list[QueueStatus] | None = None
         with suppress(NotReady):  # The state hashes differ; the dashboard shows that finding.
             queues = await self._reads.run(lambda machine: _queues(machine, grant))
