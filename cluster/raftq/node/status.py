@@ -196,6 +196,8 @@ def _member_findings(replica: RaftReplica, nodes: list[NodeStatus]) -> Iterator[
         elif node.id in rejections:
             text = f"{replica.config.node} has no link to {node.id}: {rejections[node.id]}"
             yield Finding("refused", text, "look for `peer_refused` in the logs of both")
+        elif replica.is_leader and replica.links.is_silent(node.id):
+            yield _stalled(node.id)
         elif not node.reachable:
             advice = "start it, or fix the network"
             if replica.is_leader and replica.leadership.has_quorum():
@@ -208,8 +210,7 @@ def _member_findings(replica: RaftReplica, nodes: list[NodeStatus]) -> Iterator[
         elif node.trouble:
             yield Finding("trouble", f"{node.id}: {node.trouble}", "")
         elif node.id in silent and node.id not in catching_up:
-            advice = "its process or machine has stalled: restart it"
-            yield Finding(SILENT, f"{node.id} does not answer the leader", advice)
+            yield _stalled(node.id)
     for member, address in _moved(replica).items():
         listed = replica.members.members[member].address
         text = f"{member} is at {address}, but the member list has {listed}"
@@ -219,6 +220,11 @@ def _member_findings(replica: RaftReplica, nodes: list[NodeStatus]) -> Iterator[
         for node in nodes:
             if node.id in behind:
                 yield _node_behind(node, behind[node.id], has_leader=has_leader)
+
+
+def _stalled(node: str) -> Finding:
+    advice = "its process or machine has stalled: restart it"
+    return Finding(SILENT, f"{node} does not answer the leader", advice)
 
 
 def _catching_up(replica: RaftReplica, silent: list[str]) -> dict[str, Finding]:

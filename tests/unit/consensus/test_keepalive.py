@@ -83,11 +83,15 @@ async def test_a_peer_gets_the_limit_that_it_has_announced(node):
 
 
 @in_virtual_time
-async def test_a_frozen_peer_is_not_reported_as_rejected(node):
+async def test_a_frozen_peer_is_reported_as_silent_and_not_as_rejected(node):
     await node.connect(NEW_HELLO)
     node.streams += [Stream(b"") for _ in range(5)]
     await run_for(node, 15)
     assert not node.links.is_linked("n1") and not node.links.rejections()
+    assert node.links.is_silent("n1")
+    node.streams.clear()
+    await run_for(node, 6)
+    assert not node.links.is_silent("n1"), "its port is closed now"
 
 
 def test_the_limit_covers_a_stall_for_ten_minutes():

@@ -182,7 +182,9 @@ class ClusterTransport:
         self._closed.set()
         for task in [*self._opening.values(), *self._identifying]:
             task.cancel()
-        for connection in [*self.connections.values(), *self._priority.values()]:
+        for second in self._priority.values():
+            second.close()
+        for connection in list(self.connections.values()):
             connection.close()
 
     async def close(self) -> None:

@@ -26,22 +26,23 @@ class LinkLog:
         self._logged_at: dict[tuple[str, str], float] = {}
         self.rejections: dict[str, str] = {}
         """Why the latest connection with each peer was rejected, if it was."""
-        self._silent: set[str] = set()
-        """The peers whose latest link was closed because it was silent."""
+        self.silent_peers: set[str] = set()
+        """The peers whose link fell silent, and whose new connections are accepted but silent."""
 
     def linked(self, peer: str) -> None:
         self.rejections.pop(peer, None)
-        self._silent.discard(peer)
+        self.silent_peers.discard(peer)
 
     def silent(self, peer: str, seconds: int) -> None:
-        self._silent.add(peer)
+        self.silent_peers.add(peer)
         _log.warning("peer_silent", extra={"peer": peer, "seconds": seconds})
 
     def rejected(self, peer: str, error: Exception) -> None:
         """Log why a connection closed, if an operator must fix it: a bad hello or certificate."""
         reason = _reason(error)
-        is_still_silent = peer in self._silent and isinstance(error, TimeoutError)
-        if reason is None or is_still_silent:
+        if not isinstance(error, TimeoutError):
+            self.silent_peers.discard(peer)
+        if reason is None or peer in self.silent_peers:
             self.rejections.pop(peer, None)
         else:
             self.rejections[peer] = reason
@@ -49,6 +50,7 @@ class LinkLog:
 
     def unreachable(self, peer: str, address: Address, error: Exception, since: float) -> None:
         """Log why a dial failed, if dials have been failing for long enough."""
+        self.silent_peers.discard(peer)
         self.rejections.pop(peer, None)
         if asyncio.get_running_loop().time() - since >= _UNREACHABLE_SECONDS:
             reason = timeout_reason(address[0]) if isinstance(error, TimeoutError) else str(error)

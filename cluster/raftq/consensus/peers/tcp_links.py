@@ -213,6 +213,10 @@ class TcpLinks:
     def is_linked(self, peer: str) -> bool:
         return peer in self._links
 
+    def is_silent(self, peer: str) -> bool:
+        """Return whether a peer has no link because it sends nothing, as a frozen process does."""
+        return peer in self._link_log.silent_peers
+
     def rejections(self) -> Mapping[str, str]:
         """Return why the latest connection with each disconnected peer was rejected."""
         unlinked = self._peers.keys() - self._links.keys()
