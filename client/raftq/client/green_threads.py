@@ -38,7 +38,8 @@ def green_threads_problem() -> str | None:
 def keep_loop_to_this_greenlet() -> None:
     """Call this just before running a loop. It does nothing in an OS thread."""
     greenlet: Any = sys.modules.get("greenlet")
-    if greenlet is not None and greenlet.getcurrent().parent is not None:
+    # Another thread may still be importing the module.
+    if hasattr(greenlet, "getcurrent") and greenlet.getcurrent().parent is not None:
         if not isinstance(greenlet.gettrace(), _Switches):
             greenlet.settrace(_Switches(greenlet.gettrace()))
         greenlet.gettrace().loops[greenlet.getcurrent()] = _loop_state()
@@ -69,7 +70,7 @@ class _Switches:
 def _suspend_inherited_loops() -> None:
     """Unlike a thread, a greenlet survives a fork, and would read the replies to its parent."""
     greenlet: Any = sys.modules.get("greenlet")
-    switches = greenlet and greenlet.gettrace()
+    switches = hasattr(greenlet, "gettrace") and greenlet.gettrace()
     if isinstance(switches, _Switches):
         for each, (loop, _) in switches.loops.items():
             if loop is not None and each is not greenlet.getcurrent():

@@ -229,7 +229,10 @@ class Replica(Protocol):
         ...
 
     def ask(self, member: str, call: Call, deadline: float) -> Awaitable[Reply]:
-        """Send another member a call that concerns that member itself."""
+        """Send another member a call that concerns that member itself.
+
+        The deadline does not end the call while a reply from that member is arriving.
+        """
         ...
 
     async def reset_time(self, command_for: Callable[[int], SetTimeBack], deadline: float) -> None:

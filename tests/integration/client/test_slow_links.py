@@ -13,7 +13,7 @@ from raftq.client import AsyncClient
 from raftq.client.consuming.leases import LeaseTerms, Settlements
 from raftq.client.transport.slow_transfers import allow_slow_transfers
 from raftq.protocol.commands import AckItem
-from raftq.protocol.errors import OutcomeUnknown
+from raftq.protocol.errors import NoLeader, OutcomeUnknown
 from raftq.protocol.limits import KIB, MIB, PAYLOAD_BYTES_MAX
 from raftq.protocol.wire import codec
 
@@ -268,11 +268,11 @@ def test_an_extension_overtakes_bulk_data(direction, queueing_seconds):
     async def main():
         async with slow_client() as (client, link):
             (token,) = await leased_tokens(client, 1)
-            bulk = asyncio.create_task(client.enqueue("big", bytes(600 * KIB)))
+            bulk = asyncio.create_task(client.enqueue("big", bytes(MIB)))
             if direction == "download":
                 await bulk
                 bulk = asyncio.create_task(client.lease("big", worker="w"))
-            await asyncio.sleep(0.5)
+            await asyncio.sleep(0.5 + queueing_seconds)
             link.new_connections_delay = queueing_seconds
             for _ in range(2):
                 assert await client.extend(token, 30) == "leased"
@@ -333,11 +333,30 @@ def test_a_long_transfer_survives_the_stall_of_a_retransmission(stalls_at_kib):
     run(main)
 
 
-def test_a_finished_transfer_does_not_delay_the_replacement_of_a_connection():
+def test_a_finished_transfer_leaves_no_backlog_and_no_grace_period():
     async def main():
         async with slow_client() as (client, link):
+            (token,) = await leased_tokens(client, 1)
             await client.enqueue("q", bytes(400 * KIB))
+            await client.extend(token, 30)
+            assert len(link.tasks) == 1
             link.stalls_at_bytes = 0
             assert (await client.enqueue("q", b"", timeout=2.5)).created
+
+    run(main)
+
+
+@pytest.mark.parametrize(("event", "connections"), [("none", 2), ("idle", 3), ("outage", 3)])
+def test_the_second_connection_is_not_reused_after_a_pause_or_a_failure(event, connections):
+    async def main():
+        async with FakeCluster(1) as cluster, AsyncClient(cluster.addresses) as client:
+            errors = [NoLeader("cut off")] if event == "outage" else []
+            cluster["n1"].fallback = lambda got: (
+                errors.pop() if errors and got.method == "extend" else success(got)
+            )
+            for _ in range(2):
+                await asyncio.gather(client.enqueue("q", bytes(MIB)), client.extend(1, 30))
+                await asyncio.sleep(6 if event == "idle" else 1)
+            assert cluster["n1"].connections == connections
 
     run(main)

@@ -29,3 +29,8 @@ assert ran
 
 def test_a_loop_runs_only_in_its_own_greenlet_and_process():
     subprocess.run([sys.executable, "-c", PROGRAM], check=True, timeout=60)
+
+
+def test_a_loop_starts_while_another_thread_imports_greenlet(monkeypatch):
+    monkeypatch.setitem(sys.modules, "greenlet", ModuleType("greenlet"))
+    assert keep_loop_to_this_greenlet() is None

@@ -3,12 +3,22 @@
 import asyncio
 
 import pytest
+from msgspec import Raw
 from msgspec.structs import replace
 from tests.support.asyncs import in_virtual_time, now
 from tests.unit.consensus.test_tcp_links import FRAME, HELLO, MESSAGE, Node, Stream
 
+from raftq.consensus.leader.forwarding import Forwarder
 from raftq.consensus.peers.keepalive import KeepaliveSchedule
-from raftq.consensus.peers.messages import FRAME_HEADER, Keepalive, decode_message, encode_frame
+from raftq.consensus.peers.messages import (
+    FRAME_HEADER,
+    ForwardedReply,
+    Keepalive,
+    decode_message,
+    encode_frame,
+)
+from raftq.protocol.calls import ClusterCall
+from raftq.protocol.errors import CommitTimeout
 
 NEW_HELLO = encode_frame(replace(HELLO, silence_limit_seconds=6))
 
@@ -108,3 +118,26 @@ def test_the_limit_outlasts_a_long_election_timeout():
     schedule = KeepaliveSchedule()
     schedule.election_timeout = 10
     assert schedule.silence_limit_seconds(0) > 2 * 10
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+@in_virtual_time
+async def test_a_longer_limit_is_written_before_the_node_blocks(node, is_old):
+    stream = await node.connect(None if is_old else NEW_HELLO)
+    for may_block in (True, True, False):
+        node.links.set_may_block(may_block)
+    assert sent(stream)[1:] == ([] if is_old else [Keepalive(60), Keepalive(6)])
+
+
+@pytest.mark.parametrize("is_reply", [True, False])
+@in_virtual_time
+async def test_only_an_arriving_reply_extends_a_call_to_a_member(node, is_reply):
+    frame = encode_frame(ForwardedReply(1, Raw(b"\xc0"))) if is_reply else FRAME
+    stream = await node.connect(NEW_HELLO + frame[:-1])
+    reply = Forwarder(node.links.send, now).forward(
+        "n1", ClusterCall(), now() + 1, is_progressing=lambda: node.links.is_reply_arriving("n1")
+    )
+    await run_for(node, 5)
+    assert reply.done() != is_reply
+    await run_for(node, 4)
+    assert stream.is_closed and isinstance(reply.exception(), CommitTimeout)

@@ -77,7 +77,8 @@ class Peers:
     def __init__(self):
         self.sent, self.is_responsive, self.linked = [], True, {"n2": False, "n3": False}
         self.is_linked, self.reachable = self.linked.get, self.linked.copy
-        self.cork = self.flush = self.set_peers = self.check_liveness = lambda *_: None
+        self.cork = self.flush = self.set_peers = lambda *_: None
+        self.check_liveness = self.set_may_block = self.is_reply_arriving = lambda _: None
         self.keepalives = KeepaliveSchedule()
         self.silent_peer = None
 

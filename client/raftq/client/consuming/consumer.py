@@ -119,6 +119,8 @@ class Consumer:
             on_error=self._on_error,
             batch_size=limits.SETTLED_AT_ONCE,
         )
+        self._settling: set[int] = set()
+        """These leases free their capacity, but are extended until their outcomes are recorded."""
         self._settlements = Settlements(
             client, self._on_settled, self._on_error, limits.SETTLED_AT_ONCE
         )
@@ -164,7 +166,8 @@ class Consumer:
                 is_buffer_the_limit = not self._held_max or self._held_max >= _READY_MAX
                 if is_buffer_the_limit and not self._ready:
                     self._submit(self._has_capacity.set)
-                if task.token in self._held and task.queue in self._queues:
+                held = self._held.get(task.token)
+                if held is not None and not held.is_settling and task.queue in self._queues:
                     return task
                 self.requeue(task.token)
         return None
@@ -256,6 +259,8 @@ class Consumer:
         return held
 
     def _on_settled(self, item: Settlement, _: SettledTask) -> None:
+        self._held.remove(item.token)
+        self._settling.discard(item.token)
         self._isolation.remove(item.token)
         self._keeper.release(item.token)
 
@@ -288,11 +293,16 @@ class Consumer:
         for at in range(0, len(queues), size):
             self._polls.append(self._start(self._poll(self._order(queues[at : at + size]))))
 
+    @property
+    def _active(self) -> int:
+        """The number of leases that have no outcome yet."""
+        return len(self._held) - len(self._settling)
+
     def _allowance(self) -> int:
         """Return how many more tasks may be held."""
         if self._is_paused:
             return 0
-        return _READY_MAX if self._held_max is None else max(self._held_max - len(self._held), 0)
+        return _READY_MAX if self._held_max is None else max(self._held_max - self._active, 0)
 
     async def _poll(self, order: QueueOrder) -> None:
         # A cancelled poll may still be granted tasks, and requeues them. Until it has, this one
@@ -302,7 +312,7 @@ class Consumer:
         has_backlog = False
         while True:
             capacity = min(_READY_MAX - len(self._ready), self._allowance())
-            start_count = capacity if self._slots is None else max(self._slots - len(self._held), 0)
+            start_count = capacity if self._slots is None else max(self._slots - self._active, 0)
             if capacity <= 0 or self._batch_timer is not None or not (start_count or has_backlog):
                 self._has_capacity.clear()
                 await self._has_capacity.wait()
@@ -377,7 +387,9 @@ class Consumer:
         self._schedule_send()
 
     def _settle(self, item: Settlement) -> None:
-        if self._held.remove(item.token) is not None:
+        if (held := self._held.get(item.token)) is not None and not held.is_settling:
+            held.is_settling = True
+            self._settling.add(item.token)
             self._outcomes.append(item)
         self._schedule_send()
 

@@ -30,7 +30,7 @@ from raftq.protocol.wire import codec
 ATTEMPT_SECONDS: Final = 0.75
 """How long a node may be silent when a reply is due."""
 _LARGE_REQUEST_BYTES: Final = 256 * limits.KIB
-_QUEUEING_SECONDS: Final = 3.0
+_STALL_SECONDS_MAX: Final = 3.0
 """How long a full buffer, or the retransmission that it causes, may delay data on a slow link."""
 _GRACE_SECONDS_PER_MIB: Final = 0.2
 _GRACE_DOUBLED_MAX: Final = 2
@@ -110,35 +110,26 @@ class Connection(asyncio.Protocol):
 
     @property
     def grace_seconds(self) -> float:
-        """The extra time for every reply, because of large requests or a saturated link.
-
-        A transfer may stall for as long as it has already taken, up to a limit. On a fast link that
-        adds nothing, so a frozen node is abandoned as quickly as without it.
-        """
-        other = self.shares_link_with
-        stall_seconds = self._transfer_seconds if other is None else other.queueing_seconds
-        return max(self._grace_periods.values(), default=0.0) + min(
-            stall_seconds, _QUEUEING_SECONDS
-        )
+        """The extra time for every reply, because of large requests or a saturated link."""
+        stall_seconds = (self.shares_link_with or self).stall_seconds
+        return max(self._grace_periods.values(), default=0.0) + stall_seconds
 
     @property
-    def queueing_seconds(self) -> float:
-        """How long this connection's traffic may now delay that of another on the same link."""
-        return _QUEUEING_SECONDS if self._is_transferring else 0.0
+    def stall_seconds(self) -> float:
+        """How long the link may stall: as long as the current transfer has taken, up to a limit.
+
+        On a fast link that is zero, so a frozen node is abandoned as quickly as without a transfer.
+        """
+        return min(self._transfer_seconds, _STALL_SECONDS_MAX)
 
     @property
     def is_backlogged(self) -> bool:
         """Whether a new request or its reply may have to wait behind bulk data."""
-        has_bulk = self._delivered_id < self._last_bulk_id
-        return (
-            has_bulk
-            or self._is_transferring
-            or any(batch.is_bulk for batch in self._batches.values())
-        )
+        return self._is_transferring or any(batch.is_bulk for batch in self._batches.values())
 
     @property
     def _is_transferring(self) -> bool:
-        return self._loop.time() < self.last_progress_at + _QUEUEING_SECONDS
+        return self._delivered_id < self._last_bulk_id or self._arriving_since is not None
 
     def queued_calls(self) -> "set[asyncio.Future[object]]":
         """Return the calls that may still be in transit, because no later one was answered."""
@@ -341,7 +332,7 @@ class Connection(asyncio.Protocol):
                 if self._delivered_id < call_id <= self._last_id:
                     self._delivered_id, self.last_delivery_at = call_id, self.last_received_at
                 self._transfer_began_at = math.inf
-                if self._arriving_since is None and self._delivered_id >= self._last_bulk_id:
+                if self._transfer_seconds and not self._is_transferring:
                     self._transfer_seconds = 0.0
                 if call_id in self._open:  # Otherwise it answers a ping or an abandoned call.
                     for batch in self._open.pop(call_id).answer(error, result):
@@ -350,6 +341,8 @@ class Connection(asyncio.Protocol):
                 self._end(f"the node closed the connection: {codec.error_from_wire(error).message}")
             case [2, "receiving", _]:
                 self._record_progress()
+                if self._delivered_id >= self._last_bulk_id:  # Small requests have piled up.
+                    self._last_bulk_id = self._last_id
             case [2, str(method), params] if isinstance(params, list):
                 self._on_notification(method, cast("list[object]", params))
             case _:

@@ -17,6 +17,8 @@ from raftq.protocol.errors import RaftqError
 from raftq.protocol.replies import HelloReply
 
 PRIORITY_CALLS: Final = frozenset({Extend, AnnounceWorker})
+_IDLE_SECONDS_MAX: Final = 5.0
+"""A NAT gateway may have dropped an idle connection, and a short lease cannot wait to find out."""
 
 
 @dataclass(eq=False, repr=False)
@@ -35,8 +37,13 @@ class PriorityConnection:
 
     async def get(self, wait_seconds: float) -> tuple[Connection, AttemptTimeouts] | None:
         """Return the connection, or None if the call must use the main one after all."""
-        if self._opened is None or self._opened[0].is_lost:
-            self._opened = None
+        if self._opened is not None:
+            connection, _ = self._opened
+            idle_seconds = asyncio.get_running_loop().time() - connection.last_received_at
+            if connection.is_lost or idle_seconds > _IDLE_SECONDS_MAX:
+                connection.close()
+                self._opened = None
+        if self._opened is None:
             if self.opening is None or self.opening.done():
                 self.opening = asyncio.create_task(self._open())
             await asyncio.wait([self.opening], timeout=wait_seconds)
@@ -44,8 +51,11 @@ class PriorityConnection:
 
     async def _open(self) -> None:
         try:
-            connection, _ = await self.connect(ATTEMPT_SECONDS + self.main.queueing_seconds)
+            connection, hello = await self.connect(ATTEMPT_SECONDS + self.main.stall_seconds)
         except RaftqError:  # For example, the node has reached its limit of connections.
+            return
+        if hello.leader is None:  # A load balancer may have chosen a node that is cut off.
+            connection.close()
             return
         connection.shares_link_with = self.main
         self._opened = connection, self.new_timeouts(connection)

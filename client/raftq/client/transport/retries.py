@@ -419,8 +419,11 @@ class ClusterTransport:
         timeouts.track(future, now + wait_left, deadline, shared.given_up, shared.idle)
         try:
             return await future
-        except CommitTimeout:
-            shared.keep_open(connection, future)
+        except (UnavailableError, OutcomeUnknown) as error:
+            if connection.shares_link_with is not None and is_outage(error):
+                connection.close()  # It may lead to another node than the main one, which works.
+            elif isinstance(error, CommitTimeout):
+                shared.keep_open(connection, future)
             raise
         finally:
             timeouts.untrack(future)

@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 import msgspec
 
@@ -29,6 +30,8 @@ from raftq.protocol.replies import Reply
 from raftq.protocol.wire import codec
 
 _log = logging.getLogger(__name__)
+
+_RECHECK_SECONDS: Final = 1.0
 
 
 class Forwarder:
@@ -58,8 +61,13 @@ class Forwarder:
         call: Call,
         deadline: float,
         idempotency_key: IdempotencyKey | None = None,
+        *,
+        is_progressing: Callable[[], bool] = lambda: False,
     ) -> "asyncio.Future[Reply]":
-        """Execute a call on another node. See `Replica.forward` for the errors."""
+        """Execute a call on another node. See `Replica.forward` for the errors.
+
+        The call continues past its deadline for as long as `is_progressing` returns True.
+        """
         timeout_ms = max(int((deadline - self._clock()) * 1_000), 1)
         self._next_id += 1
         call_id = self._next_id
@@ -72,7 +80,7 @@ class Forwarder:
         if not self._send(leader, message):
             del self._pending[call_id]
             raise NoLeader(f"there is no connection to the leader {leader}", leader=leader)
-        timer = loop.call_at(deadline, _time_out, future)
+        timer = loop.call_at(deadline, _time_out, future, is_progressing)
         future.add_done_callback(partial(self._on_answered, leader, call_id, timer))
         return future
 
@@ -162,6 +170,10 @@ class Forwarder:
         self._send(peer, ForwardedError(call_id, error.code, error.message, dict(error.facts)))
 
 
-def _time_out(future: "asyncio.Future[Reply]") -> None:
-    if not future.done():
+def _time_out(future: "asyncio.Future[Reply]", is_progressing: Callable[[], bool]) -> None:
+    if future.done():
+        return
+    if is_progressing():
+        future.get_loop().call_later(_RECHECK_SECONDS, _time_out, future, is_progressing)
+    else:
         future.set_exception(CommitTimeout("the leader did not answer before the deadline"))

@@ -12,7 +12,7 @@ from typing import Final
 
 _CHECK_SECONDS: Final = 1
 """A quiet link carries a keepalive at every second check."""
-SILENCE_SECONDS_MIN: Final = 6
+_SILENCE_SECONDS_MIN: Final = 6
 _SILENT_ELECTION_TIMEOUTS: Final = 4
 """Closing the link to a leader starts an election, which must not preempt the election timeout."""
 _STALL_SECONDS_MAX: Final = 60
@@ -28,6 +28,8 @@ class KeepaliveSchedule:
 
     def __init__(self) -> None:
         self.election_timeout = 0.0
+        self.may_block = False
+        """Whether the node is installing a snapshot, during which a single step can take long."""
         self._due_at: float | None = None
         self._stall_seconds = 0.0
         self._stalled_at = -math.inf
@@ -44,7 +46,8 @@ class KeepaliveSchedule:
         self._record_stall(now)  # After a stall, a hello can precede the overdue check.
         for_elections = _SILENT_ELECTION_TIMEOUTS * self.election_timeout
         for_stalls = 2 * (self._stall_seconds + _CHECK_SECONDS)
-        return math.ceil(max(SILENCE_SECONDS_MIN, for_elections, for_stalls))
+        minimum = _STALL_SECONDS_MAX if self.may_block else _SILENCE_SECONDS_MIN
+        return math.ceil(max(minimum, for_elections, for_stalls))
 
     def _record_stall(self, now: float) -> None:
         seconds = 0.0 if self._due_at is None else min(now - self._due_at, _STALL_SECONDS_MAX)

@@ -270,6 +270,12 @@ def encode_frame(message: LinkMessage) -> bytearray:
     return frame
 
 
+def starts_reply(frame: bytearray) -> bool:
+    """Return whether an incomplete frame is a `ForwardedReply`."""
+    tag_at = FRAME_HEADER.size + 1  # The array's header takes one byte.
+    return len(frame) > tag_at and frame[tag_at] == ForwardedReply.__struct_config__.tag
+
+
 def decode_message(body: bytes | memoryview) -> LinkMessage:
     """Decode a frame's body, or raise `InvalidRequest` if it is malformed."""
     try:

@@ -29,6 +29,7 @@ from raftq.consensus.peers.messages import (
     PeerMessage,
     decode_message,
     encode_frame,
+    starts_reply,
 )
 from raftq.consensus.peers.network import (
     Network,
@@ -210,8 +211,21 @@ class TcpLinks:
             for link in list(self._links.values()):
                 link.check_liveness(limit_seconds, self._link_log)
 
+    def set_may_block(self, may_block: bool) -> None:
+        """Announce at once that this node may block for a long time, or that it no longer may."""
+        if may_block != self.keepalives.may_block:
+            self.keepalives.may_block = may_block
+            seconds = self.keepalives.silence_limit_seconds(asyncio.get_running_loop().time())
+            for link in list(self._links.values()):
+                link.send_keepalive(seconds)
+                link.flush()
+
     def is_linked(self, peer: str) -> bool:
         return peer in self._links
+
+    def is_reply_arriving(self, peer: str) -> bool:
+        """Return whether a peer's reply to a forwarded call has partly arrived."""
+        return peer in self._links and self._links[peer].is_reply_arriving
 
     def is_silent(self, peer: str) -> bool:
         """Return whether a peer has no link because it sends nothing, as a frozen process does."""
@@ -386,6 +400,11 @@ class _Link:
         self._unsent_bytes = 0
         self.is_congested = False
 
+    @property
+    def is_reply_arriving(self) -> bool:
+        # Without keepalives, nothing would end the wait for a reply that has stopped moving.
+        return bool(self._activity.peer_limit_seconds) and starts_reply(self._buffer)
+
     def check_liveness(self, own_limit_seconds: int, log: LinkLog) -> None:
         activity = self._activity
         if not activity.peer_limit_seconds:
@@ -396,7 +415,11 @@ class _Link:
             log.silent(self.peer, activity.peer_limit_seconds)
             self.close()
         elif not has_sent or activity.announced_limit_seconds != own_limit_seconds:
-            activity.announced_limit_seconds = own_limit_seconds
+            self.send_keepalive(own_limit_seconds)
+
+    def send_keepalive(self, own_limit_seconds: int) -> None:
+        if self._activity.peer_limit_seconds:
+            self._activity.announced_limit_seconds = own_limit_seconds
             self.send(Keepalive(own_limit_seconds))
 
     def send(self, message: LinkMessage) -> None:

@@ -227,9 +227,11 @@ class MessageRouter:
         """Start a job that loads a snapshot."""
         self.is_installing = True
         try:
+            self._links.set_may_block(True)
             self._installing.resume(start)
         finally:
             self.is_installing = not self._installing.is_idle
+            self._links.set_may_block(self.is_installing)
 
     def on_congestion(self, peer: str, is_congested: bool) -> None:
         """Suspend or resume replication to a peer that reads too slowly."""

@@ -444,7 +444,9 @@ class RaftReplica:
         return self.forwarder.forward(leader, call, deadline, idempotency_key)
 
     def ask(self, member: str, call: Call, deadline: float) -> "asyncio.Future[Reply]":
-        return self.forwarder.forward(member, call, deadline)
+        return self.forwarder.forward(
+            member, call, deadline, is_progressing=lambda: self.links.is_reply_arriving(member)
+        )
 
     async def transfer_leadership(self, deadline: float, to: str | None = None) -> bool:
         return await self.leadership.transfer(deadline, to)
