@@ -31,6 +31,8 @@ _TOKENS_KEPT: Final = 30
 
 _LARGE_RESULT_BYTES: Final = 2_000
 
+_UPLOAD_BYTES: Final = 1_000_000
+
 _LATE_REPEATS: Final = 0.2
 """The probability of retrying an old enqueue, whose tasks may have been evicted by then."""
 
@@ -139,6 +141,7 @@ def programs_for(load: Load) -> dict[str, Program]:
     recent_ids: deque[bytes] = deque(maxlen=200)
     return {
         "producer": partial(producer, load, recent_ids),
+        "uploader": uploader,
         "worker": partial(worker, load),
         "runner": partial(runner, load),
         "reader": partial(reader, load, recent_ids),
@@ -187,6 +190,13 @@ async def _enqueue(context: ClientContext, queue: str, tasks: list[NewTask]) -> 
         else:
             if context.random.random() < 0.95:
                 return
+
+
+async def uploader(context: ClientContext) -> None:
+    """Enqueue one large task, with enough time for a slow link."""
+    payload = context.random.randbytes(_UPLOAD_BYTES)
+    with suppress(RaftqError):
+        await context.client.enqueue(QUEUES[0], payload, attempts_max=1, timeout=30)
 
 
 async def worker(load: Load, context: ClientContext) -> None:

@@ -2,6 +2,7 @@
 
 import os
 import socket
+import struct
 import subprocess
 import sys
 import time
@@ -19,6 +20,7 @@ from raftq.protocol.options import NewTask
 from raftq.protocol.replies import Enqueued, EnqueuedTask, Leased, LeasedTask, Settled, SettledTask
 from raftq.selftest.chaos.faults import FAULTS, SHORT, Need
 from raftq.selftest.chaos.faults.fault import missing_equipment, why_left_out
+from raftq.selftest.chaos.harness.middlebox import Middlebox, Silence, parse_segment
 from raftq.selftest.chaos.harness.shim import Shim, Sync, compile_shim, compiler
 from raftq.selftest.chaos.harness.switch import LinkRule, Switch, mac_of
 from raftq.selftest.chaos.planted_violations import PLANTED_VIOLATIONS
@@ -162,6 +164,48 @@ def test_a_doubled_frame_arrives_twice(wires: tuple[Switch, dict[str, socket.soc
     ends["n1"].send(frame(2, b"again"))
     switch.read("n1")
     assert received(ends["n2"]) == [b"again", b"again"]
+
+
+def test_limited_link_spaces_frames_and_drops_those_beyond_its_queue(wires, monkeypatch) -> None:
+    switch, ends = wires
+    clock = [0.0]
+    monkeypatch.setattr("raftq.selftest.chaos.harness.switch.monotonic", lambda: clock[0])
+    switch.rules = {"n1>n2": LinkRule(bytes_per_second=len(frame(2, b"a")) / 0.06)}
+    for text in (b"a", b"b", b"c"):
+        ends["n1"].send(frame(2, text))
+    switch.read("n1")
+    for now, expected in ((0.05, []), (0.07, [b"a"]), (0.13, [b"b"]), (9.0, [])):
+        clock[0] = now
+        switch.send_late()
+        assert received(ends["n2"]) == expected
+
+
+SYN, RST, ACK = 0x02, 0x04, 0x10
+
+
+def tcp_frame(sequence: int, data: bytes = b"", flags: int = ACK, port: int = 50_000) -> bytes:
+    ip = struct.pack("!HBxH5xB2xII", 0x0800, 0x45, 40 + len(data), socket.IPPROTO_TCP, 1, 2)
+    return frame(2, ip + struct.pack("!HHIIBB6x", port, 7621, sequence, 77, 0x50, flags) + data)
+
+
+def test_middlebox_drops_open_connections_and_passes_new_ones() -> None:
+    middlebox = Middlebox()
+    assert middlebox.intercept(tcp_frame(0, flags=SYN)) is None
+    middlebox.silence(Silence.DROPPED)
+    assert middlebox.intercept(tcp_frame(1, b"old")) == []
+    for port in (50_001, 50_000):
+        assert middlebox.intercept(tcp_frame(9, flags=SYN, port=port)) is None
+        assert middlebox.intercept(tcp_frame(10, b"new", port=port)) is None
+
+
+def test_swallowing_middlebox_acknowledges_data_and_keepalive_probes_only() -> None:
+    middlebox = Middlebox()
+    middlebox.intercept(tcp_frame(2**32 - 2, flags=SYN))
+    middlebox.silence(Silence.SWALLOWED)
+    for sent in (tcp_frame(2**32 - 1, b"wraps"), tcp_frame(3)):
+        (ack,) = map(parse_segment, middlebox.intercept(sent))
+        assert (ack.target[1], ack.sequence, ack.acknowledged, ack.length) == (50_000, 77, 4, 0)
+    assert middlebox.intercept(tcp_frame(4)) == middlebox.intercept(tcp_frame(3, flags=RST)) == []
 
 
 # ---------------------------------------------------------------- the shim

@@ -146,8 +146,10 @@ class Arena:
     def _is_warm(self) -> bool:
         return all(client.written_bytes > _WARM_BYTES for client in self._clients)
 
-    def start_client(self, name: str, programs: str, site: ChaosNode) -> ClientProcess:
-        """Start a client process in the network namespace of a node."""
+    def start_client(
+        self, name: str, programs: str, site: ChaosNode, *, is_remote: bool = False
+    ) -> ClientProcess:
+        """Start a client process in the namespace of a node, or of the harness if it is remote."""
         # List the local node first. The client tries the others when it is down.
         addresses = ",".join(
             node.native for node in sorted(self.nodes, key=lambda n: n is not site)
@@ -157,7 +159,7 @@ class Arena:
         spec = ClientSpec(
             name, programs, addresses, history, f"{self.seed}/{name}", self.plan.load, tls_ca
         )
-        client = ClientProcess(spec, site.prefix, site.secrets)
+        client = ClientProcess(spec, [] if is_remote else site.prefix, site.secrets)
         self._clients.append(client)
         return client
 

@@ -18,7 +18,7 @@ from raftq.common.libc import die_with
 
 _INSIDE: Final = "RAFTQ_CHAOS_INSIDE"
 
-_TOOLS: Final = ("unshare", "nsenter", "ip", "mount", "umount", "mkfs.ext4")
+_TOOLS: Final = ("unshare", "nsenter", "ip", "ss", "mount", "umount", "mkfs.ext4")
 
 _DEVICES: Final = (Path("/dev/net/tun"), Path("/dev/loop-control"))
 

@@ -9,13 +9,14 @@ import msgspec
 
 from raftq.common.interpreter import module_command
 from raftq.selftest.chaos.harness.isolation import NAMED_NAMESPACES, run
+from raftq.selftest.chaos.harness.middlebox import Silence
 from raftq.selftest.chaos.harness.switch import LinkRule, Rules, mac_of
 
 CUT: Final = LinkRule(loss=1.0)
 
 _PREFIX: Final = "10.77.0."
 
-_HARNESS: Final = "run"
+HARNESS: Final = "run"
 
 _DEVICE_BYTES: Final = 1_500
 
@@ -25,7 +26,7 @@ class NamespaceNetwork:
 
     def __init__(self, names: list[str]) -> None:
         self._names = names
-        self._ports = [*names, _HARNESS]
+        self._ports = [*names, HARNESS]
         self._rules: Rules = {}
         self._switch = subprocess.Popen(
             [*module_command("raftq.selftest.chaos.harness.switch"), *self._ports],
@@ -45,7 +46,7 @@ class NamespaceNetwork:
 
     def _join(self, number: int, name: str) -> None:
         inside: list[str] = []
-        if name != _HARNESS:
+        if name != HARNESS:
             run("ip", "netns", "add", name)
             run("ip", "link", "set", name, "netns", name)
             inside = self.prefix(name)
@@ -62,7 +63,7 @@ class NamespaceNetwork:
     def set_links(self, links: Iterable[tuple[str, str]], rule: LinkRule) -> None:
         for source, target in links:
             self._rules[f"{source}>{target}"] = rule
-        self._send_rules()
+        self._send(self._rules)
 
     def separate(self, *groups: list[str]) -> None:
         """Drop all frames between nodes of different groups."""
@@ -77,18 +78,22 @@ class NamespaceNetwork:
         self._rules = {
             link: rule for link, rule in self._rules.items() if name not in link.split(">")
         }
-        self._send_rules()
+        self._send(self._rules)
 
     def impair(self, rule: LinkRule) -> None:
         self.set_links(permutations(self._names, 2), rule)
 
+    def silence_connections(self, silence: Silence) -> None:
+        """Make the open connections between namespaces carry nothing, even after `heal`."""
+        self._send(silence)
+
     def heal(self) -> None:
         self._rules.clear()
-        self._send_rules()
+        self._send(self._rules)
 
-    def _send_rules(self) -> None:
+    def _send(self, command: Rules | Silence) -> None:
         assert self._switch.stdin is not None
-        self._switch.stdin.write(msgspec.json.encode(self._rules) + b"\n")
+        self._switch.stdin.write(msgspec.json.encode(command) + b"\n")
         self._switch.stdin.flush()
         self._expect_reply("ok")
 

@@ -4,7 +4,8 @@ Each port is a tap device in a node's network namespace. Frames are forwarded by
 address, subject to the rule for that link. TCP runs in the kernel, so connections react to loss and
 delay as they do in production.
 
-Each JSON line on stdin replaces all rules, and a line on stdout confirms it.
+Each JSON line on stdin replaces all rules or silences all open connections, and a line on stdout
+confirms it.
 """
 
 import fcntl
@@ -21,6 +22,8 @@ from typing import Final
 
 import msgspec
 
+from raftq.selftest.chaos.harness.middlebox import Middlebox, Silence
+
 _TUNSETIFF: Final = 0x400454CA
 
 _IFF_TAP: Final = 0x0002
@@ -33,6 +36,9 @@ _FRAMES_AT_ONCE: Final = 64
 
 _LATE_FRAMES_MAX: Final = 20_000
 
+_QUEUE_SECONDS_MAX: Final = 0.1
+"""A link with limited bandwidth drops the frames that would wait for longer."""
+
 
 class LinkRule(msgspec.Struct, frozen=True):
     """The impairments of one direction of a link."""
@@ -42,6 +48,7 @@ class LinkRule(msgspec.Struct, frozen=True):
     jitter_ms: float = 0.0
     """The maximum random extra delay per frame, which reorders frames."""
     doubled: float = 0.0
+    bytes_per_second: float | None = None
 
 
 Rules = dict[str, LinkRule]
@@ -62,6 +69,8 @@ class Switch:
         self.rules: Rules = {}
         self._late: list[tuple[float, int, int, bytes]] = []
         self._count = 0
+        self._busy_until: dict[tuple[str, str], float] = {}
+        self.middlebox = Middlebox()
 
     def read(self, source: str) -> None:
         descriptor = self._ports[source]
@@ -70,6 +79,10 @@ class Switch:
                 frame = os.read(descriptor, _FRAME_BYTES)
             except OSError:
                 return
+            if (responses := self.middlebox.intercept(frame)) is not None:
+                for response in responses:
+                    _send(descriptor, response)
+                continue
             known = self._names.get(frame[:6])
             targets = [known] if known else [name for name in self._ports if name != source]
             for target in targets:
@@ -79,13 +92,20 @@ class Switch:
         link = self.rules.get(f"{source}>{target}", LinkRule())
         if self._random.random() < link.loss:
             return
+        now = sent_at = monotonic()
+        if link.bytes_per_second is not None:
+            free_at = max(now, self._busy_until.get((source, target), now))
+            if free_at - now > _QUEUE_SECONDS_MAX:
+                return
+            sent_at = free_at + len(frame) / link.bytes_per_second
+            self._busy_until[source, target] = sent_at
         for _ in range(2 if self._random.random() < link.doubled else 1):
-            late = (link.delay_ms + link.jitter_ms * self._random.random()) / 1_000
-            if late <= 0:
+            due_at = sent_at + (link.delay_ms + link.jitter_ms * self._random.random()) / 1_000
+            if due_at <= now:
                 _send(self._ports[target], frame)
             elif len(self._late) < _LATE_FRAMES_MAX:
                 self._count += 1
-                entry = (monotonic() + late, self._count, self._ports[target], frame)
+                entry = (due_at, self._count, self._ports[target], frame)
                 heapq.heappush(self._late, entry)
 
     def send_late(self) -> float | None:
@@ -116,7 +136,7 @@ def main(names: Sequence[str]) -> None:
     selector.register(sys.stdin, selectors.EVENT_READ, None)
     for name, descriptor in ports.items():
         selector.register(descriptor, selectors.EVENT_READ, name)
-    decoder = msgspec.json.Decoder(Rules)
+    decoder: msgspec.json.Decoder[Rules | Silence] = msgspec.json.Decoder(Rules | Silence)
     print("ready", flush=True)
     while True:
         for key, _ in selector.select(switch.send_late()):
@@ -126,7 +146,11 @@ def main(names: Sequence[str]) -> None:
             line = sys.stdin.buffer.readline()
             if not line:
                 return
-            switch.rules = decoder.decode(line)
+            command = decoder.decode(line)
+            if isinstance(command, Silence):
+                switch.middlebox.silence(command)
+            else:
+                switch.rules = command
             print("ok", flush=True)
 
 
