@@ -170,6 +170,37 @@ def test_a_partition_holds_bytes_until_it_heals() -> None:
     assert pair.received() == b"held"
 
 
+def test_a_silenced_connection_delivers_no_bytes_and_no_close_after_healing() -> None:
+    pair = Pair()
+    pair.left.write(b"in flight")
+    pair.network.silence(pair.network.ends[0])
+    pair.network.heal()
+    assert pair.left.write(b"accepted").done()
+    pair.left.close()
+    pair.right.write(b"no reset")
+    pair.world.run(60.0)
+    assert pair.received() == b"" and not pair.right.closed()
+
+
+def test_a_new_connection_works_next_to_a_silenced_one() -> None:
+    pair = Pair()
+    pair.network.silence(pair.network.ends[0])
+    end = pair.network.open(pair.left_process, "left", ("right", 1))
+    reading = SimStream(end).read_bytes(3)
+    end.peer.send(b"new")
+    pair.world.run(1.0)
+    assert reading.result() == b"new"
+
+
+def test_a_throttled_link_delivers_steadily_at_its_rate() -> None:
+    pair = Pair()
+    pair.network.throttle("left", "right", 100_000)
+    pair.left.write(bytes(300_000))
+    for second in (1, 2, 3):
+        pair.world.run(second)
+        assert len(pair.received()) == pytest.approx(100_000, rel=0.05)
+
+
 def test_a_one_way_partition_lets_the_other_way_through() -> None:
     pair = Pair()
     pair.network.block("right", "left")

@@ -12,5 +12,6 @@ class Goal(StrEnum):
     DAMAGED_FILE = "a damaged or missing file"
     SNAPSHOT_TRANSFER = "a snapshot transfer"
     DELAYED_ACK = "a delayed ack"
+    DEAD_CONNECTION = "a write to a dead connection"
     SCRIPTED_FAULT = "its scripted fault"
     """A scenario reports this itself, if its decisive step depends on timing."""

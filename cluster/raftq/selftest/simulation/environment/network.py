@@ -4,6 +4,10 @@ The fault model is:
 
 - Each direction of a connection delivers bytes **in order**, in pieces of at most `_PIECE_BYTES`
   with random delays. A link (one direction between two hosts) can be slow.
+- A **throttled** link limits the bytes per second of each of its connections.
+- A **silenced** connection accepts writes, but never delivers anything again, not even a close or
+  a reset. Healing does not revive it, and new connections work. The kernel's keepalive is not
+  simulated, so this stands for both a firewall that drops packets and a proxy that swallows them.
 - A **partition** blocks links in one or both directions. As with TCP retransmission, bytes arrive
   in order after it heals. Connection attempts get no response until then.
 - A **broken** connection loses a random suffix of the bytes in flight in each direction. The ends
@@ -38,10 +42,12 @@ _RETRY_SECONDS: Final = 0.3
 class ConnectionEnd:
     """One end of a connection; `peer` is the other."""
 
-    def __init__(self, network: "SimNetwork", process: SimProcess, host: str) -> None:
+    def __init__(self, network: "SimNetwork", process: SimProcess, host: str, port: int) -> None:
         self.network = network
         self.process = process
         self.host = host
+        self.port = port
+        """The port that was dialed, which is the same for both ends."""
         self.peer: ConnectionEnd = self
         self.receiver: SimStream | SimTransport | None = None
         """Its `on_data` and `on_end` run on the event loop of this end's process."""
@@ -50,6 +56,9 @@ class ConnectionEnd:
         """Whether its host lost the connection without notifying the peer."""
         self.is_held = False
         """Whether delivery is suspended regardless of the link. See `SimNetwork.give_up`."""
+        self.is_silenced = False
+        self.swallowed_bytes = 0
+        """How much this end has sent since it was silenced."""
         self.in_flight_bytes = 0
         self._in_flight: deque[tuple[float, bytes | None]] = deque()
         self._last_at = 0.0
@@ -61,6 +70,10 @@ class ConnectionEnd:
         taken: asyncio.Future[None] = self.process.create_future()
         peer = self.peer
         if self.is_closed or not self.process.is_alive:
+            taken.set_result(None)
+        elif self.is_silenced:
+            self.network.world.reach(Goal.DEAD_CONNECTION)
+            self.swallowed_bytes += len(data)
             taken.set_result(None)
         elif peer.is_lost:
             self.network.reset_later(self)
@@ -85,10 +98,12 @@ class ConnectionEnd:
     def carry(self, data: bytes | None) -> None:
         """Schedule the delivery of a piece to this end, or of end of stream if it is None."""
         network = self.network
-        if self.is_closed:
+        if self.is_closed or self.is_silenced:
             return
         sent_at = network.world.now + self.peer.process.spent  # The sender may have been blocked.
         when = max(self._last_at, sent_at + network.delay(self.peer.host, self.host))
+        if data and (bytes_per_second := network.bandwidth.get((self.peer.host, self.host))):
+            when += len(data) / bytes_per_second
         self._last_at = when
         self._in_flight.append((when, data))
         self.in_flight_bytes += 0 if data is None else len(data)
@@ -119,6 +134,11 @@ class ConnectionEnd:
             self.network.remove(self)
             if self.receiver is not None:
                 self.process.call_soon(self.receiver.on_end)
+
+    def silence(self) -> None:
+        self.is_silenced = True
+        self._in_flight.clear()
+        self.in_flight_bytes = 0
 
     def lose_suffix(self) -> None:
         kept = self.network.random.randint(0, len(self._in_flight))
@@ -239,9 +259,16 @@ class SimNetwork:
         self.hosts_up: set[str] = set()
         self.slow: dict[tuple[str, str], float] = {}
         """The extra delay of each slow link, in seconds."""
+        self.bandwidth: dict[tuple[str, str], float] = {}
+        """The bytes per second of each connection on a throttled link."""
         self._blocked: set[tuple[str, str]] = set()
         self._ends: dict[ConnectionEnd, None] = {}
         self._listeners: dict[tuple[str, int], tuple[SimProcess, Callable[[SimStream], None]]] = {}
+
+    @property
+    def ends(self) -> list[ConnectionEnd]:
+        """The ends that are open, oldest first."""
+        return list(self._ends)
 
     def delay(self, source: str, target: str) -> float:
         mean = self.delay_seconds
@@ -260,9 +287,20 @@ class SimNetwork:
             if (end.peer.host, end.host) == (source, target):
                 end.arrive()
 
+    def throttle(self, first: str, second: str, bytes_per_second: float) -> None:
+        self.world.reach(Goal.FAULT)
+        self.bandwidth[first, second] = self.bandwidth[second, first] = bytes_per_second
+
+    def silence(self, end: ConnectionEnd) -> None:
+        """Make a connection carry nothing in either direction, for ever."""
+        self.world.reach(Goal.FAULT)
+        end.silence()
+        end.peer.silence()
+
     def heal(self) -> None:
         self._blocked.clear()
         self.slow.clear()
+        self.bandwidth.clear()
         self.release()
         for end in list(self._ends):
             end.arrive()
@@ -286,7 +324,8 @@ class SimNetwork:
         listener = self._listeners.get(address)
         if listener is None or not listener[0].is_alive:
             raise ConnectionRefusedError(f"{target}:{port} is closed")
-        ours, theirs = ConnectionEnd(self, process, host), ConnectionEnd(self, listener[0], target)
+        ours = ConnectionEnd(self, process, host, port)
+        theirs = ConnectionEnd(self, listener[0], target, port)
         ours.peer, theirs.peer = theirs, ours
         self._ends[ours] = self._ends[theirs] = None
         listener[0].call_soon(listener[1], SimStream(theirs))

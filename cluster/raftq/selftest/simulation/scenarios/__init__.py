@@ -23,6 +23,7 @@ from raftq.selftest.simulation.scenarios import (
     batches,
     catching_up,
     clocks,
+    connections,
     debounce,
     disks,
     diverged_state,
@@ -65,6 +66,10 @@ _RESTARTS: Final = SimPlan(
     load=Load(producers=1, workers=0, runners=0, readers=0, pause=0.2),
 )
 _IDLE: Final = replace(_PLAN, load=Load(producers=1, workers=0, runners=0, pause=0.5))
+_SPARSE: Final = replace(_PLAN, load=Load(producers=1, workers=1, pause=0.3))
+_SILENCED: Final = replace(
+    _SPARSE, wall_error_ms=connections.WALL_ERROR_MS, goals=(Goal.DEAD_CONNECTION,)
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +116,37 @@ SCENARIOS: Final[dict[str, Scenario | groups.GroupScenario]] = {
         "connections break all the time, with responses in flight",
         random_faults.flapping,
         _delaying_acks(replace(_PLAN, load=Load(workers=1, readers=0, keepers=3))),
+    ),
+    "dead-links": Scenario(
+        "peer and client connections die silently, three times", connections.dead_links, _SILENCED
+    ),
+    "dead-follower-links": Scenario(
+        "the links between followers die silently, then the leader is killed",
+        connections.dead_follower_links,
+        _SILENCED,
+    ),
+    "dead-clients": Scenario(
+        "a firewall keeps dropping the connections of clients",
+        connections.dead_clients,
+        _reaching(Goal.DEAD_CONNECTION, _SPARSE),
+    ),
+    "low-bandwidth": Scenario(
+        "a request, a log entry and a snapshot cross slow links",
+        connections.low_bandwidth,
+        _reaching(Goal.SNAPSHOT_TRANSFER, replace(_SPARSE, seconds=15.0)),
+    ),
+    "brief-pauses": Scenario(
+        "nodes are paused for two seconds, and keep their links", connections.brief_pauses, _SPARSE
+    ),
+    "long-install": Scenario(
+        "a follower takes 12 s to install a snapshot",
+        connections.long_install,
+        _reaching(Goal.SCRIPTED_FAULT, replace(_SPARSE, settings=_BUSY_LOG)),
+    ),
+    "blocking-install": Scenario(
+        "as long-install, and the follower's event loop is blocked",
+        partial(connections.long_install, is_blocking=True),
+        _reaching(Goal.SCRIPTED_FAULT, replace(_SPARSE, settings=_BUSY_LOG)),
     ),
     "bad-disks": Scenario(
         "disks are slow, full or fail, or lose files", random_faults.bad_disks, _delaying_acks()

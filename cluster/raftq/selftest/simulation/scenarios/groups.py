@@ -19,7 +19,7 @@ from raftq.selftest.simulation.harness.installation import (
     adding,
 )
 from raftq.selftest.simulation.harness.restores import back_up, restore
-from raftq.selftest.simulation.scenarios import group_settings
+from raftq.selftest.simulation.scenarios import connections, group_settings
 from raftq.selftest.simulation.scenarios.cluster_faults import kept, require_leader, separate
 from raftq.selftest.simulation.scenarios.group_work import with_work
 
@@ -255,6 +255,11 @@ SCENARIOS: Final[dict[str, GroupScenario]] = {
         "hosts fail with a member of every group", partial(host_failures, 3)
     ),
     "group-answers": GroupScenario("the responses of single groups are lost", lost_answers),
+    "group-dead-links": GroupScenario(
+        "the connections of all groups die silently",
+        connections.dead_in_groups,
+        replace(_LIGHT, groups=2, wall_error_ms=connections.WALL_ERROR_MS),
+    ),
     "group-outage": GroupScenario("an extra group loses its majority", partial(outage, 1), _OUTAGE),
     "home-outage": GroupScenario(
         "the home group loses its majority", partial(outage, HOME), _OUTAGE
