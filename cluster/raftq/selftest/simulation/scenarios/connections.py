@@ -191,7 +191,6 @@ async def long_install(cluster: SimCluster, *, is_blocking: bool = False) -> Non
     def load_slowly() -> None:
         on_load()
         if replica.router.is_installing:  # Otherwise it loads its own snapshot at startup.
-            replica.snapshotter.on_load = on_load
             cluster.world.reach(Goal.SCRIPTED_FAULT)
             for _ in range(round(_LONG_SECONDS / step_seconds)):
                 process.spent += step_seconds
