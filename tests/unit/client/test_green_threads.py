@@ -2,6 +2,9 @@
 
 import subprocess
 import sys
+from types import ModuleType
+
+from raftq.client.green_threads import keep_loop_to_this_greenlet
 
 PROGRAM = """
 from gevent import monkey; monkey.patch_all()

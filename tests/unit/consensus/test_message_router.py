@@ -50,7 +50,9 @@ class Node:
         self.divergence = Mock(is_outdated=False, is_marked=False, may_send_snapshot=lambda: True)
         self.resolution = Mock(ignores_raft=False)
         links = SimpleNamespace(
-            send=lambda _, message: self.sent.append(message), is_linked=lambda _: self.is_linked
+            send=lambda _, message: self.sent.append(message),
+            is_linked=lambda _: self.is_linked,
+            set_may_block=lambda _: None,
         )
         self.router = MessageRouter(
             links,
