@@ -107,14 +107,14 @@ def check_slow(row, work):
     before_bytes = sent_bytes(connections)
     gateway.throttle(connections, row.bytes_per_second)
     finish(work)
-    # A worker may open a further connection, so that its lease extensions do not wait.
-    connections += gateway.connections[known:]
+    # A worker opens and closes further connections, so that its lease extensions do not wait.
+    original, connections = connections, connections + gateway.connections[known:]
     throttled_bytes = sent_bytes(connections) - before_bytes
     gateway.unthrottle()
     finish(row.small_work())  # A second copy that is still in a buffer arrives before this.
     if sent_bytes(connections) - before_bytes > row.bulk_bytes * (1 + OVERHEAD):
         raise InterruptedTransfer(f"bytes were sent twice: {connections}")
-    if closed := closed_among(connections):
+    if closed := closed_among(original):
         raise InterruptedTransfer(f"live connections were closed: {closed}")
     assert throttled_bytes > row.bulk_bytes / 2, "the work bypassed the slow link"
 
@@ -215,7 +215,7 @@ def warm_up(row, column, starting):
 
 
 class Table:
-    """Runs columns. A row serves all of them, but is started anew after one of its cells failed."""
+    """Runs columns. A row serves all of them, but is restarted after one of its cells failed."""
 
     def __init__(self, stack, new_directory):
         self._stack, self._new_directory = stack, new_directory

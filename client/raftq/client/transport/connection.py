@@ -179,7 +179,7 @@ class Connection(asyncio.Protocol):
             if type(call) in _WITH_NEW_TASKS:
                 self._send_batches()  # Preserve the order in which tasks were enqueued.
             frame = frame_of(self._last_id + 1, timeout_ms, call, raw, idempotency_key)
-            self._send(PendingCall(REPLY_OF[type(call)], future), frame)
+            self._send(PendingCall(REPLY_OF[type(call)], future, len(raw)), frame)
             if len(raw) > _LARGE_REQUEST_BYTES:
                 self._grace_periods[future] = _grace_period_seconds(len(raw), given_up)
                 future.add_done_callback(self._grace_periods.pop)
@@ -233,19 +233,24 @@ class Connection(asyncio.Protocol):
                 del self._open[call_id]
                 return
 
-    def keep_open(self, future: "asyncio.Future[object]") -> "asyncio.Future[object] | None":
-        """Return a future for the late reply to a timed-out call.
+    def keep_open(
+        self, future: "asyncio.Future[object]", *, is_only_route: bool
+    ) -> "asyncio.Future[object] | None":
+        """Return a future for the late reply to a timed-out call, or abandon it and return None.
 
-        A call that is cheap to send again is abandoned at once, and None is returned. Any other
-        stays pending until the node answers, which it does by the request's own timeout.
+        A large request is kept. If the client has no other connection, so is any unbatched call,
+        whose reply may be large. The node answers by the request's own timeout.
         """
         call_id = next((key for key, sent in self._open.items() if future in sent.futures), None)
         if call_id is None:
             return None
-        late: asyncio.Future[object] = self._loop.create_future()
-        if not self._open[call_id].redirect(future, late):
+        sent = self._open[call_id]
+        is_large = sent.size_of(future) > BULK_BYTES
+        if not (is_large or (is_only_route and isinstance(sent, PendingCall))):
             self.abandon(future)
             return None
+        late: asyncio.Future[object] = self._loop.create_future()
+        sent.redirect(future, late)
         self._open[call_id] = self._open.pop(call_id)  # The next call to time out is found first.
         late.add_done_callback(lambda done: done.cancelled() or done.exception())
         return late

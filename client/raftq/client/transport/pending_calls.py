@@ -41,16 +41,17 @@ class PendingCall(Struct):
 
     _kind: type[Reply] | type[HelloReply]
     _future: "asyncio.Future[object]"
+    _size: int = 0
 
     @property
     def futures(self) -> "Collection[asyncio.Future[object]]":
         return (self._future,)
 
-    def redirect(self, old: "asyncio.Future[object]", new: "asyncio.Future[object]") -> bool:
-        """Deliver the reply to another future. Either the request or its reply may be large."""
-        assert old is self._future
+    def size_of(self, _future: "asyncio.Future[object]") -> int:
+        return self._size
+
+    def redirect(self, _old: "asyncio.Future[object]", new: "asyncio.Future[object]") -> None:
         self._future = new
-        return True
 
     def answer(self, error: object, result: object) -> "Sequence[PendingBatch]":
         """Deliver the reply to the caller. Nothing needs to be resent."""
@@ -104,12 +105,12 @@ class PendingBatch(Struct, eq=False):
     def futures(self) -> "Collection[asyncio.Future[object]]":
         return self._items
 
-    def redirect(self, old: "asyncio.Future[object]", new: "asyncio.Future[object]") -> bool:
-        """Deliver the reply to a large call to another future. Return False for a small call."""
-        if len(self._items[old]) <= BULK_BYTES:
-            return False
+    def size_of(self, future: "asyncio.Future[object]") -> int:
+        return len(self._items[future])
+
+    def redirect(self, old: "asyncio.Future[object]", new: "asyncio.Future[object]") -> None:
+        """Deliver the reply to a call to another future."""
         self._items = {new if key is old else key: item for key, item in self._items.items()}
-        return True
 
     def raw(self) -> bytes:
         """Encode the batch. The result is empty if all callers have stopped waiting."""

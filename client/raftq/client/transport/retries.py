@@ -115,10 +115,6 @@ class _Attempts(Struct):
     """The latest request, if it timed out on a connection that is still open. The node may be
     forwarding it over a slow link, so a retry there waits for it instead of sending a copy."""
 
-    def keep_open(self, connection: Connection, timed_out: "asyncio.Future[object]") -> None:
-        if (reply := connection.keep_open(timed_out)) is not None:
-            self.unanswered = connection, reply
-
     def resume(self, connection: Connection) -> "asyncio.Future[object] | None":
         """Return the reply to the unanswered request if it is on this connection, or abandon it."""
         if self.unanswered is None:
@@ -423,7 +419,8 @@ class ClusterTransport:
             if connection.shares_link_with is not None and is_outage(error):
                 connection.close()  # It may lead to another node than the main one, which works.
             elif isinstance(error, CommitTimeout):
-                shared.keep_open(connection, future)
+                late = connection.keep_open(future, is_only_route=len(self.connections) == 1)
+                shared.unanswered = None if late is None else (connection, late)
             raise
         finally:
             timeouts.untrack(future)
