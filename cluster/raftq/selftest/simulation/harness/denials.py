@@ -134,9 +134,11 @@ class DenialTracker:
         # Make call ids unique across all processes of the run.
         forwarder._next_id = self._forwarders * _CALLS_PER_LIFE
 
-    def _forward(self, forward: Inside, forwarder: Inside, *arguments: object) -> object:
+    def _forward(
+        self, forward: Inside, forwarder: Inside, *arguments: object, **named: object
+    ) -> object:
         attempt = _Attempt("the node that forwarded it", forwarder._next_id + 1)
-        future = forward(forwarder, *arguments)
+        future = forward(forwarder, *arguments, **named)
         future.add_done_callback(partial(self._record_denial, attempt))
         return future
 
