@@ -225,6 +225,19 @@ def test_only_a_task_with_options_may_be_reported_as_leased_by_its_enqueue(
     assert rules(script) == (NOTHING if is_valid else {"wrong-state"})
 
 
+@pytest.mark.parametrize(
+    ("wait_ms", "is_abandoned", "is_valid"),
+    [(200, True, True), (50, True, False), (200, False, False)],
+)
+def test_an_abandoned_poll_may_lease_a_new_task_until_its_wait_ends(
+    script, wait_ms, is_abandoned, is_valid
+):
+    script.lease(0, lost=is_abandoned, wait_ms=wait_ms)
+    reply = Enqueued([EnqueuedTask(A, TaskState.LEASED, True)])
+    script.call(100, Enqueue("q", [NewTask(A, b"p", options=TaskOptions(unique_key="k"))]), reply)
+    assert ("wrong-state" not in rules(script)) == is_valid
+
+
 def test_a_task_is_created_in_the_state_that_was_asked_for(script: Script) -> None:
     script.enqueue(0, A, delay_ms=500, state=READY)
     assert rules(script) == {"wrong-state"}

@@ -38,9 +38,16 @@ def _may_have_run(timeline: Timeline, creation: Creation) -> bool:
     return creation.new.options is not None and any(
         isinstance(other.call, LeaseCall)
         and creation.queue in other.call.queues
-        and not (enqueue.ended_before(other) or other.ended_before(enqueue))
+        and not enqueue.ended_before(other)
+        and enqueue.invoked_at_ms <= _served_until_ms(other, other.call)
         for other in timeline.lease_calls
     )
+
+
+def _served_until_ms(operation: RecordedCall, poll: LeaseCall) -> float:
+    """A node keeps a long poll open even if its client has stopped waiting for the response."""
+    is_abandoned = operation.reply is None and operation.may_have_happened
+    return end_ms(operation) + (poll.wait_ms if is_abandoned else 0)
 
 
 def _created_once(task: TaskView) -> Iterator[Violation]:
