@@ -28,6 +28,7 @@ class Leader:
     def __init__(self, size=3):
         self.current = voters(size)
         self.is_leader = self.is_settled = self.is_drained = True
+        self.now, self.leads_since = now, 0.0
         self.outcome = True
         """Whether proposals commit, or None if they stay in flight."""
         self.down, self.entries_behind, self.proposals = (), 0, 0

@@ -168,8 +168,9 @@ async def following(path):
 
 
 @asynccontextmanager
-async def leading(path):
+async def leading(path, silent_peer=None):
     async with opened(path) as replica:
+        replica.links.silent_peer = silent_peer
         await replica.start()
         replica.elector.on_leader_connection_lost()
         await until(lambda: replica.machine.cluster_id and replica.members.members["n1"].directory)
@@ -379,6 +380,41 @@ async def test_listener_is_notified_of_each_change_of_the_members(tmp_path):
         await replica.remove_member("n3", soon())
         assert replica.view().reachable == {"n1": True, "n2": True, "n4": False}
         assert listener.leaders == ["n1", "n1"]
+
+
+@in_virtual_time
+async def test_removal_on_a_new_leader_waits_for_the_first_response_of_a_voter(tmp_path):
+    async with leading(tmp_path, silent_peer="n3") as replica:
+        removal = asyncio.create_task(replica.remove_member("n2", now() + 30))
+        await asyncio.sleep(0.5)
+        assert "n2" in replica.members.voters
+        replica.links.silent_peer = None
+        for kind in (AppendEntries, Heartbeat):
+            replica.links.deliver("n3", response_to(replica.links.received(kind)[-1]))
+        await removal
+        assert replica.members.voters == ("n1", "n3")
+
+
+@pytest.mark.parametrize(
+    ("led_seconds", "timeout", "waits_at_most"), [(0, 3_600, 2.1), (0, 1, 0.9), (2, 3_600, 0)]
+)
+@in_virtual_time
+async def test_removal_is_rejected_in_time_if_a_needed_voter_stays_silent(
+    tmp_path, led_seconds, timeout, waits_at_most
+):
+    async with leading(tmp_path, silent_peer="n3") as replica:
+        await asyncio.sleep(led_seconds)
+        started_at = now()
+        with pytest.raises(Conflict, match="no majority"):
+            await replica.remove_member("n2", now() + timeout)
+        assert now() - started_at <= waits_at_most
+
+
+@in_virtual_time
+async def test_new_leader_removes_a_silent_voter_without_waiting_for_it(tmp_path):
+    async with leading(tmp_path, silent_peer="n3") as replica:
+        await asyncio.wait_for(replica.remove_member("n3", now() + 30), 0.1)
+        assert replica.members.voters == ("n1", "n2")
 
 
 @pytest.mark.parametrize("memory", Memory)

@@ -67,6 +67,8 @@ class Leadership:
         self._founded_at = -inf  # When this node founded a new, empty cluster.
         self.is_leader = False
         """Whether this node is the leader, has caught up, and may propose."""
+        self.leads_since = -inf
+        """When this node last started to serve as the leader."""
         self.has_stopped = False
         """Whether the replica has stopped, after which the engine's state is not reliable."""
         self.is_transferring = False
@@ -121,6 +123,7 @@ class Leadership:
         if known[0] is not None:
             self.forwarder.on_leader(known[0])
         if leads and not led_this_term:
+            self.leads_since = self.now()
             self.leader_clock.start()
             self._found_cluster()
         elif not leads:

@@ -23,6 +23,8 @@ from raftq.protocol.errors import CommitTimeout, Conflict, LeadershipLost, NoLea
 _POLL_SECONDS: Final = 0.005
 _ENTRIES_BEHIND_MAX: Final = 64
 """A learner that lacks fewer committed entries than this is made a voter."""
+_FIRST_RESPONSE_SECONDS: Final = 2.0
+"""How long a voter has to connect and respond to a new leader before it counts as down."""
 
 
 class MemberChanges:
@@ -65,6 +67,7 @@ class MemberChanges:
         if node == self._node and removed(self._membership.current) is not None:
             await self._leader.transfer(deadline)
             raise self._leader.not_leader()
+        await self._wait_for_first_responses(self._membership.current.without(node), deadline)
         await self._change(removed, deadline)
 
     def tick(self) -> None:
@@ -106,6 +109,19 @@ class MemberChanges:
             self.is_busy = False
         if members is not None:
             await self._wait_for_commit(outcomes, deadline)
+
+    async def _wait_for_first_responses(self, members: MemberList, deadline: float) -> None:
+        """On a new leader, wait briefly until a majority of these members has responded.
+
+        A leader starts to serve once any majority has responded, and that one may include the node
+        to be removed. Half of the caller's time is left for the change or its rejection.
+        """
+        leader = self._leader
+        ends_at = min(leader.leads_since + _FIRST_RESPONSE_SECONDS, (leader.now() + deadline) / 2)
+        while leader.is_leader and leader.now() < ends_at:
+            if self._membership.has_majority(members, leader.reachable()):
+                return
+            await asyncio.sleep(_POLL_SECONDS)
 
     async def _wait_for_previous_change(self, deadline: float) -> None:
         while True:
