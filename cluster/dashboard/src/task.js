@@ -75,6 +75,9 @@ function Summary({ record, readAt }) {
     Arguments: encoding && html`<${Hidden} why=${whyHidden(encoding)} />`,
     Result: valueOf(record, "result"),
     Error: task.state !== "done" && task.error && html`<code class="failed">${task.error}</code>`,
+    "Lost data": record.lost_data?.map(
+      (text) => html`<div class="lost-data">${withCode(text)}</div>`,
+    ),
     Status: reasons?.length > 0 && withCode(reasons.map((each) => each.text).join("; ")),
     ...waitDetails(record, readAt),
     ...lifecycleDetails(record.steps, task.finished_at_ms, readAt),

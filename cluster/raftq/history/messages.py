@@ -351,6 +351,14 @@ class CheckFile(Struct, array_like=True, tag=120):
     """Check the file for damage soon, because an answer was malformed."""
 
 
+class ReportedLoss(Struct, array_like=True):
+    """A notice about lost data, with the queue and the time of its latest report."""
+
+    queue: str
+    notice: str
+    at_ms: int
+
+
 class StoredRecord(Struct, array_like=True):
     """What the history has about a task. `task` is None unless it has finished."""
 
@@ -366,6 +374,8 @@ class StoredRecord(Struct, array_like=True):
     started_by: Relative | None = None
     is_cut: bool = False
     missing_children: int = 0
+    lost_data: list[ReportedLoss] = []
+    """Of all tasks that have had the id."""
     """How many children have left the history or are too many to count, in any queue."""
 
 

@@ -14,7 +14,7 @@ from msgspec import structs
 from raftq.history import blocks
 from raftq.history.blocks import Selection
 from raftq.history.database import Damaged, checksum, scope_condition
-from raftq.history.messages import GetOutcome, GetResults, StoredRecord, StoredResult
+from raftq.history.messages import GetOutcome, GetResults, ReportedLoss, StoredRecord, StoredResult
 from raftq.history.prefilter import text_condition
 from raftq.history.task_rows import TASK_COLUMNS, StoredTask
 from raftq.history.workflows import NEWEST, workflow_of
@@ -32,6 +32,7 @@ from raftq.protocol.options import TaskFilter
 from raftq.protocol.replies import TaskStatus
 from raftq.protocol.search.criteria import keys_of, matches_fields
 from raftq.protocol.search.query import NAMES_SEPARATOR, TextQuery
+from raftq.protocol.wire import lost_data
 
 _FROM: Final = "FROM tasks CROSS JOIN kinds USING (kind)"
 _SEARCH_SECONDS: Final = 0.5
@@ -40,6 +41,8 @@ _WINDOW: Final = 50_000
 _INDEXED_KINDS_MAX: Final = 200
 _CANDIDATES_MAX: Final = 1_000
 """The rows that one statement returns for the exact check of a search's text."""
+_LOSS_REPORTS_MAX: Final = 100
+"""The newest reports of a task from which its notices about lost data are read."""
 
 
 _by_sequence: Final = attrgetter("sequence")
@@ -90,13 +93,14 @@ def record(db: sqlite3.Connection, call: RecordCall) -> StoredRecord:
     for token, queue, number, worker, began, ended, how, error, *report in db.execute(
         "SELECT token, queue, number, worker, began, ended, how, error, reported_ms, "
         "ifnull(reported_error, ''), ifnull(reported_log, '') FROM attempts WHERE id = ? "
-        f"ORDER BY token DESC LIMIT {limits.ATTEMPTS_MAX_LIMIT}",
-        (call.task_id,),
+        f"AND (number NOTNULL OR token = ?) ORDER BY token DESC LIMIT {limits.ATTEMPTS_MAX_LIMIT}",
+        (call.task_id, status and status.token),
     ):
+        _, lines = lost_data.split(report[2])
         if number is not None:
-            attempts.append(AttemptRecord(number, worker, began, ended, how, error, report[2]))
+            attempts.append(AttemptRecord(number, worker, began, ended, how, error, lines))
         elif status is not None and (token, queue) == (status.token, status.queue):
-            reported = (report[0], report[1], report[2])
+            reported = (report[0], report[1], lines)
     attempts.reverse()
     if task is not None and task.state in (ShownState.DONE, ShownState.FAILED):
         (run_ms, error, log), began = reported, task.started_at_ms or 0
@@ -105,7 +109,25 @@ def record(db: sqlite3.Connection, call: RecordCall) -> StoredRecord:
         attempts.append(AttemptRecord(task.attempts, worker, began, ended, task.state, error, log))
     schedule = db.execute("SELECT schedule FROM ticks WHERE id = ?", (call.task_id,)).fetchone()
     workflow = workflow_of(db, call.task_id, call.scope)
-    return StoredRecord(task, status, attempts, workflow, schedule and schedule[0])
+    losses = _losses(db, call.task_id)
+    return StoredRecord(
+        task, status, attempts, workflow, schedule and schedule[0], lost_data=losses
+    )
+
+
+def _losses(db: sqlite3.Connection, task_id: bytes) -> list[ReportedLoss]:
+    """Return the distinct notices of all runs, even those that ended in a wait, oldest first."""
+    rows = db.execute(
+        "SELECT queue, at, reported_log FROM attempts WHERE id = ? AND reported_log GLOB ? "
+        f"ORDER BY token DESC LIMIT {_LOSS_REPORTS_MAX}",
+        (task_id, f"{lost_data.PREFIX}*"),
+    ).fetchall()
+    latest = {
+        (queue, notice): ReportedLoss(queue, notice, at_ms)
+        for queue, at_ms, log in reversed(rows)
+        for notice in lost_data.split(log)[0]
+    }
+    return list(latest.values())
 
 
 def results(db: sqlite3.Connection, request: GetResults) -> list[StoredResult]:

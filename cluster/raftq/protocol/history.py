@@ -367,6 +367,8 @@ class TaskReport(Struct, array_like=True, frozen=True, tag=81):
     child_counts: dict[str, int] = {}
     code: TaskCode | None = None
     """The versions and patches of a durable task's current round, if its records have any."""
+    lost_data: list[str] | None = None
+    """Up to 10 notices about values that the task has stored incompletely, if there are any."""
 
 
 class Percentiles(Struct, array_like=True, frozen=True, gc=False):

@@ -14,6 +14,7 @@ from raftq.app.codecs.pipeline import Codecs, is_encoded
 from raftq.app.errors import StoreUnavailable, UndecodableValue
 from raftq.app.errors.remote_error import type_name
 from raftq.protocol.error_texts import CANCELLED_STEP
+from raftq.protocol.wire import lost_data
 from raftq.protocol.wire.encoded import TEXT_NOTICE, TEXT_SEPARATOR
 
 _HEAD: Final = r"(?:try \d{1,9} of \d{1,9}: )?(?:[\w.<>]{1,160}: )?"
@@ -43,10 +44,13 @@ def encode_error(codecs: Codecs, text: str, characters_max: int) -> str:
 
 
 def encode_log(codecs: Codecs, log: str, characters_max: int) -> str:
-    """Encrypt a log, without its oldest lines if necessary."""
-    if codecs.encrypt is None or not log:
+    """Encrypt a log, without its oldest lines if necessary. Notices of lost data stay readable."""
+    notices, lines = lost_data.split(log)
+    if codecs.encrypt is None or not lines:
         return log
-    return _tokens(codecs, log.encode(errors="replace")[-_bytes_within(characters_max) :])
+    head = lost_data.join(notices, "")
+    bytes_max = _bytes_within(characters_max - len(head))
+    return head + _tokens(codecs, lines.encode(errors="replace")[-bytes_max:])
 
 
 def _bytes_within(characters: int) -> int:
@@ -62,13 +66,14 @@ def _tokens(codecs: Codecs, secret: bytes) -> str:
 
 def decode_text(codecs: Codecs, text: str) -> str:
     """Decrypt an error or a log, or raise UndecodableValue. Other strings stay as they are."""
-    if (match := _ENCRYPTED.fullmatch(text)) is None:
+    notices, rest = lost_data.split(text)  # An older node leaves them in the log.
+    if (match := _ENCRYPTED.fullmatch(rest)) is None:
         return text
     first, _, second = match[2].partition(" ")
     secret = _decode_token(codecs, first) if first else b""
     with suppress(UndecodableValue):  # The cluster has truncated it.
         secret += _decode_token(codecs, second) if second else b""
-    return match[1] + secret.decode(errors="ignore")
+    return lost_data.join(notices, "") + match[1] + secret.decode(errors="ignore")
 
 
 def _decode_token(codecs: Codecs, token: str) -> bytes:

@@ -27,7 +27,7 @@ from raftq.app.durable.turns import Turns
 from raftq.app.durable.waits import ReceivedSignal
 from raftq.app.errors import InvalidStep, NotRunning
 from raftq.app.jobs.job import Job, agather, gather
-from raftq.app.jobs.run_control import RunControl, Running, current_run
+from raftq.app.jobs.run_control import RunControl, Running, current_run, item_lost_data
 from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
 from raftq.app.serialization.stored_results import pack_progress
 from raftq.app.tasks.drafts import DraftBatch
@@ -40,6 +40,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.client.transport.fail_fast import full_timeout
 from raftq.common.asyncio_internals import running_loop
 from raftq.protocol.errors import InvalidRequest, RaftqError
+from raftq.protocol.wire import lost_data
 from raftq.protocol.wire.scheduled_calls import tick_time
 
 J = TypeVar("J")
@@ -756,6 +757,17 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
     def _note_enqueue(self) -> None:
         if (run := self._run) is not None and run._journal is not None:
             spawns.check_enqueue(run._journal, is_replay=run.has_steps)
+
+    def _note_lost_data(self, text: str) -> None:
+        """Show on the task's page that a value was stored incompletely. This is thread-safe.
+
+        The text is never encrypted, so it may name steps, classes and fields, but no values.
+        """
+        notice = lost_data.as_notice(self.secrets.text(text))
+        if (of_item := item_lost_data.get()) is not None:
+            of_item.append(notice)
+        elif self._run is not None:
+            self._run._note_lost_data(notice)
 
     def _reject_in_batch(self, feature: str, kind: type[Exception] = InvalidRequest) -> None:
         if self.batch:

@@ -36,6 +36,8 @@ class DurableRun(LeasedRun, Protocol):
     _is_final: bool
     _journal: "StepJournal | None"
 
+    def _note_lost_data(self, notice: str) -> None: ...
+
 
 class StepJournal:
     """The threads of a task may share it."""

@@ -32,6 +32,7 @@ from raftq.protocol.commands import AckItem, FailItem
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import LeasedTask
+from raftq.protocol.wire import lost_data
 
 _log = logging.getLogger(__name__)
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -134,11 +135,21 @@ class Run:
     """Whether the attempt only decides whether a prepared task may run."""
     _combines_waits: bool = False
     """Whether the cluster accepts `AnyWaitItem` and `end_wait`."""
+    _lost_data: tuple[str, ...] = ()
+    """Notices about incompletely stored values. The history receives them after any outcome."""
+    _forward_lost_data: Callable[[str], None] = field(default=_ignore, repr=False)
+    """In a child process, sends a new notice to the worker."""
 
     def write_log(self, text: str) -> None:
         """Append to the attempt's log. The caller masks secrets first. This is thread-safe."""
         self.log.extend(text[-limits.ATTEMPT_LOG_BYTES_MAX :].encode(errors="replace"))
         del self.log[: -limits.ATTEMPT_LOG_BYTES_MAX]
+
+    def _note_lost_data(self, notice: str) -> None:
+        # A lock could stay held after an interrupt. Racing threads may add a notice twice instead.
+        if notice not in self._lost_data and len(self._lost_data) < lost_data.NOTICES_MAX:
+            self._lost_data += (notice,)
+            self._forward_lost_data(notice)
 
     def check_lease(self) -> None:
         """Check that the lease is still valid, immediately before calling the task's function.

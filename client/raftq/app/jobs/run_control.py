@@ -78,9 +78,12 @@ class Running(Protocol):
     @property
     def _running_step(self) -> RunningStep | None: ...
     def _note_enqueue(self) -> None: ...
+    def _note_lost_data(self, text: str) -> None: ...
 
 
 current_run: Final[ContextVar[Running | None]] = ContextVar("raftq_run", default=None)
+item_lost_data: Final[ContextVar[list[str] | None]] = ContextVar("raftq_item", default=None)
+"""Collects the notices about the result of one batch item, which do not concern the others."""
 
 
 @contextmanager

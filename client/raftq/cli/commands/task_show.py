@@ -186,6 +186,9 @@ def _print(details: _Details, *, all_logs: bool, all_steps: bool, full_traceback
     if steps is not None and steps.divergence:
         fields["diverged"] = Toned(output.safe(steps.divergence), "warning")
     if report is not None:
+        for number, notice in enumerate(report.lost_data or (), 1):
+            label = "lost data" if number == 1 else f"lost data {number}"
+            fields[label] = Toned(output.safe(notice), "warning")
         fields |= _family_fields(report)
         if (total := len(report.attempts)) > report.task.attempts and "attempts" in fields:
             counted = f"; since the last step or manual retry: {fields['attempts']}"

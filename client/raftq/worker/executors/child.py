@@ -125,6 +125,8 @@ class Child:
             _combines_waits=request.combines_waits,
             _feed_position=request.feed_position,
         )
+        if request.accepts_lost_data:
+            run._forward_lost_data = partial(self._send_lost_data, run.token)
         control = _ChildControl(self, run)
         self._log_owner = (os.getpid(), run.token)
         try:
@@ -161,6 +163,9 @@ class Child:
         return child_messages.RunFinished(
             result, failure, memory_bytes(), follow_ups, run.has_new_steps, run._is_final
         )
+
+    def _send_lost_data(self, token: int, notice: str) -> None:
+        self.send_whole(child_messages.LostData(token, notice))
 
     def _write_log(self, run: Run, text: str) -> None:
         # A thread or a fork of an earlier attempt may still be logging.

@@ -55,6 +55,8 @@ class RunRequest(Struct, array_like=True, frozen=True):
     keeps_feeds: bool = False
     feed_position: int = 0
     combines_waits: bool = False
+    accepts_lost_data: bool = False
+    """Whether the worker can decode `LostData`."""
 
 
 class ChildReady(Struct, array_like=True, frozen=True, tag=1):
@@ -129,9 +131,17 @@ class Sampled(Struct, array_like=True, frozen=True, tag=8):
     samples: dict[int, StackSample]
 
 
+class LostData(Struct, array_like=True, frozen=True, tag=9):
+    """An attempt has stored a value incompletely."""
+
+    token: int
+    notice: str
+
+
 ChildMessage: TypeAlias = (
     ChildReady
     | Sampled
+    | LostData
     | NewFeedEntries
     | DeadlineExtended
     | RunFinished

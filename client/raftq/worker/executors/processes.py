@@ -217,6 +217,7 @@ class ChildProcess:
             run._keeps_feeds,
             run._feed_position,
             run._combines_waits,
+            accepts_lost_data=True,
         )
         self._writer.write(child_messages.frame(request))
         timed.start_clock()
@@ -315,6 +316,8 @@ class ChildProcess:
                 run._feed = FeedBuffer(run.token, run._feed_position)
                 run._watch_feed(run._feed, partial(self._confirm, run.token))
             run._feed.merge(report.after, report.entries)
+        elif isinstance(report, child_messages.LostData) and report.token == run.token:
+            run._note_lost_data(report.notice)
         elif isinstance(report, child_messages.RunFinished):
             self._memory_bytes = report.memory_bytes
             run.has_new_steps, run._is_final = report.has_new_steps, report.is_final

@@ -64,6 +64,7 @@ from raftq.protocol.history import AttemptReport
 from raftq.protocol.options import WorkerDescription
 from raftq.protocol.placement import token_group
 from raftq.protocol.replies import LeasedTask, SettledTask
+from raftq.protocol.wire import lost_data
 from raftq.worker.loop.feed_sender import FeedSender
 from raftq.worker.loop.prefetch import PREFETCH_HOLD_SECONDS, PrefetchBuffer, PrefetchEstimator
 from raftq.worker.loop.slots import AttemptLease, BatchQueue, Share, SlotLender, Slots
@@ -519,6 +520,7 @@ class Worker:
             self._give_up(run, failure(run, error))
             return
         except LeaseEnded:
+            self._report(run)
             self._leases.remove(run.token)
             return
         except RunCrashed as error:
@@ -562,7 +564,9 @@ class Worker:
             # under a limit, which must not happen before the handler has finished.
             outcome = RequeueItem(held.token)
             _log.info("cancelled_run_released", extra=held.run._log_fields)
+            self._report(held.run)
         elif held.token not in self._leases:
+            self._report(held.run)
             return
         held.is_settling = True
         if isinstance(outcome, FailItem):
@@ -578,8 +582,17 @@ class Worker:
         self._settlements.add(outcome, may_wait=may_wait)
 
     def _report_log(self, run: Run) -> None:
-        if log := run.log.decode(errors="ignore"):  # Its first character may be cut.
-            run.log.clear()
+        self._report(run, run.log.decode(errors="ignore"))  # Its first character may be cut.
+        run.log.clear()
+
+    def _report(self, run: Run, log: str = "") -> None:
+        """Send the history an attempt's notices about lost data and `log`, if there are any.
+
+        The history keeps only an attempt's first report. Notices without a log therefore wait for
+        the reply to the outcome, because a rejected outcome becomes a failure, whose log is kept.
+        """
+        if log or run._lost_data:
+            log, run._lost_data = lost_data.join(run._lost_data, log), ()
             report = AttemptReport(run.task_id, run.token, run.queue, log)
             self._reports[token_group(run.token)].add(report)
 
@@ -593,6 +606,8 @@ class Worker:
                 self._settlements.add(failed)
             return
         held = self._leases.remove(item.token)
+        if held is not None and held.run._lost_data:
+            self._report(held.run)
         if code == TaskCancelled.code:
             if held is not None:  # It was cancelled after its last extension.
                 _log.info("run_cancelled", extra=held.run._log_fields)
@@ -703,6 +718,8 @@ class Worker:
                     self._settle(held, self._crashed(held.run, RunCrashed(self._crash_reason)))
         for failed in self._deferred_failures:
             self._settlements.add(failed)
+        for held in interrupted:
+            self._report(held.run)
         # The reports are sent meanwhile, so they do not prolong a shutdown during an outage.
         reports_end_at = self._loop.time() + _SETTLE_SECONDS
         await self._record_all(give_up_at)

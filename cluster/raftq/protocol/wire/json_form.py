@@ -75,6 +75,7 @@ _ONLY_IF_SET: Final = {
     "TaskStatus.replaced_by",
     "TaskStatus.wait",
     "TaskReport.code",
+    "TaskReport.lost_data",
     "Wait.value_types",
     "TaskSummary.wait",
     "WorkflowTask.wait",

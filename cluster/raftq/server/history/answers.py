@@ -52,6 +52,7 @@ from raftq.protocol.history import (
     WorkflowsCall,
 )
 from raftq.protocol.steps import StepList
+from raftq.protocol.wire import lost_data
 from raftq.server.history import in_memory, timelines
 from raftq.server.history.link import HistoryUnavailable
 from raftq.server.history.local import SWITCHED_OFF, History
@@ -250,10 +251,16 @@ def _report(
         steps = StepList(
             task.id, status.steps, failures=status.failed_steps, divergence=status.divergence
         )
+    notices = [
+        loss.notice
+        for loss in stored.lost_data
+        if loss.queue == task.queue and loss.at_ms >= task.enqueued_at_ms
+    ]
     report = TaskReport(
         *(task, status.result, status.is_call, attempts, stored.workflow, stored.schedule),
         *(coverage, steps, status.is_resumable, status.replaced_by),
         code=code,
+        lost_data=notices[: lost_data.NOTICES_MAX] or None,
     )
     return timelines.with_timeline(machine, report, status, stored, call.scope, now_ms)
 
