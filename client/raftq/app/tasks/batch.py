@@ -20,6 +20,7 @@ from raftq._aliases import released_names
 from raftq.app.errors import InvalidTask, RunFailed, UnstorableResult
 from raftq.app.errors.groups import drop_tracebacks
 from raftq.app.errors.remote_error import RemoteError
+from raftq.app.jobs.run_control import item_lost_data
 from raftq.app.serialization import envelope
 from raftq.app.serialization.annotations import shown
 from raftq.app.serialization.exact_numbers import array_rows, is_array_type
@@ -81,6 +82,7 @@ class ItemOutcome(Struct, array_like=True, frozen=True):
     error: str | None = None
     delay_ms: int | None = None
     is_final: bool = False
+    lost_data: list[str] = []
 
     def failure(self) -> RunFailed | None:
         return None if self.error is None else RunFailed(self.error, self.delay_ms, self.is_final)
@@ -223,10 +225,14 @@ class BatchCall:
 
     def _outcome(self, position: int, result: object) -> ItemOutcome:
         if not isinstance(result, BaseException):
+            notices: list[str] = []
+            before = item_lost_data.set(notices)
             try:
-                return ItemOutcome(self._task._encode_result(result))
+                return ItemOutcome(self._task._encode_result(result), lost_data=notices)
             except UnstorableResult as error:
                 result = error
+            finally:
+                item_lost_data.reset(before)
         self.errors[position] = result
         text = RemoteError.of(result).masked(self.secrets.text).text
         return ItemOutcome(None, text, *terms(result, self._task._retrying))

@@ -177,7 +177,11 @@ async def _call(part: Sequence[_Member]) -> None:
             member.call = None
             if log:
                 member.run.write_log(log)
+            for notice in run._lost_data:
+                member.run._note_lost_data(notice)
     for member, outcome in zip(part, outcomes, strict=True):
+        for notice in outcome.lost_data:
+            member.run._note_lost_data(notice)
         member.finish(outcome.result, outcome.failure())
 
 
