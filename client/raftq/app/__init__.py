@@ -30,6 +30,7 @@ if TYPE_CHECKING:
         InvalidArguments,
         InvalidStep,
         InvalidTask,
+        LostDataWarning,
         NotRunning,
         ResultTimeout,
         RetryLater,
@@ -75,10 +76,10 @@ __all__ = [
     "CancelRequested", "Chain", "Client", "Conflict", "Context", "DoNotRetry", "Draft",
     "FailedTask", "Failure", "FeedItem", "Flow", "Forbidden", "ForgottenTask", "Group", "Hook",
     "InvalidArguments", "InvalidRequest", "InvalidStep", "InvalidTask", "Job", "Jobs", "KeyTaken",
-    "NoLeader", "NotEmitted", "NotRunning", "OutcomeUnknown", "Outgoing", "PayloadTooLarge",
-    "QueueFull", "RaftqError", "RateLimited", "ReceivedSignal", "ResultTimeout", "RetryLater",
-    "SavedSchedule", "Secret", "Signature", "Step", "StepTimeout", "Suspended", "Task",
-    "TaskFailed", "TaskState", "TimeLimitExceeded", "UnavailableError", "UnknownTask",
+    "LostDataWarning", "NoLeader", "NotEmitted", "NotRunning", "OutcomeUnknown", "Outgoing",
+    "PayloadTooLarge", "QueueFull", "RaftqError", "RateLimited", "ReceivedSignal", "ResultTimeout",
+    "RetryLater", "SavedSchedule", "Secret", "Signature", "Step", "StepTimeout", "Suspended",
+    "Task", "TaskFailed", "TaskState", "TimeLimitExceeded", "UnavailableError", "UnknownTask",
     "UnknownTaskName", "UnreadablePayload", "UnreadableResult", "UnstorableResult", "WaitTimeout",
     "backoff", "current", "shared_task",
 ]
@@ -90,7 +91,7 @@ _EXPORTS = {
     "raftq.app.application.schedules": "SavedSchedule",
     "raftq.app.errors": (
         "AmbiguousKeyWarning ArgumentChangedWarning CancelRequested DoNotRetry InvalidArguments "
-        "InvalidTask NotRunning ResultTimeout "
+        "InvalidTask LostDataWarning NotRunning ResultTimeout "
         "RetryLater TaskFailed TimeLimitExceeded UnknownTaskName UnreadablePayload "
         "UnreadableResult UnstorableResult InvalidStep StepTimeout Suspended WaitTimeout"
     ),

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, Self, TypeVar, Unpack, cast, overload
 
 from raftq._aliases import released_names
 from raftq.app.application import schedules
-from raftq.app.application.builtin_tasks import join, when_failed
+from raftq.app.application.builtin_tasks import join_for, when_failed
 from raftq.app.application.declarations import Declarations, is_interactive_redefinition, shared
 from raftq.app.application.schedules import DeclaredSchedule, SavedSchedule, ScheduleDecorator
 from raftq.app.application.topics import Topic, sync_bindings
@@ -113,6 +113,8 @@ class App(Declarations):
             order across groups and everything that needs a key. None by default.
         codecs: `Encrypt` and `Offload` from `raftq.codecs`, which encrypt what the App stores and
             keep large values outside the cluster. None by default.
+        strict_values: Whether a value that would lose data, such as a `SecretStr` in a result, a
+            step or a signal, is an error. By default it is stored and causes a warning.
     """
 
     def __init__(
@@ -130,6 +132,7 @@ class App(Declarations):
         version: str | None = None,
         spread: Iterable[str] = (),
         codecs: Iterable[Encrypt | Offload] = (),
+        strict_values: bool = False,
     ) -> None:
         self.spread: Final = spread_queues(spread)
         """The names of the spread queues."""
@@ -137,6 +140,7 @@ class App(Declarations):
         if self.spread:
             placement = Spreading(self.spread, lambda: self._access, self.new_async_client)
         super().__init__(serializer or MsgpackSerializer(), placement)
+        self.strict_values = strict_values
         self._codecs = live_codecs = Codecs(listed("codecs", codecs))
         if not isinstance(addresses, str | list | tuple | None):
             addresses = listed("addresses", addresses)  # Every new client reads them.
@@ -160,7 +164,7 @@ class App(Declarations):
         self.schedules: Final[Mapping[str, DeclaredSchedule]] = MappingProxyType(self._schedules)
         self._discovery_rules: Final[list[_DiscoveryRule]] = []
         self._builtin_tasks: Final[Mapping[str, Task[..., Any]]] = {
-            JOIN: SyncTask(self, join, {"name": JOIN}, self.serializer),
+            JOIN: SyncTask(self, join_for(self.serializer), {"name": JOIN}, self.serializer),
             WHEN_FAILED: SyncTask(self, when_failed, {"name": WHEN_FAILED}, MsgpackSerializer()),
         }
         """The internal tasks of workflows by name. Only a join handles the user's values."""

@@ -144,6 +144,7 @@ class Declarations:
         self._placement: Final = placement
         self._codecs = NO_CODECS
         """Testing mode replaces their store."""
+        self.strict_values = False
         self._registry: Final = Registry(placement)
         self.tasks: Final[Mapping[str, Task[..., Any]]] = self._registry
         """The tasks by name. Tasks that share a name are listed as `module.name`."""
@@ -428,6 +429,7 @@ class SharedTasks(Declarations):
     def join(self, app: TaskOwner, registry: Registry) -> None:
         """Add all current and future shared tasks to an App's registry."""
         self._app, self._codecs = ref(app), app._codecs
+        self.strict_values = app.strict_values
         self._registries[id(registry)] = registry
         for task in self.tasks.values():
             registry.add(task)

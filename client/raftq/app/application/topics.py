@@ -14,14 +14,12 @@ from msgspec import Raw, structs
 from raftq.app.jobs.connections import Connections
 from raftq.app.jobs.job import Job
 from raftq.app.serialization.records import is_record
-from raftq.app.serialization.serializer import MsgpackSerializer
-from raftq.app.serialization.typed_values import has_union_fields, with_class_tags
+from raftq.app.serialization.stored_results import encode_message
 from raftq.app.tasks.arguments import CallArguments
 from raftq.app.tasks.drafts import Outgoing, around_sending
 from raftq.app.tasks.task import Task, TaskOwner
 from raftq.client import AsyncClient, Binding, TaskKeywords, TaskOptions
 from raftq.client.arguments.ids import task_ids
-from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.topics import matches
 from raftq.protocol.wire import envelope
 from raftq.protocol.wire.marks import tag_name
@@ -65,20 +63,11 @@ class Topic:
             if any(matches(pattern, self._name) for pattern in task._patterns):
                 task._arguments.named(CallArguments(args, kwargs))
                 secret |= dict.fromkeys(task._arguments.secret_places(CallArguments(args, kwargs)))
-        serializer = MsgpackSerializer()
-        encode, given = serializer.encode, envelope.by_place(args, kwargs)
-        try:
-            stored = [Raw(encode(value)) for value in args]
-            named = {key: Raw(encode(value)) for key, value in kwargs.items()}
-            marked = {
-                place: encode(with_class_tags(serializer, value))
-                for place, value in given.items()
-                if has_union_fields(value)
-            }
-        except (TypeError, ValueError) as error:
-            raise InvalidRequest(
-                f"an argument for {self._name!r} cannot be sent: {error}"
-            ) from None
+        app, given = self._app, envelope.by_place(args, kwargs)
+        forms = {at: encode_message(app.serializer, self._name, given[at], app) for at in given}
+        stored = [Raw(forms[at][0]) for at in range(len(args))]
+        named = {key: Raw(forms[key][0]) for key in kwargs}
+        marked = {at: tagged for at, (_, tagged) in forms.items() if tagged}
         extras = envelope.Extras(
             outgoing.headers,
             has_backoff="backoff" in self._options,

@@ -161,7 +161,9 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             InvalidArguments: The value cannot be encoded.
         """
         codecs, masked = self._app._codecs, self.secrets.value(value)
-        stored = pack_progress(self._app.serializer, masked, self.name, codecs.progress_bytes_max)
+        stored = pack_progress(
+            self._app.serializer, masked, self.name, codecs.progress_bytes_max, self._app
+        )
         self._control.tell(codecs.encode_inline(stored) if codecs.is_active else stored)
 
     def emit(self, name: str, value: object = None) -> None:

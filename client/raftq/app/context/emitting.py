@@ -117,7 +117,8 @@ def _is_encodable(text: str) -> bool:
 
 def _encoded(journal: StepJournal, name: str, value: object) -> bytes:
     app, secrets = journal.attempt.app, journal.attempt.secrets
-    stored = encode_item(app.serializer, name, secrets.value(value) if secrets else value)
+    masked = secrets.value(value) if secrets else value
+    stored = encode_item(app.serializer, name, masked, journal.attempt.task_name, app)
     if app._codecs.is_active:
         stored = app._codecs.encode_inline(stored)
     if len(stored) > limits.FEED_ITEM_BYTES_MAX:

@@ -51,6 +51,13 @@ class ArgumentChangedWarning(UserWarning):
     """An argument was enqueued, but the task will receive part of it as another type or value."""
 
 
+class LostDataWarning(UserWarning):
+    """In testing mode, a task has stored a value with a substitute in place of one of its fields.
+
+    For example, a `SecretStr` is stored as asterisks. `App(strict_values=True)` fails the task.
+    """
+
+
 @never_retried
 class UnstorableResult(InvalidArguments, PayloadTooLarge):
     """A task's result cannot be stored because of its type or size.

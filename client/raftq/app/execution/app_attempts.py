@@ -37,9 +37,9 @@ from raftq.app.jobs.run_control import RunControl
 from raftq.app.serialization import envelope
 from raftq.app.serialization.envelope import Envelope
 from raftq.app.serialization.serializer import Serializer
-from raftq.app.serialization.stored_results import hints_as_tags
+from raftq.app.serialization.type_hints import hints_as_tags
 from raftq.app.tasks.drafts import in_parts
-from raftq.app.tasks.flows import WHEN_FAILED
+from raftq.app.tasks.flows import JOIN, WHEN_FAILED
 from raftq.app.tasks.retry_rules import pause_ms
 from raftq.app.tasks.task import Invocation, Task
 from raftq.client.async_client import AsyncClient
@@ -231,6 +231,7 @@ async def with_results(
     takes = packed.extras.takes or 0
     options = (await client.task(task_id)).options
     parents = [] if options is None else options.depends_on[: takes or 1]
+    is_passed_on = packed.name == JOIN and serializer.name == envelope.MSGPACK
 
     async def result_of(parent: bytes) -> bytes:
         status = await client.task(parent)
@@ -238,7 +239,7 @@ async def with_results(
             return serializer.encode(None)
         stored = status.result
         plain = await codecs.adecode(stored) if stored.startswith(PREFIX) else stored
-        return hints_as_tags(serializer, plain)
+        return plain if is_passed_on else hints_as_tags(serializer, plain)
 
     results = await gather_in_batches(map(result_of, parents))
     if not takes:  # It follows a single task, and not a group.

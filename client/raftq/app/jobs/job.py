@@ -73,6 +73,9 @@ class JobOwner(Protocol):
     def serializer(self) -> Serializer: ...
 
     @property
+    def strict_values(self) -> bool: ...
+
+    @property
     def remote_exceptions(self) -> Iterable[type[Exception]]: ...
 
     def job(self, id: AnyId) -> "Job[object]": ...
@@ -248,7 +251,9 @@ class Job(JobFeed, Generic[R_co]):
 
     def _signal(self, name: str, value: object, key: str | None) -> Sender[None]:
         """Encode a signal, and return the function that sends it with an idempotency key."""
-        encoded = encode_signal(self._serializer, name, value, self._codecs.signal_bytes_max)
+        encoded = encode_signal(
+            self._serializer, name, value, self._codecs.signal_bytes_max, self._app
+        )
 
         async def send(client: AsyncClient, key: str | None) -> None:
             await client.signal(self.id, name, encoded, idempotency_key=key)

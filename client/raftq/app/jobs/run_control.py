@@ -3,7 +3,7 @@
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 from uuid import UUID
 
 from raftq.app.jobs.feed_buffer import FeedBuffer
@@ -65,6 +65,8 @@ class Running(Protocol):
 
     @property
     def _control(self) -> RunControl: ...
+    @property
+    def app(self) -> Any: ...
     @property
     def task_id(self) -> UUID: ...
     @property

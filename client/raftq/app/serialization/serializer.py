@@ -79,8 +79,8 @@ class MsgpackSerializer:
 
     `enqueue` rejects an argument that would lose data: a pydantic `SecretStr`, an excluded field
     that is not at its default, a field that only a subclass has, or a value that a validator would
-    change again. Convert Django's `SafeString` with `str(value)`. A result that would change is
-    stored, and the worker logs `result_changes`.
+    change again. A result that would change is stored, and the worker logs `result_changes`.
+    See `strict_values` of `App`.
 
     Args:
         encode_hook: Converts a value of a custom type to a supported one. It raises
@@ -199,8 +199,11 @@ class MsgpackSerializer:
 def _advice(value: object) -> str:
     """Suggest what to send instead of an unsupported value."""
     for kind in (str, int, float, bytes):
-        if isinstance(value, kind):  # For example, Django's SafeString.
-            return f"it is a subclass of {kind.__name__}, so send {kind.__name__}(value)"
+        if isinstance(value, kind):
+            # `str` returns a SafeString of Django as it is.
+            is_kept = kind is str and type(str(value)) is not str
+            plain = "str.__str__" if is_kept else kind.__name__
+            return f"it is a subclass of {kind.__name__}, so send {plain}(value)"
     # `tolist` makes an integer of a time in nanoseconds, and a data frame iterates over its labels.
     if getattr(getattr(value, "dtype", None), "kind", "") in ("M", "m"):
         return "convert it to Python's datetime or timedelta"

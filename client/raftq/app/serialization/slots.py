@@ -218,6 +218,13 @@ class Slot:
                 return kind
         return None
 
+    def allows(self, value: object) -> bool:
+        """Return whether a value can be of one of this slot's types. Its parts are not checked."""
+        try:
+            return self.is_open or isinstance(value, tuple(self.classes))
+        except TypeError:  # A Literal, a TypedDict or a Protocol has no instances.
+            return True
+
     def record_for(self, entries: Mapping[Any, Any]) -> Any:
         """Return the one record class that a map's keys and literal values fit best, or None."""
         if self.is_open or self.entry.types:
@@ -287,6 +294,14 @@ class Slot:
         return any(slot.is_union for slot in self.reachable)
 
     @cached_property
+    def has_rows(self) -> bool:
+        """Whether this is within or around a SQLModel table, which does not validate its fields.
+
+        `==` cannot check such a value, because an enum's member may equal its plain value.
+        """
+        return any(getattr(x.owner, "model_config", {}).get("table") for x in self.reachable)
+
+    @cached_property
     def reads_marks(self) -> bool:
         """Whether class tags or unset fields can affect a value of this slot."""
         kinds = [class_of(record) for slot in self.reachable for record in slot.records]
@@ -306,7 +321,7 @@ class Slot:
         kind: type[Any] = value.__class__
         if isinstance(value, Mapping):
             entries = cast("Mapping[object, object]", value)
-            slots, other = self._entry_slots(entries)
+            slots, other = self.entry_slots(entries)
             converted = {key: convert(slots.get(key, other), item) for key, item in entries.items()}
             return entries if _are_same(entries.values(), converted.values()) else converted
         if is_record(kind) and not is_pydantic_model(kind):
@@ -330,7 +345,7 @@ class Slot:
         root = None if self.is_union else next(iter(self.roots.values()), None)
         return self if root is None else root.unwrapped()
 
-    def _entry_slots(self, entries: Mapping[Any, Any]) -> tuple[dict[object, "Slot"], "Slot"]:
+    def entry_slots(self, entries: Mapping[Any, Any]) -> tuple[dict[object, "Slot"], "Slot"]:
         """Return the slots of a map's values by key, and the slot for all other keys."""
         slot = self.unwrapped()
         matching_class = slot.record_for(entries)

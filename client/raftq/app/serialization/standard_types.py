@@ -6,6 +6,7 @@ converts it back.
 
 import ipaddress
 import os
+import sys
 from collections import ChainMap, Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from datetime import date, datetime
@@ -90,6 +91,9 @@ def dump_standard(value: object) -> object:
         return str(value)
     if isinstance(value, deque):
         return list(cast("deque[object]", value))
+    lazy = sys.modules.get("django.utils.functional")
+    if lazy is not None and isinstance(value, lazy.Promise) and value == (text := str(value)):
+        return str.__str__(text)  # A lazy string, which is translated in the sender's language.
     return dict[object, object](cast(Any, value)) if isinstance(value, MAPPINGS) else None
 
 

@@ -1,15 +1,7 @@
-"""Results, progress and other values as bytes that every released version can read.
+"""Results, steps, progress, feed items, signals and messages as bytes, and the reports of losses.
 
-The work has already been done when a result is encoded, so a value that changes on the way is
-stored anyway and the change is logged.
-
-Every MessagePack reader must be able to read a result, so a result contains no extension types. A
-result without an annotation should also keep its tuples, Decimals, UUIDs, dates and times.
-
-MessagePack has several headers for a string or an array, and encoders use the shortest that fits.
-A 32-bit header on a value that a shorter header would fit is therefore free to use as a hint. On an
-array it means a tuple. On a string it means one of `_STRING_TYPES`, whose syntaxes do not overlap.
-Other readers see an ordinary array or string. See docs/decisions/serialization.md.
+The work has already been done when a task stores a value, so a value that changes on the way is
+stored and reported. Only an App with `strict_values` rejects one that loses data.
 
 The values of durable steps, signals and feed items are typed like the results of tasks.
 Like signals, feed items are MessagePack whatever the App's serializer is, because the nodes convert
@@ -18,214 +10,194 @@ them to JSON for readers without the App.
 
 import inspect
 import logging
-import re
-import warnings
-from collections.abc import Awaitable, Callable, Collection, Coroutine
+import math
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta
-from decimal import Decimal
 from functools import lru_cache, partial
 from types import FunctionType, MethodType, SimpleNamespace
-from typing import Any, Final, cast, get_args, get_origin, get_type_hints
-from uuid import UUID
+from typing import Any, Final, NamedTuple, Protocol, cast, get_args, get_origin, get_type_hints
 
 import msgspec
-from msgspec import Raw
 
-from raftq.app.errors import ArgumentChangedWarning, InvalidArguments, InvalidStep, UnreadableResult
-from raftq.app.serialization.annotations import CLASSES_CACHED_MAX, shown, signature_of
+from raftq.app.errors import (
+    ArgumentChangedWarning,
+    InvalidArguments,
+    InvalidStep,
+    LostDataWarning,
+    UnreadableResult,
+    UnstorableResult,
+)
+from raftq.app.jobs.connections import Connections
+from raftq.app.jobs.run_control import current_run
+from raftq.app.serialization.annotations import CLASSES_CACHED_MAX, is_untyped, shown, signature_of
 from raftq.app.serialization.records import is_record, stored_fields
 from raftq.app.serialization.round_trip import (
     EXACT,
-    MISSING,
+    Damage,
     ValueChange,
-    changed,
     is_kept,
-    lost_data,
 )
 from raftq.app.serialization.secrets import SecretMask
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
-from raftq.app.serialization.standard_types import dump_standard, stored_class
-from raftq.app.serialization.type_tags import with_types
-from raftq.app.serialization.typed_values import TypedValues, value_type, with_class_tags
+from raftq.app.serialization.type_hints import decode_kept, hints_as_tags
+from raftq.app.serialization.typed_values import (
+    TypedValues,
+    has_union_fields,
+    value_type,
+    with_class_tags,
+)
+from raftq.app.serialization.value_check import changes_as_own_class, encode_checked
+from raftq.client.arguments.user_warnings import warn_caller
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest, PayloadTooLarge
 from raftq.protocol.steps import SECRET_VALUE_PREFIX
 from raftq.protocol.wire.marks import (
-    ARRAY_32,
-    ARRAY_HEADERS,
-    HEADER_32,
-    MAP_HEADER_BYTES,
     exact_text,
-    is_unset_key,
-    join_map,
-    may_have_marks,
-    split_array,
-    split_map,
 )
 
 _log = logging.getLogger(__name__)
-_logged_changes: Final[set[tuple[str, str]]] = set()
-"""The events and task names that this process has logged a change for."""
-_STR_32: Final = 0xDB
-_PLAIN_HEADERS: Final = frozenset({b"\xc4", b"\xc5", b"\xc6", b"\xd9", b"\xda"})
-"""Begin a value that is only bytes or an ordinary string, which need not be searched."""
-_HINT: Final = re.compile(rb"[\xdb\xdd]\x00\x00")
-"""The start of a 32-bit header whose length fits 16 bits."""
-_STRING_TYPES: Final = (Decimal, UUID, stored_class(date), stored_class(datetime), time, timedelta)
+_logged_changes: Final[set[tuple[str, ...]]] = set()
+"""The changes that this process has already reported."""
 _MSGPACK: Final = MsgpackSerializer()
-_encode: Final = msgspec.msgpack.Encoder().encode
 _HINTED_BYTES_MAX: Final = limits.FEED_ITEM_BYTES_MAX - 256
 """Type hints are omitted above this size, which leaves space for encryption."""
+_SUBSTITUTES: Final = (Damage.SUBSTITUTED, Damage.MISCONVERTED)
+_PLACES_SHOWN_MAX: Final = 8
 
 
-def encode_kept(
-    typed: TypedValues, value: object, bytes_max: int, form: object = None
-) -> tuple[bytes, ValueChange | None]:
-    """Encode a value so that as much as possible of it is restored.
+class Sender(Protocol):
+    """The part of an App that decides what a loss leads to."""
 
-    Args:
-        typed: The type as which the value will be read.
-        value: A result, or the value of a step, a signal or a progress report.
-        bytes_max: The size limit. Type hints are omitted if they would exceed the limit.
-        form: What to encode in place of the value. By default, `typed` decides.
-
-    Returns:
-        The bytes, and the first difference that a reader will see.
-
-    Raises:
-        TypeError, ValueError: The value cannot be encoded.
-    """
-    serializer = typed.serializer
-    form = typed.adjusted(value) if form is None else form
-    stored = serializer.encode(form)
-    if not isinstance(serializer, MsgpackSerializer):
-        return stored, None  # A custom format decides for itself what it preserves.
-    if type(value) in EXACT or (not typed.has_integers and is_kept(value)):
-        return stored, None
-    read, change = MISSING, None
-    with suppress(Exception):  # A value that does not fit its annotation is reported to the reader.
-        read = typed.decode(stored)
-        if (change := changed(value, read, typed.is_open)) is None:
-            return stored, None
-    form, stored, change = typed.repaired(value, read) or (form, stored, change)
-    if change is None or not typed.is_open:
-        return stored, change
-    try:
-        if serializer.tag_results:
-            hinted = serializer.encode(with_types(form, serializer.encode))
-        else:
-            hinted = encode_with_hints(form, serializer.encode)
-        if len(hinted) > bytes_max:
-            return stored, change
-        read = decode_kept(typed, hinted)
-        return hinted, changed(value, read, typed.is_open)
-    except Exception:  # For example, a constructor failed. The plain form is known to be readable.
-        return stored, change
+    @property
+    def strict_values(self) -> bool: ...
+    @property
+    def _access(self) -> Connections: ...
 
 
-def hints_as_tags(serializer: Serializer, stored: bytes) -> bytes:
-    """Convert the type hints of a stored result to the extensions that a decoder understands."""
-    if not isinstance(serializer, MsgpackSerializer) or not has_hints(stored):
+class Channel(NamedTuple):
+    """One way in which a value reaches other code."""
+
+    subject: str
+    """Describes a value, given the name of its task, step, item, signal or topic."""
+    event: str = ""
+    """The log event for a task's changed value. Without one, the caller receives a warning."""
+    error: type[Exception] = InvalidArguments
+
+    def encode(
+        self,
+        typed: TypedValues,
+        value: object,
+        bytes_max: int,
+        name: str,
+        task: str = "",
+        app: Sender | None = None,
+    ) -> bytes:
+        """Encode and check a value. It has hints and tags only if they fit in `bytes_max`."""
+        try:
+            if type(value) in EXACT or (not typed.has_integers and is_kept(value)):
+                return typed.serializer.encode(value)
+            stored, changes = self._encoded(typed, value, bytes_max)
+        except Exception as error:  # A custom serializer may raise anything.
+            problem = f"cannot be {'stored' if self.event else 'sent'}: {error}"
+            raise self._rejection(name, f"({type(value).__qualname__}) {problem}") from None
+        if changes:
+            self._report(changes, type(value).__qualname__, name, task, app)
         return stored
-    return serializer.encode(with_types(decode_with_hints(stored), serializer.encode))
+
+    def _encoded(
+        self, typed: TypedValues, value: object, bytes_max: int
+    ) -> tuple[bytes, list[ValueChange]]:
+        serializer = typed.serializer
+        own = changes_as_own_class(serializer, value)
+        if not isinstance(serializer, MsgpackSerializer):  # It decides which types it preserves.
+            return serializer.encode(value), [x for x in own if x.damage in _SUBSTITUTES]
+        if self is MESSAGE:
+            return serializer.encode(value), [*own]
+        stored, found = encode_checked(typed, value, bytes_max)
+        if self in (SIGNAL, ITEM):
+            # The reader's annotation may be a union of the value's classes, so name them.
+            if not serializer.tag_results:
+                tagged, _ = encode_checked(
+                    typed, value, bytes_max, with_class_tags(serializer, value)
+                )
+                stored = tagged if len(tagged) <= bytes_max else stored
+            return stored, [*own]
+        changes = [*found]
+        # The next task of a workflow reads a result by its own annotation.
+        if (
+            self is RESULT
+            and changes
+            and (is_untyped(typed.annotation) or changes[0].damage is Damage.UNREADABLE)
+        ):
+            return stored, [*(x for x in own if x.damage in _SUBSTITUTES), *changes]
+        return stored, changes
+
+    def _report(
+        self, changes: list[ValueChange], kind: str, name: str, task: str, app: Sender | None
+    ) -> None:
+        # A task's annotation omits a field on purpose, as in `-> PublicUser`.
+        harmful = _SUBSTITUTES if self.event else (*_SUBSTITUTES, Damage.OMITTED)
+        losses = [change for change in changes if change.damage in harmful]
+        problem = f"({kind}) {described([x.without_keys() for x in losses or changes[-1:]])}"
+        if losses and app is not None and app.strict_values:
+            raise self._rejection(name, f"{problem} (the App has strict_values=True)")
+        message = f"{self.subject.format(name)} {problem}"
+        is_live = app is not None and app._access.is_live
+        if not self.event:
+            # Names can contain ids, so Python's own filter would let every message through.
+            if not is_live or (self.subject, problem) not in _logged_changes:
+                warn_caller(message, ArgumentChangedWarning)
+                _logged_changes.add((self.subject, problem))
+            return
+        log_once(self.event, task, message, about=problem if losses else "")
+        if losses and (run := current_run.get()) is not None:
+            run._note_lost_data(message)
+        if losses and app is not None and not is_live:
+            warn_caller(message, LostDataWarning)
+
+    def _rejection(self, name: str, problem: str) -> Exception:
+        if self is RESULT:
+            return UnstorableResult(name, problem)
+        return self.error(f"{self.subject.format(name)} {problem}")
 
 
-def decode_kept(typed: TypedValues, stored: bytes) -> object:
-    """Decode the bytes that `encode_kept` returned."""
-    return typed.decode_tagged(hints_as_tags(typed.serializer, stored))
+RESULT: Final = Channel("the result of task {!r}", "result_changes")
+STEP: Final = Channel("the value of step {!r}", "step_value_changes", InvalidStep)
+PROGRESS: Final = Channel("the progress", "progress_changes")
+ITEM: Final = Channel("the item {!r}", "item_changes")
+SIGNAL: Final = Channel("the value of signal {!r}")
+MESSAGE: Final = Channel("an argument for {!r}")
 
 
-def log_change(event: str, task: str, change: ValueChange) -> None:
-    """Log once per task that a stored value differs from the original; the value is not logged."""
-    log_once(event, task, f"it {change.without_keys()}")
+def described(changes: list[ValueChange]) -> str:
+    """Describe the first change, and name the fields of the others."""
+    _, *others = dict.fromkeys(change.without_keys().place for change in changes)
+    also = ", ".join(others[:_PLACES_SHOWN_MAX])
+    return f"{changes[0]}; this also affects {also}" if also else str(changes[0])
 
 
-def log_once(event: str, task: str, reason: str) -> None:
-    if (event, task) not in _logged_changes:
-        _logged_changes.add((event, task))
+def log_once(event: str, task: str, reason: str, about: str = "") -> None:
+    if (event, task, about) not in _logged_changes:
+        _logged_changes.add((event, task, about))
         _log.warning(event, extra={"task_name": task, "reason": reason})
 
 
-def pack_progress(serializer: Serializer, value: object, task: str, bytes_max: int) -> bytes:
+def pack_progress(
+    serializer: Serializer, value: object, task: str, bytes_max: int, app: Sender | None = None
+) -> bytes:
     """Encode a progress value, or raise InvalidArguments or PayloadTooLarge."""
-    try:
-        stored, change = encode_kept(value_type(serializer, Any), value, bytes_max)
-    except Exception as error:  # A custom serializer may raise anything.
-        kind = type(value).__qualname__
-        raise InvalidArguments(f"the progress ({kind}) cannot be stored: {error}") from None
+    stored = PROGRESS.encode(value_type(serializer, Any), value, bytes_max, "", task, app)
     if len(stored) > bytes_max:
         raise PayloadTooLarge(
             f"the progress takes {len(stored)} bytes; at most {bytes_max} are "
             "allowed: report a summary, and store the details elsewhere"
         )
-    if change is not None:
-        log_change("progress_changes", task, change)
     return stored
 
 
 def decode_untyped(serializer: Serializer, stored: bytes | None) -> object:
     """Decode a progress value or a result of unknown type; raise ValueError for foreign data."""
     return None if stored is None else serializer.decoder(Any)(hints_as_tags(serializer, stored))
-
-
-def encode_with_hints(value: object, encode: Callable[[object], bytes]) -> bytes:
-    """Encode a value as `encode` does, but with hints in the headers."""
-    kind = stored_class(type(value))
-    if kind in _STRING_TYPES and not (isinstance(value, datetime) and value.tzinfo):
-        text: bytes = msgspec.to_builtins(value, enc_hook=dump_standard).encode()
-        return HEADER_32.pack(_STR_32, len(text)) + text
-    if kind is dict and not is_kept(value):
-        entries = cast("dict[object, object]", value)
-        hinted = partial(encode_with_hints, encode=encode)
-        return join_map([(hinted(key), hinted(item)) for key, item in entries.items()])
-    if kind in (list, tuple, set, frozenset) and not is_kept(value):
-        parts = [encode_with_hints(item, encode) for item in cast("Collection[object]", value)]
-        if kind is tuple:
-            return HEADER_32.pack(ARRAY_32, len(parts)) + b"".join(parts)
-        return encode([Raw(part) for part in parts])
-    return encode(value)
-
-
-def has_hints(stored: bytes) -> bool:
-    """Return whether MessagePack bytes contain a header that is longer than necessary."""
-    if stored[:1] in _PLAIN_HEADERS or _HINT.search(stored) is None:
-        return False
-    try:  # The same bytes can also occur inside a number or a binary value.
-        return len(msgspec.msgpack.encode(msgspec.msgpack.decode(stored))) < len(stored)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
-        return False  # The caller's own decoder reports invalid bytes.
-
-
-def decode_with_hints(stored: bytes) -> object:
-    """Decode valid MessagePack and restore the hinted types. A part with marks stays encoded."""
-    if _HINT.search(stored) is None and not may_have_marks(stored):
-        return msgspec.msgpack.decode(stored)
-    is_hinted = _HINT.match(stored) is not None
-    if stored[0] in ARRAY_HEADERS:
-        items = [*map(decode_with_hints, split_array(stored))]
-        return tuple(items) if is_hinted else items
-    if stored[0] in MAP_HEADER_BYTES:
-        pairs = split_map(stored)
-        if any(is_unset_key(key) for key, _ in pairs):
-            return Raw(stored)
-        return {_hashable(decode_with_hints(key)): decode_with_hints(item) for key, item in pairs}
-    value = msgspec.msgpack.decode(stored)
-    return _parse(value) if is_hinted else value
-
-
-def _hashable(key: object) -> object:
-    """Convert arrays in a key to tuples, as msgspec does."""
-    if isinstance(key, list | tuple):
-        return tuple(map(_hashable, cast("Collection[object]", key)))
-    return key
-
-
-def _parse(text: str) -> object:
-    for kind in cast("tuple[Any, ...]", _STRING_TYPES):
-        with suppress(msgspec.ValidationError):
-            return msgspec.convert(text, kind)
-    return text
 
 
 class ValueType:
@@ -242,19 +214,12 @@ class ValueType:
         task: str,
         secrets: SecretMask,
         bytes_max: int = limits.STEP_BYTES_MAX,
+        app: Sender | None = None,
     ) -> bytes:
         """Encode a step's value, and flag it if it must not be displayed. Raise InvalidStep."""
         if value is None:
             return b""
-        try:
-            stored, change = encode_kept(self._typed, value, bytes_max)
-        except Exception as error:  # A custom serializer may raise anything.
-            kind = type(value).__qualname__
-            raise InvalidStep(
-                f"the value of step {step!r} ({kind}) cannot be stored: {error}"
-            ) from None
-        if change is not None:
-            log_change("step_value_changes", task, change)
+        stored = STEP.encode(self._typed, value, bytes_max, step, task, app)
         if self._is_secret or (secrets and secrets.value(value) is not value):
             return SECRET_VALUE_PREFIX + stored
         return stored
@@ -313,22 +278,17 @@ def described_type(annotation: Any) -> str:
 
 
 def encode_signal(
-    serializer: Serializer, name: str, value: object, bytes_max: int = limits.SIGNAL_BYTES_MAX
+    serializer: Serializer,
+    name: str,
+    value: object,
+    bytes_max: int = limits.SIGNAL_BYTES_MAX,
+    app: Sender | None = None,
 ) -> bytes:
     """Encode a signal's value, or raise InvalidArguments or PayloadTooLarge."""
     if value is None:
         return b""
-    used = _for_signals(serializer)
-    try:
-        stored = _encode_signal(used, value, bytes_max)
-    except Exception as error:
-        kind = type(value).__qualname__
-        raise InvalidArguments(
-            f"the value of signal {name!r} ({kind}) cannot be sent: {error}"
-        ) from None
-    if (loss := _lost_in_signal(used, value, stored)) is not None:
-        message = f"the value of signal {name!r} ({type(value).__qualname__}) {loss.without_keys()}"
-        warnings.warn(message, ArgumentChangedWarning, stacklevel=3)
+    untyped = value_type(_for_signals(serializer), Any)
+    stored = SIGNAL.encode(untyped, value, bytes_max, name, app=app)
     if len(stored) > bytes_max:
         raise PayloadTooLarge(
             f"the value of signal {name!r} takes {len(stored)} bytes, and the limit is "
@@ -337,26 +297,26 @@ def encode_signal(
     return stored
 
 
-def _encode_signal(serializer: MsgpackSerializer, value: object, limit: int) -> bytes:
-    """Encode a value, with the names of its classes if the result stays within `limit` bytes.
+def encode_message(
+    serializer: Serializer, topic: str, value: object, app: Sender
+) -> tuple[bytes, bytes | None]:
+    """Encode a published argument without class tags, and also with them if it has unions.
 
-    The sender does not know the receiver's annotation, which may be a union of those classes.
+    A listener may be in an App without this one's hooks, so only a value that needs them uses them.
     """
-    untyped = value_type(serializer, Any)
-    stored, _ = encode_kept(untyped, value, limit)
-    if serializer.tag_results or is_kept(value):
-        return stored  # It already names its classes, or is plain data.
-    tagged, _ = encode_kept(untyped, value, limit, with_class_tags(serializer, value))
-    return tagged if len(tagged) <= limit else stored
+    used = _MSGPACK
+    if type(serializer) is MsgpackSerializer and serializer._encode_hook is not None:
+        used = min(_MSGPACK, serializer, key=partial(_loss_count, value))
+    stored = MESSAGE.encode(value_type(used, Any), value, 0, topic, app=app)
+    return stored, used.encode(with_class_tags(used, value)) if has_union_fields(value) else None
 
 
-def _lost_in_signal(serializer: Serializer, value: object, stored: bytes) -> ValueChange | None:
-    """Return what a record would lose if it were received as its own class, such as a secret."""
-    if is_record(type(value)):
-        with suppress(Exception):  # The receiver may use another type.
-            read = decode_kept(value_type(serializer, type(value)), stored)
-            return lost_data(value, read, serializer.encode)
-    return None
+def _loss_count(value: object, serializer: Serializer) -> float:
+    try:
+        serializer.encode(value)
+    except Exception:
+        return math.inf
+    return sum(x.damage is not Damage.CHANGED for x in changes_as_own_class(serializer, value))
 
 
 def _for_signals(serializer: Serializer) -> MsgpackSerializer:
@@ -401,15 +361,13 @@ def _evaluated_annotation(function: Any) -> Any:
 _cached_annotation: Final = lru_cache(CLASSES_CACHED_MAX)(_evaluated_annotation)
 
 
-def encode_item(serializer: Serializer, name: str, value: object) -> bytes:
+def encode_item(serializer: Serializer, name: str, value: object, task: str, app: Sender) -> bytes:
     """Encode an item's value, or raise InvalidArguments."""
-    try:
-        if type(value) is str or is_kept(value):  # Plain data needs no type hints.
-            return _encode(value)
-        return _encode_signal(_for_signals(serializer), value, _HINTED_BYTES_MAX)
-    except Exception as error:  # An encode hook may raise anything.
-        kind = type(value).__qualname__
-        raise InvalidArguments(f"the item {name!r} ({kind}) cannot be stored: {error}") from None
+    with suppress(ValueError, RecursionError):  # The channel reports the error.
+        if is_kept(value):
+            return _MSGPACK.encode(value)
+    untyped = value_type(_for_signals(serializer), Any)
+    return ITEM.encode(untyped, value, _HINTED_BYTES_MAX, name, task, app)
 
 
 def item_decoder(serializer: Serializer, annotation: Any) -> Callable[[str, bytes], Any]:

@@ -8,6 +8,8 @@ A *record* is a class with named fields, and a *class tag* stores its name. Tags
 fields are *marks*. A `Slot` holds the types allowed at one place. `KEPT` are the plain scalars.
 """
 
+import math
+import re
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from functools import cached_property, lru_cache, partial
@@ -24,7 +26,7 @@ from raftq.app.serialization.annotations import (
 from raftq.app.serialization.exact_numbers import allows_int, fit_numbers
 from raftq.app.serialization.pydantic_models import ModelForm, readable_form, slot_of
 from raftq.app.serialization.records import is_named_tuple, is_record
-from raftq.app.serialization.round_trip import KEPT, ValueChange, are_equal, changed
+from raftq.app.serialization.round_trip import KEPT, are_equal, changed
 from raftq.app.serialization.secrets import is_secret
 from raftq.app.serialization.serializer import (
     MsgpackSerializer,
@@ -43,6 +45,9 @@ from raftq.protocol.wire.marks import (
     without_tags,
 )
 
+_NON_FINITE: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
+"""The start of an infinity or a NaN. The same bytes can also occur inside another value."""
+
 
 class TypedValues:
     """The values of one annotation. Creating it raises what the serializer's `decoder` raises.
@@ -55,11 +60,12 @@ class TypedValues:
     def __init__(self, serializer: Serializer, annotation: Any, is_argument: bool = False) -> None:
         self.serializer: Final = serializer
         self.annotation: Final = annotation
+        self.is_argument: Final = is_argument
         self.decode: Final = serializer.decoder(annotation)
         self.is_open: Final = is_open(annotation)
         """Whether the annotation leaves the type open, so that decoding cannot restore it."""
         # A custom format decides for itself how it stores a value.
-        slot = self._slot = Slot(annotation if isinstance(serializer, MsgpackSerializer) else Any)
+        slot = self.slot = Slot(annotation if isinstance(serializer, MsgpackSerializer) else Any)
         self.has_integers: Final = any(map(allows_int, slot.reachable))
         has_unions, is_renamed = slot.has_unions, slot.has_renamed_fields
         self.has_unions: Final = has_unions
@@ -100,10 +106,20 @@ class TypedValues:
         """Decode a value whose sender did not know the annotation, and may have sent JSON."""
         if (text := exact_text(stored)) is not None:  # The JSON source keeps numbers exact.
             return self.from_json(parse_exact(text))
+        if _NON_FINITE.search(stored) and _has_non_finite(
+            value := msgspec.msgpack.decode(without_tags(stored))
+        ):
+            # JSON would make such a number null. The rest keeps its JSON form where that fits.
+            if not may_have_marks(stored):
+                with suppress(Exception):
+                    like_json = msgspec.to_builtins(value, str_keys=True)
+                    return self.decode(self.serializer.encode(like_json))
+            with suppress(Exception):
+                return self.decode_tagged(stored)
         if not may_have_marks(stored):  # It has no class tags and no flags for unset fields.
             return self.from_json(msgspec.msgpack.decode(stored))
         untagged = without_tags(stored)
-        if self._slot.reads_marks:
+        if self.slot.reads_marks:
             with suppress(Exception):
                 return self.decode(stored)
             # The sender's classes can have other names, so try again without the class tags.
@@ -113,14 +129,12 @@ class TypedValues:
 
     def adjusted(self, value: object) -> object:
         """Return what to encode for a value in the first place."""
-        return value if self.is_direct else self._in_form(self._form, self._slot, value)
+        return value if self.is_direct else self._in_form(self._form, self.slot, value)
 
-    def repaired(
-        self, value: object, first_decoded: object
-    ) -> tuple[object, bytes, ValueChange | None] | None:
+    def repaired(self, value: object, first_decoded: object) -> tuple[object, bytes, object] | None:
         """Try other encodings of a value that did not survive its first round trip.
 
-        Return (form, bytes, remaining change) for the first form that decodes to `value`, or else
+        Return (form, bytes, decoded copy) for the first form that decodes to `value`, or else
         None. A partial repair also counts: any result but `first_decoded` (`MISSING` on failure).
         """
         if isinstance(self.serializer, MsgpackSerializer):
@@ -131,19 +145,19 @@ class TypedValues:
                         decoded = self.decode(stored)
                         change = changed(value, decoded, self.is_open)
                         if change is None or not are_equal(decoded, first_decoded):
-                            return form, stored, change
+                            return form, stored, decoded
         return None
 
     def _other_forms(self, value: object) -> Iterator[object]:
         """Yield the value with its numbers converted, and then also with class tags."""
-        fitted = fit_numbers(self._slot, value)  # For example, 3.0 becomes 3 for an `int`.
+        fitted = fit_numbers(self.slot, value)  # For example, 3.0 becomes 3 for an `int`.
         if fitted is not value:
             yield self.adjusted(fitted)
-        if self.has_unions or self._slot.has_renamed_fields:
+        if self.has_unions or self.slot.has_renamed_fields:
             # Try the usual keys first, and then the keys that pydantic's validation reads.
             for has_validation_keys in (self._form.has_validation_keys, True):
                 form = ModelForm(has_class_tags=True, has_validation_keys=has_validation_keys)
-                yield self._in_form(form, self._slot, fitted)
+                yield self._in_form(form, self.slot, fitted)
 
     def _in_form(self, form: ModelForm, slot: Slot, value: object) -> object:
         """Dump the models in a value, and tag the members of its unions, as `form` specifies."""
@@ -152,6 +166,12 @@ class TypedValues:
         kind = slot.record_of(value) if slot.is_union and form.has_class_tags else None
         name = kind and MEMBER_PREFIX + tag_name(kind)
         return _with_tag(self.serializer, name, form, slot, value, partial(self._in_form, form))
+
+
+def _has_non_finite(value: Any) -> bool:
+    if value.__class__ in (dict, list):
+        return any(map(_has_non_finite, value.values() if value.__class__ is dict else value))
+    return isinstance(value, float) and not math.isfinite(value)
 
 
 def _has_rival_tuples(slot: Slot) -> bool:

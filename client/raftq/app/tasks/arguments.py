@@ -24,11 +24,13 @@ from raftq.app.errors import (
     UnstorableResult,
 )
 from raftq.app.serialization.annotations import is_untyped, shown, signature_of
-from raftq.app.serialization.round_trip import KEPT, MISSING, changed, lost_data
+from raftq.app.serialization.round_trip import Damage
 from raftq.app.serialization.secrets import is_secret
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
-from raftq.app.serialization.stored_results import decode_kept, encode_kept, log_change
+from raftq.app.serialization.stored_results import RESULT, Sender, described
+from raftq.app.serialization.type_hints import decode_kept
 from raftq.app.serialization.typed_values import TypedValues, value_type, with_class_tags
+from raftq.app.serialization.value_check import encode_checked
 from raftq.app.tasks.options import CALL_OPTIONS, documented_name
 from raftq.client.arguments.user_warnings import warn_caller
 from raftq.protocol.vocabulary import translate_option_name
@@ -46,7 +48,7 @@ class Parameter:
     typed: TypedValues
     is_secret: bool
 
-    def expected(self, error: Exception) -> str:
+    def expected(self, error: object) -> str:
         """Describe the type. The decoder's error may quote the value, so a secret omits it."""
         return shown(self.annotation) + ("" if self.is_secret else f": {error}")
 
@@ -99,6 +101,8 @@ class Arguments:
         """The number of positional arguments and the keywords of calls that fit the signature."""
         self._warned: set[str] = set()
         """The parameters for which a change of type has been reported."""
+        self.is_strict: Callable[[], bool] = lambda: False
+        """Returns whether the task's App has `strict_values`."""
 
     def check(self) -> None:
         """Evaluate the annotations now, and raise InvalidTask if one is undefined or
@@ -222,18 +226,11 @@ class Arguments:
         defaults = [self.signature.parameters[name].default for name in self.secret_names]
         return [default for default in defaults if default is not inspect.Parameter.empty]
 
-    def encode_result(self, value: object, bytes_max: int) -> bytes | None:
+    def encode_result(self, value: object, bytes_max: int, app: Sender | None) -> bytes | None:
         """Encode a result, or raise UnstorableResult. None stays None."""
         if value is None:
             return None
-        try:
-            stored, change = encode_kept(self._result_type, value, bytes_max)
-        except Exception as error:
-            raise UnstorableResult(
-                self._task, f"({_type_name(value)}) cannot be stored: {error}"
-            ) from None
-        if change is not None:
-            log_change("result_changes", self._task, change)
+        stored = RESULT.encode(self._result_type, value, bytes_max, self._task, self._task, app)
         if len(stored) > bytes_max:
             raise UnstorableResult(
                 self._task,
@@ -306,35 +303,30 @@ class Arguments:
         self, parameter: Parameter, value: object, name: str = "", warns: bool = True
     ) -> bytes:
         """Encode an argument, and check that the worker will decode the same value."""
-        name, typed = name or parameter.name, parameter.typed
+        name = name or parameter.name
         try:
-            stored = self._serializer.encode(value if typed.is_direct else typed.adjusted(value))
+            stored, found = encode_checked(parameter.typed, value)
         except Exception as error:
             raise self._invalid(
                 name,
                 f"({_type_name(value)}) cannot be sent: {error}, or give the App a serializer that "
                 "supports it",
             ) from None
-        try:
-            read = typed.decode(stored)
-        except Exception as error:
-            repair = typed.repaired(value, MISSING)
-            if repair is None:
-                problem = f"is {_type_name(value)}, not {parameter.expected(error)}"
-                raise self._invalid(name, problem) from None
-            _, stored, change = repair
-        else:
-            if type(value) in KEPT or (change := changed(value, read, typed.is_open)) is None:
-                return stored
-            _, stored, change = typed.repaired(value, read) or (value, stored, change)
-        if change is None:
+        if not (changes := [*found]):
             return stored
+        if changes[0].damage is Damage.UNREADABLE:
+            expected = parameter.expected(changes[0].read)
+            raise self._invalid(name, f"is {_type_name(value)}, not {expected}")
+        if parameter.is_secret:
+            changes = [change.without_keys() for change in changes]
         # Reject an argument that loses data or needs an annotation, and warn once about others.
-        loss = lost_data(value, typed.decode(stored), self._serializer.encode)
-        change = loss or change
-        shown_change = change.without_keys() if parameter.is_secret else change
-        problem = f"({_type_name(value)}) {shown_change}"
-        if loss is not None or is_untyped(parameter.annotation):
+        rejected = {
+            Damage.CHANGED: is_untyped(parameter.annotation),
+            Damage.MISCONVERTED: warns and self.is_strict(),
+        }
+        losses = [change for change in changes if rejected.get(change.damage, True)]
+        problem = f"({_type_name(value)}) {described(losses or changes)}"
+        if losses:
             raise self._invalid(name, problem)
         if warns and parameter.name not in self._warned:
             message = f"argument {name!r} of task {self._task!r} {problem}"

@@ -178,7 +178,9 @@ class Draft(Generic[R_co]):
     def _signal(self, name: str, value: object, key: str | None) -> Sender[Job[R_co]]:
         """Return the function that sends a signal, and enqueues the task if it does not exist."""
         codecs, options = self._app._codecs, self._new_task.options
-        encoded = encode_signal(self._app.serializer, name, value, codecs.signal_bytes_max)
+        encoded = encode_signal(
+            self._app.serializer, name, value, codecs.signal_bytes_max, self._app
+        )
 
         async def send(client: AsyncClient, key: str | None) -> Job[R_co]:
             self._place(group=None)  # Make the id final, in its current Raft group.

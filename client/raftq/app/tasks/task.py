@@ -32,6 +32,7 @@ from raftq.app.errors import InvalidArguments, InvalidTask, UnreadablePayload
 from raftq.app.errors.remote_error import add_package_of
 from raftq.app.jobs.connections import shorten_traceback
 from raftq.app.jobs.job import Job
+from raftq.app.jobs.run_control import current_run
 from raftq.app.serialization import envelope
 from raftq.app.serialization.given_fields import without_defaults
 from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
@@ -146,6 +147,8 @@ class Declarer(Protocol):
 
     @property
     def _owner(self) -> TaskOwner: ...
+    @property
+    def strict_values(self) -> bool: ...
     @property
     def _placement(self) -> Placement: ...
     @property
@@ -461,6 +464,7 @@ class Task(Enqueueable[P, R]):
         if isinstance(self.serializer, MsgpackSerializer):  # Another one may send the object.
             check_not_method(function, own.signature)
         self._arguments: Final = self._make_arguments(own)
+        self._arguments.is_strict = lambda: app.strict_values
         self._positional_names: _PositionalNames = self._arguments.positional_names
         """Names a call's arguments for searches. A bridge replaces it for a function of its own."""
         self._check_call: Callable[..., object] = lambda *_args, **_kwargs: None
@@ -638,7 +642,8 @@ class Task(Enqueueable[P, R]):
 
     def _encode_result(self, value: object) -> bytes | None:
         """Encode a result, or raise UnstorableResult. None stays None."""
-        return self._arguments.encode_result(value, self._declarer._codecs.result_bytes_max)
+        app = None if (run := current_run.get()) is None else run.app
+        return self._arguments.encode_result(value, self._declarer._codecs.result_bytes_max, app)
 
     def _decode_result(self, stored: bytes | None) -> R:
         """Decode a result by the return annotation, or raise UnreadableResult."""
