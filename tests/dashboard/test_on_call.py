@@ -27,6 +27,7 @@ from tests.support.real_nodes.secured import SecuredCluster, token_line
 
 from raftq.client import UnknownTask
 from raftq.protocol.history import AttemptReport
+from raftq.protocol.wire import lost_data
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh")
 LINE_STARTS = """element => {
@@ -281,6 +282,17 @@ def test_a_dramatiq_task_shows_its_own_id_and_its_failure(page, client):
     click(row(page, "c-1234"), "add(1)")
     expect(page.locator("h1")).to_contain_text("failed")
     expect_text(page, "c-1234", "KeyError: 1")
+
+
+def test_a_successful_task_shows_the_data_that_it_lost(page, client):
+    task = client.enqueue("accounts", b"")
+    (leased,) = client.lease("accounts", worker="w")
+    client.ack(leased.token)
+    notices = [f"{what} would arrive with another .password" for what in ("<step>", "the result")]
+    log = lost_data.join(notices, "")
+    client.report_attempts([AttemptReport(task.id, leased.token, "accounts", log)])
+    open_view(page, f"task?id={task.uuid}")
+    expect(page.locator(".lost-data")).to_have_text(notices)
 
 
 def test_a_chart_shows_the_values_under_the_pointer(page):
