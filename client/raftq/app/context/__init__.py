@@ -162,7 +162,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         """
         codecs, masked = self._app._codecs, self.secrets.value(value)
         stored = pack_progress(
-            self._app.serializer, masked, self.name, codecs.progress_bytes_max, self._app
+            self._app.serializer, masked, self.name, codecs.progress_bytes_max, self
         )
         self._control.tell(codecs.encode_inline(stored) if codecs.is_active else stored)
 
@@ -739,6 +739,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             made = StepJournal(
                 DurableAttempt(run, self._app, self._control, self.name, self.secrets)
             )
+            made.attempt.context = self
             with _creating_journal:  # The task's threads may start their first steps together.
                 run._journal = run._journal or made
         return run._journal

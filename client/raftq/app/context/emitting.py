@@ -118,7 +118,9 @@ def _is_encodable(text: str) -> bool:
 def _encoded(journal: StepJournal, name: str, value: object) -> bytes:
     app, secrets = journal.attempt.app, journal.attempt.secrets
     masked = secrets.value(value) if secrets else value
-    stored = encode_item(app.serializer, name, masked, journal.attempt.task_name, app)
+    stored = encode_item(
+        app.serializer, name, masked, journal.attempt.task_name, journal.attempt.context
+    )
     if app._codecs.is_active:
         stored = app._codecs.encode_inline(stored)
     if len(stored) > limits.FEED_ITEM_BYTES_MAX:

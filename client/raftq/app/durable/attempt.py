@@ -11,7 +11,7 @@ from uuid import UUID
 
 from raftq.app.durable.operation import DurableOperation, running_step
 from raftq.app.errors import InvalidStep
-from raftq.app.jobs.run_control import RunControl
+from raftq.app.jobs.run_control import RunControl, Running
 from raftq.app.serialization.secrets import SecretMask
 from raftq.app.tasks.drafts import Producer
 from raftq.common.asyncio_internals import running_loop
@@ -42,6 +42,8 @@ class DurableAttempt:
         self.control: Final = control
         self.task_name: Final = name
         self.secrets: Final = secrets
+        self.context: Running | None = None
+        """Receives the notices of lost data from any thread, until the attempt has ended."""
         self.task_id: Final = UUID(bytes=run.task_id)
         self.token: Final = run.token
         self.number: Final = run.attempt

@@ -84,6 +84,7 @@ class StepJournal:
         stop_error = self.state.stop.error if self.state.stop else None
         drop_tracebacks([self.state.fatal, stop_error, *self.signals.raised.values()])
         self.failures.release()
+        self.attempt.context = None
 
     def callers_driver(self) -> StepDriver:
         is_async = isinstance(self.attempt.caller, asyncio.Task)

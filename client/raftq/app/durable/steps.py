@@ -151,7 +151,7 @@ class StepCall:
     def encode(self, value: object) -> bytes:
         attempt, bytes_max = self.journal.attempt, self.journal.recorder.value_bytes_max
         return self.value_type.encode(
-            self.name, value, attempt.task_name, attempt.secrets, bytes_max, attempt.app
+            self.name, value, attempt.task_name, attempt.secrets, bytes_max, attempt.context
         )
 
     async def perform(self, step: DurableOperation, commit: _Commit | None = None) -> rules.Outcome:

@@ -65,7 +65,7 @@ def perform(invocation: Invocation, context: Context) -> bytes | None:
         raise
     if run._journal is not None and (stop := run._journal.state.stop):
         raise RunStopped(stop.reason, stop.suspension, stop.delay_seconds)
-    return None if result is None else _encode_result(invocation, context, result)
+    return None if result is None else task._encode_result(result, context)
 
 
 async def aperform(invocation: Invocation, context: Context) -> bytes | None:
@@ -94,12 +94,7 @@ async def aperform(invocation: Invocation, context: Context) -> bytes | None:
         raise
     if run._journal is not None and (stop := run._journal.state.stop):
         raise RunStopped(stop.reason, stop.suspension, stop.delay_seconds)
-    return None if result is None else _encode_result(invocation, context, result)
-
-
-def _encode_result(invocation: Invocation, context: Context, result: object) -> bytes | None:
-    with running_as(context):  # A loss of data is noted on the running task.
-        return invocation.task._encode_result(result)
+    return None if result is None else task._encode_result(result, context)
 
 
 def _stop_if_too_old(error: Exception) -> None:

@@ -12,7 +12,12 @@ from typing import Any, Final, NamedTuple, cast
 import msgspec
 
 from raftq.app.serialization.annotations import COLLECTIONS, field_names, is_pydantic_model
-from raftq.app.serialization.pydantic_internals import extra_fields, has_model_hooks, is_root_model
+from raftq.app.serialization.pydantic_internals import (
+    extra_fields,
+    has_model_hooks,
+    is_root_model,
+    private_attributes,
+)
 from raftq.app.serialization.round_trip import (
     MISSING,
     UNLOADED,
@@ -20,6 +25,7 @@ from raftq.app.serialization.round_trip import (
     ValueChange,
     are_equal,
     field_value,
+    is_kept,
 )
 from raftq.app.serialization.slots import Slot
 
@@ -55,10 +61,14 @@ def lost_data(part: Part, encode: Callable[[object], bytes]) -> Iterator[ValueCh
     elif read is None or given is UNLOADED or (not is_equal and _is_masked(given, read)):
         yield ValueChange(place, given, read, Damage.SUBSTITUTED)
     elif is_retyped and slot.allows(given) and not slot.allows(read):
-        yield ValueChange(place, given, read, Damage.MISCONVERTED)
+        yield ValueChange(place, given, read, Damage.MISTYPED)
     elif (parts := _paired_parts(part)) is not None:
         for inner in parts:
             yield from lost_data(inner, encode)
+        for name, value in ({} if is_retyped else private_attributes(given)).items():
+            # A lock or a connection is expected to be a new one.
+            if is_kept(value) and value != (other := field_value(read, name)):
+                yield ValueChange(f"{place}.{name}", value, other, Damage.RESET)
     elif not (is_equal or is_retyped or is_recomputed or _is_same(given, read, encode)):
         yield ValueChange(place, given, read, Damage.SUBSTITUTED)
 

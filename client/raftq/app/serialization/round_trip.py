@@ -69,8 +69,10 @@ class Damage(Enum):
     """It lacks a field, so code that reads the field raises an error."""
     SUBSTITUTED = auto()
     """It has something else in place of the data, such as asterisks or a default."""
-    MISCONVERTED = auto()
-    """Its conversion did not yield the original data with the annotated type."""
+    RESET = auto()
+    """The same, in a private attribute or within a collection that was converted to another."""
+    MISTYPED = auto()
+    """It does not have the annotated type, although the original does."""
     UNREADABLE = auto()
     """Decoding raised an exception, which takes the place of the copy."""
 
@@ -97,12 +99,12 @@ class ValueChange(NamedTuple):
                 f"would arrive without the value of {self.place or 'a field'}, which cannot be "
                 f"read, as in a database row after its commit: {_ROW_ADVICE}"
             )
-        if self.damage is Damage.MISCONVERTED and given != read:
+        if self.damage is Damage.MISTYPED:
             return (
                 f"would arrive with {self.place or 'a value'} of type {given} as {read}, as in a "
                 f"database row, which does not validate its fields: {_ROW_ADVICE}"
             )
-        if given == read or self.damage is Damage.SUBSTITUTED:
+        if given == read or self.damage in (Damage.SUBSTITUTED, Damage.RESET):
             return (
                 f"would arrive with another {self.place or 'value'}, such as a masked "
                 "secret, the default of an excluded field or private attribute, or a value that is "
@@ -139,7 +141,13 @@ def changed(given: object, read: object, is_open: bool) -> ValueChange | None:
         inner = changed(one, other, is_open)
         if inner is not None:
             return inner._replace(place=f"{place}{inner.place}")
-    return None if parts else ValueChange("", given, read)
+    return None if parts or _have_equal_attributes(given, read) else ValueChange("", given, read)
+
+
+def _have_equal_attributes(given: object, read: object) -> bool:
+    """Compare the objects of a class that does not define `==`."""
+    attributes = getattr(given, "__dict__", None) if type(given).__eq__ is object.__eq__ else None
+    return bool(attributes) and are_equal(attributes, vars(read))
 
 
 def _is_converted(given: object, read: object) -> bool:

@@ -28,7 +28,7 @@ from raftq.app.errors import (
     UnstorableResult,
 )
 from raftq.app.jobs.connections import Connections
-from raftq.app.jobs.run_control import current_run
+from raftq.app.jobs.run_control import Running
 from raftq.app.serialization.annotations import CLASSES_CACHED_MAX, is_untyped, shown, signature_of
 from raftq.app.serialization.records import is_record, stored_fields
 from raftq.app.serialization.round_trip import (
@@ -61,7 +61,7 @@ _logged_changes: Final[set[tuple[str, ...]]] = set()
 _MSGPACK: Final = MsgpackSerializer()
 _HINTED_BYTES_MAX: Final = limits.FEED_ITEM_BYTES_MAX - 256
 """Type hints are omitted above this size, which leaves space for encryption."""
-_SUBSTITUTES: Final = (Damage.SUBSTITUTED, Damage.MISCONVERTED)
+_SUBSTITUTES: Final = (Damage.SUBSTITUTED, Damage.RESET, Damage.MISTYPED)
 _PLACES_SHOWN_MAX: Final = 8
 
 
@@ -90,9 +90,13 @@ class Channel(NamedTuple):
         bytes_max: int,
         name: str,
         task: str = "",
+        run: Running | None = None,
         app: Sender | None = None,
     ) -> bytes:
-        """Encode and check a value. It has hints and tags only if they fit in `bytes_max`."""
+        """Encode and check a value. It has hints and tags only if they fit in `bytes_max`.
+
+        A task passes its `run`, and any other sender its `app`.
+        """
         try:
             if type(value) in EXACT or (not typed.has_integers and is_kept(value)):
                 return typed.serializer.encode(value)
@@ -101,7 +105,9 @@ class Channel(NamedTuple):
             problem = f"cannot be {'stored' if self.event else 'sent'}: {error}"
             raise self._rejection(name, f"({type(value).__qualname__}) {problem}") from None
         if changes:
-            self._report(changes, type(value).__qualname__, name, task, app)
+            self._report(
+                changes, type(value).__qualname__, name, task, run, run.app if run else app
+            )
         return stored
 
     def _encoded(
@@ -133,7 +139,13 @@ class Channel(NamedTuple):
         return stored, changes
 
     def _report(
-        self, changes: list[ValueChange], kind: str, name: str, task: str, app: Sender | None
+        self,
+        changes: list[ValueChange],
+        kind: str,
+        name: str,
+        task: str,
+        run: Running | None,
+        app: Sender | None,
     ) -> None:
         # A task's annotation omits a field on purpose, as in `-> PublicUser`.
         harmful = _SUBSTITUTES if self.event else (*_SUBSTITUTES, Damage.OMITTED)
@@ -150,7 +162,7 @@ class Channel(NamedTuple):
                 _logged_changes.add((self.subject, problem))
             return
         log_once(self.event, task, message, about=problem if losses else "")
-        if losses and (run := current_run.get()) is not None:
+        if losses and run is not None:
             run._note_lost_data(message)
         if losses and app is not None and not is_live:
             warn_caller(message, LostDataWarning)
@@ -183,10 +195,10 @@ def log_once(event: str, task: str, reason: str, about: str = "") -> None:
 
 
 def pack_progress(
-    serializer: Serializer, value: object, task: str, bytes_max: int, app: Sender | None = None
+    serializer: Serializer, value: object, task: str, bytes_max: int, run: Running | None = None
 ) -> bytes:
     """Encode a progress value, or raise InvalidArguments or PayloadTooLarge."""
-    stored = PROGRESS.encode(value_type(serializer, Any), value, bytes_max, "", task, app)
+    stored = PROGRESS.encode(value_type(serializer, Any), value, bytes_max, "", task, run)
     if len(stored) > bytes_max:
         raise PayloadTooLarge(
             f"the progress takes {len(stored)} bytes; at most {bytes_max} are "
@@ -214,12 +226,12 @@ class ValueType:
         task: str,
         secrets: SecretMask,
         bytes_max: int = limits.STEP_BYTES_MAX,
-        app: Sender | None = None,
+        run: Running | None = None,
     ) -> bytes:
         """Encode a step's value, and flag it if it must not be displayed. Raise InvalidStep."""
         if value is None:
             return b""
-        stored = STEP.encode(self._typed, value, bytes_max, step, task, app)
+        stored = STEP.encode(self._typed, value, bytes_max, step, task, run)
         if self._is_secret or (secrets and secrets.value(value) is not value):
             return SECRET_VALUE_PREFIX + stored
         return stored
@@ -361,13 +373,15 @@ def _evaluated_annotation(function: Any) -> Any:
 _cached_annotation: Final = lru_cache(CLASSES_CACHED_MAX)(_evaluated_annotation)
 
 
-def encode_item(serializer: Serializer, name: str, value: object, task: str, app: Sender) -> bytes:
+def encode_item(
+    serializer: Serializer, name: str, value: object, task: str, run: Running | None
+) -> bytes:
     """Encode an item's value, or raise InvalidArguments."""
     with suppress(ValueError, RecursionError):  # The channel reports the error.
         if is_kept(value):
             return _MSGPACK.encode(value)
     untyped = value_type(_for_signals(serializer), Any)
-    return ITEM.encode(untyped, value, _HINTED_BYTES_MAX, name, task, app)
+    return ITEM.encode(untyped, value, _HINTED_BYTES_MAX, name, task, run)
 
 
 def item_decoder(serializer: Serializer, annotation: Any) -> Callable[[str, bytes], Any]:

@@ -83,12 +83,12 @@ def _changes(typed: TypedValues, value: object, read: object) -> Iterator[ValueC
     first = _first_change(typed, value, read)
     try:
         for loss in lost_data(Part("", value, read, typed.slot), typed.serializer.encode):
-            if first is not None:
+            if first is not None or loss.damage is Damage.MISTYPED:
                 yield loss
             elif loss.damage is not Damage.OMITTED:  # The conversion only seemed to be intended.
-                yield loss._replace(damage=Damage.MISCONVERTED)
+                yield loss._replace(damage=Damage.RESET)
     except Exception:
-        yield ValueChange("", UNLOADED, read, Damage.MISCONVERTED)
+        yield ValueChange("", UNLOADED, read, Damage.RESET)
     if first is not None:
         yield first
 

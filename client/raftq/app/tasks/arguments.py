@@ -23,11 +23,12 @@ from raftq.app.errors import (
     UnreadableResult,
     UnstorableResult,
 )
+from raftq.app.jobs.run_control import Running
 from raftq.app.serialization.annotations import is_untyped, shown, signature_of
 from raftq.app.serialization.round_trip import Damage
 from raftq.app.serialization.secrets import is_secret
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
-from raftq.app.serialization.stored_results import RESULT, Sender, described
+from raftq.app.serialization.stored_results import RESULT, described
 from raftq.app.serialization.type_hints import decode_kept
 from raftq.app.serialization.typed_values import TypedValues, value_type, with_class_tags
 from raftq.app.serialization.value_check import encode_checked
@@ -226,11 +227,11 @@ class Arguments:
         defaults = [self.signature.parameters[name].default for name in self.secret_names]
         return [default for default in defaults if default is not inspect.Parameter.empty]
 
-    def encode_result(self, value: object, bytes_max: int, app: Sender | None) -> bytes | None:
+    def encode_result(self, value: object, bytes_max: int, run: Running | None) -> bytes | None:
         """Encode a result, or raise UnstorableResult. None stays None."""
         if value is None:
             return None
-        stored = RESULT.encode(self._result_type, value, bytes_max, self._task, self._task, app)
+        stored = RESULT.encode(self._result_type, value, bytes_max, self._task, self._task, run)
         if len(stored) > bytes_max:
             raise UnstorableResult(
                 self._task,
@@ -320,11 +321,10 @@ class Arguments:
         if parameter.is_secret:
             changes = [change.without_keys() for change in changes]
         # Reject an argument that loses data or needs an annotation, and warn once about others.
-        rejected = {
-            Damage.CHANGED: is_untyped(parameter.annotation),
-            Damage.MISCONVERTED: warns and self.is_strict(),
-        }
-        losses = [change for change in changes if rejected.get(change.damage, True)]
+        accepted = [] if warns and self.is_strict() else [Damage.RESET, Damage.MISTYPED]
+        if not is_untyped(parameter.annotation):
+            accepted.append(Damage.CHANGED)
+        losses = [change for change in changes if change.damage not in accepted]
         problem = f"({_type_name(value)}) {described(losses or changes)}"
         if losses:
             raise self._invalid(name, problem)

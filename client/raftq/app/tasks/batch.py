@@ -20,7 +20,7 @@ from raftq._aliases import released_names
 from raftq.app.errors import InvalidTask, RunFailed, UnstorableResult
 from raftq.app.errors.groups import drop_tracebacks
 from raftq.app.errors.remote_error import RemoteError
-from raftq.app.jobs.run_control import item_lost_data
+from raftq.app.jobs.run_control import Running, current_run, item_lost_data
 from raftq.app.serialization import envelope
 from raftq.app.serialization.annotations import shown
 from raftq.app.serialization.exact_numbers import array_rows, is_array_type
@@ -228,7 +228,9 @@ class BatchCall:
             notices: list[str] = []
             before = item_lost_data.set(notices)
             try:
-                return ItemOutcome(self._task._encode_result(result), lost_data=notices)
+                return ItemOutcome(
+                    self._task._encode_result(result, current_run.get()), lost_data=notices
+                )
             except UnstorableResult as error:
                 result = error
             finally:
@@ -260,7 +262,7 @@ class _Caller(Task[..., Any]):
         super().__init__(task._declarer, function, options, task.serializer)
         self._retrying = task._retrying
 
-    def _encode_result(self, value: object) -> bytes | None:
+    def _encode_result(self, value: object, run: Running | None = None) -> bytes | None:
         return cast(bytes, value)
 
 

@@ -32,7 +32,7 @@ from raftq.app.errors import InvalidArguments, InvalidTask, UnreadablePayload
 from raftq.app.errors.remote_error import add_package_of
 from raftq.app.jobs.connections import shorten_traceback
 from raftq.app.jobs.job import Job
-from raftq.app.jobs.run_control import current_run
+from raftq.app.jobs.run_control import Running
 from raftq.app.serialization import envelope
 from raftq.app.serialization.given_fields import without_defaults
 from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
@@ -640,10 +640,9 @@ class Task(Enqueueable[P, R]):
             extras.secret,
         )
 
-    def _encode_result(self, value: object) -> bytes | None:
+    def _encode_result(self, value: object, run: Running | None = None) -> bytes | None:
         """Encode a result, or raise UnstorableResult. None stays None."""
-        app = None if (run := current_run.get()) is None else run.app
-        return self._arguments.encode_result(value, self._declarer._codecs.result_bytes_max, app)
+        return self._arguments.encode_result(value, self._declarer._codecs.result_bytes_max, run)
 
     def _decode_result(self, stored: bytes | None) -> R:
         """Decode a result by the return annotation, or raise UnreadableResult."""
