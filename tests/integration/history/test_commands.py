@@ -6,7 +6,9 @@ import pytest
 from tests.support.real_nodes.history import finish, payload, traced
 from tests.support.real_nodes.shells import Shell, Terminal
 
+from raftq import App
 from raftq.client import AsyncClient, Client, ForgottenTask
+from raftq.codecs import Encrypt
 from raftq.local_cluster import LocalCluster
 from raftq.protocol.history import AttemptReport
 from raftq.protocol.wire.envelope import call_text
@@ -107,6 +109,22 @@ def test_a_dead_task_is_retried_with_edited_arguments(shell, client):
     assert shell.words(*retry, "0=ada@example.org", "--arg", "copies=2") == "ready\n"
     stored = client.payload(task.id)
     assert call_text(stored) == "mail('ada@example.org', ***, copies=2)" and b"hunter2" in stored
+
+
+def test_a_retry_with_edited_arguments_warns_of_the_old_key(shell, client):
+    task = client.enqueue(shell.queue, payload("mail", "typo"), unique_key="mail-typo")
+    fail(client, shell.queue, "ValueError: no", is_final=True)
+    retried = shell("task", "retry", str(task.uuid), "--arg", "0=ada")
+    assert retried.out == "ready\n" and "unique_key 'mail-typo'" in retried.err
+
+
+@pytest.mark.parametrize("encrypts", [False, True])
+def test_a_call_warns_that_it_skips_the_encryption_of_its_app(shell, monkeypatch, encrypts):
+    app = App(codecs=[Encrypt(Encrypt.new_key())] if encrypts else [])
+    app.task(name="mail", queue=shell.queue)(lambda: None)
+    monkeypatch.setattr("raftq.app.application.loading.load_app", lambda _: app)
+    called = shell("call", "mail", "--app", "shop:app")
+    assert called.out and ("unencrypted" in called.err) == encrypts
 
 
 def test_workflows_and_the_runs_of_a_schedule_are_listed(shell, client):

@@ -157,7 +157,14 @@ def call(
 def _declared(target: str, name: str) -> "Task[..., Any]":
     from raftq.app.application.loading import load_app
 
-    return load_app(target)._named(name)
+    app = load_app(target)
+    task = app._named(name)
+    if app._codecs.keys:
+        output.notify(
+            "warning: the command line does not apply the App's codecs, so the arguments are "
+            "stored unencrypted; enqueue the call from Python to encrypt them"
+        )
+    return task
 
 
 def _by_app(

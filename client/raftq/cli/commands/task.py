@@ -1,5 +1,6 @@
 """`raftq task`: inspect and change tasks, selected by id or by filter."""
 
+import warnings
 from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
@@ -370,7 +371,11 @@ async def _retry(
         else:
             count = output.counted(len(args), "positional argument")
             raise InvalidRequest(f"there is no argument {key}: the call has {count}, from 0")
-    return await client.retry(id, args=args, kwargs=kwargs, from_step=from_step)
+    with warnings.catch_warnings(record=True, action="always", category=UserWarning) as caught:
+        state = await client.retry(id, args=args, kwargs=kwargs, from_step=from_step)
+    for warning in caught:
+        output.notify(f"warning: {warning.message}")
+    return state
 
 
 @app.command()

@@ -20,6 +20,7 @@ from raftq.client.arguments.filters import (
 from raftq.client.arguments.ids import AnyId, task_id, task_ids
 from raftq.client.arguments.iterables import in_order
 from raftq.client.arguments.times import Duration, Moment, milliseconds, timestamp_ms
+from raftq.client.arguments.user_warnings import warn_caller
 from raftq.client.methods.base import ClientBase, needing_new_nodes, single
 from raftq.protocol.calls import PayloadCall, Restart, ResumesCall, TaskCall, TasksCall
 from raftq.protocol.commands import WAITING, Cancel, Edit, RequestCancel, Sweep, swept_states
@@ -158,14 +159,15 @@ class ControlMethods(ClientBase):
         includes suspended ones, except during the backoff of a step. The descendants that the
         task's death cancelled resume; `resumes` counts them. A dead debounced call is cancelled
         instead if a newer call of its key is waiting or has started. `timeout` applies to each of
-        up to three requests.
+        up to four requests.
 
         Args:
             id: The task.
             args: Replaces all positional arguments of a dead task. An unchanged value, or `"***"`,
                 keeps the stored argument. Others are sent as JSON values, which the worker
                 converts to the annotated types; if it cannot, the task is dead again. An unset
-                field of a pydantic model stays unset unless its value changes.
+                field of a pydantic model stays unset unless its value changes. The task keeps its
+                keys, such as its unique key, and a warning lists them.
             kwargs: Replaces all keyword arguments in the same way.
             from_step: Forget this step of a dead task and all later ones, so that they run again.
                 It may be a step that failed. By default, the task resumes after its last step.
@@ -179,13 +181,20 @@ class ControlMethods(ClientBase):
                 step.
         """
         call = TaskCall(task_id(id))
-        is_edited, payload = args is not None or kwargs is not None, None
+        is_edited, payload, kept_keys = args is not None or kwargs is not None, None, ""
         if is_edited:
             args = None if args is None else in_order("args", args)
             stored = (await self._call(PayloadCall(call.task_id), TaskPayload, timeout)).payload
             payload = None if stored is None else edited_payload(stored, args, kwargs)
+            if payload != stored:
+                kept_keys = _describe_keys(await self._call(call, TaskStatus, timeout))
         if is_edited or from_step is not None:
             await self._call(RetryTask(call.task_id, payload, from_step), Done, timeout)
+            if kept_keys:
+                warn_caller(
+                    f"task {UUID(bytes=call.task_id)} keeps its {kept_keys}; if a key depends on "
+                    "an edited argument, cancel the task and enqueue a new call"
+                )
             return (await self._call(call, TaskStatus, timeout)).state
         task = await self._call(call, TaskStatus, timeout)
         if task.state is TaskState.SCHEDULED and not await self._is_suspended(task, timeout):
@@ -388,3 +397,10 @@ class ControlMethods(ClientBase):
             counted += page.matched
             after = page.next_after
         return TaskPage(tasks, counted, None)
+
+
+def _describe_keys(task: TaskStatus) -> str:
+    """List the keys that may come from a task's arguments. A declared limit uses its name."""
+    names = ("unique_key", "order_key", "limit_key", "fair_key", "debounce_key")
+    keys = {name: getattr(task.options, name, None) for name in names}
+    return ", ".join(f"{name} {key!r}" for name, key in keys.items() if key and key != task.name)
