@@ -206,10 +206,16 @@ function EditAndRetry({ record }) {
           defaultValue=${text}
         />
       </label>`;
+    const options = record.status?.options ?? {};
+    const keys = ["unique", "order", "limit", "fair", "debounce"]
+      .filter((kind) => (options[`${kind}_key`] ?? name) !== name)
+      .map((kind) => `${kind} key`)
+      .join(", ");
+    const warning = `The task keeps its ${keys}. If a key depends on an argument that you change, enqueue a new call instead.`;
     return html`<p class="dim">
         ${`Each argument of ${name} is JSON. "***" keeps the stored value, and an empty field removes a keyword argument.`}
       </p>
-      ${fields.current.map(field)}
+      ${keys && html`<p>${warning}</p>`} ${fields.current.map(field)}
       <label
         >More keyword arguments<textarea
           name="added"
