@@ -245,7 +245,8 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         replays. Inside a step's function, the work is instead enqueued when the step is recorded.
 
         Returns:
-            The future job, or a list of jobs for a group.
+            The future job, or a list of jobs for a group. With `on_conflict="existing"`, the job
+            never exists if another task has its unique key.
 
         Raises:
             InvalidRequest: The attempt has too many follow-ups, or this is a batch function.
