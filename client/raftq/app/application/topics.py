@@ -5,18 +5,20 @@ Each copy carries its listener's name, and each listener decodes the arguments b
 annotations.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 from uuid import UUID
 
 from msgspec import Raw, structs
 
 from raftq.app.jobs.connections import Connections
-from raftq.app.jobs.job import Job
+from raftq.app.jobs.job import Job, Sender
 from raftq.app.serialization.records import is_record
 from raftq.app.serialization.stored_results import encode_message
 from raftq.app.tasks.arguments import CallArguments
-from raftq.app.tasks.drafts import Outgoing, around_sending
+from raftq.app.tasks.drafts import KEYS, Outgoing, around_sending
+from raftq.app.tasks.keys import is_template, key_of
+from raftq.app.tasks.options import KeyRule
 from raftq.app.tasks.task import Task, TaskOwner
 from raftq.client import AsyncClient, Binding, TaskKeywords, TaskOptions
 from raftq.client.arguments.ids import task_ids
@@ -40,29 +42,46 @@ class Topic:
     def publish(self, /, *args: object, **kwargs: object) -> list[Job[object]]:
         """Atomically enqueue a call of every listener, and return the jobs."""
         with around_sending(self._app, self._name, has_new_id=self._options.get("id") is None):
-            payload = self._payload(args, kwargs)
-            return self._app._access.run(lambda client: self._send(client, payload))
+            return self._app._access.run(self._sender(CallArguments(args, kwargs)))
 
     async def apublish(self, /, *args: object, **kwargs: object) -> list[Job[object]]:
         """Async version of `publish`."""
         with around_sending(self._app, self._name, has_new_id=self._options.get("id") is None):
-            return await self._send(await self._app._access.client(), self._payload(args, kwargs))
+            return await self._sender(CallArguments(args, kwargs))(await self._app._access.client())
 
-    async def _send(self, client: AsyncClient, payload: bytes) -> list[Job[object]]:
-        if type(self._app._access) is not Connections:  # In memory, no worker creates the bindings.
-            await sync_bindings(client, self._app.tasks)
-        copies = await client.publish(self._name, payload, **self._options)
-        return [self._app.job(copy.id) for copy in copies]
+    def _sender(self, call: CallArguments) -> Sender[list[Job[object]]]:
+        """Encode a message on the caller's thread, and return the function that publishes it."""
+        app = self._app
+        listeners = [
+            task._arguments
+            for task in app.tasks.values()
+            if any(matches(pattern, self._name) for pattern in task._patterns)
+        ]
+        secret: dict[int | str, None] = {}
+        for listener in listeners:
+            listener.named(call)
+            secret |= dict.fromkeys(listener.secret_places(call))
+        payload = self._payload(call.args, call.kwargs, list(secret))
+        options: dict[str, Any] = {**self._options}  # Only these override the listeners' options.
+        for name, key in options.items():
+            if name in (*KEYS, "debounce_key") and is_template(name, key, call, listeners):
+                KeyRule(name, key).check(self._name, call.kwargs, [*map(str, secret)])
+                options[name] = key_of(name, key, call, None)
 
-    def _payload(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> bytes:
+        async def send(client: AsyncClient) -> list[Job[object]]:
+            if type(app._access) is not Connections:  # In memory, no worker creates the bindings.
+                await sync_bindings(client, app.tasks)
+            copies = await client.publish(self._name, payload, **options)
+            return [app.job(copy.id) for copy in copies]
+
+        return send
+
+    def _payload(
+        self, args: Sequence[object], kwargs: Mapping[str, object], secret: list[int | str]
+    ) -> bytes:
         outgoing = Outgoing(UUID(int=0), self._name, self._name)
         for hook in self._app.hooks:
             hook.enqueuing(outgoing)
-        secret: dict[int | str, None] = {}
-        for task in self._app.tasks.values():
-            if any(matches(pattern, self._name) for pattern in task._patterns):
-                task._arguments.named(CallArguments(args, kwargs))
-                secret |= dict.fromkeys(task._arguments.secret_places(CallArguments(args, kwargs)))
         app, given = self._app, envelope.by_place(args, kwargs)
         forms = {at: encode_message(app.serializer, self._name, given[at], app) for at in given}
         stored = [Raw(forms[at][0]) for at in range(len(args))]
@@ -71,7 +90,7 @@ class Topic:
         extras = envelope.Extras(
             outgoing.headers,
             has_backoff="backoff" in self._options,
-            secret=list(secret),
+            secret=secret,
             is_json=True,
             classes={
                 place: tag_name(type(value))

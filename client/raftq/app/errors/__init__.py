@@ -44,7 +44,7 @@ class InvalidArguments(InvalidRequest, TypeError):
 
 
 class AmbiguousKeyWarning(UserWarning):
-    """A key may use the wrong argument, because a decorated task does not declare `injected`."""
+    """A key may not use the intended argument: behind a decorator, in a chain or on a topic."""
 
 
 class ArgumentChangedWarning(UserWarning):

@@ -20,8 +20,10 @@ from raftq.app.jobs.job import Job, JobOwner, Sender, with_key
 from raftq.app.jobs.run_control import current_run
 from raftq.app.serialization import envelope
 from raftq.app.serialization.stored_results import encode_signal
+from raftq.client.arguments.user_warnings import warn_caller
 from raftq.client.async_client import AsyncClient
 from raftq.client.transport.task_ids import moved_to, take_unsent
+from raftq.protocol import limits
 from raftq.protocol.commands import EnqueuePart
 from raftq.protocol.errors import Conflict
 from raftq.protocol.options import NewTask, TaskOptions
@@ -33,6 +35,7 @@ _NO_HOOKS: Final = nullcontext()
 _placing: Final = threading.RLock()
 KEYS: Final = ("unique_key", "order_key", "limit_key", "fair_key")
 keys_of: Final = attrgetter(*KEYS)
+_ordered_keys: Final = attrgetter("order_key", "unique_key", "debounce_key")
 
 
 @dataclass(slots=True)
@@ -316,16 +319,37 @@ def _in_legacy_format(part: EnqueuePart) -> EnqueuePart:
 
 
 def in_parts(tasks: Iterable[tuple[str, NewTask]]) -> list[EnqueuePart]:
-    """Group tasks by queue into parts that are ordered so that parents precede their children.
+    """Group tasks by queue into few parts, which the cluster enqueues one after the other.
 
-    Tasks without parents keep their order within each queue.
+    Parents precede their children. Tasks of equal depth keep their order if they share an order,
+    unique or debounce key: a task that would overtake another waits for a further *lap* through the
+    queues. All others keep their order within each queue.
     """
     depths: dict[bytes, int] = {}
-    parts: dict[tuple[int, str], list[NewTask]] = {}
+    ranks: dict[tuple[int, str], int] = {}
+    latest: dict[tuple[int, int, str], tuple[int, int]] = {}  # The lap and rank of each key.
+    parts: dict[tuple[int, int, int, str], list[NewTask]] = {}
     for queue, task in tasks:
-        parents = task.options.depends_on if task.options is not None else ()
-        depth = max((depths[parent] + 1 for parent in parents if parent in depths), default=0)
+        options, depth, lap = task.options, 0, 0
+        if options is not None and options.depends_on:
+            depth = max(depths.get(parent, -1) for parent in options.depends_on) + 1
         depths[task.id] = depth
-        parts.setdefault((depth, queue), []).append(task)
-    ordered = sorted(parts.items(), key=lambda part: part[0][0])
-    return [EnqueuePart(queue, together) for (_, queue), together in ordered]
+        rank = ranks.setdefault((depth, queue), len(ranks))
+        if options is not None:
+            keys = [(depth, kind, key) for kind, key in enumerate(_ordered_keys(options)) if key]
+            for key in keys:
+                last_lap, last_rank = latest.get(key, (0, 0))
+                lap = max(lap, last_lap + (rank < last_rank))
+            for key in keys:
+                latest[key] = lap, rank
+        parts.setdefault((depth, lap, rank, queue), []).append(task)
+    if len(parts) > limits.BATCHES_MAX >= len(ranks):
+        warn_caller(
+            f"tasks that share a key change queues about {limits.BATCHES_MAX:,} times or more in "
+            "one request, so they keep their order only within each queue; send smaller requests"
+        )
+        for depth, lap, rank, queue in sorted(parts):
+            if lap:
+                later = parts.pop((depth, lap, rank, queue))
+                parts.setdefault((depth, 0, rank, queue), []).extend(later)
+    return [EnqueuePart(place[-1], parts[place]) for place in sorted(parts)]

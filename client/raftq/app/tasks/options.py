@@ -12,7 +12,7 @@ from typing import Any, Final, Literal, TypeAlias, cast
 
 import msgspec
 
-from raftq.app.errors import InvalidArguments, InvalidTask
+from raftq.app.errors import InvalidTask
 from raftq.app.serialization.serializer import Serializer
 from raftq.app.tasks.retry_rules import Exceptions
 from raftq.client.arguments.error_messages import (
@@ -67,44 +67,28 @@ class KeyRule:
     def __init__(self, option: str, rule: object) -> None:
         if not (isinstance(rule, str) or callable(rule)):
             raise InvalidRequest(f"{option} is {rule!r}; it must be a string or a function")
-        self._option: Final = option
-        self._rule: Final[str | Callable[..., object]] = rule
+        self.option: Final = option
+        self.rule: Final[str | Callable[..., object]] = rule
 
     def check(self, task: str, parameters: Collection[str], secret: Collection[str] = ()) -> None:
         """Raise InvalidTask if the format string uses an unknown or secret parameter."""
-        if not isinstance(self._rule, str):
+        if not isinstance(self.rule, str):
             return
         try:
-            names = parameters_in(self._rule)
+            names = parameters_in(self.rule)
         except ValueError as error:
-            raise InvalidTask(f"task {task!r}: {self._option}: {error}") from None
+            raise InvalidTask(f"task {task!r}: {self.option}: {error}") from None
         for name in names:
             if name in secret:
                 raise InvalidTask(
-                    f"task {task!r}: {self._option} names {name!r}, which is secret, and keys are "
+                    f"task {task!r}: {self.option} names {name!r}, which is secret, and keys are "
                     "visible; pass a function that derives the key, for example by hashing"
                 )
             if name not in parameters:
                 raise InvalidTask(
-                    f"task {task!r}: {self._option} names {name!r}, which is not one of its "
+                    f"task {task!r}: {self.option} names {name!r}, which is not one of its "
                     f"parameters: {', '.join(parameters)}"
                 )
-
-    def key(
-        self, args: Sequence[object], kwargs: Mapping[str, object], format_key: Callable[[str], str]
-    ) -> str | None:
-        """Return the key of a call, or raise InvalidArguments. See `Arguments.format_key`."""
-        try:
-            if isinstance(self._rule, str):
-                return format_key(self._rule)
-            key = self._rule(*args, **kwargs)
-            if key is None or isinstance(key, str):
-                return key
-            raise TypeError(f"the function returned {key!r}; expected a str or None")
-        except Exception as error:
-            raise InvalidArguments(
-                f"{self._option} cannot be computed for this call: {type(error).__name__}: {error}"
-            ) from error
 
 
 @dataclass(frozen=True, slots=True)

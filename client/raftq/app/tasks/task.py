@@ -42,6 +42,7 @@ from raftq.app.tasks.decorated_arguments import arguments_of
 from raftq.app.tasks.drafts import KEYS, Draft, DraftBatch, Outgoing, around_sending, keys_of
 from raftq.app.tasks.flows import FlowProducer, Signature, not_a_workflow
 from raftq.app.tasks.functions import check_function, check_not_method, without_staticmethod
+from raftq.app.tasks.keys import key_of
 from raftq.app.tasks.options import (
     CALL_OPTIONS,
     CallOptions,
@@ -322,7 +323,7 @@ class Enqueueable(Generic[P, R]):
         policy = self._policy
         changes: dict[str, Any] = {}
         for name, rule in policy.keys.items():  # Keys such as `unique_key` can use arguments.
-            key = rule.key(call.args, call.kwargs, partial(self._task._arguments.format_key, call))
+            key = key_of(name, rule.rule, call, self._task._arguments)
             if key is not None:
                 changes[name] = key
         if chained is not None and chained.parents:
@@ -379,12 +380,11 @@ class Enqueueable(Generic[P, R]):
                 f"task {task.name!r} is debounced, so it cannot be part of a chain; let another "
                 "task enqueue it, for example with current().follow_up"
             )
-        format_key = partial(task._arguments.format_key, call)
         key: str | None
         if debouncing.rule is None:
             scope, keys = [task._module, self.queue], self.app._codecs.keys
             key = task._arguments.debounce_key(call, scope, keys[0] if keys else None)
-        elif (key := debouncing.rule.key(call.args, call.kwargs, format_key)) is None:
+        elif (key := key_of("debounce_key", debouncing.rule.rule, call, task._arguments)) is None:
             return new
         delay_ms, max_ms = debouncing.times
         options = structs.replace(
