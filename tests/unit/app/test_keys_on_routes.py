@@ -103,6 +103,10 @@ def test_positional_message_for_unknown_listeners_causes_a_warning(app):
         app.topic("paid", order_key="{order}").publish(7)
 
 
+def test_key_of_a_topic_can_be_a_function(app):
+    assert published_key(app, "unique_key", lambda order: f"{{acme}}:{order}", 7) == "{acme}:7"
+
+
 def test_key_of_a_topic_never_reveals_a_secret(app):
     with pytest.raises(InvalidTask, match="secret"):
         published_key(app, "order_key", "{pin}", order=7, pin="1234")

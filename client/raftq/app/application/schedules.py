@@ -23,10 +23,11 @@ from raftq.app.errors import InvalidTask
 from raftq.app.jobs.job import Sender
 from raftq.app.serialization import envelope
 from raftq.app.tasks.arguments import CallArguments
+from raftq.app.tasks.drafts import outgoing_headers
 from raftq.app.tasks.functions import without_staticmethod
-from raftq.app.tasks.task import Enqueueable, Task, TaskOwner, check_headers
+from raftq.app.tasks.task import Enqueueable, Task, TaskOwner
 from raftq.client.arguments.error_messages import checked_name
-from raftq.client.arguments.task_options import read_option
+from raftq.client.arguments.task_options import scheduled
 from raftq.client.async_client import AsyncClient
 from raftq.protocol.errors import Conflict, Forbidden, InvalidRequest, UnknownSchedule
 from raftq.protocol.options import Schedule
@@ -41,7 +42,6 @@ from raftq.protocol.wire.scheduled_calls import (
 
 P = ParamSpec("P")
 T = TypeVar("T", bound=Task[..., Any])
-_SINGLE_CALL_OPTIONS: Final = {"id", "delay", "not_before", "expires_at", "depends_on"}
 _log = logging.getLogger(__name__)
 _NAME_CHARACTERS_MAX: Final = 128
 _RECHECK_SECONDS: Final = 0.5
@@ -60,12 +60,7 @@ class DeclaredSchedule:
 
     def __post_init__(self) -> None:
         checked_name("the name of a schedule", self.name)
-        if self._source._policy.debouncing is not None:
-            raise InvalidRequest(
-                "a debounced task cannot be scheduled; schedule another task that enqueues it"
-            )
-        if options := sorted(_SINGLE_CALL_OPTIONS & self._source._overrides.keys()):
-            raise InvalidRequest(f"{options[0]} applies to one call, so a schedule cannot have it")
+        self._source._policy.check_route("schedule", sorted(self._source._overrides))
         self.task = self._source._task
 
     def __repr__(self) -> str:
@@ -77,23 +72,10 @@ class DeclaredSchedule:
 
     def _definition(self, headers: Mapping[str, str]) -> Schedule:
         """Return the schedule as the cluster stores it: its timing, encoded call and options."""
-        policy, overrides, call = self._source._policy, self._source._overrides, self._call
-        headers = {**read_option("headers", overrides.get("headers", {}), dict), **headers}
-        check_headers(headers)
-        self.task._check_keys(policy)
-        # None keeps the task's declared time limit, and 0 removes it.
-        timeout_ms = (policy.timeout_ms or 0) if "timeout" in overrides else None
-        payload = self.task._payload(
-            call.args, call.kwargs, headers, timeout_ms, has_backoff="backoff" in overrides
-        )
-        return structs.replace(
-            self._timing,
-            queue=policy.queue,
-            payload=payload,
-            priority=policy.priority,
-            attempts_max=policy.attempts_max,
-            options=self._source._wire_options(call, chained=None),
-        )
+        source = self._source  # Hooks do not run: every tick would repeat their headers.
+        own = outgoing_headers((), b"", self.task.name, source.queue, source._overrides)
+        task = source._build(b"", self._call, {**own, **headers}, chained=None)
+        return scheduled(self._timing, source.queue, task)
 
 
 class _ScheduleOwner(TaskOwner, Protocol):

@@ -7,7 +7,6 @@ annotations.
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
-from uuid import UUID
 
 from msgspec import Raw, structs
 
@@ -16,9 +15,8 @@ from raftq.app.jobs.job import Job, Sender
 from raftq.app.serialization.records import is_record
 from raftq.app.serialization.stored_results import encode_message
 from raftq.app.tasks.arguments import CallArguments
-from raftq.app.tasks.drafts import KEYS, Outgoing, around_sending
-from raftq.app.tasks.keys import is_template, key_of
-from raftq.app.tasks.options import KeyRule
+from raftq.app.tasks.drafts import KEYS, around_sending, outgoing_headers
+from raftq.app.tasks.keys import check_templates, is_template, key_of
 from raftq.app.tasks.task import Task, TaskOwner
 from raftq.client import AsyncClient, Binding, TaskKeywords, TaskOptions
 from raftq.client.arguments.ids import task_ids
@@ -27,6 +25,7 @@ from raftq.protocol.wire import envelope
 from raftq.protocol.wire.marks import tag_name
 
 Tasks = Mapping[str, Task[..., Any]]
+_KEYS = (*KEYS, "debounce_key")
 
 
 class Topic:
@@ -64,8 +63,8 @@ class Topic:
         payload = self._payload(call.args, call.kwargs, list(secret))
         options: dict[str, Any] = {**self._options}  # Only these override the listeners' options.
         for name, key in options.items():
-            if name in (*KEYS, "debounce_key") and is_template(name, key, call, listeners):
-                KeyRule(name, key).check(self._name, call.kwargs, [*map(str, secret)])
+            if name in _KEYS and (callable(key) or is_template(name, key, call, listeners)):
+                check_templates(f"topic {self._name!r}", {name: key}, call.kwargs, secret)
                 options[name] = key_of(name, key, call, None)
 
         async def send(client: AsyncClient) -> list[Job[object]]:
@@ -79,17 +78,15 @@ class Topic:
     def _payload(
         self, args: Sequence[object], kwargs: Mapping[str, object], secret: list[int | str]
     ) -> bytes:
-        outgoing = Outgoing(UUID(int=0), self._name, self._name)
-        for hook in self._app.hooks:
-            hook.enqueuing(outgoing)
+        headers = outgoing_headers(self._app.hooks, bytes(16), self._name, self._name, {})
         app, given = self._app, envelope.by_place(args, kwargs)
         forms = {at: encode_message(app.serializer, self._name, given[at], app) for at in given}
         stored = [Raw(forms[at][0]) for at in range(len(args))]
         named = {key: Raw(forms[key][0]) for key in kwargs}
         marked = {at: tagged for at, (_, tagged) in forms.items() if tagged}
         extras = envelope.Extras(
-            outgoing.headers,
-            has_backoff="backoff" in self._options,
+            headers,
+            has_backoff=self._options.get("backoff") is not None,
             secret=secret,
             is_json=True,
             classes={

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, S
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from operator import attrgetter
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Generic, Protocol, TypeVar, cast
 from uuid import UUID
 
 from msgspec import Raw, msgpack, structs
@@ -20,14 +20,17 @@ from raftq.app.jobs.job import Job, JobOwner, Sender, with_key
 from raftq.app.jobs.run_control import current_run
 from raftq.app.serialization import envelope
 from raftq.app.serialization.stored_results import encode_signal
+from raftq.client.arguments.task_options import read_option
 from raftq.client.arguments.user_warnings import warn_caller
 from raftq.client.async_client import AsyncClient
 from raftq.client.transport.task_ids import moved_to, take_unsent
 from raftq.protocol import limits
 from raftq.protocol.commands import EnqueuePart
-from raftq.protocol.errors import Conflict
+from raftq.protocol.errors import Conflict, InvalidRequest
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.replies import EnqueuedTask
+from raftq.protocol.wire.envelope import UNREADABLE
+from raftq.protocol.wire.scheduled_calls import SCHEDULE_HEADER
 
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
@@ -253,6 +256,27 @@ class DraftBatch(Generic[R_co]):
 
     async def send(self, client: AsyncClient) -> R_co:
         return self.outcome(await send_drafts(client, self.drafts))
+
+
+def outgoing_headers(
+    hooks: Sequence[EnqueueHook], id: bytes, name: str, queue: str, options: Mapping[str, Any]
+) -> dict[str, str]:
+    """Return the option `headers` after the `enqueuing` hooks, or raise InvalidRequest."""
+    headers: dict[Any, Any] = read_option("headers", options.get("headers", ()), dict)
+    if hooks:
+        outgoing = Outgoing(UUID(bytes=id), name, queue, headers)
+        for hook in hooks:
+            hook.enqueuing(outgoing)
+        headers = cast("dict[Any, Any]", {**outgoing.headers})
+    for key, value in headers.items():
+        if not (isinstance(key, str) and isinstance(value, str)):
+            try:  # A value such as a UUID is encoded as a string.
+                msgpack.decode(msgpack.encode((key, value)), type=tuple[str, str])
+            except UNREADABLE:
+                problem = f"header {key!r} is {value!r}; names and values must be str"
+                raise InvalidRequest(problem) from None
+    headers.pop(SCHEDULE_HEADER, None)  # Forwarded headers must not mark this call as scheduled.
+    return headers
 
 
 def around_sending(

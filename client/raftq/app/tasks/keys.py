@@ -1,34 +1,56 @@
 """The keys that are computed from the arguments of a call, such as `"user-{user_id}"`."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NoReturn
 
-from raftq.app.errors import AmbiguousKeyWarning, InvalidArguments
+from raftq.app.errors import AmbiguousKeyWarning, InvalidArguments, InvalidTask
 from raftq.app.serialization.annotations import signature_of
 from raftq.app.tasks.arguments import Arguments, CallArguments
-from raftq.app.tasks.options import parameters_in
+from raftq.app.tasks.options import KeyRule, parameters_in
 from raftq.client.arguments.user_warnings import warn_caller
 
 
+def check_templates(
+    owner: str, rules: Mapping[str, KeyRule], names: Collection[str], secret: Container[Any] = ()
+) -> None:
+    """Raise InvalidTask if a format string uses an unknown or secret parameter."""
+    for option, rule in rules.items():
+        try:
+            fields = parameters_in(rule) if isinstance(rule, str) else []
+        except ValueError as error:
+            raise InvalidTask(f"{owner}: {option}: {error}") from None
+        for name in fields:
+            if name in secret:
+                raise InvalidTask(
+                    f"{owner}: {option} names {name!r}, which is secret, and keys are "
+                    "visible; pass a function that derives the key, for example by hashing"
+                )
+            if name not in names:
+                problem = f"which is not one of its parameters: {', '.join(names)}"
+                raise InvalidTask(f"{owner}: {option} names {name!r}, {problem}")
+
+
 def key_of(
-    option: str, rule: str | Callable[..., object], call: CallArguments, arguments: Arguments | None
+    option: str, rule: KeyRule, call: CallArguments, arguments: Arguments | None
 ) -> str | None:
     """Return a key of a call, or raise InvalidArguments. A topic has no `arguments`."""
     try:
         if isinstance(rule, str):
             return arguments.format_key(call, rule) if arguments else rule.format_map(call.kwargs)
         if call.skipped and arguments:
-            key = _chained_key(option, rule, call, arguments.positional_names(call))
-        else:
-            key = rule(*call.args, **call.kwargs)
-        if key is None or isinstance(key, str):
-            return key
-        raise TypeError(f"the function returned {key!r}; expected a str or None")
+            return _chained_key(option, rule, call, arguments.positional_names(call))
+        return _checked(rule(*call.args, **call.kwargs))
     except Exception as error:
         raise InvalidArguments(
             f"{option} cannot be computed for this call: {type(error).__name__}: {error}"
         ) from error
+
+
+def _checked(key: object) -> str | None:
+    if key is None or isinstance(key, str):
+        return key
+    raise TypeError(f"the function returned {key!r}; expected a str or None")
 
 
 class _PreviousResult:
@@ -42,7 +64,7 @@ class _PreviousResult:
 
 def _chained_key(
     option: str, function: Callable[..., object], call: CallArguments, names: Sequence[str]
-) -> object:
+) -> str | None:
     """Call a key function for a task whose first argument will be the previous result.
 
     The function may have a parameter for that result, or take only the arguments of `task.s(…)`.
@@ -51,9 +73,9 @@ def _chained_key(
     """
     with_result = (_PreviousResult(), *call.args)
     try:
-        key = function(*call.args, **call.kwargs)
+        key = _checked(function(*call.args, **call.kwargs))
     except Exception:
-        return function(*with_result, **call.kwargs)
+        return _checked(function(*with_result, **call.kwargs))
     own = ["*"]
     with suppress(ValueError):  # A built-in function may have no signature.
         parameters = signature_of(function).parameters.values()
@@ -62,9 +84,7 @@ def _chained_key(
         return key
     is_shifted = bool(call.args) and any(map(str.__eq__, own, names))
     try:
-        aligned = function(*with_result, **call.kwargs)
-        if not isinstance(aligned, str | None):
-            raise TypeError(f"the function returned {aligned!r}; expected a str or None")
+        aligned = _checked(function(*with_result, **call.kwargs))
         if is_shifted or aligned == key:
             return aligned
     except Exception:

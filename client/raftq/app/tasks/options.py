@@ -1,6 +1,6 @@
 """The options of `@app.task(…)` and `task.options(…)`, whose docstrings describe them.
 
-They include the keys that are computed from arguments, such as `"user-{user_id}"` or debounce keys.
+The rules about which options can be combined, with each other or with a route, are also here.
 """
 
 import json
@@ -12,7 +12,6 @@ from typing import Any, Final, Literal, TypeAlias, cast
 
 import msgspec
 
-from raftq.app.errors import InvalidTask
 from raftq.app.serialization.serializer import Serializer
 from raftq.app.tasks.retry_rules import Exceptions
 from raftq.client.arguments.error_messages import (
@@ -47,6 +46,7 @@ from raftq.protocol.vocabulary import PATTERN_WORDS
 
 KeyOption: TypeAlias = str | Callable[..., str | None] | None
 """A format string over the arguments, or a function of them that returns the key or None."""
+KeyRule: TypeAlias = str | Callable[..., object]
 ExecutionKind: TypeAlias = Literal["async", "thread", "process"]
 """Where a task's function runs: on the worker's event loop, in a thread or in a child process."""
 Execution: TypeAlias = Literal["auto", "async", "thread", "process"]
@@ -61,34 +61,10 @@ def parameters_in(template: str) -> list[str]:
     return [field.replace("[", ".").partition(".")[0] for field in fields]
 
 
-class KeyRule:
-    """Computes the value of one key option, such as `unique_key`, for each call."""
-
-    def __init__(self, option: str, rule: object) -> None:
-        if not (isinstance(rule, str) or callable(rule)):
-            raise InvalidRequest(f"{option} is {rule!r}; it must be a string or a function")
-        self.option: Final = option
-        self.rule: Final[str | Callable[..., object]] = rule
-
-    def check(self, task: str, parameters: Collection[str], secret: Collection[str] = ()) -> None:
-        """Raise InvalidTask if the format string uses an unknown or secret parameter."""
-        if not isinstance(self.rule, str):
-            return
-        try:
-            names = parameters_in(self.rule)
-        except ValueError as error:
-            raise InvalidTask(f"task {task!r}: {self.option}: {error}") from None
-        for name in names:
-            if name in secret:
-                raise InvalidTask(
-                    f"task {task!r}: {self.option} names {name!r}, which is secret, and keys are "
-                    "visible; pass a function that derives the key, for example by hashing"
-                )
-            if name not in parameters:
-                raise InvalidTask(
-                    f"task {task!r}: {self.option} names {name!r}, which is not one of its "
-                    f"parameters: {', '.join(parameters)}"
-                )
+def _key_rule(option: str, rule: object) -> KeyRule:
+    if not (isinstance(rule, str) or callable(rule)):
+        raise InvalidRequest(f"{option} is {rule!r}; it must be a string or a function")
+    return rule
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +87,7 @@ class Debouncing:
                 f"debounce_key has {len(str(key))} characters; expected 1 to "
                 f"{limits.DEBOUNCE_KEY_CHARACTERS_MAX}"
             )
-        return cls(options, times, None if key is None else KeyRule("debounce_key", key))
+        return cls(options, times, None if key is None else _key_rule("debounce_key", key))
 
 
 class PolicyOptions(CommonKeywords, total=False):
@@ -163,6 +139,14 @@ _ALIASES: Final = {"attempts_max": "max_attempts", "crashes_max": "max_crashes"}
 """Maps the released spelling of an option to its documented one."""
 TASK_OPTIONS: Final = frozenset(DeclarationOptions.__annotations__) - _ALIASES.keys()
 CALL_OPTIONS: Final = frozenset(CallOptions.__annotations__) - _ALIASES.keys()
+Route: TypeAlias = Literal["chain", "schedule", "listener"]
+_SINGLE_CALL_OPTIONS: Final = {"id", "delay", "not_before", "expires_at", "depends_on"}
+_NOT_DEBOUNCED: Final[Mapping[Route, str]] = {
+    "chain": "task {!r} is debounced, so it cannot be part of a chain; let another task enqueue "
+    "it, for example with current().follow_up",
+    "schedule": "a debounced task cannot be scheduled; schedule another task that enqueues it",
+    "listener": "a listener cannot be debounced; let it enqueue a debounced task",
+}
 
 
 class Chained(msgspec.Struct, frozen=True):
@@ -199,10 +183,10 @@ class Policy:
     """False keeps a task of a spread queue in the home group."""
 
     @property
-    def rules(self) -> list[KeyRule]:
+    def rules(self) -> Mapping[str, KeyRule]:
         """All keys that are computed from the arguments, including the debounce key."""
-        rule = self.debouncing and self.debouncing.rule
-        return [*self.keys.values(), *([rule] if rule else [])]
+        rule = self.debouncing.rule if self.debouncing else None
+        return self.keys if rule is None else {**self.keys, "debounce_key": rule}
 
     @property
     def has_backoff(self) -> bool:
@@ -254,7 +238,7 @@ class Policy:
             if is_constant(key):
                 merged[name] = key
             elif key is not None:
-                rules[name] = KeyRule(name, key)
+                rules[name] = _key_rule(name, key)
         keywords = {**merged, "depends_on": parents} if parents else merged
         fixed = task_options(keywords) if keywords else None
         return {"forwarded": merged, "keys": rules, "fixed": fixed}
@@ -271,6 +255,17 @@ class Policy:
                 raise InvalidRequest("check_queue is the task's own queue; it must be another")
         if self.fixed is not None:
             _check_options(self.fixed)
+
+    def check_route(self, route: Route, given: Collection[str] = (), task: str = "") -> None:
+        """Raise InvalidRequest if a route cannot apply this policy or a `given` option."""
+        if self.debouncing is not None:
+            raise InvalidRequest(_NOT_DEBOUNCED[route].format(task))
+        for name in given:
+            if route == "schedule" and name in _SINGLE_CALL_OPTIONS:
+                raise InvalidRequest(f"{name} applies to one call, so a schedule cannot have it")
+            if route == "listener" and name in (*self.keys, "unique_key", "confirm_within"):
+                usage = f"app.topic(…, {name}=…).publish(…)"
+                raise InvalidRequest(f"a listener's {name} comes from its publisher: {usage}")
 
 
 def _flag(value: object) -> bool:
@@ -342,14 +337,8 @@ def patterns_of(options: DeclarationOptions, policy: Policy) -> tuple[str, ...]:
     for pattern in patterns:
         if not re.match(BINDING_PATTERN, pattern):
             raise InvalidRequest(f"on is {pattern!r}; it has {PATTERN_WORDS[BINDING_PATTERN]}")
-    if patterns and policy.debouncing is not None:
-        raise InvalidRequest("a listener cannot be debounced; let it enqueue a debounced task")
-    unsupported = [*policy.keys, *(x for x in ("unique_key", "confirm_within") if options.get(x))]
-    if patterns and unsupported:
-        raise InvalidRequest(
-            f"a listener's {unsupported[0]} comes from its publisher: "
-            f"app.topic(…, {unsupported[0]}=…).publish(…)"
-        )
+    if patterns:
+        policy.check_route("listener", [name for name, value in options.items() if value])
     return patterns
 
 

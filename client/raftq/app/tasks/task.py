@@ -1,6 +1,6 @@
 """Tasks, and the path from a call to a draft that can be sent.
 
-`enqueue` enters the hooks, `_make_draft` encodes the arguments and applies the options, and
+`enqueue` enters the hooks, `_build` encodes the arguments and applies the options, and
 `Draft._send` makes the request. On the worker, `Task._read` decodes the payload again.
 
 An *outline* encodes a call without its id, so that a replay can check that it spawns the same call.
@@ -39,15 +39,21 @@ from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
 from raftq.app.tasks.arguments import Arguments, CallArguments
 from raftq.app.tasks.decorated_arguments import arguments_of
-from raftq.app.tasks.drafts import KEYS, Draft, DraftBatch, Outgoing, around_sending, keys_of
+from raftq.app.tasks.drafts import (
+    KEYS,
+    Draft,
+    DraftBatch,
+    around_sending,
+    keys_of,
+    outgoing_headers,
+)
 from raftq.app.tasks.flows import FlowProducer, Signature, not_a_workflow
 from raftq.app.tasks.functions import check_function, check_not_method, without_staticmethod
-from raftq.app.tasks.keys import key_of
+from raftq.app.tasks.keys import check_templates, key_of
 from raftq.app.tasks.options import (
     CALL_OPTIONS,
     CallOptions,
     Chained,
-    Debouncing,
     DeclarationOptions,
     ExecutionKind,
     Policy,
@@ -66,7 +72,7 @@ from raftq.common.interpreter import importable_name
 from raftq.protocol.errors import InvalidRequest, NoLeader
 from raftq.protocol.options import Backoff, NewTask, TaskOptions
 from raftq.protocol.wire.envelope import MSGPACK, PADDING, json_value
-from raftq.protocol.wire.scheduled_calls import SCHEDULE_HEADER, tick_time
+from raftq.protocol.wire.scheduled_calls import tick_time
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -202,8 +208,7 @@ class Enqueueable(Generic[P, R]):
         task = self._task
         overrides = self._overrides | checked_options(options, CALL_OPTIONS, f"task {task.name!r}")
         policy = task._policy.with_options(overrides)
-        for rule in policy.rules:
-            rule.check(task.name, task._arguments.names)
+        check_templates(f"task {task.name!r}", policy.rules, task._arguments.names)
         # A shared task may have no App yet. `_make_draft` checks the options again.
         task._declarer._placement.check(task.name, policy)
         return Enqueueable(task, policy, overrides)
@@ -279,57 +284,58 @@ class Enqueueable(Generic[P, R]):
         chosen = overrides.get("id")
         task_id = app._access.new_id() if chosen is None else read_option("id", chosen, ids.task_id)
         task_id = app._placement.id_for(task_id, task.name, self)
-        headers: dict[str, str] = {}
-        if "headers" in overrides:
-            headers = read_option("headers", overrides["headers"], dict)
-        if app.hooks:
-            outgoing = Outgoing(UUID(bytes=task_id), task.name, policy.queue, headers)
-            for hook in app.hooks:
-                hook.enqueuing(outgoing)
-            headers = outgoing.headers
-        check_headers(headers)
-        if SCHEDULE_HEADER in headers:  # Forwarded headers must not mark this call as scheduled.
-            headers = {name: value for name, value in headers.items() if name != SCHEDULE_HEADER}
+        headers: Mapping[str, str] = {}
+        if app.hooks or "headers" in overrides:
+            headers = outgoing_headers(app.hooks, task_id, task.name, policy.queue, overrides)
+        call = CallArguments(args, kwargs, 0 if chained is None else chained.skipped)
+        new = self._build(task_id, call, headers, chained)
+        draft = Draft(app, policy.queue, new, task._decode_result, has_new_id=chosen is None)
+        draft._outline_call = self._outline_call
+        return draft
+
+    def _build(
+        self, id: bytes, call: CallArguments, headers: Mapping[str, str], chained: Chained | None
+    ) -> NewTask:
+        """Encode a call and apply its options. The call of a schedule has an empty `id`."""
+        task, policy, overrides = self._task, self._policy, self._overrides
         task._check_keys(policy)
         payload = task._payload(
-            args,
-            kwargs,
+            call.args,
+            call.kwargs,
             headers,
             # None keeps the task's own time limit, and 0 removes it.
             timeout_ms=(policy.timeout_ms or 0) if "timeout" in overrides else None,
             takes=None if chained is None else chained.takes,
             has_backoff="backoff" in overrides,
-            is_padded=True,  # Another producer may repeat this id; see `_payload`.
+            is_padded=bool(id),  # Another producer may repeat this id; see `_payload`.
         )
-        skipped = 0 if chained is None else chained.skipped  # Arguments that parents fill in.
-        call = CallArguments(args, kwargs, skipped)
-        new = NewTask(
-            task_id,
-            payload,
-            policy.priority,
-            policy.delay_ms,
-            policy.attempts_max,
-            policy.not_before_ms,
-            self._wire_options(call, chained),
+        options, delay = self._wire_options(call, chained), policy.delay_ms
+        if policy.debouncing and options and options.debounce_key is not None:
+            delay = policy.debouncing.times.delay_ms
+        return NewTask(
+            id, payload, policy.priority, delay, policy.attempts_max, policy.not_before_ms, options
         )
-        if policy.debouncing is not None:
-            new = self._debounced(new, policy.debouncing, call, chained)
-        draft = Draft(app, policy.queue, new, task._decode_result, has_new_id=chosen is None)
-        draft._outline_call = self._outline_call
-        return draft
 
     def _wire_options(self, call: CallArguments, chained: Chained | None) -> TaskOptions | None:
         """Return the protocol options of one call, or None if it needs none."""
-        policy = self._policy
-        changes: dict[str, Any] = {}
-        for name, rule in policy.keys.items():  # Keys such as `unique_key` can use arguments.
-            key = key_of(name, rule.rule, call, self._task._arguments)
-            if key is not None:
-                changes[name] = key
-        if chained is not None and chained.parents:
-            changes["depends_on"] = [*chained.parents, *policy.parents]
-        if not changes:
+        task, policy = self._task, self._policy
+        if not (policy.keys or policy.debouncing or chained):
             return policy.fixed  # The options that are the same for every call.
+        changes: dict[str, Any] = {}
+        if chained is not None and (chained.parents or chained.skipped):
+            policy.check_route("chain", task=task.name)
+            if chained.parents:
+                changes["depends_on"] = [*chained.parents, *policy.parents]
+        for name, rule in policy.rules.items():
+            if (key := key_of(name, rule, call, task._arguments)) is not None:
+                changes[name] = key
+        if policy.debouncing and policy.debouncing.rule is None:
+            scope, secret = [task._module, self.queue], next(iter(self.app._codecs.keys), None)
+            changes["debounce_key"] = task._arguments.debounce_key(call, scope, secret)
+        if policy.debouncing and "debounce_key" in changes:
+            changes["debounce_max_ms"] = policy.debouncing.times.max_ms
+        if not changes:
+            return policy.fixed
         return structs.replace(policy.fixed or TaskOptions(), **changes)
 
     def _outline_call(self, new: NewTask) -> Raw:
@@ -369,28 +375,6 @@ class Enqueueable(Generic[P, R]):
             arguments += sorted(kwargs.items())
         keys = keys_of(options) if options else None
         return Raw(encode((task.name, policy.queue, keys, arguments)))
-
-    def _debounced(
-        self, new: NewTask, debouncing: Debouncing, call: CallArguments, chained: Chained | None
-    ) -> NewTask:
-        """Add the debounce options to a call, unless its key function returns None."""
-        task = self._task
-        if chained is not None and (chained.parents or chained.skipped):
-            raise InvalidRequest(
-                f"task {task.name!r} is debounced, so it cannot be part of a chain; let another "
-                "task enqueue it, for example with current().follow_up"
-            )
-        key: str | None
-        if debouncing.rule is None:
-            scope, keys = [task._module, self.queue], self.app._codecs.keys
-            key = task._arguments.debounce_key(call, scope, keys[0] if keys else None)
-        elif (key := key_of("debounce_key", debouncing.rule.rule, call, task._arguments)) is None:
-            return new
-        delay_ms, max_ms = debouncing.times
-        options = structs.replace(
-            new.options or TaskOptions(), debounce_key=key, debounce_max_ms=max_ms
-        )
-        return structs.replace(new, delay_ms=delay_ms, options=options)
 
     if not TYPE_CHECKING:  # Type checkers would accept these mistakes.
 
@@ -469,8 +453,7 @@ class Task(Enqueueable[P, R]):
         """Names a call's arguments for searches. A bridge replaces it for a function of its own."""
         self._check_call: Callable[..., object] = lambda *_args, **_kwargs: None
         """For `raftq replay`, if the function passes its arguments on to another one."""
-        for rule in self._policy.rules:
-            rule.check(self.name, self._arguments.names)
+        check_templates(f"task {self.name!r}", self._policy.rules, self._arguments.names)
         self._checker: Task[P, Any] | None = None
         """The function that was registered with `check`."""
         add_package_of(function.__module__)
@@ -525,9 +508,8 @@ class Task(Enqueueable[P, R]):
 
     def _check_keys(self, policy: Policy) -> None:
         """Raise InvalidTask if a key would reveal a secret argument."""
-        if (policy.keys or policy.debouncing) and self._arguments.secret_names:
-            for rule in policy.rules:
-                rule.check(self.name, self._arguments.names, self._arguments.secret_names)
+        if (policy.keys or policy.debouncing) and (secret := self._arguments.secret_names):
+            check_templates(f"task {self.name!r}", policy.rules, self._arguments.names, secret)
             if policy.debouncing is not None and policy.debouncing.rule is None:
                 raise InvalidTask(
                     f"task {self.name!r} has a secret argument, so it needs a debounce_key: the "
@@ -665,12 +647,6 @@ def _values_at(
     places: Collection[int | str], args: Sequence[R], kwargs: Mapping[str, R]
 ) -> list[R]:
     return [value for place, value in (*enumerate(args), *kwargs.items()) if place in places]
-
-
-def check_headers(headers: Mapping[Any, Any]) -> None:
-    for name, value in headers.items():
-        if not (isinstance(name, str) and isinstance(value, str)):
-            raise InvalidRequest(f"header {name!r} is {value!r}; names and values must be str")
 
 
 def _execution(name: str, declared: str, is_async: bool) -> ExecutionKind:

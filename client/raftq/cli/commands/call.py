@@ -17,6 +17,7 @@ from raftq.cli.json_lines import Line
 from raftq.cli.options import CommonOptions, option
 from raftq.cli.task_text import error_lines, value_text
 from raftq.client import AsyncClient, EnqueuedTask, NewTask, Schedule, TaskStatus
+from raftq.client.arguments.task_options import scheduled
 from raftq.client.arguments.times import milliseconds, seconds
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.placement import HOME
@@ -118,17 +119,9 @@ def call(
         return await final_status(client, made.id, wait_seconds)
 
     async def repeat(client: AsyncClient) -> None:
-        queue, task = drafted or await by_name(client)
-        wanted = Schedule(
-            queue=queue,
-            payload=task.payload,
-            cron=cron,
-            timezone=timezone,
-            every_ms=milliseconds(every) if every else None,
-            priority=task.priority,
-            attempts_max=task.attempts_max,
-            options=task.options,
-        )
+        every_ms = milliseconds(every) if every else None
+        timing = Schedule(queue="", payload=b"", cron=cron, timezone=timezone, every_ms=every_ms)
+        wanted = scheduled(timing, *(drafted or await by_name(client)))
         await _put_schedule(
             client, schedule or name, wanted, may_replace=bool(schedule), as_json=common.as_json
         )

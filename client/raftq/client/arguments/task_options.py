@@ -8,6 +8,8 @@ from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypedDict
 
+from msgspec import structs
+
 from raftq.client.arguments.error_messages import either, one_spelling, reject_unknown_options
 from raftq.client.arguments.ids import AnyId, task_id, task_ids
 from raftq.client.arguments.iterables import listed
@@ -17,7 +19,7 @@ from raftq.protocol import limits
 from raftq.protocol.commands import EnqueuePart
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.fields import OnConflict, OnParentFailure
-from raftq.protocol.options import NewTask, TaskOptions
+from raftq.protocol.options import NewTask, Schedule, TaskOptions
 from raftq.protocol.vocabulary import one_of
 
 ConflictName: TypeAlias = OnConflict | Literal["reject", "existing", "replace"]
@@ -184,6 +186,12 @@ def make_task(id: bytes, payload: bytes, keywords: TaskKeywords) -> NewTask:
         0 if not_before is None else read_option("not_before", not_before, timestamp_ms),
         task_options(keywords),
     )
+
+
+def scheduled(timing: Schedule, queue: str, task: NewTask) -> Schedule:
+    """Return a schedule that enqueues a copy of `task` on each tick."""
+    fields = {x: getattr(task, x) for x in ("payload", "priority", "attempts_max", "options")}
+    return structs.replace(timing, queue=queue, **fields)
 
 
 def task_options(keywords: Mapping[str, Any]) -> TaskOptions | None:
