@@ -20,6 +20,7 @@ from raftq.app.tasks.keys import check_templates, is_template, key_of
 from raftq.app.tasks.task import Task, TaskOwner
 from raftq.client import AsyncClient, Binding, TaskKeywords, TaskOptions
 from raftq.client.arguments.ids import task_ids
+from raftq.client.arguments.user_warnings import warn_caller
 from raftq.protocol.topics import matches
 from raftq.protocol.wire import envelope
 from raftq.protocol.wire.marks import tag_name
@@ -35,6 +36,11 @@ class Topic:
         self._app = app
         self._name = name
         self._options: TaskKeywords = options
+        if dict(options).get("timeout") is not None:
+            warn_caller(
+                f"timeout limits the request that publishes on {name!r}, not the attempts of its "
+                "listeners; declare their time limit with @app.task(timeout=…)"
+            )
         if parents := options.get("depends_on"):  # Every call reads them.
             self._options = {**options, "depends_on": task_ids(parents)}
 

@@ -1,4 +1,4 @@
-"""The headers that a hook adds to a message are validated like those of a call."""
+"""The headers and options of a message are validated like those of a call."""
 
 from uuid import UUID
 
@@ -27,3 +27,8 @@ def test_header_that_is_encoded_as_a_string_arrives():
 def test_header_that_no_listener_could_read_is_rejected():
     with pytest.raises(InvalidRequest, match="request"):
         received_header(1)
+
+
+def test_timeout_warns_that_it_does_not_limit_the_listeners():
+    with pytest.warns(UserWarning, match="timeout"):
+        App().topic("news", timeout="1s")
