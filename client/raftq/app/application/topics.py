@@ -36,7 +36,7 @@ class Topic:
         self._app = app
         self._name = name
         self._options: TaskKeywords = options
-        if dict(options).get("timeout") is not None:
+        if "timeout" in dict(options):
             warn_caller(
                 f"timeout limits the request that publishes on {name!r}, not the attempts of its "
                 "listeners; declare their time limit with @app.task(timeout=…)"

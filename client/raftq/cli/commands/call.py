@@ -152,10 +152,10 @@ def _declared(target: str, name: str) -> "Task[..., Any]":
 
     app = load_app(target)
     task = app._named(name)
-    if app._codecs.keys:
+    if app._codecs.is_active:
         output.notify(
             "warning: the command line does not apply the App's codecs, so the arguments are "
-            "stored unencrypted; enqueue the call from Python to encrypt them"
+            "stored in the cluster unencrypted; enqueue from Python to encrypt or offload them"
         )
     return task
 
