@@ -109,7 +109,12 @@ def test_key_of_a_topic_can_be_a_function(app):
 
 def test_key_of_a_topic_never_reveals_a_secret(app):
     with pytest.raises(InvalidTask, match="secret"):
-        published_key(app, "order_key", "{pin}", order=7, pin="1234")
+        published_key(app, "unique_key", "{pin}", order=7, pin="1234")
+
+
+def test_order_key_of_a_topic_that_names_a_secret_stays_literal(app):
+    with pytest.warns(AmbiguousKeyWarning, match="not a Secret"):
+        assert published_key(app, "order_key", "{pin}", order=7, pin="1234") == "{pin}"
 
 
 @pytest.mark.parametrize("route", ["enqueue_many", "group", "follow_up", "spawn"])

@@ -69,7 +69,7 @@ class Topic:
         payload = self._payload(call.args, call.kwargs, list(secret))
         options: dict[str, Any] = {**self._options}  # Only these override the listeners' options.
         for name, key in options.items():
-            if name in _KEYS and (callable(key) or is_template(name, key, call, listeners)):
+            if name in _KEYS and (callable(key) or is_template(name, key, call, listeners, secret)):
                 check_templates(f"topic {self._name!r}", {name: key}, call.kwargs, secret)
                 options[name] = key_of(name, key, call, None)
 

@@ -27,8 +27,6 @@ from raftq.app.errors import (
     UnreadableResult,
     UnstorableResult,
 )
-from raftq.app.jobs.connections import Connections
-from raftq.app.jobs.run_control import Running
 from raftq.app.serialization.annotations import CLASSES_CACHED_MAX, is_untyped, shown, signature_of
 from raftq.app.serialization.records import is_record, stored_fields
 from raftq.app.serialization.round_trip import (
@@ -65,16 +63,24 @@ _SUBSTITUTES: Final = (Damage.SUBSTITUTED, Damage.RESET, Damage.MISTYPED)
 _PLACES_SHOWN_MAX: Final = 8
 
 
-class Sender(Protocol):
+class StoringApp(Protocol):
     """The part of an App that decides what a loss leads to."""
 
     @property
     def strict_values(self) -> bool: ...
     @property
-    def _access(self) -> Connections: ...
+    def _access(self) -> Any: ...
 
 
-class Channel(NamedTuple):
+class StoringRun(Protocol):
+    """The part of a task's `Context` that receives its losses."""
+
+    @property
+    def app(self) -> StoringApp | None: ...
+    def _note_lost_data(self, text: str) -> None: ...
+
+
+class ValueChannel(NamedTuple):
     """One way in which a value reaches other code."""
 
     subject: str
@@ -90,8 +96,8 @@ class Channel(NamedTuple):
         bytes_max: int,
         name: str,
         task: str = "",
-        run: Running | None = None,
-        app: Sender | None = None,
+        run: StoringRun | None = None,
+        app: StoringApp | None = None,
     ) -> bytes:
         """Encode and check a value. It has hints and tags only if they fit in `bytes_max`.
 
@@ -144,8 +150,8 @@ class Channel(NamedTuple):
         kind: str,
         name: str,
         task: str,
-        run: Running | None,
-        app: Sender | None,
+        run: StoringRun | None,
+        app: StoringApp | None,
     ) -> None:
         # A task's annotation omits a field on purpose, as in `-> PublicUser`.
         harmful = _SUBSTITUTES if self.event else (*_SUBSTITUTES, Damage.OMITTED)
@@ -173,12 +179,12 @@ class Channel(NamedTuple):
         return self.error(f"{self.subject.format(name)} {problem}")
 
 
-RESULT: Final = Channel("the result of task {!r}", "result_changes")
-STEP: Final = Channel("the value of step {!r}", "step_value_changes", InvalidStep)
-PROGRESS: Final = Channel("the progress", "progress_changes")
-ITEM: Final = Channel("the item {!r}", "item_changes")
-SIGNAL: Final = Channel("the value of signal {!r}")
-MESSAGE: Final = Channel("an argument for {!r}")
+RESULT: Final = ValueChannel("the result of task {!r}", "result_changes")
+STEP: Final = ValueChannel("the value of step {!r}", "step_value_changes", InvalidStep)
+PROGRESS: Final = ValueChannel("the progress", "progress_changes")
+ITEM: Final = ValueChannel("the item {!r}", "item_changes")
+SIGNAL: Final = ValueChannel("the value of signal {!r}")
+MESSAGE: Final = ValueChannel("an argument for {!r}")
 
 
 def described(changes: list[ValueChange]) -> str:
@@ -195,7 +201,7 @@ def log_once(event: str, task: str, reason: str, about: str = "") -> None:
 
 
 def pack_progress(
-    serializer: Serializer, value: object, task: str, bytes_max: int, run: Running | None = None
+    serializer: Serializer, value: object, task: str, bytes_max: int, run: StoringRun | None = None
 ) -> bytes:
     """Encode a progress value, or raise InvalidArguments or PayloadTooLarge."""
     stored = PROGRESS.encode(value_type(serializer, Any), value, bytes_max, "", task, run)
@@ -226,7 +232,7 @@ class ValueType:
         task: str,
         secrets: SecretMask,
         bytes_max: int = limits.STEP_BYTES_MAX,
-        run: Running | None = None,
+        run: StoringRun | None = None,
     ) -> bytes:
         """Encode a step's value, and flag it if it must not be displayed. Raise InvalidStep."""
         if value is None:
@@ -294,7 +300,7 @@ def encode_signal(
     name: str,
     value: object,
     bytes_max: int = limits.SIGNAL_BYTES_MAX,
-    app: Sender | None = None,
+    app: StoringApp | None = None,
 ) -> bytes:
     """Encode a signal's value, or raise InvalidArguments or PayloadTooLarge."""
     if value is None:
@@ -310,7 +316,7 @@ def encode_signal(
 
 
 def encode_message(
-    serializer: Serializer, topic: str, value: object, app: Sender
+    serializer: Serializer, topic: str, value: object, app: StoringApp
 ) -> tuple[bytes, bytes | None]:
     """Encode a published argument without class tags, and also with them if it has unions.
 
@@ -374,7 +380,7 @@ _cached_annotation: Final = lru_cache(CLASSES_CACHED_MAX)(_evaluated_annotation)
 
 
 def encode_item(
-    serializer: Serializer, name: str, value: object, task: str, run: Running | None
+    serializer: Serializer, name: str, value: object, task: str, run: StoringRun | None
 ) -> bytes:
     """Encode an item's value, or raise InvalidArguments."""
     with suppress(ValueError, RecursionError):  # The channel reports the error.

@@ -1,7 +1,7 @@
 """The check that a value passes on every channel: encode it, decode it, and compare the copy.
 
 The copy is decoded by the reader's annotation. If that is unknown, each record in the value is
-decoded as its own class. `stored_results.Channel` and `Arguments` decide what a change leads to.
+decoded as its own class. `ValueChannel` and `Arguments` decide what a change leads to.
 """
 
 from collections.abc import Iterable, Iterator, Mapping

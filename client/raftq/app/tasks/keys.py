@@ -99,7 +99,13 @@ def _chained_key(
     return key
 
 
-def is_template(option: str, key: Any, call: CallArguments, listeners: Sequence[Arguments]) -> bool:
+def is_template(
+    option: str,
+    key: Any,
+    call: CallArguments,
+    listeners: Sequence[Arguments],
+    secret: Collection[object],
+) -> bool:
     """Return whether the fields of a topic's key are all keywords of the message.
 
     Any other key is literal, such as "{acme}:orders". That causes a warning if a field may refer to
@@ -109,7 +115,8 @@ def is_template(option: str, key: Any, call: CallArguments, listeners: Sequence[
         fields = set(parameters_in(key))
     except (ValueError, TypeError):
         return False
-    if fields <= call.kwargs.keys():
+    # A secret must not be filled in. `check_templates` rejects a unique key that needs one.
+    if fields <= call.kwargs.keys() and (option == "unique_key" or fields.isdisjoint(secret)):
         return bool(fields)
     known = {"", *map(str, range(len(call.args))), *call.kwargs}
     known.update(*(listener.names for listener in listeners))
@@ -117,7 +124,7 @@ def is_template(option: str, key: Any, call: CallArguments, listeners: Sequence[
     if fields & known or (is_any_name_suspect and any(map(str.isidentifier, fields))):
         warn_caller(
             f"{option} {key!r} is used literally, so all messages share it; to fill it in, pass "
-            "each of its fields to publish() as a keyword argument",
+            "each of its fields to publish() as a keyword argument that is not a Secret",
             AmbiguousKeyWarning,
         )
     return False
