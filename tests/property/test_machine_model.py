@@ -1,6 +1,7 @@
 """The state machine against a slow, obvious model, with any commands, times and snapshots."""
 
 from collections.abc import Sequence
+from random import Random
 
 import msgspec
 import pytest
@@ -23,7 +24,15 @@ from tests.support.state_machine.samples import example_counts
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits
-from raftq.protocol.commands import Cancel, Command, Enqueue, Lease
+from raftq.protocol.commands import (
+    Cancel,
+    Command,
+    Confirm,
+    Enqueue,
+    EnqueueFollowUps,
+    EnqueuePart,
+    Lease,
+)
 from raftq.protocol.fields import OnConflict, OnParentFailure
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.topics import Bind, Publish
@@ -255,3 +264,29 @@ def test_task_replaced_by_its_own_child_is_evicted_in_order(
     known = [each for each in range(1, 5) if pair.model.find(task_id(each))]
     assert known == [each for each in range(1, 5) if pair.replicas[0].task(task_id(each))]
     assert known == [2, 3, 4]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_two_phase_tasks_with_one_unique_key_match_the_model(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    restore_layout(monkeypatch)
+    choice, comparison = Random(seed).choice, Comparison()
+    for number in range(3, 50):
+        within_ms = choice([0, 1_000, 1_000])
+        options = TaskOptions(
+            unique_key="u",
+            on_conflict=choice(list(OnConflict)),
+            unique_ms=choice([0, 0, 1_500]),
+            confirm_within_ms=within_ms,
+            check_queue=choice([None, "check"]) if within_ms else None,
+        )
+        part = EnqueuePart(choice("ab"), [NewTask(task_id(number), b"", options=options)])
+        ids = [task_id(number - choice(range(3)))]
+        lease = Lease(["a", "check"], 1, 1_000, "w", str(number))
+        enqueues: list[Command] = [Enqueue(part.queue, part.tasks), EnqueueFollowUps([part])]
+        others: list[Command] = [Confirm(ids), Cancel(ids), lease]
+        comparison.pair.apply([choice(enqueues), choice(others)], 400, choice([0, 600]))
+        comparison.snapshot(1)
+        comparison.replicas_are_equal()
+        comparison.queries_match_the_model()

@@ -9,6 +9,7 @@ from tests.support.state_machine.machines import task_id
 from tests.support.state_machine.play import Play
 from tests.support.state_machine.samples import given_sample
 
+from raftq.core.commands.task_end import has_provisional_key
 from raftq.protocol.commands import Enqueue
 from raftq.protocol.fields import OnConflict, TaskState
 from raftq.protocol.options import NewTask, TaskOptions
@@ -24,7 +25,10 @@ def check_one_live(play: Play) -> None:
     live = [
         task.options.unique_key
         for task in play.tasks()
-        if task.state not in FINISHED_STATES and task.options and not task.options.unique_ms
+        if task.state not in FINISHED_STATES
+        and task.options
+        and not task.options.unique_ms
+        and not has_provisional_key(play.machine._table, play.machine.record_of(task.id))
     ]
     keys = [each for each in live if each is not None]
     assert len(keys) == len(set(keys))

@@ -102,6 +102,8 @@ class Since:
     FOLLOW_UPS_OF_BRIDGES: Final = 12
     """The retries, chain links and callbacks of Celery and Dramatiq count as new tasks. At a quota,
     Celery's are rejected, and Dramatiq's attempt fails."""
+    UNCONFIRMED_KEYS: Final = 12
+    """A two-phase task that is never confirmed can displace another call with its unique key."""
 
     # The manual omits the following rules and formats. `storage/DESIGN.md` has their details.
     IDEMPOTENCY: Final = 3  # Responses are stored for retries.

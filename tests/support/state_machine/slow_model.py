@@ -317,7 +317,9 @@ def end_of_wait_ms(task: SlowTask) -> int:
         return 0
     instants = [task.expires_at_ms]
     if task.is_unconfirmed and task.home_queue is None:
-        instants.append(task.enqueued_at_ms + task.options.confirm_within_ms)
+        instants.append(
+            task.enqueued_at_ms + task.options.confirm_within_ms + task.extra_confirm_ms
+        )
     return min((each for each in instants if each), default=0)
 
 

@@ -7,7 +7,14 @@ from uuid import UUID
 
 from google_crc32c import value as crc32c
 
-from raftq.core.commands import child_outcomes, debounce, readiness, steps, task_end
+from raftq.core.commands import (
+    child_outcomes,
+    debounce,
+    readiness,
+    steps,
+    task_end,
+    unconfirmed_keys,
+)
 from raftq.core.commands.durable_rules import changing, is_being_checked
 from raftq.core.commands.settle import release
 from raftq.core.commands.time_steps import note_start
@@ -58,7 +65,12 @@ def confirm(table: Table, task_id: TaskId) -> SettledTask:
         return SettledTask(task.state, Conflict.code)
     is_prepared = extras.blocked_by is Blocked.UNCONFIRMED or extras.home.queue is not None
     if is_prepared and (task.state in WAITING or task.state is LEASED):
-        _place_confirmed(table, task, extras)
+        loser = unconfirmed_keys.resolve_conflict(table, task, extras.options)
+        if loser is not task:
+            _place_confirmed(table, task, extras)
+        if loser is not None:
+            task_end.cancel(table, loser)
+            task_end.notify_relatives(table)
     elif is_prepared or task.state in (DEAD, CANCELLED, EXPIRED):
         return SettledTask(task.state, Conflict.code)
     return SettledTask(task.state)

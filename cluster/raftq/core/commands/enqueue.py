@@ -12,7 +12,7 @@ from typing import TypeAlias
 from google_crc32c import value as crc32c
 from msgspec import Struct, structs
 
-from raftq.core.commands import debounce, quotas, readiness, task_end
+from raftq.core.commands import debounce, quotas, readiness, task_end, unconfirmed_keys
 from raftq.core.commands.enqueue_plan import PlannedTask, needs_plan, plan
 from raftq.core.commands.time_steps import note_start
 from raftq.core.queues.ready_queue import ReadyQueue
@@ -85,6 +85,8 @@ def enqueue_parts(
         sizes = [(each.queue, len(each.task.payload)) for each in planned.new]
         if rejection := quotas.charge(table, sizes):
             return rejection
+    for shared, within_ms in planned.shared:
+        unconfirmed_keys.extend_deadline(table, shared, within_ms)
     created = _create_all(table, planned.new)
     task_end.notify_relatives(table)
     states = {task.id: state_of(task) for task in created}
@@ -186,9 +188,11 @@ def _store_object(table: Table, batch: _Batch, position: int) -> None:
             extras.expires_at_ms = min(end_ms, options.expires_at_ms or end_ms)
         if options.confirm_within_ms:
             extras.confirm_by_ms = now_ms + options.confirm_within_ms
-        if options.unique_key is not None:
+        if (key := options.unique_key) is not None and not (
+            table.unique_keys.get(key) and unconfirmed_keys.defers_conflict(table, options)
+        ):
             until_ms = now_ms + options.unique_ms if options.unique_ms else 0
-            table.unique_keys.take(options.unique_key, Holder(task.sequence, task.id, until_ms))
+            table.unique_keys.take(key, Holder(task.sequence, task.id, until_ms))
     table.tasks.add_object(task)
     table.work += 7
 

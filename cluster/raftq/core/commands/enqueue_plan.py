@@ -13,6 +13,8 @@ from msgspec import Struct, structs
 
 from raftq.core.commands.quotas import is_limited
 from raftq.core.commands.readiness import is_independent
+from raftq.core.commands.task_end import has_provisional_key
+from raftq.core.commands.unconfirmed_keys import can_share, defers_conflict, unfinished_task
 from raftq.core.state.table import Table
 from raftq.core.state.unique_keys import Holder
 from raftq.core.tasks.task import (
@@ -46,6 +48,8 @@ class EnqueuePlan(NamedTuple):
     new: list[PlannedTask]
     answers: list[EnqueuedTask | int]
     """For each requested task, its response or its position in `new`."""
+    shared: list[tuple[TaskRecord, int]]
+    """The unconfirmed tasks that are returned for an equal call, with its `confirm_within_ms`."""
 
 
 def plan(
@@ -57,19 +61,20 @@ def plan(
         table: The state.
         parts: The requested tasks, by queue.
         ending: The sequence number of a task that is about to finish and release its unique key.
-        passes_quotas: Whether the tasks are follow-ups or ticks, which may use reserved queues.
+        passes_quotas: Whether the tasks are follow-ups or ticks, which may use reserved queues and
+            the unique keys of unconfirmed tasks.
 
     Raises:
         RaftqError: The enqueue must be rejected.
     """
     _check_queues(table, parts, passes_quotas)
-    planner = _Planner(table, ending)
+    planner = _Planner(table, ending, passes_quotas)
     answers: list[EnqueuedTask | int] = []
     for part in parts:
         for new in part.tasks:
             answers.append(planner.add(part.queue, new))
             table.may_pause()
-    return EnqueuePlan(planner.new, answers)
+    return EnqueuePlan(planner.new, answers, planner.shared)
 
 
 def needs_plan(table: Table, queue: str, tasks: Sequence[NewTask]) -> bool:
@@ -122,10 +127,12 @@ def rejection_of(table: Table, parts: Sequence[EnqueuePart], ending: int = 0) ->
 
 
 class _Planner:
-    def __init__(self, table: Table, ending: int) -> None:
+    def __init__(self, table: Table, ending: int, is_follow_up: bool) -> None:
         self._table = table
         self._ending = ending
+        self._is_follow_up = is_follow_up
         self.new: list[PlannedTask] = []
+        self.shared: list[tuple[TaskRecord, int]] = []
         self._seen: set[bytes] = set()
         self._debounced: set[bytes] = set()
         self._ids: dict[bytes, bytes] = {}
@@ -158,7 +165,7 @@ class _Planner:
                 options = self._with_parents(new.id, options)
                 new = structs.replace(new, options=options)
             if options.unique_key is not None:
-                found = self._take_key(new, options, options.unique_key)
+                found = self._take_key(queue, new, options, options.unique_key)
                 if isinstance(found, EnqueuedTask):
                     self._ids[new.id] = found.id
                     return found
@@ -201,9 +208,9 @@ class _Planner:
         return 0
 
     def _take_key(
-        self, new: NewTask, options: TaskOptions, key: str
+        self, queue: str, new: NewTask, options: TaskOptions, key: str
     ) -> EnqueuedTask | TaskRecord | None:
-        """Return the holder's response, a holder to cancel, or None if the key is free."""
+        """Return the holder's response, a holder to cancel, or None to just create the task."""
         policy = options.on_conflict
         if key in self._keys:
             if policy is OnConflict.EXISTING:
@@ -213,13 +220,25 @@ class _Planner:
         self._keys[key] = EnqueuedTask(new.id, READY, False)
         if holder is None or (holder.sequence == self._ending and not holder.until_ms):
             return None
+        if (unconfirmed := _unconfirmed_task(self._table, holder)) is not None:
+            if can_share(unconfirmed, queue, new):
+                self.shared.append((unconfirmed, options.confirm_within_ms))
+            elif policy is OnConflict.REPLACE:
+                return None if options.confirm_within_ms else unconfirmed
+            elif policy is OnConflict.EXISTING or self._is_follow_up:
+                return None
         if policy is OnConflict.EXISTING:
             self._keys[key] = _answer_holder(self._table, holder)
             return self._keys[key]
         held = _held_task(self._table, holder)
         if policy is OnConflict.REJECT or (held is not None and _is_mid_run(held)):
             raise KeyTaken(f"task {UUID(bytes=holder.task_id)} has the unique key {key!r}")
-        return held if holder.state is None else None
+        return held if holder.state is None and not defers_conflict(self._table, options) else None
+
+
+def _unconfirmed_task(table: Table, holder: Holder) -> TaskRecord | None:
+    held = unfinished_task(table, holder)
+    return held if held is not None and has_provisional_key(table, held) else None
 
 
 def _is_mid_run(task: TaskRecord) -> bool:
@@ -240,6 +259,8 @@ def existing_task(table: Table, queue: str, new: NewTask) -> EnqueuedTask | None
         return None
     holder = table.unique_keys.get(options.unique_key)
     if holder is None or options.on_conflict is not OnConflict.EXISTING:
+        return None
+    if (held := _unconfirmed_task(table, holder)) is not None and not can_share(held, queue, new):
         return None
     return _answer_holder(table, holder)
 

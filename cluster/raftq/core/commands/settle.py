@@ -138,7 +138,7 @@ def _finish_run(table: Table, items: Sequence[AckItem], begin: int) -> int:
             if extras.parents or options.order_key or options.limit_key:
                 break
             if options.unique_key is not None:
-                table.unique_keys.note_finished(options.unique_key, task.sequence, DONE)
+                task_end.release_unique_key(table, task, options.unique_key, DONE)
         if task.ready_at_ms:
             timeline.note_lease(table, task, "done")
         queue_name = task.queue

@@ -150,7 +150,21 @@ def _resume(table: Table, task: TaskRecord, extras: TaskExtras) -> None:
         table.to_notify.append(task)
 
 
+def has_provisional_key(table: Table, task: TaskRecord) -> bool:
+    """Return whether a task with a unique key is unconfirmed; see `unconfirmed_keys`."""
+    extras = task.extras
+    is_unconfirmed = extras is not None and bool(extras.confirm_by_ms or extras.home.queue)
+    return is_unconfirmed and table.entry_version >= Since.UNCONFIRMED_KEYS
+
+
+def release_unique_key(table: Table, task: TaskRecord, key: str, state: TaskState) -> None:
+    is_provisional = has_provisional_key(table, task)
+    table.unique_keys.note_finished(key, task.sequence, state, is_provisional=is_provisional)
+
+
 def _end_extras(table: Table, task: TaskRecord, extras: TaskExtras, state: TaskState) -> None:
+    if extras.options.unique_key is not None:
+        release_unique_key(table, task, extras.options.unique_key, state)
     extras.confirm_by_ms = 0
     # A task that died in its check queue still waits for its parents.
     if state is not DEAD and not extras.is_resumable:
@@ -158,8 +172,6 @@ def _end_extras(table: Table, task: TaskRecord, extras: TaskExtras, state: TaskS
     if extras.debounce is not None:
         table.debounced.update(task)
     table.set_wait_timer(task)
-    if extras.options.unique_key is not None:
-        table.unique_keys.note_finished(extras.options.unique_key, task.sequence, state)
 
 
 def note_attempt(table: Table, task: TaskRecord, lease: LeaseRecord, how: str, error: str) -> None:

@@ -45,19 +45,23 @@ class UniqueKeys:
         self.ends = [(holder.until_ms, key) for key, holder in holders if holder.until_ms]
         heapify(self.ends)
 
-    def note_finished(self, key: str, sequence: int, state: TaskState) -> None:
-        """Release the key of a finished task, unless the task holds it for a fixed time."""
+    def note_finished(
+        self, key: str, sequence: int, state: TaskState, *, is_provisional: bool = False
+    ) -> None:
+        """Release the key of a finished task, unless a confirmed task holds it for a fixed time."""
         holder = self._holders.get(key)
         if holder is None or holder.sequence != sequence:
             return
-        if holder.until_ms:
-            holder.state = state
-        else:
+        if not holder.until_ms:
             del self._holders[key]
+        elif is_provisional:
+            self.release(key)
+        else:
+            holder.state = state
 
     def release(self, key: str) -> None:
-        """Release a key that is not held for a fixed time."""
         del self._holders[key]
+        self._discard_obsolete()
 
     def reacquire(self, key: str, sequence: int, task_id: bytes) -> bool:
         """Reacquire the key for a retried dead task. Return False if another task holds it."""

@@ -51,6 +51,8 @@ class Planned:
     """The response for the existing task, if no task is created."""
     same_as: bytes | None = None
     """The id of an earlier task of the same enqueue that has the unique key."""
+    shares: SlowTask | None = None
+    """The unconfirmed task of an equal call."""
 
     @property
     def is_created(self) -> bool:
@@ -60,7 +62,7 @@ class Planned:
 def enqueue(world: World, parts: list[EnqueuePart], has_quotas: bool = True) -> Enqueued | Rejected:
     """Execute or reject an enqueue."""
     try:
-        plan = planned(world, parts)
+        plan = planned(world, parts, None, 0 if has_quotas else limits.QUEUES_RESERVED)
         if has_quotas:
             _check_quotas(world, plan)
     except RejectedError as rejection:
@@ -82,6 +84,13 @@ def answer(world: World, planned: Planned) -> EnqueuedTask:
 
 def carry_out(world: World, plan: list[Planned]) -> None:
     """Create what is planned."""
+    for each in plan:
+        if (task := each.shares) is not None:
+            assert each.new.options is not None
+            own_ms = task.enqueued_at_ms + task.options.confirm_within_ms
+            wanted_ms = world.wall_now_ms + each.new.options.confirm_within_ms
+            task.extra_confirm_ms = max(task.extra_confirm_ms, wanted_ms - own_ms)
+            world.step()
     for each in plan:
         if each.is_created:
             _create(world, each)
@@ -108,12 +117,17 @@ def planned(
         for new in part.tasks:
             if any(each.new.id == new.id for each in plan):
                 raise RejectedError("invalid_request")
-            plan.append(_planned_one(world, part.queue, new, plan, ending))
+            plan.append(_planned_one(world, part.queue, new, plan, ending, reserved_queues > 0))
     return plan
 
 
 def _planned_one(
-    world: World, queue: str, new: NewTask, plan: list[Planned], ending: SlowTask | None
+    world: World,
+    queue: str,
+    new: NewTask,
+    plan: list[Planned],
+    ending: SlowTask | None,
+    is_follow_up: bool,
 ) -> Planned:
     known = world.find_over(new.id)
     if known is not None:
@@ -138,7 +152,7 @@ def _planned_one(
         raise RejectedError("invalid_request")
     parents = _parents(world, new.id, options.depends_on, plan)
     new = structs.replace(new, options=structs.replace(options, depends_on=parents))
-    return _with_unique_key(world, queue, new, plan, ending)
+    return _with_unique_key(world, queue, new, plan, ending, is_follow_up)
 
 
 def _parents(world: World, child: bytes, named: list[bytes], plan: list[Planned]) -> list[bytes]:
@@ -175,7 +189,12 @@ def _names(new: NewTask, parent: bytes) -> bool:
 
 
 def _with_unique_key(
-    world: World, queue: str, new: NewTask, plan: list[Planned], ending: SlowTask | None
+    world: World,
+    queue: str,
+    new: NewTask,
+    plan: list[Planned],
+    ending: SlowTask | None,
+    is_follow_up: bool,
 ) -> Planned:
     """Check the unique key of a task, which an earlier task of the same enqueue may hold."""
     assert new.options is not None
@@ -195,6 +214,18 @@ def _with_unique_key(
     if taken is None or (ending and taken.number == ending.number and not taken.until_ms):
         return Planned(queue, new)
     holder = world.holder(taken)
+    if holder is not None and holder.is_unconfirmed and holder.state is not None:
+        is_equal = (holder.queue, holder.new.payload, holder.home_queue) == (
+            queue,
+            new.payload,
+            None,
+        )
+        if policy is OnConflict.EXISTING and is_equal and new.options.confirm_within_ms:
+            return Planned(
+                queue, new, EnqueuedTask(taken.task_id, holder.state, False), shares=holder
+            )
+        if policy is not OnConflict.REJECT or is_follow_up:
+            return Planned(queue, new)
     if policy is OnConflict.EXISTING:
         state = taken.ended_as if holder is None else holder.state
         assert state is not None
@@ -305,8 +336,40 @@ def _take_unique_key(world: World, task: SlowTask) -> None:
     until_ms = world.wall_now_ms + task.options.unique_ms if task.options.unique_ms else 0
     for each in list(world.uniques):
         if each.key == key:
+            if task.is_unconfirmed:
+                return
             world.uniques.remove(each)
             holder = world.holder(each)
-            if holder is not None and holder.state in WAITING:
+            replaces = task.options.on_conflict is OnConflict.REPLACE
+            if replaces and holder is not None and holder.state in (*WAITING, LEASED):
                 cancel(world, holder)
     world.uniques.append(SlowUnique(key, task.number, task.new.id, until_ms))
+
+
+def loser_of_confirmation(world: World, task: SlowTask) -> SlowTask | None:
+    """Give a task that is being confirmed its unique key. Return the task to cancel."""
+    key, options = task.options.unique_key, task.options
+    until_ms = options.unique_ms and task.enqueued_at_ms + options.unique_ms
+    if key is None or 0 < until_ms <= world.wall_now_ms:
+        return None
+    loser = None
+    for taken in [each for each in world.uniques if each.key == key]:
+        holder = world.holder(taken)
+        if holder is task:
+            return None
+        live = holder if holder and holder.state in (*WAITING, LEASED) else None
+        is_duplicate = (
+            live is not None
+            and not live.is_unconfirmed
+            and live.queue == (task.home_queue or task.queue)
+            and live.options.on_conflict is not OnConflict.REPLACE
+        )
+        if options.on_conflict is OnConflict.REPLACE and (
+            taken.number < task.number or is_duplicate
+        ):
+            loser = live
+        elif live is None or not live.is_unconfirmed:
+            return task
+        world.uniques.remove(taken)
+    world.uniques.append(SlowUnique(key, task.number, task.new.id, until_ms))
+    return loser

@@ -137,7 +137,7 @@ def _give_up_unique_key(world: World, task: SlowTask) -> None:
     for each in list(world.uniques):
         if each.number == task.number:
             each.ended_as = task.state
-            if not each.until_ms:
+            if not each.until_ms or task.is_unconfirmed:
                 world.uniques.remove(each)
 
 

@@ -68,6 +68,8 @@ class SlowTask:
     finished_at_ms: int = 0
     finished_number: int = 0
     is_unconfirmed: bool = False
+    extra_confirm_ms: int = 0
+    """How far equal calls have extended its confirmation deadline."""
     first_queue: str = ""
     """Where it was enqueued."""
     home_queue: str | None = None
