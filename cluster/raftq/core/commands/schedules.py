@@ -1,6 +1,7 @@
 """Commands that set, delete and fire schedules."""
 
 from google_crc32c import value as crc32c
+from msgspec import structs
 
 from raftq.core.commands import task_end
 from raftq.core.commands.enqueue import enqueue_parts
@@ -12,7 +13,9 @@ from raftq.protocol import limits
 from raftq.protocol.commands import EnqueuePart, FireSchedule, SetSchedule
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.fields import FINISHED_STATES, Overlap, TaskId
+from raftq.protocol.options import NewTask
 from raftq.protocol.replies import Done, Rejected
+from raftq.protocol.versions import Since
 from raftq.protocol.wire import codec
 
 
@@ -83,4 +86,24 @@ def _enqueue_tick(table: Table, entry: ScheduleEntry, command: FireSchedule) -> 
     if fired.created:
         task = table.tasks.get(table.tasks.find(fired.id))
         table.history_events.append(Ticked(command.name, command.tick_at_ms, task))
+        if table.entry_version >= Since.UNIQUE_TICKS:
+            _discount_lateness(table, command, command.task)
     return fired.id
+
+
+def _discount_lateness(table: Table, command: FireSchedule, task: NewTask) -> None:
+    """Count `unique_ms` from the tick's scheduled time if the key would outlast the next tick.
+
+    Otherwise a tick would be skipped whenever it is committed more promptly than the previous one.
+    """
+    options = task.options
+    if options is None or (key := options.unique_key) is None or not command.next_at_ms:
+        return
+    holder = table.unique_keys.get(key)
+    until_ms = max(command.tick_at_ms + options.unique_ms, command.next_at_ms)
+    if holder is None or holder.task_id != task.id or holder.until_ms <= until_ms:
+        return
+    if until_ms > table.wall_now_ms:
+        table.unique_keys.take(key, structs.replace(holder, until_ms=until_ms))
+    else:  # The next tick may be in this entry.
+        table.unique_keys.release(key)

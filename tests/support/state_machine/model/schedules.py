@@ -95,4 +95,10 @@ def _run(world: World, schedule: SlowSchedule, new: NewTask) -> bytes | None:
     except RejectedError:
         return None
     carry_out(world, plan)
+    if plan[0].is_created and new.options and schedule.next_at_ms:
+        latest_ms = max(schedule.last_tick_at_ms + new.options.unique_ms, schedule.next_at_ms)
+        for unique in [x for x in world.uniques if x.number == world.last_number and x.until_ms]:
+            unique.until_ms = min(unique.until_ms, latest_ms)
+            if unique.until_ms <= world.wall_now_ms:
+                world.uniques.remove(unique)
     return plan[0].known.id if plan[0].known else new.id
