@@ -43,12 +43,13 @@ from raftq.client.arguments.iterables import in_order, listed, strings
 from raftq.client.arguments.rates import BackoffText, backoff_of
 from raftq.client.arguments.task_options import TaskKeywords
 from raftq.client.arguments.times import Duration, milliseconds, seconds
+from raftq.client.arguments.user_warnings import warn_caller
 from raftq.client.async_client import AsyncClient
 from raftq.client.blocking_client import Client
 from raftq.client.methods.settings import MissedName, OverlapName
 from raftq.client.transport.credentials import default_addresses, first_ca, url_credentials
 from raftq.client.transport.urls import parse_url
-from raftq.protocol.cron_syntax import portable_cron
+from raftq.protocol.cron_syntax import portable_cron, step_warning
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.fields import MissedRuns, Overlap
 from raftq.protocol.options import Backoff, Schedule
@@ -284,6 +285,8 @@ class App(Declarations):
         except InvalidRequest as error:
             raise InvalidTask(f"a schedule: {error}") from None
         every_ms = None if every is None else milliseconds(every)
+        if warning := step_warning(cron):
+            warn_caller(warning)
         cron = None if cron is None else portable_cron(cron)  # The leader may be an older node.
         timing = Schedule("", b"", cron, timezone, every_ms, missed, overlap, milliseconds(jitter))
         args = tuple(in_order("args", args))

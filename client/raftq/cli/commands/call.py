@@ -19,6 +19,7 @@ from raftq.cli.task_text import error_lines, value_text
 from raftq.client import AsyncClient, EnqueuedTask, NewTask, Schedule, TaskStatus
 from raftq.client.arguments.task_options import scheduled
 from raftq.client.arguments.times import milliseconds, seconds
+from raftq.protocol.cron_syntax import step_warning
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.placement import HOME
 from raftq.protocol.wire.encoded import why_hidden
@@ -199,6 +200,8 @@ async def _put_schedule(
             f"--schedule NAME creates another schedule; --schedule {name} replaces it",
             output.EXIT_CONFLICT,
         )
+    if warning := step_warning(wanted.cron):
+        output.notify(f"warning: {warning}")
     is_changed = await client.put_schedule(name, wanted)
     if existing.queue != wanted.queue:
         output.notify(

@@ -1,5 +1,6 @@
 """`raftq schedule`: manage periodic tasks."""
 
+import warnings
 from datetime import datetime
 from typing import Annotated, Any, Final
 from uuid import UUID
@@ -22,7 +23,7 @@ from raftq.cli.task_text import (
 from raftq.client import AsyncClient, MissedRuns, OnConflict, Overlap, Schedule, ScheduleStatus
 from raftq.client.arguments.error_messages import did_you_mean
 from raftq.protocol import limits
-from raftq.protocol.cron_syntax import portable_cron
+from raftq.protocol.cron_syntax import portable_cron, step_warning
 from raftq.protocol.errors import UnknownSchedule
 
 Name = Annotated[str, typer.Argument(help="The schedule.")]
@@ -94,7 +95,11 @@ def set_one(
         is_changed = await client.set_schedule(name, queue, body, **options)
         return is_changed, await client.schedule(name)
 
-    is_changed, status = common.run(change)
+    if warning := step_warning(cron):
+        output.notify(f"warning: {warning}")
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "cron ")  # The client would repeat it.
+        is_changed, status = common.run(change)
     _print_changes([(is_changed, status)], "set", "unchanged", common.as_json)
 
 
@@ -216,6 +221,8 @@ def show_next(
     else:
         asked = Schedule(queue="q", payload=b"", cron=portable_cron(cron or ""), timezone=timezone)
         following = first_tick(asked, times.now_ms())
+    if warning := step_warning(asked.cron):
+        output.notify(f"warning: {warning}")
     ticks = upcoming(asked, following, count) if following else []
     if common.as_json:
         output.print_json({"timezone": asked.timezone, "next_at_ms": ticks})

@@ -22,6 +22,7 @@ from raftq.client.arguments.task_options import (
     task_options,
 )
 from raftq.client.arguments.times import Duration, milliseconds
+from raftq.client.arguments.user_warnings import warn_caller
 from raftq.client.methods.queries import QueryMethods
 from raftq.protocol import limits
 from raftq.protocol.commands import (
@@ -32,6 +33,7 @@ from raftq.protocol.commands import (
     SetQuota,
     SetSchedule,
 )
+from raftq.protocol.cron_syntax import step_warning
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.fields import MissedRuns, Overlap
 from raftq.protocol.options import KeyLimit, QueueChanges, Quota, Schedule
@@ -205,6 +207,8 @@ class SettingsMethods(QueryMethods):
             raise InvalidRequest(
                 f"{unsupported[0]} cannot be set on a schedule; each tick determines it"
             )
+        if warning := step_warning(cron):
+            warn_caller(warning)
         schedule = Schedule(
             queue=queue,
             payload=payload,
