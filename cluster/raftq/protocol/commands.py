@@ -66,7 +66,7 @@ from raftq.protocol.steps import (
     StepPosition,
     StepValue,
 )
-from raftq.protocol.topics import Bind, Publish, PublishFollowUp, Unbind
+from raftq.protocol.topics import Bind, OverridingPublish, Publish, PublishFollowUp, Unbind
 from raftq.protocol.values import AddToValue, DeleteValues, ReleaseResults, SetResult, SetValue
 
 _SETTLEMENT_BOUNDS: Final = Meta(min_length=1, max_length=limits.SETTLEMENTS_PER_CALL_MAX)
@@ -678,6 +678,7 @@ ControlCommand: TypeAlias = (
     | Unbind
     | Publish
     | PublishFollowUp
+    | OverridingPublish
     | SetValue
     | AddToValue
     | DeleteValues

@@ -4,8 +4,9 @@ A subscriber (`listener`) is a queue, or a named task in a queue. Replicas apply
 they must never change.
 """
 
+from collections.abc import Container, Sequence
 from hashlib import blake2b
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal, TypeAlias, get_args
 
 from msgspec import Meta, Struct, structs
 
@@ -29,6 +30,10 @@ FAMILY_BYTES: Final = 8
 """The ids of all copies of one published task share a prefix of this length."""
 _UUID_VERSION: Final = 8
 _NO_OPTIONS: Final = TaskOptions()
+
+Overridable: TypeAlias = Literal["priority", "delay_ms", "on_conflict", "on_parent_failure"]
+"""The fields whose default is a value that a publisher can choose. In others it means "not set"."""
+OVERRIDABLE: Final[Sequence[Overridable]] = get_args(Overridable)
 
 
 class Binding(Struct, array_like=True, frozen=True):
@@ -82,6 +87,31 @@ class Publish(Struct, array_like=True, frozen=True, tag=33, forbid_unknown_field
 
 class PublishFollowUp(Publish, tag=25, frozen=True):
     """A `Publish` whose copies are admitted like those of `EnqueueFollowUps` (entry version 12)."""
+
+
+class OverridingPublish(Publish, tag=26, frozen=True):
+    """A `Publish` whose `overrides` apply even if they have their defaults (entry version 12)."""
+
+    overrides: Annotated[list[Overridable], Meta(max_length=len(OVERRIDABLE))]
+
+
+def with_overrides(call: Publish, given: Container[str]) -> Publish:
+    """Return a call in which the `given` fields override the bindings: `call`, if it suffices."""
+    task, options = call.task, call.task.options or _NO_OPTIONS
+    is_default = {
+        "priority": task.priority == limits.PRIORITY_DEFAULT,
+        "delay_ms": task.delay_ms == 0,
+        "on_conflict": options.on_conflict is _NO_OPTIONS.on_conflict,
+        "on_parent_failure": options.on_parent_failure is _NO_OPTIONS.on_parent_failure,
+    }
+    overrides: list[Overridable] = [x for x in OVERRIDABLE if x in given and is_default[x]]
+    if any(name in TaskOptions.__struct_fields__ for name in overrides):
+        task = structs.replace(task, options=options)  # HTTP drops options that are all defaults.
+    return OverridingPublish(call.topic, task, overrides) if overrides else call
+
+
+def overrides_of(call: Publish) -> Container[str]:
+    return call.overrides if isinstance(call, OverridingPublish) else ()
 
 
 BindingKey = Annotated[str, Meta(max_length=1_024)]
@@ -151,24 +181,29 @@ def are_siblings(one: TaskId, other: TaskId) -> bool:
     return is_copy(one) and one[:FAMILY_BYTES] == other[:FAMILY_BYTES]
 
 
-def copy_for(binding: Binding, task: NewTask) -> NewTask:
+def copy_for(binding: Binding, task: NewTask, overrides: Container[str] = ()) -> NewTask:
     """Return a subscriber's copy. Publishing the same id again produces the same copy."""
     tail = bytearray(blake2b(task.id + binding.listener.encode(), digest_size=8).digest())
     tail[0] = 0x80 | tail[0] & 0x3F  # The variant of a UUID.
+    has_priority = task.priority != limits.PRIORITY_DEFAULT or "priority" in overrides
     return NewTask(
         family_of(task.id) + tail,
         task.payload,
-        binding.priority if task.priority == limits.PRIORITY_DEFAULT else task.priority,
-        task.delay_ms or binding.delay_ms,
+        task.priority if has_priority else binding.priority,
+        task.delay_ms if task.delay_ms or "delay_ms" in overrides else binding.delay_ms,
         task.attempts_max or binding.attempts_max,
         task.not_before_at_ms,
-        binding.options if task.options is None else _options(binding, task.options),
+        binding.options if task.options is None else _options(binding, task.options, overrides),
     )
 
 
-def _options(binding: Binding, published: TaskOptions) -> TaskOptions:
+def _options(binding: Binding, published: TaskOptions, overrides: Container[str]) -> TaskOptions:
     fields = structs.asdict(published)
-    given = {name: value for name, value in fields.items() if value != getattr(_NO_OPTIONS, name)}
+    given = {
+        name: value
+        for name, value in fields.items()
+        if name in overrides or value != getattr(_NO_OPTIONS, name)
+    }
     given["name"] = binding.name or published.name
     # Keys are cluster-wide, so without a suffix the copies would conflict with each other.
     for name in ("unique_key", "order_key"):

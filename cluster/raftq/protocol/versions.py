@@ -104,6 +104,8 @@ class Since:
     Celery's are rejected, and Dramatiq's attempt fails."""
     UNCONFIRMED_KEYS: Final = 12
     """A two-phase task that is never confirmed can displace another call with its unique key."""
+    EXPLICIT_DEFAULTS: Final = 12
+    """A publisher's option that equals its default, such as `delay=0`, overrides no binding."""
 
     # The manual omits the following rules and formats. `storage/DESIGN.md` has their details.
     IDEMPOTENCY: Final = 3  # Responses are stored for retries.

@@ -102,6 +102,7 @@ TABLE = [
     (commands.Sweep("move", TaskFilter(queue="mail.none"), to_queue="pay"), "oa!"),
     (commands.SetQueue("pay", QueueChanges(paused=False)), "oa!"),
     (commands.DeleteQueue("none"), "oa!"),
+    (topics.OverridingPublish("t", PART.tasks[0], []), "pwoa!"),
     (topics.PublishFollowUp("t", PART.tasks[0]), "wa!"),
     (topics.Publish("t", PART.tasks[0]), "pwoa!"),
     (topics.Bind("pay", "u"), "woa!"),

@@ -65,5 +65,7 @@ def _scalar(kind):
             return bytes(kind.min_length or 1)
         case inspect.StrType():
             return "a" * (kind.min_length or 1)
+        case inspect.LiteralType():
+            return kind.values[0]
         case _:
             return _CONSTANTS[type(kind)]

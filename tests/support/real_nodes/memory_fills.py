@@ -168,7 +168,7 @@ async def moved_tasks(client, filler):
     await client.move("other", queue="q")
 
 
-@kind("publish")
+@kind("publish overriding_publish")
 async def published_tasks(client, filler):
     await gather(client.bind("q", "news", name=f"listener{at}") for at in range(200))
     await gather(client.publish("news", b"x", order_key="k") for _ in range(20))

@@ -114,7 +114,14 @@ from raftq.protocol.options import (
 )
 from raftq.protocol.placement import in_group
 from raftq.protocol.steps import FailedStep
-from raftq.protocol.topics import Bind, Publish, PublishFollowUp, Unbind
+from raftq.protocol.topics import (
+    OVERRIDABLE,
+    Bind,
+    OverridingPublish,
+    Publish,
+    PublishFollowUp,
+    Unbind,
+)
 from raftq.protocol.values import AddToValue, DeleteValues, ReleaseResults, SetResult, SetValue
 
 T = TypeVar("T")
@@ -604,6 +611,9 @@ OF_OPEN_WAITS: Final[Kinds] = {
 }
 OF_FOLLOW_UPS: Final[Kinds] = {
     EnqueueFollowUps: _enqueues(new_tasks)[EnqueueParts].map(lambda x: EnqueueFollowUps(x.parts)),
+    OverridingPublish: OF_TOPICS[Publish].map(
+        lambda x: OverridingPublish(x.topic, x.task, [*OVERRIDABLE])
+    ),
     PublishFollowUp: OF_TOPICS[Publish].map(lambda x: PublishFollowUp(*astuple(x))),
 }
 _newest_filters = some(

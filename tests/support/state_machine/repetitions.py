@@ -99,7 +99,7 @@ from raftq.protocol.options import (
 )
 from raftq.protocol.replies import CommandReply, Done
 from raftq.protocol.steps import FailedStep, Recorded, RecordedStep, StepKind
-from raftq.protocol.topics import Bind, Publish, PublishFollowUp, Unbind
+from raftq.protocol.topics import Bind, OverridingPublish, Publish, PublishFollowUp, Unbind
 from raftq.protocol.values import AddToValue, DeleteValues, ReleaseResults, SetResult, SetValue
 
 TICK_MS: Final = 2_000_000_000_000
@@ -267,6 +267,9 @@ STORIES: Final[Mapping[type[Command], Story]] = {
     ),
     Bind: Story([], Bind("q", "t"), [Unbind("q", "t")]),
     Unbind: Story([Bind("q", "t")], Unbind("q", "t"), [Bind("q", "t")]),
+    OverridingPublish: Story(
+        [Bind("q", "t")], OverridingPublish("t", _new(1), ["priority"]), [Bind("r", "t")]
+    ),
     PublishFollowUp: Story([Bind("q", "t")], PublishFollowUp("t", _new(1)), [Bind("r", "t")]),
     Publish: Story([Bind("q", "t")], Publish("t", NewTask(bytes(16), b"x")), [Bind("r", "t")]),
     SetValue: Story([], SetValue("k", 0, b"1", if_absent=True), [SetValue("k", 0, b"2")]),

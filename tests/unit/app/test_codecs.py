@@ -584,7 +584,7 @@ def test_every_command_that_carries_bytes_is_classified():
         "Ack BackgroundAck "
         "Checkpoint EndRuns Enqueue EnqueueParts Publish RecordFailures RecordStep SetSchedule "
         "Signal SignalWithStart StartWaits TimedFailures TimedStep "
-        "EndWait KeyedSignal KeyedSignalWithStart"
+        "EndWait KeyedSignal KeyedSignalWithStart OverridingPublish"
     )
     encoded_by_the_task = "Emit Extend"
     # An App never sends these.

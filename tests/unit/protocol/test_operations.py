@@ -99,6 +99,7 @@ set_queue           oa    denied all       -      reserve   all       key
 delete_queue        oa    denied all       4:fail free      all       key
 publish             pwoa  never  -         5:wait cluster   home      key evicted waits
 publish_follow_up   wa    never  -        12:fail reserve   home      key evicted waits
+overriding_publish  pwoa  never  -         5:wait cluster   home      key evicted waits
 bind                woa   never  all       5:wait reserve   home      key
 unbind              woa   never  all       5:wait free      home      key
 bindings            vwoa  never  -         -      -         home      read list safe resend

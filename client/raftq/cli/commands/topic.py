@@ -83,7 +83,7 @@ def publish(
         str | None, typer.Option(help="A raw payload instead of arguments; - reads stdin.")
     ] = None,
     id: Annotated[str | None, option("ID", "An id that makes retries idempotent.")] = None,
-    delay: Annotated[str, option("DURATION", "Start this long from now.")] = "0",
+    delay: Annotated[str | None, option("DURATION", "Start this long from now.")] = None,
 ) -> None:
     """Enqueue a task for each binding that matches a topic, and list the tasks."""
     if arguments and payload is not None:

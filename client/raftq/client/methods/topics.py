@@ -4,7 +4,12 @@ from typing import Unpack, cast
 
 from msgspec import structs
 
-from raftq.client.arguments.task_options import PreparedKeywords, TaskKeywords, make_task
+from raftq.client.arguments.task_options import (
+    PreparedKeywords,
+    TaskKeywords,
+    given_options,
+    make_task,
+)
 from raftq.client.arguments.times import Duration
 from raftq.client.methods.queries import QueryMethods
 from raftq.protocol.errors import InvalidRequest
@@ -19,6 +24,7 @@ from raftq.protocol.topics import (
     Publish,
     Published,
     Unbind,
+    with_overrides,
 )
 
 
@@ -41,10 +47,15 @@ class TopicMethods(QueryMethods):
         Args:
             topic: Words separated by dots.
             payload: The payload of each copy.
-            options: The `TaskKeywords` of each copy. A retry with the same `id` creates no
-                duplicates. The errors are those of `enqueue`.
+            options: The `TaskKeywords` of each copy, which override those of its binding. A retry
+                with the same `id` creates no duplicates. The errors are those of `enqueue`.
         """
         call = Publish(topic, make_task(self._ids.new(), payload, options))
+        given = {"delay_ms" if name == "delay" else name for name in given_options(options)}
+        if (overriding := with_overrides(call, given)) is not call and (
+            reply := await self._call_if_known(overriding, Published, timeout)
+        ):
+            return reply.tasks
         return (await self._call(call, Published, timeout)).tasks
 
     async def bind(

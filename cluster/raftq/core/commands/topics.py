@@ -20,6 +20,7 @@ from raftq.protocol.topics import (
     Unbind,
     copy_for,
     matches,
+    overrides_of,
 )
 from raftq.protocol.versions import Since
 from raftq.protocol.wire import codec
@@ -63,7 +64,9 @@ def publish(table: Table, command: Publish) -> Published | Rejected:
         return Rejected(InvalidRequest.code, f"too many parents for {len(bindings)} listeners")
     parts: list[EnqueuePart] = []
     for binding in bindings:
-        parts.append(EnqueuePart(binding.queue, [copy_for(binding, command.task)]))
+        parts.append(
+            EnqueuePart(binding.queue, [copy_for(binding, command.task, overrides_of(command))])
+        )
         table.work += 10
         table.may_pause()
     reply = enqueue_parts(table, parts, passes_quotas=isinstance(command, PublishFollowUp))

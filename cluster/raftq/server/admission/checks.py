@@ -57,11 +57,13 @@ from raftq.protocol.topics import (
     Bind,
     Binding,
     Copy,
+    OverridingPublish,
     Publish,
     Published,
     PublishFollowUp,
     copy_for,
     matches,
+    overrides_of,
 )
 from raftq.protocol.values import SetResult, SetValue
 from raftq.protocol.versions import ENTRY_VERSION, Since
@@ -161,6 +163,8 @@ def _for_version(command: ClientCommand, version: int) -> ClientCommand:
         raise gate.error(f"{gate.feature} {NEEDS_ALL_NODES}", reason=ErrorReason.NEEDS_UPGRADE)
     if type(command) is SetResult and version < Since.RESULT_VALUES:
         return SetValue(*structs.astuple(command))  # The same write, but it stays in memory.
+    if type(command) is OverridingPublish and version < Since.EXPLICIT_DEFAULTS:
+        return Publish(command.topic, command.task)
     return command
 
 
@@ -342,7 +346,9 @@ def _stored_copies(command: Publish, machine: Machine) -> Published | None:
     copies: dict[str, Copy] = {}
     for binding in sorted(matching_bindings(command.topic, machine), key=attrgetter("key")):
         if binding.listener not in copies:
-            task = machine.existing_task(binding.queue, copy_for(binding, command.task))
+            task = machine.existing_task(
+                binding.queue, copy_for(binding, command.task, overrides_of(command))
+            )
             if task is None:
                 return None
             copies[binding.listener] = Copy(task.id, task.state, False, binding.queue, binding.name)

@@ -55,7 +55,7 @@ from raftq.protocol.history import Erase, RetryTask
 from raftq.protocol.idempotency import IdempotencyKey, key_from_caller
 from raftq.protocol.operations import TASK_ID_FIELD, Admission, Routing, calls_with
 from raftq.protocol.replies import Reply, Settled, SettledTask, TaskStatus
-from raftq.protocol.topics import Publish
+from raftq.protocol.topics import OverridingPublish, Publish
 from raftq.protocol.versions import Since
 from raftq.server.admission.checks import NEEDS_ALL_NODES, ClientCommand
 from raftq.server.history.lookups import Lookups
@@ -70,6 +70,7 @@ _RECALL_SECONDS: Final = limits.RECALL_MS / 2_000
 """A recall must end well before the first tasks that it holds are released."""
 _WITH_PARENTS: Final = calls_with(Routing.NEW_TASKS, Admission.FOLLOW_UPS) | {
     Publish,
+    OverridingPublish,
     Checkpoint,
     RecordStep,
     TimedStep,

@@ -58,6 +58,8 @@ from raftq.protocol.replies import (
     TaskPayload,
 )
 from raftq.protocol.steps import StepName
+from raftq.protocol.topics import Publish, with_overrides
+from raftq.protocol.versions import Since
 from raftq.protocol.wire.edited_calls import TaskArguments, arguments_of, edited_payload
 from raftq.protocol.wire.envelope import call_text, why_arguments_hidden
 from raftq.protocol.wire.json_form import (
@@ -481,6 +483,23 @@ class QueueEndpoint(Endpoint):
         return _QUEUE_DEMAND_ANSWER(**fields, demand=demand(status), oldest_ready_age_ms=age_ms)
 
 
+class _PublishedFields(Struct):
+    task: dict[str, msgspec.Raw]
+
+
+class PublishEndpoint(Endpoint):
+    """Lets the fields that the body specifies override the bindings, even with default values."""
+
+    def call(self, handler: Handler, values: list[Any]) -> tuple[Call, int]:
+        call, timeout_ms = super().call(handler, values)
+        assert isinstance(call, Publish)
+        if handler.context.replica.machine.entry_version < Since.EXPLICIT_DEFAULTS:
+            return call, timeout_ms  # The leader may not know the newer call.
+        task = msgspec.json.decode(handler.request.body, type=_PublishedFields).task
+        options = msgspec.json.decode(task["options"]) if "options" in task else None
+        return with_overrides(call, {*task, *(options or ())}), timeout_ms
+
+
 class HistoryEndpoint(Endpoint):
     """Reads the history. Every query parameter is a field of the call."""
 
@@ -505,6 +524,7 @@ _KINDS: Final[Mapping[str, type[Endpoint]]] = {
     "cancel": CancelEndpoint,
     **dict.fromkeys(("signal", "signal_with_start"), SignalEndpoint),
     "retry_task": RetryEndpoint,
+    "publish": PublishEndpoint,
     "lease": LeaseEndpoint,
     "sweep": BulkActionEndpoint,
 }

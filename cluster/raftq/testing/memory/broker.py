@@ -59,7 +59,7 @@ from raftq.protocol.replies import (
     Swept,
     TaskStatus,
 )
-from raftq.protocol.topics import Publish, copy_for, matches
+from raftq.protocol.topics import Publish, copy_for, matches, overrides_of
 from raftq.protocol.values import ValuesCall
 from raftq.protocol.versions import ENTRY_VERSION
 from raftq.protocol.wire import codec
@@ -448,7 +448,8 @@ class MemoryBroker:
                 case Publish(topic=topic):
                     bindings = self._machine.bindings.rows()
                     listening = {x.listener: x for x in bindings if matches(x.pattern, topic)}
-                    yield from ((x.queue, copy_for(x, command.task)) for x in listening.values())
+                    for binding in listening.values():
+                        yield binding.queue, copy_for(binding, command.task, overrides_of(command))
                 case Ack() | EndRuns():
                     for part in follow_ups_of(command):
                         yield from ((part.queue, task) for task in part.tasks)

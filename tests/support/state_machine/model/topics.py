@@ -11,6 +11,7 @@ from raftq.protocol.topics import (
     Bind,
     Binding,
     Copy,
+    OverridingPublish,
     Publish,
     Published,
     PublishFollowUp,
@@ -53,8 +54,8 @@ def publish(world, command):
     for (queue, name, pattern), binding in sorted(world.bindings.items()):
         if fits(pattern.split("."), command.topic.split(".")):
             first.setdefault((queue, name), binding)
-    parts = [EnqueuePart(each.queue, [_copy(each, command.task)]) for each in first.values()]
-    reply = enqueues.enqueue(world, parts, has_quotas=type(command) is Publish)
+    parts = [EnqueuePart(each.queue, [_copy(each, command)]) for each in first.values()]
+    reply = enqueues.enqueue(world, parts, has_quotas=type(command) is not PublishFollowUp)
     if isinstance(reply, Rejected):
         return reply
     both = zip(reply.tasks, first.values(), strict=True)
@@ -70,7 +71,8 @@ def _specified(value, usual):
     }
 
 
-def _copy(binding, task):
+def _copy(binding, command):
+    task, overrides = command.task, getattr(command, "overrides", ())
     options = _specified(task.options, TaskOptions())
     for key in options.keys() & {"unique_key", "order_key"}:
         options[key] += "@" + "/".join(filter(None, [binding.queue, binding.name]))
@@ -78,6 +80,8 @@ def _copy(binding, task):
     if binding.name:
         options["name"] = binding.name
     fields = _specified(binding, NewTask(b"", b"")) | _specified(task, NewTask(b"", b""))
+    fields |= {x: getattr(task, x) for x in overrides if hasattr(task, x)}
+    options |= {x: getattr(task.options, x) for x in overrides if hasattr(task.options, x)}
     fields["options"] = TaskOptions(**options) if task.options or binding.options else None
     return NewTask(**fields | {"id": copy_for(binding, task).id})
 
@@ -129,6 +133,7 @@ RULES = {
     Bind: bind,
     Unbind: unbind,
     Publish: publish,
+    OverridingPublish: publish,
     PublishFollowUp: publish,
     SetValue: set_value,
     AddToValue: add_to_value,

@@ -51,6 +51,7 @@ async def _follow_up(cluster: SimCluster, context: ClientContext) -> None:
     await client.enqueue(queue, b"")
     await enqueue_follow_up(client, queue, b"")
     await publish_follow_up(client, queue, b"")
+    await client.publish(queue, b"", delay=0)
     await client.unbind(queue, queue)
     _expect(cluster, await client.purge(queue), 3)
 
