@@ -47,6 +47,7 @@ from raftq.protocol.commands import (
     WorkerLease,
 )
 from raftq.protocol.feeds import Emit
+from raftq.protocol.history import MarkSecrets
 from raftq.protocol.replies import SettledTask
 from raftq.protocol.wire.entries import Entry, decode_entry
 
@@ -69,6 +70,7 @@ SINCE: Final = {
     EvictOutcomes: 11,
     EvictRecorded: 12,
     FreeSlots: 12,
+    MarkSecrets: 12,
     **dict.fromkeys(OF_FOLLOW_UPS, 12),
 }
 """The entry version that introduced each command."""

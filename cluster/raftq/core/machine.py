@@ -59,6 +59,7 @@ from raftq.protocol import limits
 from raftq.protocol.errors import CorruptRecord, RequestError
 from raftq.protocol.fields import FINISHED_STATES, QueueName, TaskId, TaskState
 from raftq.protocol.groups import GroupTable
+from raftq.protocol.history import Places
 from raftq.protocol.options import DEBOUNCE_PREFIX, NewTask, QueueSettings, TaskFilter
 from raftq.protocol.replies import (
     CommandReply,
@@ -79,6 +80,7 @@ from raftq.protocol.replies import (
 from raftq.protocol.steps import StepList
 from raftq.protocol.versions import STATE_FORMATS, Since
 from raftq.protocol.wire.entries import decode_entry
+from raftq.protocol.wire.envelope import with_secrets
 
 _ENTRY_WORK: Final = 30
 """The fixed cost of applying an entry, in microseconds."""
@@ -151,6 +153,9 @@ class Machine:
         if table.finished:
             if table.feeds.by_sequence:
                 feeds.end_finished(table)
+            if table.secret_places.by_sequence:
+                finished = [task.sequence for task, _, _ in table.finished]
+                applied.secret_places = table.secret_places.take(finished)
             applied.outcomes, table.finished = table.finished, []
         if table.history_events:
             applied.history_events, table.history_events = table.history_events, []
@@ -528,18 +533,27 @@ class Machine:
             return None
         return Why(task_id, state_of(task), reasons(self._table, task))
 
+    @property
+    def secret_places(self) -> Mapping[int, Places]:
+        """The secret arguments that workers have marked, by sequence number."""
+        return self._table.secret_places.by_sequence
+
     def payload(self, task_id: TaskId) -> TaskPayload | None:
-        """Return a known task's payload. `CorruptRecord` means that this node must stop."""
+        """Return a known task's payload, which also lists the secrets that workers have marked.
+
+        `CorruptRecord` means that this node must stop.
+        """
         task = self.record_of(task_id)
         if task is None:
             return None
+        places = self.secret_places.get(task.sequence, ())
         if payload := round_payload(task):
-            return TaskPayload(task_id, payload)
+            return TaskPayload(task_id, with_secrets(payload, places))
         if not task.payload_bytes:
             is_kept = not is_final(task)
             return TaskPayload(task_id, b"" if is_kept else None)
         found = self._table.payloads.payload(task.sequence, task_id, task.payload_crc)
-        return TaskPayload(task_id, found)
+        return TaskPayload(task_id, with_secrets(found, places))
 
     def remembers_request(self, worker: str, request_id: str) -> bool:
         """Return whether a retry of this lease request would return its earlier grants."""

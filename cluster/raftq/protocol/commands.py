@@ -42,7 +42,7 @@ from raftq.protocol.groups import (
     RetireGroup,
     SpreadQueue,
 )
-from raftq.protocol.history import Erase, ReportAttempts, RetryTask
+from raftq.protocol.history import Erase, MarkSecrets, ReportAttempts, RetryTask
 from raftq.protocol.options import (
     FilterState,
     KeyLimit,
@@ -656,7 +656,7 @@ Settlement: TypeAlias = Ack | Fail | Requeue | Extend | Suspend | StartWaits | E
 StepCommand: TypeAlias = (
     Checkpoint | RecordStep | RecordFailures | TimedStep | TimedFailures | EndWait | WidenWait
 )
-HolderCommand: TypeAlias = Ack | BackgroundAck | Settlement | StepCommand | Emit
+HolderCommand: TypeAlias = Ack | BackgroundAck | Settlement | StepCommand | Emit | MarkSecrets
 """The commands that the holder of a lease sends with its fencing token."""
 GroupCommand: TypeAlias = (
     PutGroup | JoinGroup | RetireGroup | SpreadQueue | CopySettings | PreferLeader

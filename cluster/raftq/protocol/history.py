@@ -4,7 +4,7 @@ Each node derives its history from the log and keeps it on disk, outside the rep
 contacted node answers a read from its own history, and `Coverage` reports what that history lacks.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from typing import Annotated, Any, Final, TypeAlias
 
@@ -90,6 +90,34 @@ class ReportAttempts(Struct, array_like=True, frozen=True, tag=46, forbid_unknow
     """Add logs and outcomes to the history. The replicated state does not change."""
 
     items: Annotated[list[AttemptReport], Meta(min_length=1, max_length=limits.REPORTS_MAX)]
+
+
+ALL_PLACES: Final = "*"
+"""A place that stands for every argument of a call."""
+_PLACES_MAX: Final = 16
+_KEYWORD_CHARACTERS_MAX: Final = 64
+_Position: TypeAlias = Annotated[int, Meta(ge=0, le=limits.PAYLOAD_BYTES_MAX)]
+_Keyword: TypeAlias = Annotated[str, Meta(max_length=_KEYWORD_CHARACTERS_MAX)]
+Places: TypeAlias = Annotated[
+    tuple[_Position | _Keyword, ...], Meta(min_length=1, max_length=_PLACES_MAX)
+]
+"""Positions and keywords of the arguments of a call."""
+
+
+def bounded_places(places: Iterable[int | str]) -> Places:
+    """Return the distinct places, or only `ALL_PLACES` if they exceed the limits of `Places`."""
+    distinct = tuple(dict.fromkeys(places))
+    is_long = any(len(str(place)) > _KEYWORD_CHARACTERS_MAX for place in distinct)
+    if is_long or len(distinct) > _PLACES_MAX or ALL_PLACES in distinct:
+        return (ALL_PLACES,)
+    return distinct
+
+
+class MarkSecrets(Struct, array_like=True, frozen=True, tag=42, forbid_unknown_fields=True):
+    """Mask arguments of a leased task wherever it is shown, as if its producer had marked them."""
+
+    token: Token
+    places: Places
 
 
 class Erase(Struct, array_like=True, frozen=True, tag=47, forbid_unknown_fields=True):

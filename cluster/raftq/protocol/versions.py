@@ -99,6 +99,8 @@ class Since:
     """An explicit idempotency key raises `Conflict`. A step that runs again repeats its signals."""
     CONCURRENT_WAITS: Final = 11
     """A task may suspend at one wait at a time, and keeps that wait until it ends."""
+    SECRETS_MARKED_BY_WORKERS: Final = 12
+    """The task runs, and only the arguments that its producer marked are masked in the history."""
     FOLLOW_UPS_OF_BRIDGES: Final = 12
     """The retries, chain links and callbacks of Celery and Dramatiq count as new tasks. At a quota,
     Celery's are rejected, and Dramatiq's attempt fails."""

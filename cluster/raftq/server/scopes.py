@@ -113,7 +113,7 @@ class _ScopeCheck:
                 return batch
             case commands.Cancel() | commands.Confirm():
                 return structs.replace(call, ids=[self._task(id) for id in call.ids])
-            case _ if isinstance(call, commands.StepCommand):
+            case _ if isinstance(call, commands.StepCommand | history.MarkSecrets):
                 scoped: Call = self._item(call)
                 return scoped
             case FeedsCall():

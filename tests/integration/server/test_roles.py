@@ -61,6 +61,7 @@ TABLE = [
     (commands.TimedFailures(10**9, []), "wa"),
     (commands.StartWaits([commands.WaitItem(10**9, "nap", 1)]), "wa"),
     (commands.WidenWait(10**9, "nap", ["go"]), "wa"),
+    (history.MarkSecrets(10**9, (0,)), "wa"),
     (commands.EndWait(10**9, "nap", waits=[commands.OpenWait("nap", 1)]), "wa"),
     (commands.KeyedSignal(ID, "yes", b"", "key"), "pwoa"),
     (

@@ -301,6 +301,12 @@ async def retries(client, filler):
     )
 
 
+@kind("mark_secrets")
+async def secret_marks(client, filler):
+    leases, keywords = await filler.leases(500), [f"{number:064}" for number in range(16)]
+    await gather(client._mark_secrets(x.token, *keywords) for x in leases)
+
+
 @kind("report_attempts", rounds=70)
 async def attempt_logs(client, filler):
     leases = await filler.leases()

@@ -99,7 +99,7 @@ from raftq.protocol.groups import (
     SpreadQueue,
     SpreadSettings,
 )
-from raftq.protocol.history import AttemptReport, Erase, ReportAttempts, RetryTask
+from raftq.protocol.history import AttemptReport, Erase, MarkSecrets, ReportAttempts, RetryTask
 from raftq.protocol.options import (
     Backoff,
     KeyLimit,
@@ -684,6 +684,7 @@ def _durable_commands(options, *often):
     return weighted(*usual, enqueues_of(tasks), _step_leases, _step_leases, *control, *often)
 
 
+_secret_marks = st.builds(MarkSecrets, _tokens, st.sampled_from([(0,), (1, "key"), ("*",)]))
 _freed_slots = st.builds(FreeSlots, st.lists(_tokens, min_size=1, max_size=3))
 _early_evictions = st.builds(
     EvictRecorded,
@@ -787,6 +788,7 @@ KINDS: Final[Kinds] = {
     EvictOutcomes: st.just(EvictOutcomes()),
     EvictRecorded: _early_evictions,
     FreeSlots: _freed_slots,
+    MarkSecrets: _secret_marks,
     Emit: emits,
     SetTimeBack: st.builds(SetTimeBack, st.sampled_from([START_AT_MS - 700, START_AT_MS + 700])),
     StepTime: st.builds(
@@ -848,7 +850,7 @@ class Scene:
             case Checkpoint():
                 children = self._parts(drawn.follow_ups)
                 return replace(drawn, token=self._token(drawn.token), follow_ups=children)
-            case RecordFailures() | WidenWait():
+            case RecordFailures() | WidenWait() | MarkSecrets():
                 return replace(drawn, token=self._token(drawn.token))
             case EndWait():
                 return self._suspension(drawn)

@@ -49,7 +49,7 @@ from raftq.protocol.commands import (
 from raftq.protocol.feeds import Emit
 from raftq.protocol.fields import SweepAction
 from raftq.protocol.groups import RetireGroup
-from raftq.protocol.history import Erase
+from raftq.protocol.history import Erase, MarkSecrets
 from raftq.protocol.options import KeyLimit, NewTask, Rate, TaskFilter, TaskOptions
 from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL
 from raftq.protocol.topics import Bind, Unbind
@@ -147,7 +147,15 @@ _MIXES = [
     ],
     [_enqueues, _leases, _acks, _acks, _leases, _joins, _joins, some.DURABLE["steps"]],
     [_enqueues, _leases, _acks, *[_children] * 3, some.deaths, _retries, some.cancels],
-    [_enqueues, _leases, _acks, some.emits, some.emits, some.plain_reports],
+    [
+        _enqueues,
+        _leases,
+        _acks,
+        some.emits,
+        some.emits,
+        some.plain_reports,
+        some.KINDS[MarkSecrets],
+    ],
     [
         _schedules,
         some.fires,

@@ -86,7 +86,7 @@ from raftq.protocol.groups import (
     SpreadQueue,
     SpreadSettings,
 )
-from raftq.protocol.history import AttemptReport, Erase, ReportAttempts, RetryTask
+from raftq.protocol.history import AttemptReport, Erase, MarkSecrets, ReportAttempts, RetryTask
 from raftq.protocol.operations import NEEDS_IDEMPOTENCY_KEY
 from raftq.protocol.options import (
     KeyLimit,
@@ -281,6 +281,7 @@ STORIES: Final[Mapping[type[Command], Story]] = {
     ReleaseResults: Story([SetResult("k", 0, b"1")], ReleaseResults(0, 9), hears=Done(False, 3)),
     # A leader never repeats it, and each one extends the holds of stored tasks.
     RecallTasks: Story([_TASK], RecallTasks([task_id(2)]), hears=Done(True, 3)),
+    MarkSecrets: Story(_LEASED, MarkSecrets(1, (0,)), hears=Done(False, 4)),
     ReportAttempts: Story(_LEASED, ReportAttempts([AttemptReport(task_id(1), 1, "q", "log")])),
     Erase: Story([*_LEASED, Ack([AckItem(1)])], Erase(task_id(1))),
     RetryTask: Story(

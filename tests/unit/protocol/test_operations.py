@@ -91,6 +91,7 @@ workflows           voa   hidden -         -      -         all       safe resen
 workflow            voa   hidden -         -      -         one_task  safe resend no-leader
 schedule_runs       voa   hidden -         -      -         home      safe resend no-leader
 findings            voa   hidden -         -      -         all       safe resend
+mark_secrets        wa    hidden -         12:fail free      by_token  waits
 report_attempts     wa    denied -         6:fail disk      by_tokens key waits
 history             a     never  all       -      -         home      safe resend
 queues              voa   open   -         -      -         all       read list safe resend

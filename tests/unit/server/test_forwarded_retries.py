@@ -13,6 +13,7 @@ from tests.support.state_machine.repetitions import STORIES, Story
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import Enqueue, RecordFailures
 from raftq.protocol.errors import ConnectionLost, LeadershipLost, NoLeader
+from raftq.protocol.history import MarkSecrets
 from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.replies import ClusterStatus, Reply, Settled
 from raftq.protocol.steps import Recorded
@@ -68,7 +69,7 @@ async def test_a_retried_forwarded_call_gets_the_first_response(
         reply = structs.replace(reply, index=first.index)
     if isinstance(first, Recorded):  # The step's name identifies a retry.
         first = structs.replace(first, is_new=False)
-    if isinstance(call, RecordFailures):  # The positions identify a retry.
+    if isinstance(call, RecordFailures | MarkSecrets):  # The positions identify a retry.
         first = structs.replace(first, is_changed=False, index=reply.index)
     assert reply == first
 

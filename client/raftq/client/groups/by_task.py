@@ -32,7 +32,7 @@ from raftq.protocol.errors import (
 )
 from raftq.protocol.fields import Consistency
 from raftq.protocol.groups import GroupsCall, GroupState
-from raftq.protocol.history import Erase, ReportAttempts
+from raftq.protocol.history import Erase, MarkSecrets, ReportAttempts
 from raftq.protocol.operations import OPERATIONS, TASK_ID_FIELD, Routing, calls_with
 from raftq.protocol.options import NewTask
 from raftq.protocol.placement import HOME, home_option, spread_group, token_group
@@ -165,7 +165,9 @@ async def _is_at_home(
     return False
 
 
-async def _by_token(directory: Directory, call: StepCommand, timeout: float) -> object:
+async def _by_token(
+    directory: Directory, call: StepCommand | MarkSecrets, timeout: float
+) -> object:
     group = await group_of(directory, token_group(call.token), timeout)
     if await _is_gone(group, timeout):
         raise LeaseLost(f"the lease was granted by group {group.number}, {_GONE}")

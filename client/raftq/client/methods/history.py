@@ -18,6 +18,7 @@ from raftq.protocol.history import (
     ErrorList,
     ErrorsCall,
     FindingsCall,
+    MarkSecrets,
     RecordCall,
     ReportAttempts,
     ScheduleRuns,
@@ -35,6 +36,7 @@ from raftq.protocol.history import (
     WorkflowCall,
     WorkflowList,
     WorkflowsCall,
+    bounded_places,
 )
 from raftq.protocol.replies import Done
 from raftq.protocol.vocabulary import one_of
@@ -190,6 +192,14 @@ class HistoryMethods(ClientBase):
     async def findings(self, *, timeout: Duration | None = None) -> TaskFindings:
         """Return the failing and slow tasks, failing schedules and queues without a worker."""
         return with_version_notice(await self._call(FindingsCall(), TaskFindings, timeout))
+
+    async def _mark_secrets(self, token: int, *places: int | str) -> None:
+        """Mask a leased call's arguments at these positions and keywords. Workers call this.
+
+        Raises:
+            LeaseLost: The lease has ended, or the task was cancelled.
+        """
+        await self._call(MarkSecrets(token, bounded_places(places)), Done, None)
 
     async def report_attempts(
         self, reports: Sequence[AttemptReport], *, timeout: Duration | None = None

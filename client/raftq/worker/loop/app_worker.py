@@ -5,12 +5,13 @@ import logging
 import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Final
 
 from raftq.app.application.app import App
 from raftq.app.codecs.client import with_codecs
 from raftq.app.durable.asyncio_internals import check_asyncio
-from raftq.app.errors import RunFailed
+from raftq.app.errors import InvalidArguments, RunFailed
 from raftq.app.execution.app_attempts import (
     UNREADABLE,
     apply_retry_rules,
@@ -28,6 +29,8 @@ from raftq.app.execution.settlements import call_failed_hooks
 from raftq.app.hooks import Hook
 from raftq.app.hooks.lifespan import open_in_worker
 from raftq.app.serialization import envelope
+from raftq.app.serialization.envelope import Envelope
+from raftq.app.serialization.secrets import NO_SECRETS
 from raftq.app.tasks.batch import BatchTask
 from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.foreign import FRAMEWORKS, PassedOn
@@ -44,6 +47,7 @@ from raftq.worker.executors.thread_bridge import LoopBridge
 from raftq.worker.executors.threads import ThreadExecutor
 from raftq.worker.loop.batch_runner import run_item
 from raftq.worker.loop.queue_discovery import OpenQueueApp, QueueDiscovery
+from raftq.worker.loop.secret_marks import mark_secrets, unmarked_places
 from raftq.worker.loop.settings import QueuePlan, WorkerSettings
 from raftq.worker.loop.stack_reports import StackReports
 from raftq.worker.loop.worker import Worker
@@ -142,7 +146,7 @@ class AppWorker:
         run.pause_ms = self._app._pause_ms
         started_at, codecs = time.monotonic(), self._app._codecs
         try:
-            packed = envelope.unpack(run.payload)
+            stored = packed = envelope.unpack(run.payload)
             run.name = packed.name
             if packed.extras.serializer == SERIALIZER:
                 packed = await decode_call(codecs, run, packed)
@@ -152,7 +156,13 @@ class AppWorker:
                     "the task is for another framework's worker", delay, is_known=True
                 )
             completed = await complete_call(self._app, self._client, run, packed)
-            invocation = prepare_run(self._app, run, completed, packed.extras.takes is not None)
+            try:
+                invocation = prepare_run(self._app, run, completed, packed.extras.takes is not None)
+            except (RunFailed, InvalidArguments):
+                await self._mark_secrets(run, stored, completed)
+                raise
+            if invocation.secrets is not NO_SECRETS:
+                await self._mark_secrets(run, stored, completed)
             execute = self._executors[invocation.task.execution]
             try:
                 if isinstance(invocation.task, BatchTask):
@@ -180,6 +190,13 @@ class AppWorker:
         if invocation.is_check:
             await resolve_prepared(self._client, run, invocation, result)
         return result
+
+    async def _mark_secrets(self, run: Run, stored: Envelope, completed: Envelope) -> None:
+        places: list[int | str] = []
+        with suppress(Exception):  # The task cannot be loaded, which `prepare_run` has raised too.
+            places = unmarked_places(self._app._resolve_task(completed)._arguments, stored)
+        if places:
+            await mark_secrets(self._client, run, places)
 
     async def _unreadable(self, run: Run, error: Exception) -> RequeueTask | RunFailed:
         """Return how the attempt of a task ends that only a newer worker may be able to decode.

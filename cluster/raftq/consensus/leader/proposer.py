@@ -43,6 +43,7 @@ from raftq.protocol.errors import (
     RateLimited,
 )
 from raftq.protocol.fields import TaskState
+from raftq.protocol.history import MarkSecrets
 from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.replies import Rejected, Reply
 from raftq.protocol.topics import Publish
@@ -130,7 +131,9 @@ class Proposer:
         """Queue a command for the next entry, or raise `RateLimited` if the queue is full."""
         if len(self._waiting) >= limits.PROPOSALS_WAITING_MAX:
             # A flood of other commands must not cost workers their leases.
-            is_from_worker = isinstance(command, Lease | ChosenLease | Settlement | StepCommand)
+            is_from_worker = isinstance(
+                command, Lease | ChosenLease | Settlement | StepCommand | MarkSecrets
+            )
             if not is_from_worker or len(self._waiting) >= 2 * limits.PROPOSALS_WAITING_MAX:
                 raise _rate_limited(f"{len(self._waiting)} commands")
         is_full = self._waiting_bytes >= limits.PROPOSAL_BYTES_WAITING_MAX

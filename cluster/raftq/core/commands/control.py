@@ -1,4 +1,4 @@
-"""Commands that act on tasks and their records without a lease.
+"""Commands that act on tasks and their records without settling a lease.
 
 They cancel, confirm, edit, retry or erase tasks, apply bulk actions, and add workers' reports.
 """
@@ -38,9 +38,9 @@ from raftq.core.tasks.task import (
 )
 from raftq.protocol import limits
 from raftq.protocol.commands import SWEPT_STATES, WAITING, ChosenSweep, Edit, Sweep
-from raftq.protocol.errors import Conflict, InvalidRequest, KeyTaken, UnknownTask
+from raftq.protocol.errors import Conflict, InvalidRequest, KeyTaken, LeaseLost, UnknownTask
 from raftq.protocol.fields import TERMINAL_STATES, SweepAction, TaskId
-from raftq.protocol.history import Erase, ReportAttempts, RetryTask
+from raftq.protocol.history import Erase, MarkSecrets, ReportAttempts, RetryTask
 from raftq.protocol.replies import Done, Rejected, SettledTask, Swept
 
 _UNKNOWN = SettledTask(None, UnknownTask.code)
@@ -219,6 +219,16 @@ def _move(table: Table, task: TaskRecord, to_queue: str) -> bool:
 def report_attempts(table: Table, command: ReportAttempts) -> Done:
     table.history_events.append(command)
     return Done(True, table.index)
+
+
+def mark_secrets(table: Table, command: MarkSecrets) -> Done | Rejected:
+    task = table.by_token.get(command.token)
+    if task is None or task.state is not LEASED:
+        return Rejected(LeaseLost.code, "the lease has ended, or the task was cancelled")
+    table.work += 5
+    if is_changed := table.secret_places.add(task.sequence, command.places):
+        table.mix(task.sequence, *[crc32c(str(place).encode()) for place in command.places])
+    return Done(is_changed, table.index)
 
 
 def erase(table: Table, command: Erase) -> Done | Rejected:

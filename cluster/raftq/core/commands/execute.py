@@ -73,7 +73,7 @@ from raftq.protocol.commands import (
 from raftq.protocol.errors import OutcomeUnknown, RateLimited
 from raftq.protocol.feeds import Emit
 from raftq.protocol.groups import JoinGroup, PreferLeader, PutGroup, RetireGroup, SpreadQueue
-from raftq.protocol.history import Erase, ReportAttempts, RetryTask
+from raftq.protocol.history import Erase, MarkSecrets, ReportAttempts, RetryTask
 from raftq.protocol.replies import Done, Founded, Rejected, Settled, SettledTask
 from raftq.protocol.steps import Recorded, WaitEnded
 from raftq.protocol.topics import Bind, Publish, Unbind
@@ -246,6 +246,8 @@ def execute(table: Table, command: Command) -> AppliedReply:
             return topics.unbind(table, command)
         case ReportAttempts():
             return control.report_attempts(table, command)
+        case MarkSecrets():
+            return control.mark_secrets(table, command)
         case Erase():
             return control.erase(table, command)
         case ChosenLease():

@@ -42,6 +42,7 @@ def held_bytes(table: Table) -> int:
         + _TOKEN_BYTES * (len(table.by_token) + len(table.slotless_tokens))
         + _tombstone_bytes(table)
         + table.live_attempt_bytes
+        + table.secret_places.size_bytes
         + _step_bytes(table)
         + _result_bytes(table)
         + _value_bytes(table)

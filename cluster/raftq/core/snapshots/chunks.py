@@ -26,6 +26,7 @@ from raftq.core.tasks.names import NameCounts
 from raftq.core.tasks.task import Debounce
 from raftq.protocol import limits
 from raftq.protocol.fields import TaskId, TaskState
+from raftq.protocol.history import Places
 from raftq.protocol.options import QueueSettings, Quota
 from raftq.protocol.topics import Binding
 from raftq.protocol.versions import ENTRY_VERSION
@@ -244,6 +245,12 @@ class SlotlessChunk(Struct, array_like=True, frozen=True, tag=72):
     tokens: list[int]
 
 
+class SecretPlacesChunk(Struct, array_like=True, frozen=True, tag=75):
+    """The secret arguments that workers have marked."""
+
+    rows: list[tuple[TaskSequence, Places]]
+
+
 class DurableRowsChunk(Struct, array_like=True, frozen=True, tag=40):
     """The steps and signals of tasks, up to entry version 7."""
 
@@ -369,6 +376,7 @@ Chunk: TypeAlias = (
     | SignalKeysChunk
     | RecordedSinceChunk
     | SlotlessChunk
+    | SecretPlacesChunk
     | ReleasedResultsChunk
     | CountChunk
     | PayloadRows

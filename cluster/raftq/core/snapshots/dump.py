@@ -179,6 +179,8 @@ def _dump_optional(table: Table) -> Iterator[chunks.Chunk]:
     ready_times = ((task.sequence, task.ready_at_ms) for task in objects if task.ready_at_ms)
     yield from map(chunks.ReadyTimesChunk, _parts(ready_times))
     yield from map(chunks.ResumableChunk, _parts(sorted(table.resumable)))
+    places = _sized(table.secret_places.by_sequence.items(), lambda row: 100 * len(row[1]))
+    yield from map(chunks.SecretPlacesChunk, places)
     feeds = _sized(table.feeds.rows(), lambda row: 30 + row[1].size_bytes)
     yield from map(chunks.FeedsChunk, feeds)
     signal_keys = _sized(table.signal_keys.buckets.items(), lambda x: len(x[1]))

@@ -198,6 +198,9 @@ def _load_chunk(table: Table, chunk: chunks.Chunk) -> None:
                 _load_unique_key(table, key, Holder(sequence, task_id, until_ms, final_state))
         case chunks.LimitKeysChunk():
             table.limit_keys.restore(chunk.rows)
+        case chunks.SecretPlacesChunk():
+            for sequence, places in chunk.rows:
+                table.secret_places.add(sequence, places)
         case chunks.SlotlessChunk():
             table.slotless_tokens.update(chunk.tokens)
             for token in chunk.tokens:

@@ -15,7 +15,7 @@ from raftq.core.tasks.task import READY, SCHEDULED, Label, LeaseRecord, TaskReco
 from raftq.protocol.commands import Command
 from raftq.protocol.feeds import Emitted, LatestValue
 from raftq.protocol.fields import QueueName, TaskId, TaskState
-from raftq.protocol.history import Erase, ReportAttempts
+from raftq.protocol.history import Erase, Places, ReportAttempts
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import (
     Attempt,
@@ -180,3 +180,5 @@ class Applied(Struct):
     outcomes: Sequence[Finished] = ()
     history_events: Sequence[HistoryEvent] = ()
     emitted: Sequence[Emitted] = ()
+    secret_places: dict[int, Places] | None = None
+    """The secrets that workers have marked in the calls of `outcomes`, by sequence number."""

@@ -232,6 +232,8 @@ def _check_order(table: Table, tasks: list[TaskRecord]) -> None:
 
 
 def _check_limits(table: Table, tasks: list[TaskRecord]) -> None:
+    live = {task.sequence for task in tasks if not is_final(task)}
+    assert table.secret_places.by_sequence.keys() <= live, "a finished task has secret places"
     assert table.slotless_tokens <= {x.token for x in tasks if x.lease}, "a slotless lease ended"
     leased: Counter[str] = Counter()
     parked: Counter[str] = Counter()

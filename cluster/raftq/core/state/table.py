@@ -32,6 +32,7 @@ from raftq.core.state.limit_keys import LimitKeys
 from raftq.core.state.order_keys import OrderKeys
 from raftq.core.state.refined_states import QueueCounts, is_retrying, is_waiting, needed_code
 from raftq.core.state.schedules import Schedules
+from raftq.core.state.secret_places import SecretPlaces
 from raftq.core.state.signal_keys import SignalKeys
 from raftq.core.state.state_hash import FIRST, MASK, PRIME, fold_move
 from raftq.core.state.stored_responses import LeaseRequests, StoredResponses
@@ -129,6 +130,7 @@ class Table:
     needing_code: QueueCounts = field(default_factory=lambda: QueueCounts(needed_code))
     signal_keys: SignalKeys = field(default_factory=SignalKeys)
     durable: DurableTasks = field(default_factory=DurableTasks)
+    secret_places: SecretPlaces = field(default_factory=SecretPlaces)
     feeds: Feeds = field(default_factory=Feeds)
     debounced: DebouncedCalls = field(default_factory=DebouncedCalls)
     resumable: dict[int, TaskRecord] = field(default_factory=dict[int, TaskRecord])

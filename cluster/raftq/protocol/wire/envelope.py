@@ -16,6 +16,7 @@ from msgspec import Meta, Raw, Struct, structs
 
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest, PayloadTooLarge
+from raftq.protocol.history import ALL_PLACES
 from raftq.protocol.wire import encoded
 from raftq.protocol.wire.foreign_calls import foreign_call
 from raftq.protocol.wire.json_numbers import encode_exact
@@ -207,6 +208,16 @@ def call_of(payload: bytes) -> Envelope | None:
     except UNREADABLE:
         return None
     return call if call.version == VERSION else None
+
+
+def with_secrets(payload: bytes, places: Sequence[int | str]) -> bytes:
+    """Return a payload in which these arguments are secret too, if it is a call that has them."""
+    if not places or (call := call_of(payload)) is None:
+        return payload
+    wanted, given = {*call.extras.secret, *places}, (*range(len(call.args)), *call.kwargs)
+    secret = [place for place in given if place in wanted or ALL_PLACES in places]
+    extras = structs.replace(call.extras, secret=secret)
+    return msgspec.msgpack.encode(structs.replace(call, extras=extras))
 
 
 def encoded_call(call: Envelope) -> bytes | None:

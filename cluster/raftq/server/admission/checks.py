@@ -50,6 +50,7 @@ from raftq.protocol.errors import (
 from raftq.protocol.feeds import Emit
 from raftq.protocol.fields import TERMINAL_STATES
 from raftq.protocol.groups import SpreadQueue
+from raftq.protocol.history import MarkSecrets
 from raftq.protocol.operations import LOGGED, OPEN_WAITS, Admission, VersionGate, calls_with
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.replies import Enqueued, EnqueuedTask
@@ -69,7 +70,7 @@ from raftq.protocol.values import SetResult, SetValue
 from raftq.protocol.versions import ENTRY_VERSION, Since
 from raftq.server.schedules.ticks import first_tick
 
-ClientCommand: TypeAlias = Enqueue | Settlement | StepCommand | Emit | ControlCommand
+ClientCommand: TypeAlias = Enqueue | Settlement | StepCommand | Emit | MarkSecrets | ControlCommand
 """The calls that go into the log directly. A lease arrives as a `LeaseCall`, and only the leader
 fires schedules."""
 _Keyed: TypeAlias = KeyedSignal | KeyedSignalWithStart

@@ -23,6 +23,7 @@ from raftq.protocol.history import Coverage, SearchCall, SearchPage, ShownState,
 from raftq.protocol.options import FilterState, TaskFilter
 from raftq.protocol.search.query import TextQuery, keys_text
 from raftq.protocol.task_ids import uuid_in
+from raftq.protocol.wire.envelope import with_secrets
 
 _SEARCH_SECONDS: Final = 0.5
 _WORK_PER_STEP: Final = 100
@@ -65,7 +66,8 @@ def _call_summary(machine: Machine, task: TaskRecord) -> CallSummary:
     if is_final(task) and isinstance(payloads, RetainedPayloads):
         size_bytes = len(payloads.retained(task.sequence))
     if task.label.name and 0 < size_bytes <= limits.SUMMARIZED_PAYLOAD_BYTES_MAX:
-        return summary_of(payloads.payload(task.sequence, task.id, task.payload_crc))
+        payload = payloads.payload(task.sequence, task.id, task.payload_crc)
+        return summary_of(with_secrets(payload, machine.secret_places.get(task.sequence, ())))
     return ("", None, "") if is_final(task) else size_summary(size_bytes)
 
 

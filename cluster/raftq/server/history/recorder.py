@@ -34,6 +34,7 @@ from raftq.protocol.feeds import Emitted
 from raftq.protocol.history import Erase, ReportAttempts
 from raftq.protocol.steps import SECRET_VALUE_PREFIX, FailedStep, RecordedStep
 from raftq.protocol.timeline import ChildrenStarted, TimelineEvent
+from raftq.protocol.wire.envelope import with_secrets
 from raftq.server.history.link import HistoryLink
 
 _log = logging.getLogger(__name__)
@@ -252,7 +253,7 @@ class _EntryReader:
     def _add_outcomes(self, applied: Applied) -> None:
         """Add a row for each task. This runs for every task on every node, so it avoids calls."""
         machine, index, at_ms = self._machine, applied.index, applied.wall_at_ms
-        read_payload = machine.payloads.payload
+        read_payload, secret_places = machine.payloads.payload, applied.secret_places
         groups: defaultdict[Shared, list[OutcomeRow]] = defaultdict(list)
         queue = settings = None
         for number, (task, lease, payload_bytes) in enumerate(applied.outcomes, 1):
@@ -269,6 +270,10 @@ class _EntryReader:
             try:
                 if not label.name or not 0 < payload_bytes <= _PAYLOAD_BYTES_MAX:
                     call = size_summary(payload_bytes)
+                elif secret_places and task.sequence in secret_places:
+                    payload = read_payload(task.sequence, task.id, task.payload_crc)
+                    call = summary_of(with_secrets(payload, secret_places[task.sequence]))
+                    self._count_work(20 + payload_bytes // 1_000)
                 elif payload_bytes <= _RAW_PAYLOAD_BYTES_MAX:
                     call = read_payload(task.sequence, task.id, task.payload_crc)
                 else:

@@ -70,7 +70,7 @@ from raftq.protocol.groups import (
     SpreadQueue,
     SpreadSettings,
 )
-from raftq.protocol.history import Erase, RetryTask
+from raftq.protocol.history import Erase, MarkSecrets, RetryTask
 from raftq.protocol.idempotency import key_from_caller
 from raftq.protocol.options import (
     Backoff,
@@ -136,6 +136,7 @@ async def before_the_snapshot(propose: Propose) -> None:
         SetResult("released", HOUR_MS, b"8"),
         ReleaseResults(0, 1_000),
         FreeSlots([*range(1, 6)]),
+        *[MarkSecrets(token, (0, "password")) for token in range(1, 6)],
         Enqueue("timestamp", [NewTask(task_id(82), payload(82), not_before_at_ms=TICK_AT_MS)]),
         SetQueue("recorded-again", QueueChanges(history_ms=0)),
         SetQueue("recorded-again", QueueChanges(history_ms=HOUR_MS)),

@@ -1,12 +1,12 @@
 """Eviction, erasure, the retry of one task, and results that may leave memory."""
 
 from msgspec import structs
-from tests.support.state_machine.model import control, debounce, topics
+from tests.support.state_machine.model import control, debounce, settle, topics
 from tests.support.state_machine.model.moves import depends
-from tests.support.state_machine.model.world import DEAD, DONE, SlowTask, World
+from tests.support.state_machine.model.world import DEAD, DONE, LEASED, SlowTask, World
 
 from raftq.protocol import limits
-from raftq.protocol.history import Erase, ReportAttempts, RetryTask
+from raftq.protocol.history import Erase, MarkSecrets, ReportAttempts, RetryTask, bounded_places
 from raftq.protocol.replies import Done, Rejected
 from raftq.protocol.values import ReleaseResults, SetResult
 
@@ -94,7 +94,19 @@ def release_results(world, command):
     return Done(bool(released), world.index)
 
 
+def mark_secrets(world: World, command: MarkSecrets) -> Done | Rejected:
+    task = settle.held(world, command.token)
+    if task is None or task.state is not LEASED:
+        return Rejected("lease_lost", "")
+    before = task.secret_places
+    task.secret_places = bounded_places([*before, *command.places])
+    if task.secret_places != before:
+        world.step()
+    return Done(task.secret_places != before, world.index)
+
+
 RULES = {
+    MarkSecrets: mark_secrets,
     ReportAttempts: lambda world, _: Done(True, world.index),
     Erase: erase,
     RetryTask: retry_task,

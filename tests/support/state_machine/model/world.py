@@ -107,6 +107,7 @@ class SlowTask:
     divergence: str = ""
     rounds: int = 0
     round_payload: bytes = b""
+    secret_places: tuple[int | str, ...] = ()
     closing_wait: str = ""
     cancellation: SlowCancellation | None = None
     feed: list[FeedEntry] = field(default_factory=list)

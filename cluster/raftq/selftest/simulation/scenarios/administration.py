@@ -27,6 +27,7 @@ async def _repair(cluster: SimCluster, context: ClientContext) -> None:
     await client.enqueue_parts([(queue, [task]), (queue, [other])])
     await client.edit(task.id, delay=0)
     token = (await lease_one(context, queue)).token
+    await client._mark_secrets(token, 0, "password")
     await client.checkpoint(token, "kept", b"", position=1)
     await client.checkpoint(token, "dropped", b"", position=2, durations=[(2, 1, 0)])
     failure = FailedStep("failed", position=3, error="OSError", is_replayed=True)
