@@ -45,7 +45,7 @@ EXCEPTIONS = (
         is_only_untyped=True,
     ),
     ListedException(
-        "An object, an enum or a set, read without `type=`",
+        "An object, an enum, a set or a value near the size limit, read without `type=`",
         "Plain data, such as a dict",
         "The sender does not know whether the receiver specifies a type.",
         families=["signal", "feed item"],
