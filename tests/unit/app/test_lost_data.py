@@ -3,14 +3,16 @@
 import enum
 import math
 import threading
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from pathlib import Path
+from zoneinfo import ZoneInfo
 
 import pytest
 import sqlmodel
-from pydantic import BaseModel, Field, RootModel, SecretStr, field_serializer
+from pydantic import Base64Str, BaseModel, Field, RootModel, SecretStr, field_serializer
 
 from raftq import App, ArgumentChangedWarning, InvalidArguments, LostDataWarning, current
 from raftq.app.serialization.serializer import MsgpackSerializer
@@ -47,6 +49,28 @@ class Colour(enum.StrEnum):
 class Paint(sqlmodel.SQLModel, table=True):
     id: int = sqlmodel.Field(primary_key=True)
     colour: Colour | None = None
+
+
+class Wall(sqlmodel.SQLModel, table=True):
+    id: int = sqlmodel.Field(primary_key=True)
+    paint_id: int = sqlmodel.Field(foreign_key="paint.id")
+    paint: Paint = sqlmodel.Relationship()
+
+
+class Loose(BaseModel, extra="allow"):
+    pass
+
+
+class Stream(BaseModel):
+    numbers: Iterable[int]
+
+
+@dataclass
+class Price:
+    cents: int
+
+    def __post_init__(self):
+        self.cents *= 100
 
 
 LOGIN = Login(name="ada", password="hunter2", pin=1234)
@@ -90,11 +114,40 @@ def test_an_omitted_field_does_not_hide_a_substitute_after_it():
         (Revealed(password="a"), object),
         (RootModel[dict[str, dict]]({"a": {"a": 1}}), object),
         (Paint(id=1), Paint),
+        (Wall(id=1, paint_id=1), Wall),
         ((Public(name="a"),), list[Public]),
     ],
 )
 def test_strict_values_accept_a_value_without_a_substitute(value, annotation):
     assert run_step(value, annotation, strict_values=True) == ("done", True)
+
+
+@pytest.mark.parametrize(
+    "value", [Wall(id=1, paint_id=1, paint=Paint(id=1)), Loose(token=SecretStr("a")), Price(1)]
+)
+def test_only_strict_values_reject_a_loss_that_an_argument_may_have(value):
+    @App().task
+    def task(given: type(value)) -> None: ...
+
+    with pytest.warns(ArgumentChangedWarning, match=r"\.(paint|token|cents)"):
+        task.draft(value)
+    assert run_step(value, type(value), strict_values=True) == ("dead", False)
+
+
+def test_an_unannotated_result_may_store_a_field_in_another_form():
+    app = App(strict_values=True)
+
+    class Attachment(BaseModel):
+        data: Base64Str
+
+    @app.task
+    def task():
+        return Attachment(data="YWJj")
+
+    with app.testing() as testing:
+        job = task.enqueue()
+        testing.run_pending()
+        assert job.result() == {"data": "YWJj"}
 
 
 def test_a_row_is_reported_although_it_equals_its_copy():
@@ -155,6 +208,17 @@ def test_a_message_uses_the_hooks_only_if_it_needs_them():
     serializer = MsgpackSerializer(encode_hook=lambda _value: "hooked")
     assert published(Path("/a"), serializer=serializer) == "/a"
     assert published(object(), serializer=serializer) == "hooked"
+
+
+def test_the_check_of_a_message_does_not_consume_its_iterator():
+    with pytest.warns(ArgumentChangedWarning, match="use a list"):
+        received = published(Stream(numbers=[1]), serializer=MsgpackSerializer(repr))
+    assert received == {"numbers": [1]}
+
+
+def test_a_time_in_the_repeated_hour_is_not_a_change():
+    moment = RootModel[datetime](datetime(2026, 10, 25, 2, 30, tzinfo=ZoneInfo("Europe/Berlin")))
+    assert published(moment) == "2026-10-25T02:30:00+02:00"
 
 
 def test_a_large_join_finishes_if_its_results_fit_only_without_hints():

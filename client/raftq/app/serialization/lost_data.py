@@ -16,6 +16,7 @@ from raftq.app.serialization.pydantic_internals import (
     extra_fields,
     has_model_hooks,
     is_root_model,
+    loaded_relationships,
     private_attributes,
 )
 from raftq.app.serialization.round_trip import (
@@ -65,12 +66,22 @@ def lost_data(part: Part, encode: Callable[[object], bytes]) -> Iterator[ValueCh
     elif (parts := _paired_parts(part)) is not None:
         for inner in parts:
             yield from lost_data(inner, encode)
-        for name, value in ({} if is_retyped else private_attributes(given)).items():
-            # A lock or a connection is expected to be a new one.
-            if is_kept(value) and value != (other := field_value(read, name)):
+    elif isinstance(given, Iterator):  # Encoding has consumed it, so it cannot be compared.
+        yield ValueChange(place, part.given, read, Damage.RESET)
+    elif not (is_equal or is_retyped or _is_same(given, read, encode)):
+        yield ValueChange(place, given, read, Damage.RESET if is_recomputed else Damage.SUBSTITUTED)
+    if not is_retyped and is_pydantic_model(read.__class__):
+        for name, value in _other_attributes(part.given):
+            if not are_equal(value, other := field_value(read, name)):
                 yield ValueChange(f"{place}.{name}", value, other, Damage.RESET)
-    elif not (is_equal or is_retyped or is_recomputed or _is_same(given, read, encode)):
-        yield ValueChange(place, given, read, Damage.SUBSTITUTED)
+
+
+def _other_attributes(model: object) -> Iterator[tuple[str, object]]:
+    """Yield the data that a model holds outside its declared fields."""
+    # A private lock or connection is expected to be a new one.
+    yield from (item for item in private_attributes(model).items() if is_kept(item[1]))
+    yield from (item for item in extra_fields(model).items() if _is_masked(item[1], MISSING))
+    yield from loaded_relationships(model).items()
 
 
 def _is_masked(given: Any, read: object) -> bool:

@@ -42,6 +42,12 @@ def extra_fields(record: object) -> dict[str, object]:
     return getattr(record, "__pydantic_extra__", None) or {}
 
 
+def loaded_relationships(row: object) -> dict[str, object]:
+    """Return the related rows that a SQLModel row holds, without querying its database."""
+    names: Iterable[str] = getattr(type(row), "__sqlmodel_relationships__", ())
+    return {name: vars(row)[name] for name in names if name in vars(row)}
+
+
 def private_attributes(model: object) -> dict[str, object]:
     return getattr(model, "__pydantic_private__", None) or {}
 

@@ -7,7 +7,7 @@ the field that would be lost.
 
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from datetime import date, time, timedelta
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, auto
 from math import isnan
@@ -64,13 +64,13 @@ class Damage(Enum):
     """How a decoded copy differs from the original."""
 
     CHANGED = auto()
-    """It has all the data, but with another type or with what its class computes anew."""
+    """It has all the data, but differs otherwise, usually in a type."""
     OMITTED = auto()
     """It lacks a field, so code that reads the field raises an error."""
     SUBSTITUTED = auto()
     """It has something else in place of the data, such as asterisks or a default."""
     RESET = auto()
-    """The same, in a private attribute or within a collection that was converted to another."""
+    """A substitute that an argument may have, as in a private attribute or from `__post_init__`."""
     MISTYPED = auto()
     """It does not have the annotated type, although the original does."""
     UNREADABLE = auto()
@@ -99,6 +99,8 @@ class ValueChange(NamedTuple):
                 f"would arrive without the value of {self.place or 'a field'}, which cannot be "
                 f"read, as in a database row after its commit: {_ROW_ADVICE}"
             )
+        if issubclass(type(self.given), Iterator):
+            return f"has an iterator in {self.place or 'it'}, which may arrive empty: use a list"
         if self.damage is Damage.MISTYPED:
             return (
                 f"would arrive with {self.place or 'a value'} of type {given} as {read}, as in a "
@@ -136,12 +138,21 @@ def changed(given: object, read: object, is_open: bool) -> ValueChange | None:
             return None
     if isinstance(given, float) and isinstance(read, float) and isnan(given) and isnan(read):
         return None
+    if _are_same_instant(given, read):
+        return None
     parts = list(_parts(given, read))
     for place, one, other in parts:
         inner = changed(one, other, is_open)
         if inner is not None:
             return inner._replace(place=f"{place}{inner.place}")
     return None if parts or _have_equal_attributes(given, read) else ValueChange("", given, read)
+
+
+def _are_same_instant(given: object, read: object) -> bool:
+    """In the hour that daylight saving time repeats, `==` is false for any two time zones."""
+    if isinstance(given, datetime) and isinstance(read, datetime) and given.tzinfo and read.tzinfo:
+        return not given - read
+    return False
 
 
 def _have_equal_attributes(given: object, read: object) -> bool:

@@ -10,7 +10,6 @@ them to JSON for readers without the App.
 
 import inspect
 import logging
-import math
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -134,15 +133,12 @@ class ValueChannel(NamedTuple):
                 )
                 stored = tagged if len(tagged) <= bytes_max else stored
             return stored, [*own]
-        changes = [*found]
-        # The next task of a workflow reads a result by its own annotation.
-        if (
-            self is RESULT
-            and changes
-            and (is_untyped(typed.annotation) or changes[0].damage is Damage.UNREADABLE)
-        ):
-            return stored, [*(x for x in own if x.damage in _SUBSTITUTES), *changes]
-        return stored, changes
+        rest = iter(found)
+        if (first := next(rest, None)) is None:
+            return stored, []
+        if self is RESULT and (is_untyped(typed.annotation) or first.damage is Damage.UNREADABLE):
+            rest = own  # The next task of a workflow reads a result by its own annotation.
+        return stored, [first, *rest]
 
     def _report(
         self,
@@ -156,7 +152,7 @@ class ValueChannel(NamedTuple):
         # A task's annotation omits a field on purpose, as in `-> PublicUser`.
         harmful = _SUBSTITUTES if self.event else (*_SUBSTITUTES, Damage.OMITTED)
         losses = [change for change in changes if change.damage in harmful]
-        problem = f"({kind}) {described([x.without_keys() for x in losses or changes[-1:]])}"
+        problem = f"({kind}) {described([x.without_keys() for x in losses or changes[:1]])}"
         if losses and app is not None and app.strict_values:
             raise self._rejection(name, f"{problem} (the App has strict_values=True)")
         message = f"{self.subject.format(name)} {problem}"
@@ -322,19 +318,19 @@ def encode_message(
 
     A listener may be in an App without this one's hooks, so only a value that needs them uses them.
     """
-    used = _MSGPACK
+    used, stored = _MSGPACK, None
     if type(serializer) is MsgpackSerializer and serializer._encode_hook is not None:
-        used = min(_MSGPACK, serializer, key=partial(_loss_count, value))
-    stored = MESSAGE.encode(value_type(used, Any), value, 0, topic, app=app)
+        with suppress(Exception):  # The first encoding is kept, because it consumes any iterator.
+            stored = used.encode(value)
+        if stored is None or (_loses_data(used, value) and not _loses_data(serializer, value)):
+            used, stored = serializer, None
+    checked = MESSAGE.encode(value_type(used, Any), value, 0, topic, app=app)
+    stored = stored or checked
     return stored, used.encode(with_class_tags(used, value)) if has_union_fields(value) else None
 
 
-def _loss_count(value: object, serializer: Serializer) -> float:
-    try:
-        serializer.encode(value)
-    except Exception:
-        return math.inf
-    return sum(x.damage is not Damage.CHANGED for x in changes_as_own_class(serializer, value))
+def _loses_data(serializer: Serializer, value: object) -> bool:
+    return any(x.damage is not Damage.CHANGED for x in changes_as_own_class(serializer, value))
 
 
 def _for_signals(serializer: Serializer) -> MsgpackSerializer:

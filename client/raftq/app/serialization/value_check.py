@@ -38,7 +38,7 @@ def encode_checked(
         form: What to encode in place of the value. By default, `typed` decides.
 
     Returns:
-        The bytes, and the differences that a reader will see. Losses precede other changes.
+        The bytes, and the differences that a reader will see. They are found on demand.
 
     Raises:
         TypeError, ValueError: The value cannot be encoded.
@@ -80,7 +80,8 @@ def _first_change(typed: TypedValues, value: object, read: object) -> ValueChang
 
 
 def _changes(typed: TypedValues, value: object, read: object) -> Iterator[ValueChange]:
-    first = _first_change(typed, value, read)
+    if (first := _first_change(typed, value, read)) is not None:
+        yield first
     try:
         for loss in lost_data(Part("", value, read, typed.slot), typed.serializer.encode):
             if first is not None or loss.damage is Damage.MISTYPED:
@@ -89,8 +90,6 @@ def _changes(typed: TypedValues, value: object, read: object) -> Iterator[ValueC
                 yield loss._replace(damage=Damage.RESET)
     except Exception:
         yield ValueChange("", UNLOADED, read, Damage.RESET)
-    if first is not None:
-        yield first
 
 
 def changes_as_own_class(
@@ -100,7 +99,7 @@ def changes_as_own_class(
     kind = value.__class__
     if is_kept(value):
         return
-    if field_names(kind):
+    if field_names(kind) or is_pydantic_model(kind):
         for change in _record_changes(serializer, value):
             yield change._replace(place=place + change.place)
     elif issubclass(kind, (Mapping, *COLLECTIONS)):
@@ -116,9 +115,9 @@ def _record_changes(serializer: Serializer, record: object) -> list[ValueChange]
         changes = [ValueChange("", record, error.with_traceback(None), Damage.UNREADABLE)]
     if changes and changes[0].damage is Damage.UNREADABLE:  # It can still be read as plain data.
         _, as_plain = encode_checked(value_type(serializer, Any), record)
-        losses = [change for change in as_plain if change.damage is not Damage.CHANGED]
-        # Only a model promises that its fields match their annotations.
-        return [*losses, *changes] if is_pydantic_model(kind) else losses
+        if is_pydantic_model(kind):  # Only a model promises that its fields match their types.
+            return [*changes, *as_plain]
+        return [change for change in as_plain if change.damage is Damage.SUBSTITUTED]
     if getattr(kind, "__parameters__", ()):  # The reader knows the type arguments.
         return [change for change in changes if change.damage is not Damage.CHANGED]
     return changes

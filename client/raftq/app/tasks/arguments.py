@@ -320,6 +320,7 @@ class Arguments:
             raise self._invalid(name, f"is {_type_name(value)}, not {expected}")
         if parameter.is_secret:
             changes = [change.without_keys() for change in changes]
+        changes.sort(key=lambda change: change.damage is Damage.CHANGED)
         # Reject an argument that loses data or needs an annotation, and warn once about others.
         accepted = [] if warns and self.is_strict() else [Damage.RESET, Damage.MISTYPED]
         if not is_untyped(parameter.annotation):

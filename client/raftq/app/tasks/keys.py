@@ -93,7 +93,7 @@ def _chained_key(
     warn_caller(
         f"the {option} function of a chained task was called without the previous result, which "
         "is not known yet, so the key may be wrong; name its parameters like those of the task "
-        f"({', '.join(names)}), and do not use the first",
+        f"({', '.join([*names, *call.kwargs])}), and do not use the first",
         AmbiguousKeyWarning,
     )
     return key
