@@ -16,6 +16,7 @@ QUICK = (
     "tests/integration/client/test_lost_replies.py",
     "tests/integration/consensus/",
     "tests/integration/parity/",
+    "tests/integration/routes/",
     "tests/integration/server/test_background_acks.py",
     "tests/integration/server/test_results_and_failover.py",
     "tests/integration/transactions/test_sqlalchemy.py",

@@ -12,6 +12,8 @@ from typing import Any, Final, Literal, get_args, get_origin
 
 import typer.main
 from tests.support.compatibility.shell_conversation import example, shortened
+from tests.support.routes import expected as option_outcomes
+from tests.support.routes.trial import Outcome
 from tests.tidy import http_reference
 
 from raftq.cli import config_file
@@ -73,6 +75,7 @@ def pages() -> dict[str, str]:
         "http-api.md": _between_markers("http-api.md", http_reference.generated()),
         "limits.md": _NOTE + _limits(),
         "operations.md": _NOTE + _operations(),
+        "routes.md": _NOTE + _routes(),
         _UPGRADING: _between_markers(_UPGRADING, _features()),
     }
 
@@ -459,6 +462,33 @@ def _operations() -> str:
         if not operation.routes:
             text += _row(operation.summary, f"`{operation.name}`", "not available")
     return text
+
+
+ROUTES_PAGE: Final = """\
+# Routes and channels
+
+A *route* is a way to make a call, such as `enqueue`, a workflow, a schedule, a topic or HTTP. Every
+route applies an option or rejects it, except as listed here.
+
+A call or a schedule *by name* is made without the task's App: over
+[HTTP](../integrations/http.md), with a `Client`, or with `raftq call` without `--app`. The worker
+still applies the declared `timeout`, `backoff`, `retry_for` and `fail_on`. A join runs *in stages*
+if its group has more than {limits.PARENTS_MAX:,} members.
+
+## Options that a route skips with a warning
+
+{warned}
+## Options that a route skips without a warning
+
+{ignored}"""
+
+
+def _routes() -> str:
+    return ROUTES_PAGE.format(
+        limits=limits,
+        warned=option_outcomes.markdown(Outcome.WARNED),
+        ignored=option_outcomes.markdown(Outcome.IGNORED),
+    )
 
 
 def _features() -> str:
