@@ -14,6 +14,7 @@ import typer.main
 from tests.support.compatibility.shell_conversation import example, shortened
 from tests.support.routes import expected as option_outcomes
 from tests.support.routes.trial import Outcome
+from tests.support.values import channel_exceptions
 from tests.tidy import http_reference
 
 from raftq.cli import config_file
@@ -480,7 +481,14 @@ if its group has more than {limits.PARENTS_MAX:,} members.
 {warned}
 ## Options that a route skips without a warning
 
-{ignored}"""
+{ignored}
+## Values that a channel changes without a warning
+
+A *channel* carries a value, for example as an argument, a result, a step or a signal. Every channel
+delivers a value intact, rejects it or warns of [lost data](arguments.md#lost-data), except in these
+cases.
+
+{values}"""
 
 
 def _routes() -> str:
@@ -488,6 +496,7 @@ def _routes() -> str:
         limits=limits,
         warned=option_outcomes.markdown(Outcome.WARNED),
         ignored=option_outcomes.markdown(Outcome.IGNORED),
+        values=channel_exceptions.markdown(),
     )
 
 
