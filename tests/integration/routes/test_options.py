@@ -14,13 +14,6 @@ from raftq.app.tasks.options import CALL_OPTIONS, TASK_OPTIONS
 from raftq.local_cluster import LocalCluster
 from raftq.protocol.limits import BATCHES_MAX, FOLLOW_UPS_MAX, PARENTS_MAX, TASKS_PER_ENQUEUE_MAX
 
-VARIANTS = {
-    *("Task.aenqueue", "Draft.enqueue", "Draft.signal", "App.chain, head", "Group.join"),
-    *("Signature.without_results", "Signature.on_success", "Context.follow_up, in a step"),
-    *("Client.enqueue", "POST /v1/tasks", "raftq call, --app --jsonl", "raftq topic publish"),
-    *("raftq task retry", "POST /v1/tasks/{id}/retry"),
-}
-"""These are in the slow suite, because the quick one has another route of the same family."""
 WITHOUT_ROW = {
     "task": "execution keep_logs",
     "call": "",
@@ -46,7 +39,7 @@ def slow(route):
     return pytest.param(route, marks=pytest.mark.slow)
 
 
-@pytest.mark.parametrize("route", [slow(name) if name in VARIANTS else name for name in ROUTES])
+@pytest.mark.parametrize("route", ROUTES)
 def test_every_option_has_its_expected_outcome(route, node):
     wrong = []
     for row in ROWS.values():
@@ -65,11 +58,6 @@ def test_every_option_has_a_row():
 
 def test_every_entry_point_has_a_column():
     assert set(entry_points()) - {name.partition(",")[0] for name in ROUTES} == WITHOUT_COLUMN
-
-
-def test_every_family_is_in_the_quick_suite():
-    quick = {route.family for route in ROUTES.values() if route.name not in VARIANTS}
-    assert {ROUTES[name].family for name in VARIANTS} <= quick
 
 
 def test_every_rule_decides_a_cell_of_each_of_its_routes():

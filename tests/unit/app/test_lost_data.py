@@ -123,13 +123,19 @@ def test_strict_values_accept_a_value_without_a_substitute(value, annotation):
 
 
 @pytest.mark.parametrize(
-    "value", [Wall(id=1, paint_id=1, paint=Paint(id=1)), Loose(token=SecretStr("a")), Price(1)]
+    "value",
+    [
+        Wall(id=1, paint_id=1, paint=Paint(id=1)),
+        Loose(token=SecretStr("a")),
+        Price(1),
+        RootModel[dict[SecretStr, int]]({"a": 1}),
+    ],
 )
 def test_only_strict_values_reject_a_loss_that_an_argument_may_have(value):
     @App().task
     def task(given: type(value)) -> None: ...
 
-    with pytest.warns(ArgumentChangedWarning, match=r"\.(paint|token|cents)"):
+    with pytest.warns(ArgumentChangedWarning, match=r"\.(paint|model_extra|cents|root)"):
         task.draft(value)
     assert run_step(value, type(value), strict_values=True) == ("dead", False)
 

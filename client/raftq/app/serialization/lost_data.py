@@ -71,17 +71,24 @@ def lost_data(part: Part, encode: Callable[[object], bytes]) -> Iterator[ValueCh
     elif not (is_equal or is_retyped or _is_same(given, read, encode)):
         yield ValueChange(place, given, read, Damage.RESET if is_recomputed else Damage.SUBSTITUTED)
     if not is_retyped and is_pydantic_model(read.__class__):
-        for name, value in _other_attributes(part.given):
-            if not are_equal(value, other := field_value(read, name)):
-                yield ValueChange(f"{place}.{name}", value, other, Damage.RESET)
+        for step, value, other in _other_attributes(part.given, read):
+            if not are_equal(value, other):
+                yield ValueChange(place + step, value, other, Damage.RESET)
+    elif type(read) is dict and not is_retyped:
+        for key in part.given:
+            if hasattr(key, "get_secret_value") and key not in read:
+                yield ValueChange(f"{place}[…]", key, None, Damage.RESET)
 
 
-def _other_attributes(model: object) -> Iterator[tuple[str, object]]:
-    """Yield the data that a model holds outside its declared fields."""
+def _other_attributes(given: object, read: object) -> Iterator[tuple[str, object, object]]:
+    """Yield the path and both versions of what a model holds outside its declared fields."""
     # A private lock or connection is expected to be a new one.
-    yield from (item for item in private_attributes(model).items() if is_kept(item[1]))
-    yield from (item for item in extra_fields(model).items() if _is_masked(item[1], MISSING))
-    yield from loaded_relationships(model).items()
+    private = {name: value for name, value in private_attributes(given).items() if is_kept(value)}
+    for name, value in (private | loaded_relationships(given)).items():
+        yield f".{name}", value, field_value(read, name)
+    for key, value in extra_fields(given).items():
+        if _is_masked(value, other := extra_fields(read).get(key)):
+            yield f".model_extra[{key!r}]", value, other
 
 
 def _is_masked(given: Any, read: object) -> bool:
