@@ -159,6 +159,8 @@ class Arguments:
             self._encode_one(self.parameter_at(index), value)
             for index, value in enumerate(call.args, call.skipped)
         ]
+        if not call.kwargs:
+            return positional, {}
         named = {
             name: self._encode_one(self.parameter_named(name), value, name)
             for name, value in call.kwargs.items()
@@ -313,7 +315,7 @@ class Arguments:
                 f"({_type_name(value)}) cannot be sent: {error}, or give the App a serializer that "
                 "supports it",
             ) from None
-        if not (changes := [*found]):
+        if not found or not (changes := [*found]):
             return stored
         if changes[0].damage is Damage.UNREADABLE:
             expected = parameter.expected(changes[0].read)
