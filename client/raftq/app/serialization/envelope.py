@@ -27,7 +27,7 @@ def pack(
     bytes_max: int = limits.PAYLOAD_BYTES_MAX,
 ) -> bytes:
     """Build a payload from a task name and serialized arguments, or raise PayloadTooLarge."""
-    store = Raw if extras.serializer == MSGPACK else _wrapped
+    store = Raw if extras.serializer == MSGPACK else _stored
     stored = [*map(store, args)]
     named = {key: store(value) for key, value in kwargs.items()} if kwargs else {}
     return packed(Envelope(VERSION, name, stored, named, extras), bytes_max)
@@ -44,7 +44,7 @@ def with_first(envelope: Envelope, first: bytes) -> Envelope:
         exact={_shifted(place): text for place, text in old.exact.items()},
         marked={_shifted(place): stored for place, stored in old.marked.items()},
     )
-    args = [Raw(first) if extras.serializer == MSGPACK else _wrapped(first), *envelope.args]
+    args = [_stored(first, extras.serializer == MSGPACK), *envelope.args]
     return structs.replace(envelope, args=args, extras=extras)
 
 
@@ -103,6 +103,5 @@ def wrapped_argument(raw: Raw) -> bytes:
     return msgspec.msgpack.decode(raw, type=bytes)
 
 
-def _wrapped(data: bytes) -> Raw:
-    """Store a value of another format as MessagePack bytes."""
-    return Raw(_encoder.encode(data))
+def _stored(data: bytes, plain: bool = False) -> Raw:
+    return Raw(data if plain else _encoder.encode(data))
