@@ -29,7 +29,7 @@ def _values(info: inspect.Type) -> st.SearchStrategy[object]:
         case inspect.TupleType(item_types=items):
             return st.tuples(*[_values(each) for each in items])
         case inspect.VarTupleType(item_type=item):
-            return st.lists(_values(item), max_size=_LIST_LENGTH_MAX).map(tuple)
+            return _values(inspect.ListType(item, min_length=info.min_length)).map(tuple)
         case inspect.DictType(key_type=key, value_type=value):
             return st.dictionaries(_values(key), _values(value), max_size=_LIST_LENGTH_MAX)
         case inspect.EnumType(cls=cls):
@@ -78,6 +78,8 @@ def _scalars(info: inspect.Type) -> st.SearchStrategy[object]:
             return st.booleans()
         case inspect.NoneType():
             return st.none()
+        case inspect.LiteralType(values=values):
+            return st.sampled_from(values)
         case inspect.RawType():
             return st.just(_RAW)
         case _:

@@ -145,7 +145,7 @@ def test_node_continues_with_the_old_leases_and_payloads(
             assert {each.state for each in extended.items} == {TaskState.LEASED}
             granted = await group.propose(Lease(ready[:32], 100, HOUR_MS, "w", "r"))
             assert isinstance(granted, Leased) and granted.leases
-            published = {family_of(task_id(number)): number for number in (80, 81, 83)}
+            published = {family_of(task_id(number)): number for number in (80, 81, 83, 84)}
             for lease in granted.leases:
                 number = published.get(lease.task_id[:8]) or int.from_bytes(lease.task_id, "big")
                 assert lease.payload == payload(number)

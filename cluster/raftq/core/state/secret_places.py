@@ -10,7 +10,7 @@ _PLACE_BYTES: Final = 60
 
 
 class SecretPlaces:
-    """The marks are kept beside the payloads, whose checksums identify retried enqueues."""
+    """The marks are kept apart from the payloads, whose checksums identify retried enqueues."""
 
     def __init__(self) -> None:
         self.by_sequence: dict[int, Places] = {}

@@ -85,7 +85,7 @@ from raftq.protocol.options import (
 )
 from raftq.protocol.replies import Done, Leased, Rejected
 from raftq.protocol.steps import FailedStep
-from raftq.protocol.topics import Bind, Publish, PublishFollowUp
+from raftq.protocol.topics import Bind, OverridingPublish, Publish, PublishFollowUp
 from raftq.protocol.values import AddToValue, ReleaseResults, SetResult, SetValue
 
 HOUR_MS = 3_600_000
@@ -125,6 +125,8 @@ async def before_the_snapshot(propose: Propose) -> None:
     await _debounced(propose)
     await _recalled(propose)
     await _groups(propose)
+    await _do(propose, Enqueue("marked", [_new(85)]))
+    (marked,) = await _lease(propose, "marked", 1, "marked")
     await _do(
         propose,
         Bind("subscriber", "orders.*"),
@@ -136,7 +138,7 @@ async def before_the_snapshot(propose: Propose) -> None:
         SetResult("released", HOUR_MS, b"8"),
         ReleaseResults(0, 1_000),
         FreeSlots([*range(1, 6)]),
-        *[MarkSecrets(token, (0, "password")) for token in range(1, 6)],
+        MarkSecrets(marked, (0, "password")),
         Enqueue("timestamp", [NewTask(task_id(82), payload(82), not_before_at_ms=TICK_AT_MS)]),
         SetQueue("recorded-again", QueueChanges(history_ms=0)),
         SetQueue("recorded-again", QueueChanges(history_ms=HOUR_MS)),
@@ -168,6 +170,7 @@ async def after_the_snapshot(propose: Propose) -> None:
         GroupSetQueue("spread", QueueChanges(paused=True)),
         EnqueueFollowUps([EnqueuePart("plain", [_new(14)])]),
         PublishFollowUp("orders.paid", _new(83)),
+        OverridingPublish("orders.paid", _new(84), ["priority"]),
         EvictRecorded(0),
     )
 
