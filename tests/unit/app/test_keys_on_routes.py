@@ -1,10 +1,13 @@
 """A key has the same meaning in a chain, on a topic, in a request of many calls and in a retry."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from raftq import App, DoNotRetry, InvalidArguments, InvalidTask, Secret, current
 from raftq.app.errors import AmbiguousKeyWarning
 from raftq.app.tasks.drafts import KEYS, in_parts
+from raftq.app.tasks.keys import unaligned_keys
 from raftq.protocol import limits
 from raftq.protocol.errors import UnknownTask
 from raftq.protocol.options import NewTask, TaskOptions
@@ -199,3 +202,39 @@ def test_job_of_a_follow_up_that_meets_an_existing_key_never_exists(app, testing
     testing.run_pending()
     with pytest.raises(UnknownTask):
         jobs[0].status()
+
+
+@pytest.mark.parametrize(
+    ("option", "key", "next_queue"),
+    [
+        ("order_key", lambda picture, width=2: f"{width}", "default"),
+        ("unique_key", lambda picture, width=2: f"{picture}-{width}", "default"),
+        ("unique_key", lambda picture, width=2: f"{picture}-{width}", "moved"),
+    ],
+)
+def test_a_spawn_that_was_recorded_with_a_shifted_key_replays(option, key, next_queue, tmp_path):
+    def deployed(queue, keys):
+        app = App()
+
+        @app.task(queue=queue)
+        def upload() -> int:
+            return 1
+
+        @app.task
+        def resize(picture: int, width: int = 2) -> None: ...
+
+        @app.durable
+        def parent() -> None:
+            with keys():
+                current().spawn("chain", upload.s() | resize.options(**{option: key}).s(5))
+            current().sleep("pause", "1d")
+
+        return app, parent
+
+    old, parent = deployed("default", unaligned_keys)
+    with old.testing() as testing:
+        job = parent.enqueue()
+        testing.run_pending()
+        job.save_records(tmp_path / "task.json")
+    new, _ = deployed(next_queue, nullcontext)
+    assert new.replay(tmp_path / "task.json") == []

@@ -17,10 +17,11 @@ from raftq.app.durable.drivers import StepDriver
 from raftq.app.durable.journal import StepJournal
 from raftq.app.durable.notes import Note
 from raftq.app.durable.operation import DurableOperation
-from raftq.app.errors import InvalidStep
+from raftq.app.errors import InvalidArguments, InvalidStep
 from raftq.app.jobs.job import Job
 from raftq.app.tasks.drafts import DraftBatch
 from raftq.app.tasks.flows import Group, Predecessors, not_a_workflow
+from raftq.app.tasks.keys import unaligned_keys
 from raftq.protocol.fields import OnConflict
 from raftq.protocol.steps import RecordedStep, StepKind
 
@@ -49,11 +50,19 @@ async def spawn(
     if not hasattr(work, "_plan"):
         raise InvalidStep(f"step {name!r} cannot start this work: {not_a_workflow(work).message}")
     name, is_group = journal.attempt.checked_name(name), isinstance(work, Group)
-    match = _match_record(journal, name, work)
+    if (match := _match_record(journal, name, work)) is None:
+        with unaligned_keys():
+            match = _match_record(journal, name, work)
     plan: DraftBatch[Any] = DraftBatch([], lambda _: ())
     jobs: list[Job[Any]] = []
     if match is None:  # Otherwise the record has everything, and nothing needs to be drafted.
-        plan = cast("DraftBatch[Any]", make_plan(work))
+        try:
+            plan = make_plan(work)
+        except InvalidArguments:
+            if not journal.replay.has_value(name):
+                raise
+            with unaligned_keys():  # The children exist, so their keys cannot be rejected any more.
+                plan = make_plan(work)
         jobs = plan.outcome({}) if is_group else [plan.outcome({})]
     _check_plan(name, plan, jobs)
     drafts = {draft.id: draft for draft in plan.drafts}

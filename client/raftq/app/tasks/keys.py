@@ -1,14 +1,27 @@
 """The keys that are computed from the arguments of a call, such as `"user-{user_id}"`."""
 
-from collections.abc import Callable, Collection, Container, Mapping, Sequence
-from contextlib import suppress
-from typing import Any, NoReturn
+from collections.abc import Callable, Collection, Container, Generator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any, Final, NoReturn
 
 from raftq.app.errors import AmbiguousKeyWarning, InvalidArguments, InvalidTask
 from raftq.app.serialization.annotations import signature_of
 from raftq.app.tasks.arguments import Arguments, CallArguments
 from raftq.app.tasks.options import KeyRule, parameters_in
 from raftq.client.arguments.user_warnings import warn_caller
+
+_is_unaligned: Final = ContextVar("raftq_unaligned_keys", default=False)
+
+
+@contextmanager
+def unaligned_keys() -> Generator[None]:
+    """Give chained key functions only the known arguments, as in the spawns that 0.3.0 recorded."""
+    before = _is_unaligned.set(True)
+    try:
+        yield
+    finally:
+        _is_unaligned.reset(before)
 
 
 def check_templates(
@@ -38,7 +51,7 @@ def key_of(
     try:
         if isinstance(rule, str):
             return arguments.format_key(call, rule) if arguments else rule.format_map(call.kwargs)
-        if call.skipped and arguments:
+        if call.skipped and arguments and not _is_unaligned.get():
             return _chained_key(option, rule, call, arguments.positional_names(call))
         return _checked(rule(*call.args, **call.kwargs))
     except Exception as error:
