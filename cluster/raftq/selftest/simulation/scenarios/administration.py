@@ -49,10 +49,9 @@ async def _follow_up(cluster: SimCluster, context: ClientContext) -> None:
     client, queue = context.client, own_queue(cluster)
     await client.set_queue(queue, max_tasks=1)
     await client.bind(queue, queue)
-    await client.enqueue(queue, b"")
+    await client.publish(queue, b"", delay=0)
     await enqueue_follow_up(client, queue, b"")
     await publish_follow_up(client, queue, b"")
-    await client.publish(queue, b"", delay=0)
     await client.unbind(queue, queue)
     _expect(cluster, await client.purge(queue), 3)
 
