@@ -135,7 +135,7 @@ class Run:
     """Whether the attempt only decides whether a prepared task may run."""
     _combines_waits: bool = False
     """Whether the cluster accepts `AnyWaitItem` and `end_wait`."""
-    _lost_data: tuple[str, ...] = ()
+    _lost_data: tuple[str, ...] = field(default=(), init=False)
     """Notices about incompletely stored values. The history receives them after any outcome."""
     _forward_lost_data: Callable[[str], None] = field(default=_ignore, repr=False)
     """In a child process, sends a new notice to the worker."""
