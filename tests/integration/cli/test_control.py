@@ -84,6 +84,7 @@ def test_every_enqueue_option_reaches_the_task(shell: Shell) -> None:
     assert found["not_before_at_ms"] == milliseconds(in_days(30))
     shown = shell.words("task", "show", task_id)
     assert "1s linear max 10m jitter 5" in shown and parent in shown and "expires" in shown
+    shell.words("task", "confirm", task_id)
     existing = ("--unique-key", f"u-{parent}", "--on-conflict", "existing")
     again = shell("enqueue", shell.queue, "y", *existing)
     assert (again.out.strip(), again.code) == (task_id, 0) and "already exists" in again.err
