@@ -57,12 +57,12 @@ async def spawn(
     jobs: list[Job[Any]] = []
     if match is None:  # Otherwise the record has everything, and nothing needs to be drafted.
         try:
-            plan = make_plan(work)
+            plan = cast("DraftBatch[Any]", make_plan(work))
         except InvalidArguments:
             if not journal.replay.has_value(name):
                 raise
             with unaligned_keys():  # The children exist, so their keys cannot be rejected any more.
-                plan = make_plan(work)
+                plan = cast("DraftBatch[Any]", make_plan(work))
         jobs = plan.outcome({}) if is_group else [plan.outcome({})]
     _check_plan(name, plan, jobs)
     drafts = {draft.id: draft for draft in plan.drafts}
