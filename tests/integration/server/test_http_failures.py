@@ -43,7 +43,9 @@ def test_without_a_majority_calls_are_503_with_retry_after_and_nothing_happens(
         return int(call(survivor, "GET", stale).json["counts"]["ready"])
 
     wait_until(lambda: ready() == 1, "the entry on the survivor")
-    for other in others:
+    leader = call(survivor, "GET", "/v1/cluster").json["leader"]
+    # The leader dies last, because the survivor could otherwise be elected between the two kills.
+    for other in sorted(others, key=lambda node: node.id == leader):
         other.kill()
     wait_until(lambda: call(survivor, "GET", "/readyz").status == 503, "a node that is not ready")
     problem = call(survivor, "GET", "/readyz").problem(503, "not_ready")

@@ -182,7 +182,9 @@ def test_a_task_that_blocks_the_loop_differs_from_those_that_it_stalls(jobs):
 def test_the_stack_goes_to_the_group_of_its_task(tmp_path, monkeypatch):
     with installation(tmp_path, 2, "spread") as (home, _), Client(home.addresses) as client:
         monkeypatch.setenv("RAFTQ_ADDRESSES", home.addresses)
-        with courier.worker(tmp_path, "spread", RAFTQ_ADDRESSES=home.addresses):
+        # The client may choose one group many times in a row, and each of those tasks keeps a slot.
+        slots = "--concurrency", "256"
+        with courier.worker(tmp_path, "spread", *slots, RAFTQ_ADDRESSES=home.addresses):
             for job in one_per_group(courier.in_any_group.enqueue, {0, 1}).values():
                 hanging(job, courier.place("awaits"))
             assert sum(x.text.startswith("group 1") for x in client.findings().notes) == 1
