@@ -135,6 +135,20 @@ def test_a_call_cancelled_while_it_runs_is_masked_on_a_node_that_was_down(cluste
     assert_shown(cluster, task_id, "cancelled", "log_in('hangs', ***)")
 
 
+def test_a_call_stays_masked_if_the_leader_dies_while_it_runs(cluster, client):
+    task_id = send(client, "log_in", "hangs", PASSWORD)
+    wait_until(lambda: client.task(task_id).progress, "the attempt", 60)
+    leader = cluster.wait_leader()
+    leader.kill()
+    later_id = send(client, "log_in", "ada", PASSWORD)
+    assert client.arguments(task_id).args == ["hangs", "***"]
+    client.cancel(task_id)
+    leader.start()
+    cluster.wait_ready(60)
+    assert_shown(cluster, task_id, "cancelled", "log_in('hangs', ***)")
+    assert_shown(cluster, later_id, "done", "log_in('ada', ***)")
+
+
 async def assert_rejects_marks(node):
     async with AsyncClient(node.native, timeout=60) as client:
         with pytest.raises(RequestError) as rejection:
