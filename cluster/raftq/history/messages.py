@@ -374,9 +374,9 @@ class StoredRecord(Struct, array_like=True):
     started_by: Relative | None = None
     is_cut: bool = False
     missing_children: int = 0
-    lost_data: list[ReportedLoss] = []
-    """Of all tasks that have had the id."""
     """How many children have left the history or are too many to count, in any queue."""
+    lost_data: list[ReportedLoss] = []
+    """The notices of all tasks that have had the id."""
 
 
 class StoredWorkflows(Struct, array_like=True):
