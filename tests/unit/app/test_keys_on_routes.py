@@ -208,12 +208,13 @@ def test_job_of_a_follow_up_that_meets_an_existing_key_never_exists(app, testing
     ("option", "key", "next_queue"),
     [
         ("order_key", lambda picture, width=2: f"{width}", "default"),
+        ("order_key", lambda picture, width=2: f"{width}", "moved"),
         ("unique_key", lambda picture, width=2: f"{picture}-{width}", "default"),
         ("unique_key", lambda picture, width=2: f"{picture}-{width}", "moved"),
     ],
 )
 def test_a_spawn_that_was_recorded_with_a_shifted_key_replays(option, key, next_queue, tmp_path):
-    def deployed(queue, keys):
+    def deployed(queue, keys, width=5):
         app = App()
 
         @app.task(queue=queue)
@@ -226,7 +227,7 @@ def test_a_spawn_that_was_recorded_with_a_shifted_key_replays(option, key, next_
         @app.durable
         def parent() -> None:
             with keys():
-                current().spawn("chain", upload.s() | resize.options(**{option: key}).s(5))
+                current().spawn("chain", upload.s() | resize.options(**{option: key}).s(width))
             current().sleep("pause", "1d")
 
         return app, parent
@@ -238,3 +239,5 @@ def test_a_spawn_that_was_recorded_with_a_shifted_key_replays(option, key, next_
         job.save_records(tmp_path / "task.json")
     new, _ = deployed(next_queue, nullcontext)
     assert new.replay(tmp_path / "task.json") == []
+    changed, _ = deployed(next_queue, nullcontext, width=6)
+    assert "other child tasks" in str(changed.replay(tmp_path / "task.json"))

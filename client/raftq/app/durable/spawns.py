@@ -5,8 +5,9 @@ with the recorded jobs by *outlines* of their calls, which cost less than *draft
 """
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from itertools import chain, repeat
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, NamedTuple, TypeVar, cast
 from uuid import UUID
 
 import msgspec
@@ -31,6 +32,18 @@ _Outlines = list[list[msgspec.Raw]]
 _NO_ID: Final = UUID(int=0)
 
 
+class _Drafted(NamedTuple):
+    """The tasks of a spawn, with the job and the two kinds of outline of each member."""
+
+    plan: DraftBatch[Any]
+    jobs: list[Job[Any]]
+    children: _Outlines
+    calls: _Outlines
+
+
+_NOTHING: Final = _Drafted(DraftBatch([], lambda _: ()), [], [], [])
+
+
 def check_enqueue(journal: StepJournal, *, is_replay: bool) -> None:
     """Warn about an enqueue with a new id, if a replay of this task would repeat it."""
     is_durable = is_replay or journal.attempt.is_strict or journal.recorder.has_new_steps
@@ -53,22 +66,9 @@ async def spawn(
     if (match := _match_record(journal, name, work)) is None:
         with unaligned_keys():
             match = _match_record(journal, name, work)
-    plan: DraftBatch[Any] = DraftBatch([], lambda _: ())
-    jobs: list[Job[Any]] = []
-    if match is None:  # Otherwise the record has everything, and nothing needs to be drafted.
-        try:
-            plan = cast("DraftBatch[Any]", make_plan(work))
-        except InvalidArguments:
-            if not journal.replay.has_value(name):
-                raise
-            with unaligned_keys():  # The children exist, so their keys cannot be rejected any more.
-                plan = cast("DraftBatch[Any]", make_plan(work))
-        jobs = plan.outcome({}) if is_group else [plan.outcome({})]
-    _check_plan(name, plan, jobs)
-    drafts = {draft.id: draft for draft in plan.drafts}
-    members = [[drafts[id_] for id_ in job._flow_ids or [job.id]] for job in jobs]
-    children = [[draft._outline() for draft in member] for member in members]
-    calls = [[draft._call_outline() for draft in member] for member in members]
+    # With a match, the record has everything, and nothing needs to be drafted.
+    drafted = _NOTHING if match else _draft_as_recorded(journal, name, work, make_plan)
+    plan, jobs, children, calls = drafted
 
     async def perform(step: DurableOperation) -> RecordedStep:
         """Record, for each job, its id and those of its workflow."""
@@ -93,6 +93,39 @@ async def spawn(
     started = [job._with_id(ids[0], ids[1:]) for ids, job in zip(member_ids, models, strict=False)]
     journal.children.note_spawned(name, step.value)
     return cast(J, started if is_group else started[0])
+
+
+def _draft(name: str, work: W, make_plan: Callable[[W], DraftBatch[Any]]) -> _Drafted:
+    plan = make_plan(work)
+    jobs: list[Job[Any]] = plan.outcome({}) if isinstance(work, Group) else [plan.outcome({})]
+    _check_plan(name, plan, jobs)
+    drafts = {draft.id: draft for draft in plan.drafts}
+    members = [[drafts[id_] for id_ in job._flow_ids or [job.id]] for job in jobs]
+    children = [[draft._outline() for draft in member] for member in members]
+    calls = [[draft._call_outline() for draft in member] for member in members]
+    return _Drafted(plan, jobs, children, calls)
+
+
+def _draft_as_recorded(
+    journal: StepJournal, name: str, work: W, make_plan: Callable[[W], DraftBatch[Any]]
+) -> _Drafted:
+    """Draft a spawn. A replay uses `unaligned_keys` if they match more of the recorded jobs."""
+    record, _ = journal.replay.look_up(name)
+    if not record or not isinstance(record.stored, RecordedStep):
+        return _draft(name, work, make_plan)
+
+    def count_matches(drafted: _Drafted) -> int:
+        return len(digests.find_jobs(drafted.children, drafted.calls, record.note))
+
+    try:
+        drafted = _draft(name, work, make_plan)
+    except InvalidArguments:  # The children exist, so their keys cannot be rejected any more.
+        with unaligned_keys():
+            return _draft(name, work, make_plan)
+    if count_matches(drafted) < len(record.note.children or ()):
+        with suppress(InvalidArguments), unaligned_keys():
+            drafted = max(drafted, _draft(name, work, make_plan), key=count_matches)
+    return drafted
 
 
 def _match_record(
