@@ -1,17 +1,23 @@
 """Unique keys: at most one live task of each, and what an enqueue of another does."""
 
+from random import Random
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.examples import examples
 from tests.support.state_machine import command_strategies as some
+from tests.support.state_machine.comparison import Pair, restore_layout
 from tests.support.state_machine.machines import task_id
 from tests.support.state_machine.play import Play
-from tests.support.state_machine.samples import given_sample
+from tests.support.state_machine.samples import given_sample, seeds
 
 from raftq.core.commands.task_end import has_provisional_key
+from raftq.core.machine import Machine
+from raftq.protocol import commands
 from raftq.protocol.commands import Enqueue
-from raftq.protocol.fields import OnConflict, TaskState
+from raftq.protocol.fields import OnConflict, OnParentFailure, TaskState
+from raftq.protocol.history import RetryTask
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.replies import Enqueued, Rejected
 
@@ -40,6 +46,48 @@ def test_at_most_one_live_task_has_a_unique_key(data: st.DataObject) -> None:
     play = Play(check=check_one_live)
     for _ in range(data.draw(st.integers(1, 25))):
         play.apply_drawn(data.draw(entries), data.draw(times_ms), data.draw(times_ms))
+
+
+def two_phase_command(random, world, number):
+    live = [task.new.id for task in world.tasks if not task.is_final] or [task_id(0)]
+    token = random.choice([task.token for task in world.tasks if task.lease] or [1])
+    options = TaskOptions(
+        unique_key="u",
+        on_conflict=OnConflict(random.choice(["replace"] * 4 + ["existing"])),
+        confirm_within_ms=random.choice([0, 1_000, 5_000, 5_000]),
+        order_key=random.choice([None, "o"]),
+        depends_on=random.choice([[]] * 5 + [live[:1]]),
+        on_parent_failure=random.choice(list(OnParentFailure)),
+        expires_after_ms=random.choice([0, 0, 2_000]),
+    )
+    often = [
+        Enqueue("a", [NewTask(task_id(number), b"", options=options)]),
+        commands.Confirm([random.choice(live)]),
+        commands.Lease(["a"], 2, 1_000, "w", f"call-{number}"),
+    ]
+    others = [
+        commands.Ack([commands.AckItem(token)]),
+        commands.Fail([commands.FailItem(token, "error", is_final=random.random() < 0.5)]),
+        commands.Cancel([random.choice(live)]),
+        RetryTask(random.choice(live)),
+    ]
+    return random.choice(often * 3 + others)
+
+
+@pytest.mark.parametrize("seed", seeds(3, 12))
+def test_replacements_match_the_model_and_interrupt_no_run(seed, monkeypatch):
+    restore_layout(monkeypatch)
+    random, pair = Random(seed), Pair()
+    world = pair.model.world
+    for number in range(1, 300):
+        command = two_phase_command(random, world, number)
+        running = [task for task in world.tasks if task.state is TaskState.LEASED]
+        pair.apply([command], 0, 0)
+        if isinstance(command, commands.Confirm | Enqueue):
+            assert all(task.state is TaskState.LEASED for task in running)
+        pair.apply([], 100, 100)
+        pair.replicas[1] = Machine.load(pair.replicas[1].dump())
+        pair.replicas[1].check_invariants()
 
 
 def new(number: int, policy: OnConflict, unique_ms: int = 0) -> NewTask:

@@ -4,6 +4,7 @@ import pytest
 from tests.support.state_machine.machines import task_id
 from tests.support.state_machine.play import Play
 
+from raftq.core.machine import Machine
 from raftq.protocol.commands import (
     Ack,
     AckItem,
@@ -11,10 +12,12 @@ from raftq.protocol.commands import (
     Confirm,
     Enqueue,
     EnqueuePart,
+    Fail,
+    FailItem,
     FireSchedule,
     SetSchedule,
 )
-from raftq.protocol.fields import OnConflict, TaskState
+from raftq.protocol.fields import OnConflict, OnParentFailure, TaskState
 from raftq.protocol.options import NewTask, Schedule, TaskOptions
 
 
@@ -108,13 +111,40 @@ def test_confirmed_replacement_cancels_a_newer_duplicate_only_in_its_queue(queue
     assert ready(play) == [task_id(winner)]
 
 
-def test_confirmed_replacement_cancels_a_holder_that_has_started_meanwhile():
+@pytest.mark.parametrize("on_parent_failure", OnParentFailure)
+@pytest.mark.parametrize("is_holder_newer", [False, True])
+@pytest.mark.parametrize("end", ["done", "dead", "cancelled"])
+def test_replacement_follows_a_holder_that_has_started(end, is_holder_newer, on_parent_failure):
     play = Play()
-    enqueue(play, 1, "replace", 0)
-    enqueue(play, 2, "replace")
-    play.lease("a")
-    play.apply(Confirm([task_id(2)]))
-    assert (play.state(task_id(1)), ready(play)) == (TaskState.CANCELLED, [task_id(2)])
+    calls = [call(1, "existing", 0), call(2, "replace", on_parent_failure=on_parent_failure)]
+    for task in reversed(calls) if is_holder_newer else calls:
+        play.apply(Enqueue("a", [task]))
+    (lease,) = play.lease("a")
+    play.apply(Confirm([task_id(2)]), Confirm([task_id(2)]))
+    play.machine = Machine.load(play.machine.dump())
+    play.apply(wall_ms=2_000)
+    assert (play.state(task_id(1)), ready(play)) == (TaskState.LEASED, [])
+    assert enqueue(play, 3, "replace", 0).code == "key_taken"
+    ends = {
+        "done": Ack([AckItem(lease.token)]),
+        "dead": Fail([FailItem(lease.token, "error", is_final=True)]),
+        "cancelled": Cancel([task_id(1)]),
+    }
+    play.apply(ends[end])
+    assert (play.state(task_id(1)), ready(play)) == (end, [task_id(2)])
+    enqueue(play, 3, "replace", 0)
+    assert ready(play) == [task_id(3)]
+
+
+def test_only_the_latest_replacement_follows_a_holder_that_has_started():
+    play = Play()
+    for number, within_ms in enumerate([0, 1_000, 1_000], start=1):
+        enqueue(play, number, "replace", within_ms)
+    (lease,) = play.lease("a")
+    play.apply(Confirm([task_id(2), task_id(3)]))
+    assert ready(play) == []
+    play.ack(lease)
+    assert (play.state(task_id(2)), ready(play)) == (TaskState.CANCELLED, [task_id(3)])
 
 
 def test_older_entries_keep_their_effect():

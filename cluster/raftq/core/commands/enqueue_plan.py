@@ -14,21 +14,24 @@ from msgspec import Struct, structs
 from raftq.core.commands.quotas import is_limited
 from raftq.core.commands.readiness import is_independent
 from raftq.core.commands.task_end import has_provisional_key
-from raftq.core.commands.unconfirmed_keys import can_share, defers_conflict, unfinished_task
+from raftq.core.commands.unconfirmed_keys import (
+    can_share,
+    defers_conflict,
+    run_in_progress,
+    unfinished_task,
+)
 from raftq.core.state.table import Table
 from raftq.core.state.unique_keys import Holder
 from raftq.core.tasks.task import (
     DONE,
-    LEASED,
     READY,
     UNKNOWN_PAYLOAD_CRC,
     TaskRecord,
-    has_progressed,
     is_final,
     state_of,
 )
 from raftq.protocol import limits
-from raftq.protocol.commands import WAITING, EnqueuePart
+from raftq.protocol.commands import EnqueuePart
 from raftq.protocol.errors import Conflict, InvalidRequest, KeyTaken, RaftqError, UnknownTask
 from raftq.protocol.fields import OnConflict
 from raftq.protocol.options import NewTask, TaskOptions
@@ -231,7 +234,7 @@ class _Planner:
             self._keys[key] = _answer_holder(self._table, holder)
             return self._keys[key]
         held = _held_task(self._table, holder)
-        if policy is OnConflict.REJECT or (held is not None and _is_mid_run(held)):
+        if policy is OnConflict.REJECT or (held is not None and run_in_progress(self._table, held)):
             raise KeyTaken(f"task {UUID(bytes=holder.task_id)} has the unique key {key!r}")
         return held if holder.state is None and not defers_conflict(self._table, options) else None
 
@@ -239,10 +242,6 @@ class _Planner:
 def _unconfirmed_task(table: Table, holder: Holder) -> TaskRecord | None:
     held = unfinished_task(table, holder)
     return held if held is not None and has_provisional_key(table, held) else None
-
-
-def _is_mid_run(task: TaskRecord) -> bool:
-    return task.state is LEASED or (task.state in WAITING and has_progressed(task))
 
 
 def existing_task(table: Table, queue: str, new: NewTask) -> EnqueuedTask | None:

@@ -26,6 +26,7 @@ from raftq.core.tasks.task import (
     TaskRecord,
     blocks_resuming,
     due_since_ms,
+    failure_policy,
     is_final,
     is_resumable,
     is_suspended,
@@ -296,7 +297,7 @@ def _notify(table: Table, child: TaskRecord, extras: TaskExtras, parent: TaskRec
             table.take_out(child)
             cancel_resumably(table, child)
         return
-    runs_anyway = extras.options.on_parent_failure is OnParentFailure.RUN
+    runs_anyway = failure_policy(parent, extras.options) is OnParentFailure.RUN
     has_finished = parent.state is DONE or (runs_anyway and parent.state in FINISHED_STATES)
     if has_finished:
         extras.stop_waiting_for(parent.sequence)

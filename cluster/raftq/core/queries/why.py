@@ -16,6 +16,7 @@ from raftq.core.tasks.task import (
     Blocked,
     TaskExtras,
     TaskRecord,
+    is_predecessor,
     is_resumable,
     is_resuming,
     line_number_of,
@@ -201,6 +202,8 @@ def _parents(table: Table, extras: TaskExtras) -> Reason:
     names = [_task_uuid(table, each) for each in waits_for[:_SHOWN_MAX]]
     more = "" if len(waits_for) == len(names) else f" and {len(waits_for) - len(names)} more"
     text = f"it is waiting for its parents: {', '.join(names)}{more}"
+    if len(waits_for) == 1 and is_predecessor(table.tasks.objects[waits_for[0]], extras.options):
+        text = f"it is waiting for task {names[0]}, which had started with the same unique key"
     return Reason("parents", text, {"parents": names, "waits_for": len(waits_for)})
 
 

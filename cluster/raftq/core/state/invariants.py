@@ -263,7 +263,10 @@ def _check_family(table: Table, tasks: list[TaskRecord]) -> None:
             assert child.extras is not None
             is_ended = is_final(child) and child.lease is None
             assert not is_ended or sequence in to_notify, "a finished child is still linked"
-            assert task.id in child.extras.options.depends_on
+            options = child.extras.options
+            assert task.id in options.depends_on or (
+                options.confirm_within_ms and options.unique_key
+            ), "a task has a parent that it neither declared nor replaced"
             assert task.sequence in child.extras.parents, "a child lacks the link to its parent"
         if task.extras is None:
             continue

@@ -251,10 +251,20 @@ def is_final(task: TaskRecord) -> bool:
     return task.state in TERMINAL_STATES and (task.extras is None or not task.extras.is_resumable)
 
 
+def is_predecessor(parent: TaskRecord, options: TaskOptions) -> bool:
+    """Return whether a parent was not declared, but had started when its child replaced it."""
+    return options.confirm_within_ms > 0 and parent.id not in options.depends_on
+
+
+def failure_policy(parent: TaskRecord, options: TaskOptions) -> OnParentFailure:
+    """Return what the failure of a parent means for a child with these options."""
+    return OnParentFailure.RUN if is_predecessor(parent, options) else options.on_parent_failure
+
+
 def blocks_resuming(parent: TaskRecord, child: TaskRecord) -> bool:
     """Return whether the state of a parent for which a child waits keeps that child cancelled."""
     assert child.extras is not None
-    policy = child.extras.options.on_parent_failure
+    policy = failure_policy(parent, child.extras.options)
     if parent.state is DEAD:
         return policy is OnParentFailure.CANCEL
     return parent.state in (CANCELLED, EXPIRED) and policy is not OnParentFailure.RUN

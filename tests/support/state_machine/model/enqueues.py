@@ -230,8 +230,7 @@ def _with_unique_key(
         state = taken.ended_as if holder is None else holder.state
         assert state is not None
         return Planned(queue, new, EnqueuedTask(taken.task_id, state, False))
-    is_between_steps = holder is not None and holder.state in WAITING and holder.is_mid_run
-    if policy is OnConflict.REJECT or is_between_steps or (holder and holder.state is LEASED):
+    if policy is OnConflict.REJECT or (holder and _started_run(world, holder)):
         raise RejectedError("key_taken")
     return Planned(queue, new)
 
@@ -346,6 +345,15 @@ def _take_unique_key(world: World, task: SlowTask) -> None:
     world.uniques.append(SlowUnique(key, task.number, task.new.id, until_ms))
 
 
+def _started_run(world: World, holder: SlowTask) -> SlowTask | None:
+    if holder.state is LEASED or (holder.state in WAITING and holder.is_mid_run):
+        return holder
+    if holder.state in WAITING and holder.predecessor in holder.waits_for:
+        before = world.find(holder.predecessor)
+        return before if before.state in (*WAITING, LEASED) else None
+    return None
+
+
 def loser_of_confirmation(world: World, task: SlowTask) -> SlowTask | None:
     """Give a task that is being confirmed its unique key. Return the task to cancel."""
     key, options = task.options.unique_key, task.options
@@ -367,7 +375,11 @@ def loser_of_confirmation(world: World, task: SlowTask) -> SlowTask | None:
         if options.on_conflict is OnConflict.REPLACE and (
             taken.number < task.number or is_duplicate
         ):
-            loser = live
+            started = live and not live.is_unconfirmed and _started_run(world, live)
+            loser = None if started is live else live
+            if started and started.new.id not in task.parents:
+                task.predecessor = started.new.id
+                task.waits_for.append(started.new.id)
         elif live is None or not live.is_unconfirmed:
             return task
         world.uniques.remove(taken)

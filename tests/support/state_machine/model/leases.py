@@ -179,7 +179,7 @@ def _queue_forbids_prefetch(world: World, queue: str) -> bool:
 def _task_forbids_prefetch(world: World, task: SlowTask) -> bool:
     options = task.options
     has_deadline = options.expires_at_ms or options.expires_after_ms
-    parents = world.where(lambda each: each.new.id in options.depends_on)
+    parents = world.where(lambda each: each.new.id in task.parents)
     if options.on_parent_failure == "run" and not all(each.is_final for each in parents):
         return True
     return bool(has_deadline or options.crashes_max or world.limit(options.limit_key))

@@ -120,7 +120,7 @@ def drop_steps(world: World, task: SlowTask) -> None:
     task.feed_notes = {}
     task.escaped_wait = None
     for child in map(world.find, pinned):
-        if child not in world.outcomes and child.new.id not in task.options.depends_on:
+        if child not in world.outcomes and child.new.id not in task.parents:
             keep_outcome(world, child)
 
 
@@ -146,7 +146,7 @@ def leave(world: World, task: SlowTask) -> None:
     give_up_order_key(world, task)
     if not task.is_final:
         return
-    for parent in world.where(lambda each: each.new.id in task.options.depends_on):
+    for parent in world.where(lambda each: each.new.id in task.parents):
         if parent.is_gone and parent not in world.outcomes:
             keep_outcome(world, parent)
     keep_outcome(world, task)
@@ -154,7 +154,7 @@ def leave(world: World, task: SlowTask) -> None:
 
 def depends(child: SlowTask, parent: bytes) -> bool:
     """Return whether a child that may still run depends on a parent."""
-    return parent in child.options.depends_on and not child.is_gone
+    return parent in child.parents and not child.is_gone
 
 
 def keep_outcome(world: World, task: SlowTask) -> None:
@@ -173,7 +173,7 @@ def notify_children(world: World) -> None:
         for child in list(world.tasks):
             if parent.new.id in child.waits_for and not child.is_final:
                 _notify_child(world, child, parent)
-            elif parent.new.id in child.options.depends_on and not child.is_final:
+            elif parent.new.id in child.parents and not child.is_final:
                 _take_back_release(world, child, parent)
 
 
@@ -224,14 +224,14 @@ def _resume(world: World, task: SlowTask) -> None:
 
 def keeps_waiting(child: SlowTask, parent: SlowTask) -> bool:
     """Return whether a child waits for a parent."""
-    is_redrivable = parent.state is DEAD
+    is_redrivable = parent.state is DEAD and parent.new.id != child.predecessor
     waits = child.options.on_parent_failure is OnParentFailure.WAIT
     return parent.state not in FINISHED_STATES or (is_redrivable and waits)
 
 
 def cancels(child: SlowTask, parent: SlowTask) -> bool:
     """Return whether a finished parent cancels its child."""
-    is_failed = parent.state in (DEAD, CANCELLED, EXPIRED)
+    is_failed = parent.state in (DEAD, CANCELLED, EXPIRED) and parent.new.id != child.predecessor
     runs_anyway = child.options.on_parent_failure is OnParentFailure.RUN
     return is_failed and not runs_anyway and not keeps_waiting(child, parent)
 

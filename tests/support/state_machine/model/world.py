@@ -75,6 +75,8 @@ class SlowTask:
     home_queue: str | None = None
     """Where it goes when it is confirmed, while it is in its check queue."""
     home_not_before_at_ms: int = 0
+    predecessor: bytes | None = None
+    """The started holder of its unique key, for which it waits like for a parent."""
     waits_for: list[bytes] = field(default_factory=list[bytes])
     """The parents that it still waits for."""
     keep_ms: int = 0
@@ -132,6 +134,10 @@ class SlowTask:
     def seniority(self) -> int:
         """Return its sort key among returned and parked tasks."""
         return self.inherited_number or self.number
+
+    @property
+    def parents(self) -> list[bytes]:
+        return [*self.options.depends_on, *filter(None, [self.predecessor])]
 
     @property
     def is_final(self) -> bool:
