@@ -276,7 +276,7 @@ def test_results_of_one_loop_iteration_share_a_request() -> None:
     scene(body, handler, payloads(8), concurrency=8)
 
 
-def test_large_results_are_split_over_calls_that_fit() -> None:
+def test_large_results_are_split_over_calls_that_fit_into_a_full_node() -> None:
     gate = asyncio.Event()
 
     async def handler(run: Run) -> bytes:
@@ -287,7 +287,8 @@ def test_large_results_are_split_over_calls_that_fit() -> None:
         await until(lambda: len(now.queue.held) == 20)
         gate.set()
         await until(lambda: len(now.queue.done) == 20)
-        assert max(now.queue.batches) < 16 and sum(now.queue.batches) == 20
+        assert max(now.queue.batches) * limits.RESULT_BYTES_MAX <= 2 * limits.MIB
+        assert sum(now.queue.batches) == 20
 
     scene(body, handler, payloads(20), concurrency=20)
 

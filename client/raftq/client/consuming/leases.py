@@ -48,8 +48,8 @@ _EXTENSIONS_PER_LEASE: Final = 3
 _PROGRESS_INTERVAL_SECONDS: Final = 0.5
 """The minimum time between two progress reports, because each one is a log entry."""
 _BACKGROUND_REQUESTS_MAX: Final = 4
-_BATCH_BYTES_MAX: Final = limits.REQUEST_BYTES_MAX // 2
-"""A request over the size limit would be rejected together with every outcome in it."""
+_BATCH_BYTES_MAX: Final = 2 * limits.MIB
+"""A node briefly holds about five copies of a batch, which must fit even if its memory is full."""
 _RETRY_BATCH_BYTES_MAX: Final = limits.MIB
 """The limit after a failure. Nodes with slow links may never replicate a full batch in time."""
 _FOLLOW_UP_BYTES: Final = _BATCH_BYTES_MAX // limits.FOLLOW_UPS_MAX
