@@ -12,7 +12,7 @@ from tests.support.state_machine.machines import task_id
 from tests.support.state_machine.play import Play
 from tests.support.state_machine.samples import given_sample, seeds
 
-from raftq.core.commands.task_end import has_provisional_key
+from raftq.core.commands.unconfirmed_keys import has_provisional_key
 from raftq.core.machine import Machine
 from raftq.protocol import commands
 from raftq.protocol.commands import Enqueue
@@ -34,6 +34,7 @@ def check_one_live(play: Play) -> None:
         if task.state not in FINISHED_STATES
         and task.options
         and not task.options.unique_ms
+        and not (task.options.confirm_within_ms and task.state is TaskState.BLOCKED)
         and not has_provisional_key(play.machine._table, play.machine.record_of(task.id))
     ]
     keys = [each for each in live if each is not None]
@@ -56,18 +57,20 @@ def two_phase_command(random, world, number):
         on_conflict=OnConflict(random.choice(["replace"] * 4 + ["existing"])),
         confirm_within_ms=random.choice([0, 1_000, 5_000, 5_000]),
         order_key=random.choice([None, "o"]),
-        depends_on=random.choice([[]] * 5 + [live[:1]]),
         on_parent_failure=random.choice(list(OnParentFailure)),
         expires_after_ms=random.choice([0, 0, 2_000]),
     )
+    tasks = [NewTask(task_id(number), b"", options=options)]
     often = [
-        Enqueue("a", [NewTask(task_id(number), b"", options=options)]),
+        Enqueue("a", tasks),
         commands.Confirm([random.choice(live)]),
-        commands.Lease(["a"], 2, 1_000, "w", f"call-{number}"),
+        commands.ReplayLease(["a"], 2, 1_000, "w", f"call-{number}", 0, True),
     ]
     others = [
         commands.Ack([commands.AckItem(token)]),
         commands.Fail([commands.FailItem(token, "error", is_final=random.random() < 0.5)]),
+        commands.Ack([commands.AckItem(token, None, [commands.EnqueuePart("a", tasks)])]),
+        commands.EndRuns([commands.AgainItem(token, b"next")]),
         commands.Cancel([random.choice(live)]),
         RetryTask(random.choice(live)),
     ]
@@ -85,6 +88,7 @@ def test_replacements_match_the_model_and_interrupt_no_run(seed, monkeypatch):
         pair.apply([command], 0, 0)
         if isinstance(command, commands.Confirm | Enqueue):
             assert all(task.state is TaskState.LEASED for task in running)
+        assert sum(task.state is TaskState.LEASED for task in world.tasks) <= 1
         pair.apply([], 100, 100)
         pair.replicas[1] = Machine.load(pair.replicas[1].dump())
         pair.replicas[1].check_invariants()

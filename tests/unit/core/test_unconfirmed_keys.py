@@ -8,8 +8,10 @@ from raftq.core.machine import Machine
 from raftq.protocol.commands import (
     Ack,
     AckItem,
+    AgainItem,
     Cancel,
     Confirm,
+    EndRuns,
     Enqueue,
     EnqueuePart,
     Fail,
@@ -145,6 +147,42 @@ def test_only_the_latest_replacement_follows_a_holder_that_has_started():
     assert ready(play) == []
     play.ack(lease)
     assert (play.state(task_id(2)), ready(play)) == (TaskState.CANCELLED, [task_id(3)])
+
+
+def with_waiting_replacement():
+    play = Play()
+    enqueue(play, 1, "replace", 0)
+    enqueue(play, 2, "replace")
+    (lease,) = play.lease("a")
+    play.apply(Confirm([task_id(2)]))
+    return play, lease.token
+
+
+def test_started_holder_keeps_its_key_whatever_happens_to_its_replacement():
+    play, _ = with_waiting_replacement()
+    assert enqueue(play, 3, "existing", 0).tasks[0].id == task_id(1)
+    play.apply(Cancel([task_id(2)]))
+    assert enqueue(play, 3, "reject", 0).code == "key_taken"
+
+
+@pytest.mark.parametrize("policy", OnConflict)
+def test_replacement_takes_the_place_of_the_holders_follow_up(policy):
+    play, token = with_waiting_replacement()
+    play.apply(Ack([AckItem(token, None, [EnqueuePart("a", [call(3, policy, 0)])])]))
+    assert [task.state for task in play.tasks()] == ["done", "ready", "cancelled"]
+
+
+def test_replacement_takes_the_place_of_the_holders_next_round():
+    play, token = with_waiting_replacement()
+    play.apply(EndRuns([AgainItem(token, b"next")]))
+    assert [task.state for task in play.tasks()] == ["cancelled", "ready"]
+
+
+def test_newer_call_replaces_both_a_failed_holder_and_its_replacement():
+    play, token = with_waiting_replacement()
+    play.apply(Fail([FailItem(token, "error")]))
+    enqueue(play, 3, "replace", 0)
+    assert [task.state for task in play.tasks()] == ["cancelled", "cancelled", "ready"]
 
 
 def test_older_entries_keep_their_effect():

@@ -13,11 +13,11 @@ from msgspec import Struct, structs
 
 from raftq.core.commands.quotas import is_limited
 from raftq.core.commands.readiness import is_independent
-from raftq.core.commands.task_end import has_provisional_key
 from raftq.core.commands.unconfirmed_keys import (
     can_share,
     defers_conflict,
-    run_in_progress,
+    has_provisional_key,
+    is_mid_run,
     unfinished_task,
 )
 from raftq.core.state.table import Table
@@ -234,7 +234,7 @@ class _Planner:
             self._keys[key] = _answer_holder(self._table, holder)
             return self._keys[key]
         held = _held_task(self._table, holder)
-        if policy is OnConflict.REJECT or (held is not None and run_in_progress(self._table, held)):
+        if policy is OnConflict.REJECT or (held is not None and is_mid_run(held)):
             raise KeyTaken(f"task {UUID(bytes=holder.task_id)} has the unique key {key!r}")
         return held if holder.state is None and not defers_conflict(self._table, options) else None
 

@@ -14,6 +14,7 @@ from raftq.core.commands.durable_rules import ALL_FULL, changing, is_being_check
 from raftq.core.commands.enqueue import enqueue_parts
 from raftq.core.commands.enqueue_plan import rejection_of
 from raftq.core.commands.steps import leased_task
+from raftq.core.commands.unconfirmed_keys import has_replacement
 from raftq.core.state.signal_keys import key_of
 from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Durable, Lifecycle, Overtaking
@@ -30,6 +31,7 @@ from raftq.core.tasks.task import (
 )
 from raftq.protocol import limits
 from raftq.protocol.commands import (
+    WAITING,
     AgainItem,
     CancelledItem,
     KeyedSignal,
@@ -96,6 +98,8 @@ def _again(table: Table, item: AgainItem) -> SettledTask:
         enqueued = enqueue_parts(table, item.follow_ups, passes_quotas=True)
         assert isinstance(enqueued, Enqueued), "validated follow-ups were rejected"
         timeline.note_children(table, task, sequence_before)
+    if task.state in WAITING and has_replacement(table, task):  # The rounds might never end.
+        task_end.cancel(table, task)
     return settle.answer(table, task, item.token, SettledBy.REQUEUE)
 
 

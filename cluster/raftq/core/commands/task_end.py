@@ -8,6 +8,7 @@ from typing import Final
 from google_crc32c import value as crc32c
 
 from raftq.core.commands import feeds, readiness, timeline
+from raftq.core.commands.unconfirmed_keys import has_provisional_key, resolve_conflict
 from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.state.effects import AttemptEnded, StepsDropped, Timed
 from raftq.core.state.table import Table
@@ -28,6 +29,7 @@ from raftq.core.tasks.task import (
     due_since_ms,
     failure_policy,
     is_final,
+    is_predecessor,
     is_resumable,
     is_suspended,
     must_wait_again,
@@ -149,13 +151,6 @@ def _resume(table: Table, task: TaskRecord, extras: TaskExtras) -> None:
     readiness.place(table, task)
     if task.children:
         table.to_notify.append(task)
-
-
-def has_provisional_key(table: Table, task: TaskRecord) -> bool:
-    """Return whether a task with a unique key is unconfirmed; see `unconfirmed_keys`."""
-    extras = task.extras
-    is_unconfirmed = extras is not None and bool(extras.confirm_by_ms or extras.home.queue)
-    return is_unconfirmed and table.entry_version >= Since.UNCONFIRMED_KEYS
 
 
 def release_unique_key(table: Table, task: TaskRecord, key: str, state: TaskState) -> None:
@@ -302,6 +297,11 @@ def _notify(table: Table, child: TaskRecord, extras: TaskExtras, parent: TaskRec
     if has_finished:
         extras.stop_waiting_for(parent.sequence)
         table.mix(child.sequence, parent.sequence)
+        if is_predecessor(parent, extras.options) and child.state in WAITING:
+            if loser := resolve_conflict(table, child, extras.options, parent):
+                cancel(table, loser)
+            if loser is child:
+                return
     if extras.is_resumable:
         if not has_failed_parent(table, child):
             _resume(table, child, extras)

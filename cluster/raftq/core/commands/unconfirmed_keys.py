@@ -2,17 +2,18 @@
 
 An unconfirmed task may belong to a transaction that rolls back, so it neither replaces another call
 nor stands in for one. It takes a free key provisionally, and its confirmation resolves conflicts.
-If the holder has started by then, it becomes the replacement's *predecessor*: an undeclared parent.
+
+A holder that is in the middle of a run by then keeps its key, and becomes the *predecessor* of its
+replacement: an undeclared parent, at whose end the conflict is resolved again.
 """
 
 from google_crc32c import value as crc32c
 
-from raftq.core.commands import task_end
 from raftq.core.state.table import Table
 from raftq.core.state.unique_keys import Holder
-from raftq.core.tasks.task import LEASED, TaskRecord, has_progressed, is_predecessor
+from raftq.core.tasks.task import DONE, LEASED, TaskRecord, has_progressed, is_predecessor
 from raftq.protocol.commands import WAITING
-from raftq.protocol.fields import FINISHED_STATES, OnConflict
+from raftq.protocol.fields import OnConflict
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.versions import Since
 
@@ -22,21 +23,28 @@ def defers_conflict(table: Table, options: TaskOptions) -> bool:
     return options.confirm_within_ms > 0 and table.entry_version >= Since.UNCONFIRMED_KEYS
 
 
+def has_provisional_key(table: Table, task: TaskRecord) -> bool:
+    """Return whether a task with a unique key is unconfirmed."""
+    extras = task.extras
+    is_unconfirmed = extras is not None and bool(extras.confirm_by_ms or extras.home.queue)
+    return is_unconfirmed and table.entry_version >= Since.UNCONFIRMED_KEYS
+
+
+def is_mid_run(task: TaskRecord) -> bool:
+    return task.state is LEASED or (task.state in WAITING and has_progressed(task))
+
+
+def has_replacement(table: Table, task: TaskRecord) -> bool:
+    """Return whether a confirmed replacement waits for a task."""
+    table.work += len(task.children or ()) // 5
+    return any(
+        child.state in WAITING and child.extras and is_predecessor(task, child.extras.options)
+        for child in map(table.tasks.objects.__getitem__, sorted(task.children or ()))
+    )
+
+
 def unfinished_task(table: Table, holder: Holder) -> TaskRecord | None:
     return table.tasks.objects.get(holder.sequence) if holder.state is None else None
-
-
-def run_in_progress(table: Table, held: TaskRecord) -> TaskRecord | None:
-    """Return the holder of a key if it has started, or else its unfinished predecessor."""
-    if held.state is LEASED or (held.state in WAITING and has_progressed(held)):
-        return held
-    extras = held.extras
-    if held.state in WAITING and extras is not None and extras.options.confirm_within_ms:
-        table.work += len(extras.waits_for)
-        for parent in map(table.tasks.objects.__getitem__, sorted(extras.waits_for)):
-            if parent.state not in FINISHED_STATES and is_predecessor(parent, extras.options):
-                return parent
-    return None
 
 
 def can_share(held: TaskRecord, queue: str, new: NewTask) -> bool:
@@ -58,8 +66,10 @@ def extend_deadline(table: Table, task: TaskRecord, within_ms: int) -> None:
     table.mix(task.extras.confirm_by_ms)
 
 
-def resolve_conflict(table: Table, task: TaskRecord, options: TaskOptions) -> TaskRecord | None:
-    """Assign the key of a task that is being confirmed, and return the task to cancel, if any."""
+def resolve_conflict(
+    table: Table, task: TaskRecord, options: TaskOptions, predecessor: TaskRecord | None = None
+) -> TaskRecord | None:
+    """Assign a task's key at its confirmation or its predecessor's end. Return a task to cancel."""
     key = options.unique_key
     until_ms = task.enqueued_at_ms + options.unique_ms if options.unique_ms else 0
     if key is None or not defers_conflict(table, options) or 0 < until_ms <= table.wall_now_ms:
@@ -69,25 +79,36 @@ def resolve_conflict(table: Table, task: TaskRecord, options: TaskOptions) -> Ta
         if holder.sequence == task.sequence:
             return None
         held = unfinished_task(table, holder)
-        is_provisional = held is not None and task_end.has_provisional_key(table, held)
+        is_provisional = held is not None and has_provisional_key(table, held)
         outranks = holder.sequence < task.sequence or (not is_provisional and _yields(held, task))
+        outranks = outranks or _continues(holder, held, predecessor)
         if options.on_conflict is OnConflict.REPLACE and outranks:
-            replaced = held if held is None or is_provisional else _succeed(table, task, held)
+            if held is None or is_provisional or not is_mid_run(held):
+                replaced = held
+            elif is_predecessor(held, options):  # A declared parent finishes first anyway.
+                _link(table, task, held)
+                return None
         elif not is_provisional:
             return task
     table.unique_keys.take(key, Holder(task.sequence, task.id, until_ms))
     return replaced
 
 
-def _succeed(table: Table, task: TaskRecord, held: TaskRecord) -> TaskRecord | None:
-    """Make a replacement wait for a run in progress. Return the holder if it has not started."""
+def _link(table: Table, task: TaskRecord, held: TaskRecord) -> None:
     assert task.extras is not None
-    if (running := run_in_progress(table, held)) is not None:
-        running.children = {*(running.children or ()), task.sequence}
-        task.extras.parents = sorted({*task.extras.parents, running.sequence}, reverse=True)
-        task.extras.wait_for([running.sequence])
-        table.mix(task.sequence, running.sequence)
-    return None if running is held else held
+    held.children = {*(held.children or ()), task.sequence}
+    task.extras.parents = sorted({*task.extras.parents, held.sequence}, reverse=True)
+    task.extras.wait_for([held.sequence])
+    table.mix(task.sequence, held.sequence)
+
+
+def _continues(holder: Holder, held: TaskRecord | None, predecessor: TaskRecord | None) -> bool:
+    """Return whether a key is still the predecessor's, or has passed to a follow-up in its ack."""
+    if predecessor is None:
+        return False
+    if held is None:
+        return holder.sequence == predecessor.sequence
+    return predecessor.state is DONE and held.enqueued_at_ms == predecessor.finished_at_ms
 
 
 def _yields(newer: TaskRecord | None, task: TaskRecord) -> bool:

@@ -3,7 +3,6 @@
 from msgspec import UNSET, structs
 from tests.support.state_machine.model import debounce, limit_keys, moves
 from tests.support.state_machine.model.buckets import SlowBucket
-from tests.support.state_machine.model.enqueues import loser_of_confirmation
 from tests.support.state_machine.model.lines import change, to_back
 from tests.support.state_machine.model.moves import end, pass_gates, release, take_out
 from tests.support.state_machine.model.world import (
@@ -51,7 +50,7 @@ def confirm(world: World, task_id: bytes) -> SettledTask:
         return SettledTask(task.state, "conflict")
     if not is_confirmed and (task.state is DONE or not task.is_unconfirmed):
         return SettledTask(task.state, "conflict")
-    loser = loser_of_confirmation(world, task) if task.is_unconfirmed else None
+    loser = moves.loser_of_confirmation(world, task) if task.is_unconfirmed else None
     if task.is_unconfirmed and loser is not task:
         task.is_unconfirmed = False
         if task.lease is None:

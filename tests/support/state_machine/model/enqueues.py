@@ -230,7 +230,8 @@ def _with_unique_key(
         state = taken.ended_as if holder is None else holder.state
         assert state is not None
         return Planned(queue, new, EnqueuedTask(taken.task_id, state, False))
-    if policy is OnConflict.REJECT or (holder and _started_run(world, holder)):
+    is_between_steps = holder is not None and holder.state in WAITING and holder.is_mid_run
+    if policy is OnConflict.REJECT or is_between_steps or (holder and holder.state is LEASED):
         raise RejectedError("key_taken")
     return Planned(queue, new)
 
@@ -343,45 +344,3 @@ def _take_unique_key(world: World, task: SlowTask) -> None:
             if replaces and holder is not None and holder.state in (*WAITING, LEASED):
                 cancel(world, holder)
     world.uniques.append(SlowUnique(key, task.number, task.new.id, until_ms))
-
-
-def _started_run(world: World, holder: SlowTask) -> SlowTask | None:
-    if holder.state is LEASED or (holder.state in WAITING and holder.is_mid_run):
-        return holder
-    if holder.state in WAITING and holder.predecessor in holder.waits_for:
-        before = world.find(holder.predecessor)
-        return before if before.state in (*WAITING, LEASED) else None
-    return None
-
-
-def loser_of_confirmation(world: World, task: SlowTask) -> SlowTask | None:
-    """Give a task that is being confirmed its unique key. Return the task to cancel."""
-    key, options = task.options.unique_key, task.options
-    until_ms = options.unique_ms and task.enqueued_at_ms + options.unique_ms
-    if key is None or 0 < until_ms <= world.wall_now_ms:
-        return None
-    loser = None
-    for taken in [each for each in world.uniques if each.key == key]:
-        holder = world.holder(taken)
-        if holder is task:
-            return None
-        live = holder if holder and holder.state in (*WAITING, LEASED) else None
-        is_duplicate = (
-            live is not None
-            and not live.is_unconfirmed
-            and live.queue == (task.home_queue or task.queue)
-            and live.options.on_conflict is not OnConflict.REPLACE
-        )
-        if options.on_conflict is OnConflict.REPLACE and (
-            taken.number < task.number or is_duplicate
-        ):
-            started = live and not live.is_unconfirmed and _started_run(world, live)
-            loser = None if started is live else live
-            if started and started.new.id not in task.parents:
-                task.predecessor = started.new.id
-                task.waits_for.append(started.new.id)
-        elif live is None or not live.is_unconfirmed:
-            return task
-        world.uniques.remove(taken)
-    world.uniques.append(SlowUnique(key, task.number, task.new.id, until_ms))
-    return loser

@@ -62,6 +62,8 @@ def _again(world: World, task: SlowTask, item: AgainItem) -> SettledTask:
     enqueues.carry_out(world, plan)
     if item.follow_ups:
         moves.notify_children(world)
+    if world.where(lambda x: task.new.id in x.predecessors and x.state not in FINISHED_STATES):
+        moves.cancel(world, task)
     return settle.store_response(world, item.token, "requeue", task)
 
 

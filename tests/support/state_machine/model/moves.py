@@ -13,13 +13,14 @@ from tests.support.state_machine.model.world import (
     LEASED,
     READY,
     SCHEDULED,
+    WAITING,
     SlowTask,
     SlowUnique,
     World,
 )
 
 from raftq.protocol import limits
-from raftq.protocol.fields import BackoffKind, OnParentFailure, TaskState
+from raftq.protocol.fields import BackoffKind, OnConflict, OnParentFailure, TaskState
 from raftq.protocol.options import Backoff
 from raftq.protocol.replies import Attempt
 from raftq.protocol.steps import RecordedStep, StepKind
@@ -133,6 +134,47 @@ def take_unique_key_again(world: World, task: SlowTask) -> bool:
     return holders in ([], [task.number])
 
 
+def loser_of_confirmation(
+    world: World, task: SlowTask, ended: SlowTask | None = None
+) -> SlowTask | None:
+    """Give a task that is being confirmed its unique key. Return the task to cancel."""
+    key, options = task.options.unique_key, task.options
+    until_ms = options.unique_ms and task.enqueued_at_ms + options.unique_ms
+    if key is None or 0 < until_ms <= world.wall_now_ms:
+        return None
+    loser = None
+    for taken in [each for each in world.uniques if each.key == key]:
+        holder = world.holder(taken)
+        if holder is task:
+            return None
+        live = holder if holder and holder.state in (*WAITING, LEASED) else None
+        is_duplicate = (
+            live is not None
+            and not live.is_unconfirmed
+            and live.queue == (task.home_queue or task.queue)
+            and live.options.on_conflict is not OnConflict.REPLACE
+        )
+        continues = ended and (
+            ended.state is DONE and live.enqueued_at_ms == ended.finished_at_ms
+            if live
+            else holder is ended
+        )
+        if options.on_conflict is OnConflict.REPLACE and (
+            taken.number < task.number or is_duplicate or continues
+        ):
+            if not live or live.is_unconfirmed or not (live.state is LEASED or live.is_mid_run):
+                loser = live
+            elif live.new.id not in options.depends_on:
+                task.predecessors += (live.new.id,)
+                task.waits_for.append(live.new.id)
+                return None
+        elif live is None or not live.is_unconfirmed:
+            return task
+        world.uniques.remove(taken)
+    world.uniques.append(SlowUnique(key, task.number, task.new.id, until_ms))
+    return loser
+
+
 def _give_up_unique_key(world: World, task: SlowTask) -> None:
     for each in list(world.uniques):
         if each.number == task.number:
@@ -201,6 +243,11 @@ def _notify_child(world: World, child: SlowTask, parent: SlowTask) -> None:
         return
     if not keeps_waiting(child, parent):
         child.waits_for.remove(parent.new.id)
+        if parent.new.id in child.predecessors and child.state in WAITING:
+            if loser := loser_of_confirmation(world, child, parent):
+                cancel(world, loser)
+            if loser is child:
+                return
     if child.is_resumable:
         if not any(cancels(child, world.find(each)) for each in child.waits_for):
             _resume(world, child)
@@ -224,14 +271,16 @@ def _resume(world: World, task: SlowTask) -> None:
 
 def keeps_waiting(child: SlowTask, parent: SlowTask) -> bool:
     """Return whether a child waits for a parent."""
-    is_redrivable = parent.state is DEAD and parent.new.id != child.predecessor
+    is_redrivable = parent.state is DEAD and parent.new.id not in child.predecessors
     waits = child.options.on_parent_failure is OnParentFailure.WAIT
     return parent.state not in FINISHED_STATES or (is_redrivable and waits)
 
 
 def cancels(child: SlowTask, parent: SlowTask) -> bool:
     """Return whether a finished parent cancels its child."""
-    is_failed = parent.state in (DEAD, CANCELLED, EXPIRED) and parent.new.id != child.predecessor
+    is_failed = (
+        parent.state in (DEAD, CANCELLED, EXPIRED) and parent.new.id not in child.predecessors
+    )
     runs_anyway = child.options.on_parent_failure is OnParentFailure.RUN
     return is_failed and not runs_anyway and not keeps_waiting(child, parent)
 

@@ -75,8 +75,8 @@ class SlowTask:
     home_queue: str | None = None
     """Where it goes when it is confirmed, while it is in its check queue."""
     home_not_before_at_ms: int = 0
-    predecessor: bytes | None = None
-    """The started holder of its unique key, for which it waits like for a parent."""
+    predecessors: tuple[bytes, ...] = ()
+    """The started holders of its unique key, for which it waits like for a parent."""
     waits_for: list[bytes] = field(default_factory=list[bytes])
     """The parents that it still waits for."""
     keep_ms: int = 0
@@ -137,7 +137,7 @@ class SlowTask:
 
     @property
     def parents(self) -> list[bytes]:
-        return [*self.options.depends_on, *filter(None, [self.predecessor])]
+        return [*self.options.depends_on, *self.predecessors]
 
     @property
     def is_final(self) -> bool:
