@@ -237,15 +237,15 @@ def test_answered_pings_do_not_hide_an_outage():
 
 def test_results_finish_although_the_nodes_cannot_replicate_a_full_batch_in_time():
     async def replicate(received):
-        await asyncio.sleep(2 * len(received.call.items))
+        await asyncio.sleep(6 * len(received.call.items))  # Only one result fits into the timeout.
         return success(received)
 
     async def main():
         async with FakeCluster(1) as cluster, AsyncClient(cluster.addresses) as client:
             cluster["n1"].fallback = replicate
-            outcomes = Outcomes(client, range(1, 9), MIB)
+            outcomes = Outcomes(client, range(1, 5), MIB)
             await outcomes.finish()
-            assert (outcomes.responses, outcomes.events) == (["done"] * 8, ["settling_delayed"])
+            assert (outcomes.responses, outcomes.events) == (["done"] * 4, ["settling_delayed"])
 
     run(main)
 
