@@ -1,5 +1,7 @@
 """Deployments that have revealed bugs, and that a small sample rarely generates."""
 
+from msgspec.structs import replace
+from tests.support.deployment_oracle.generation import with_fees
 from tests.support.deployment_oracle.programs import (
     ADDED,
     CLEANED,
@@ -12,6 +14,7 @@ from tests.support.deployment_oracle.programs import (
     Flag,
     Gather,
     Program,
+    Quote,
     Sleep,
     Spawn,
     Step,
@@ -34,6 +37,14 @@ def replaced(declaration, failure="none"):
     return edit("replace", declaration, Step("old", failure=failure), Step("new", failure=failure))
 
 
+def unchanged(kind, node):
+    return edit(kind, "compatible", node, node)
+
+
+def changed_value(declaration, offer):
+    return Edit("edit", "value", declaration, *with_fees(offer, Sleep("think"), Step("fund")))
+
+
 def _in_handler(*block):
     return Step("declined", failure="caught", handler=block)
 
@@ -45,6 +56,18 @@ _ANSWERED, _UNANSWERED = Wait("wait", ("yes",), "explicit"), Wait("wait", (NEVER
 _WIDENED = edit("add a signal", "compatible", Wait("wait", (NEVER,)), Wait("wait", (NEVER, ADDED)))
 
 EXAMPLES = {
+    # With this seed, a shutdown interrupts the old step after its effect.
+    "shutdown in the old branch": replace(
+        deploy(AT_ONCE, replaced("patched"), seed=4), fault_spacing=6
+    ),
+    "patched argument": deploy(ROLLBACK, changed_value("patched", Step("offer"))),
+    "patched item": deploy(ROLLBACK, changed_value("patched", Quote("offer", 0)), emits=True),
+    "renamed exception": deploy(ROLLBACK, unchanged("rename an exception", _in_handler())),
+    "moved exception": deploy(ROLLBACK, unchanged("move an exception", _in_handler())),
+    "moved child": deploy(AT_ONCE, unchanged("child's module", Spawn("jobs"))),
+    "moved child with a new field": deploy(
+        AT_ONCE, unchanged("child's module and field", Spawn("jobs"))
+    ),
     "old code tries the old branch": deploy(
         ROLLBACK, Flag("edit"), _SLEEP, replaced("patched flag", "escapes")
     ),

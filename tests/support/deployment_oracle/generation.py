@@ -6,7 +6,7 @@ import random
 from msgspec.structs import replace
 from tests.support.deployment_oracle import programs as p
 
-COMPATIBLE_EDITS = ("add a signal", "add a field", "child's field", "child's queue")
+COMPATIBLE_EDITS = ("add a signal", "add a field", *p.CHILD_EDITS, *p.EXCEPTION_EDITS)
 OTHER_EDITS = ("insert", "remove", "rename", "replace", "reorder", "type", "group", "wait")
 DEPLOYMENTS = (
     "at once",
@@ -103,11 +103,14 @@ class _Generator:
         in_branch = any(isinstance(node, p.Gather) for node in around)
         declaration = self._pick(*declarations)
         kinds = {"formerly": ["rename"], "compatible": ["add a signal", *COMPATIBLE_EDITS]}
+        kinds |= dict.fromkeys(p.PATCHES, (*OTHER_EDITS, "value"))
         kind = self._pick(*kinds.get(declaration, OTHER_EDITS))
         old, new = self._change(kind, declaration, in_branch)
         prefix = self._block(0, in_branch) if declaration == "patched prefix" else ()
         edit = p.Edit(name, kind, declaration, old, new, prefix)
         program = put(self._inserted(block, edit, len(block)))
+        if any(isinstance(node, p.Quote) for node in new):
+            program = replace(program, emits=True)
         if declaration == "patched flag":
             last = next(at for at, node in enumerate(program.body) if edit in p.walk(node))
             return replace(program, body=self._inserted(program.body, p.Flag(name), last))
@@ -152,7 +155,12 @@ class _Generator:
             case "add a signal":
                 old = self._signal_wait(may_share=not in_branch)
                 new = replace(old, signals=(*old.signals, self._name(p.ADDED)))
-            case "child's field" | "child's queue":
+            case "value":
+                offer = self._pick(step, p.Quote(self._name("quote"), 0))
+                return with_fees(offer, self._wait(in_branch), self._step())
+            case _ if kind in p.EXCEPTION_EDITS:
+                old = new = self._step(failure="caught", handler=some)
+            case _:
                 old = new = self._spawn()
         return (old,), (new,)
 
@@ -161,6 +169,8 @@ class _Generator:
     def deployment(self):
         kind = self._pick(*DEPLOYMENTS, *DEPLOYMENTS[:3], DEPLOYMENTS[0])
         program = self._program(kind)
+        if kind == "operator's release" and any(x.kind in p.EXCEPTION_EDITS for x in program.edits):
+            kind = "rollback"  # A release cannot supply a missing class.
         # Without the call, a task between a patch and its edit has the records of an old task.
         is_early = any(
             edit.declaration in p.PATCHES[1:] or p.is_patched_in_branch(program, edit)
@@ -229,6 +239,12 @@ class _Generator:
                 both = p.NEW, p.CLEANED
                 return (*self._random.sample(both, 2), *mixed(*both), p.CLEANED)
         return (*start, p.OLD)
+
+
+def with_fees(offer, wait, funding):
+    """Return the old and the new block of an edit that changes a value on both sides of a wait."""
+    fees = p.OLD_FEE, p.NEW_FEE
+    return [(replace(offer, fee=fee), wait, replace(funding, fee=fee)) for fee in fees]
 
 
 def _may_hold_an_edit(around):

@@ -12,6 +12,7 @@ class Effect(Struct, repr_omit_defaults=True):
     key: str = ""
     is_transient_failure: bool = False
     is_recorded: bool = False
+    fee: int = 0
 
 
 class Run(Struct, repr_omit_defaults=True):
@@ -66,6 +67,8 @@ class History(Struct):
     runs: list[Run] = []
     signals: list[Sent] = []
     feed: list = []
+    quotes: list = []
+    """The round, the name and the fee of each `Quote` that the feed has kept."""
 
     def __str__(self):
-        return "\n".join(map(repr, [*self.runs, *self.signals, *self.feed]))
+        return "\n".join(map(repr, [*self.runs, *self.signals, *self.feed, *self.quotes]))

@@ -79,6 +79,8 @@ class Reference:
     def _flag(self, _flag, path):
         return path
 
+    _quote = _flag
+
     def _wait(self, wait, path):
         outcome = self._outcomes.get(wait.name + path.counters)
         if self._inherited is None:

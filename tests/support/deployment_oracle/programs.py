@@ -15,6 +15,10 @@ SHARED = "go"
 ADDED = "withdrawn"
 """Starts the name of a signal that an edit adds to a wait."""
 PATCHES = ("patched", "patched flag", "patched prefix")
+OLD_FEE, NEW_FEE = 300, 100
+"""An edit of the kind "value" changes only this number, which no replay compares."""
+EXCEPTION_EDITS = ("rename an exception", "move an exception")
+CHILD_EDITS = ("child's field", "child's queue", "child's module", "child's module and field")
 
 
 def renamed(label):
@@ -37,10 +41,19 @@ class Step(Node):
     is_used: bool = False
     """Whether the value changes the state."""
     is_renamed: bool = False
+    fee: int = 0
+    """An argument that raftq does not check."""
 
     @property
     def name(self):
         return renamed(self.label) if self.is_renamed else self.label
+
+
+class Quote(Node):
+    """Emits a fee, if the program emits at all."""
+
+    name: str
+    fee: int
 
 
 class Sleep(Node):

@@ -5,6 +5,7 @@ from collections import Counter
 
 from tests.support.deployment_oracle import programs as p
 from tests.support.deployment_oracle.interpreter import Reference
+from tests.support.oracle.faults import Fault
 from tests.support.oracle.interpreter import Violation
 
 
@@ -71,6 +72,9 @@ class _Round:
         for edit in self._edits:
             if edit.kind == "add a signal" and not (self._is_by_name or self._is_undeclared):
                 self._check_added_signal(edit)
+            if edit.kind == "value" and len(fees := self._fees(edit)) > 1:
+                _require(self._may_mix_values(edit), "both values of a patch were used", fees)
+                outcome = "both values of a patch"
         self._check_verdicts()
         if self._last.ending != "done":
             outcome = "stopped"
@@ -156,13 +160,14 @@ class _Round:
         self._check_end(self._last, reference, done)
 
     def _leaves_no_trace(self, run, effect):
-        """No worker can know of a step that was interrupted before it had a record."""
+        """No worker can know of a step that a crash or a lost lease has left without a record."""
         if effect.is_transient_failure and self._is_undeclared:
             return True
         firsts = [x.new[0] for x in self._edits if self._marks_its_first_step(run, x)]
         if effect.step in [step.name for step in firsts]:
             return False
-        return bool(run.fault) and not effect.is_recorded and run.ending != "done"
+        is_cut_off = run.fault in (Fault.CRASH, Fault.LOST_LEASE)
+        return is_cut_off and not effect.is_recorded and run.ending != "done"
 
     def _marks_its_first_step(self, run, edit):
         """Return whether the run records a patch just before a step that old code lacks."""
@@ -180,6 +185,22 @@ class _Round:
         items = Counter(label for round_, label in self._history.feed if round_ == self._last.round)
         required = Counter(x for x in reference.items if not reference.effects[x].is_optional)
         _require(required <= items <= Counter(reference.items), "wrong feed", reference.items)
+
+    def _fees(self, edit):
+        """Return the values of an edit that recorded steps and the feed have received."""
+        names = {node.name for node in edit.new}
+        used = [
+            (effect.label.partition("/")[0], effect.fee)
+            for run, effect in self._effects
+            if effect.is_recorded or run.ending == "done"
+        ]
+        used += [quote for round_, *quote in self._history.quotes if round_ == self._last.round]
+        return {fee for name, fee in used if name in names}
+
+    def _may_mix_values(self, edit):
+        """Code without the `if` passes a marker, and its records do not show which value it had."""
+        releases = [run.release for run in self._runs if edit.name in run.places]
+        return releases != sorted(releases) or self._is_by_name or self._is_undeclared
 
     def _check_added_signal(self, edit):
         """From then on, new code receives the older of the added signal and the usual one."""

@@ -1,8 +1,10 @@
 """The App whose code is deployed, and the functions that the generated source calls."""
 
 import asyncio
+import sys
 from dataclasses import dataclass
 from functools import cache
+from types import ModuleType
 
 from tests.support.deployment_oracle import programs as p
 from tests.support.deployment_oracle.source import source_of
@@ -14,6 +16,15 @@ import raftq
 
 class Declined(Exception):
     pass
+
+
+def _define_declined(module, name):
+    """Give `Declined` its place in a release, which keeps aliases at the earlier places."""
+    sys.modules.pop("card_errors", None)
+    Declined.__module__, Declined.__name__, Declined.__qualname__ = module, name, name
+    for place in ("shop_errors", module):
+        sys.modules[place] = ModuleType(place)
+        vars(sys.modules[place]).update({"Declined": Declined, name: Declined})
 
 
 class Down(Exception):
@@ -85,13 +96,20 @@ class Shop:
 
     def deploy(self, program, release):
         kinds = {edit.kind for edit in p.edits_in(program, release)}
+        if "child's module and field" in kinds:
+            kinds |= {"child's module", "child's field"}
+        _define_declined(
+            "card_errors" if "move an exception" in kinds else "shop_errors",
+            "CardDeclined" if "rename an exception" in kinds else "Declined",
+        )
         self._argument_type = LongerReceipt if "child's field" in kinds else Receipt
+        module = "shop.shipping" if "child's module" in kinds else "shop.tasks"
         queue = "other" if "child's queue" in kinds else "children"
         version = p.version_of(program, release)
-        self.app._registry._named = self._declare(version, self._argument_type, queue)
+        self.app._registry._named = self._declare(version, self._argument_type, queue, module)
         exec(source_of(program, release), self._names)
 
-    def _declare(self, version, argument_type, child_queue):
+    def _declare(self, version, argument_type, child_queue, child_module):
         def parent(round_: int, state: int) -> int:
             log = self.trial.start_run(round_, state)
             return self._names["main"](raftq.current(), log, round_, state)
@@ -108,7 +126,10 @@ class Shop:
         self.app._registry._named = {}
         options = {"version": version, "max_attempts": 5, "backoff": 1, "max_crashes": 1_000}
         self.app.durable(name="parent", **options)(async_parent if self._is_async else parent)
-        self.app.task(name="child", queue=child_queue)(async_child if self._is_async else child)
+        function = async_child if self._is_async else child
+        function.__name__ = function.__qualname__ = "child"  # With `name=`, it has no module.
+        function.__module__ = child_module
+        self.app.task(queue=child_queue)(function)
         return self.app._registry._named
 
     def _group(self, name, members, state):

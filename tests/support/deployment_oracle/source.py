@@ -52,13 +52,16 @@ class _Writer:
         options = [f"max_attempts=3, backoff={WAIT_SECONDS}"] * (step.failure == "retried")
         options += [f"formerly={label}"] * has_former_name
         owner = f"run.options({', '.join(options)})" if options else "run"
-        details = f'[{name}, "{step.failure}"]'  # raftq does not compare a list.
+        details = f'[{name}, "{step.failure}", {step.fee}]'  # raftq does not compare a list.
         call = self._call("step", name, step.function, label, "state", details, owner=owner)
         lines = [f"state = mix(state, int({call}))" if step.is_used else call]
         if step.failure == "caught":
             handler = _indented(self._block(step.handler))
             return ["try:", *_indented(lines), "except Declined:", *handler]
         return lines + [f'run.emit("after", [round_, {label}])'] * self._program.emits
+
+    def _quote(self, quote):
+        return [f'run.emit("quote", [round_, "{quote.name}", {quote.fee}])'] * self._program.emits
 
     def _sleep(self, sleep):
         return [self._call("sleep", self._name(sleep.name), str(WAIT_SECONDS))]

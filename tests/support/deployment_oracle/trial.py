@@ -76,7 +76,9 @@ class _Trial(FaultyWorker):
             raise Violation("task never finishes", self._status)
         await self._run_children()
         if self._program.emits and self._status.state == "done":
-            self.history.feed = [tuple(item.value) for item in kept(list(self._job.feed()))]
+            for item in kept(list(self._job.feed())):
+                items = self.history.quotes if item.name == "quote" else self.history.feed
+                items.append(tuple(item.value))
 
     # ------------------------------------------------------------ between two runs
 
@@ -198,7 +200,7 @@ class _Trial(FaultyWorker):
             earlier[-1].result = state
         return run
 
-    def step_effect(self, label, argument, step, failure):
+    def step_effect(self, label, argument, step, failure, fee):
         if self._is_checking:
             raise Violation("the check ran a step", step)
         self._last_label = label
@@ -208,7 +210,7 @@ class _Trial(FaultyWorker):
         is_down = is_first and failure in ("escapes", "retried")
         if self._fault is not Fault.CRASH:
             key = raftq.current().idempotency_key
-            runs[-1].effects.append(Effect(label, argument, step, key, is_down))
+            runs[-1].effects.append(Effect(label, argument, step, key, is_down, fee=fee))
         self._reach(Point("after", "effect", label))
         if is_down or failure == "caught":
             raise Down if is_down else Declined
