@@ -284,6 +284,8 @@ class Client:
     signal = _blocking(AsyncClient.signal)
     signal_with_start = _blocking(AsyncClient.signal_with_start)
     steps = _blocking(AsyncClient.steps)
+    plan_repair = _blocking(AsyncClient.plan_repair)
+    repair = _blocking(AsyncClient.repair)
     emit = _blocking(AsyncClient.emit)
     read_feed = _blocking(AsyncClient.read_feed)
     feed_head = _blocking(AsyncClient.feed_head)

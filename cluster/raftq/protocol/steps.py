@@ -47,6 +47,8 @@ TEMPORARY_DIVERGENCE_PREFIX: Final = "on an older worker, "
 the stored format: workers of other releases compare it, so it must never be reworded."""
 RELEASE_SIGNAL: Final = "raftq.release"
 """Lets older code continue such a task."""
+REPAIR_SIGNAL: Final = "raftq.repair"
+"""Asks the next worker to run the failed steps of a dead task again; see `repairs.py`."""
 
 
 class StepKind(StrEnum):

@@ -1,7 +1,7 @@
-"""Methods for durable tasks: recording steps, suspending a task, and signals."""
+"""Methods for durable tasks: recording steps, suspending a task, signals and repairs."""
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, cast
 
 from msgspec import structs
 
@@ -9,6 +9,8 @@ from raftq.client.arguments.ids import AnyId, task_id
 from raftq.client.arguments.iterables import listed
 from raftq.client.arguments.times import Duration
 from raftq.client.methods.base import ClientBase, needing_new_nodes
+from raftq.protocol import repairs
+from raftq.protocol.calls import TaskCall
 from raftq.protocol.commands import (
     AnyWaitItem,
     Checkpoint,
@@ -30,10 +32,14 @@ from raftq.protocol.commands import (
     WaitItem,
     WidenWait,
 )
+from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.fields import Consistency
+from raftq.protocol.history import RetryTask
 from raftq.protocol.options import NewTask
-from raftq.protocol.replies import Done, Enqueued, EnqueuedTask, Settled, SettledTask
+from raftq.protocol.repairs import RepairPlan
+from raftq.protocol.replies import Done, Enqueued, EnqueuedTask, Settled, SettledTask, TaskStatus
 from raftq.protocol.steps import (
+    REPAIR_SIGNAL,
     FailedStep,
     Recorded,
     RecordedStep,
@@ -251,3 +257,35 @@ class StepMethods(ClientBase):
     ) -> StepList:
         """Return the steps and signals of an unfinished or dead task, and what it waits for."""
         return await self._call(StepsCall(task_id(id), consistency), StepList, timeout)
+
+    async def plan_repair(self, id: AnyId, *, timeout: Duration | None = None) -> RepairPlan:
+        """Return the failed and the later steps of a dead durable task, to check before `repair`.
+
+        Raises:
+            UnknownTask: No task has this id.
+            Conflict: The task is not dead, or it needs an ordinary `retry`.
+        """
+        task = await self._call(TaskCall(task_id(id)), TaskStatus, timeout)
+        return repairs.plan_repair(task, await self.steps(id, timeout=timeout))
+
+    async def repair(self, plan: RepairPlan, *, timeout: Duration | None = None) -> None:
+        """Retry a dead durable task so that only its failed steps run again.
+
+        The task keeps its successful steps and all idempotency keys. If a later step, such as a
+        refund, ran only because of the failure, the task is dead again before any step runs. That
+        check can miss a refund, so have a person read the plan. It needs the role `operate`.
+
+        Args:
+            plan: The result of `plan_repair`.
+            timeout: It applies to each of four requests. Defaults to the client's.
+
+        Raises:
+            Conflict: The task has run since the plan was made, or is no longer dead.
+            KeyTaken: Another unfinished task has taken its unique key.
+        """
+        if not isinstance(cast(object, plan), RepairPlan):
+            raise InvalidRequest("repair expects a plan: call plan_repair(id), and check its steps")
+        current = await self.plan_repair(plan.id, timeout=timeout)
+        value = repairs.signal_value(current, plan.confirmation)
+        await self._call(Signal(plan.id, REPAIR_SIGNAL, value), Done, timeout)
+        await self._call(RetryTask(plan.id), Done, timeout)

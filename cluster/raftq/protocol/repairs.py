@@ -1,0 +1,88 @@
+"""An operator's request to run the failed steps of a dead durable task again.
+
+A repair is the signal `REPAIR_SIGNAL`, followed by an ordinary retry. The worker that receives the
+task decides whether it is safe; see `app/durable/repair.py`.
+"""
+
+from hashlib import blake2b
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from raftq.protocol.errors import Conflict
+from raftq.protocol.fields import TaskId, TaskState, UuidOf
+from raftq.protocol.replies import TaskStatus
+from raftq.protocol.steps import FailedStep, RecordedStep, StepList
+
+_INTERNAL_PREFIX: Final = "raftq."
+"""Precedes the names of the records that workers make for themselves."""
+
+
+class RepairPlan(Struct, frozen=True):
+    """What to check before a dead durable task is repaired.
+
+    Attributes:
+        id: The task.
+        failed: The steps that have failed. Those whose failures the task has not handled run again.
+        later: The steps and waits that succeeded after the first failure, and do not run again.
+            Do not repair the task if one of these or of the failed steps has undone earlier work.
+        confirmation: Identifies the task's last attempt and its records. The plan is valid only
+            while they are unchanged.
+    """
+
+    id: TaskId
+    failed: list[str]
+    later: list[str]
+    confirmation: str
+
+    uuid = UuidOf("id")
+
+
+def plan_repair(task: TaskStatus, records: StepList) -> RepairPlan:
+    """Return the plan for a task, or raise Conflict if it cannot be repaired."""
+    state, retry = str(task.state), f"`raftq task retry {task.uuid}`"
+    if task.state is not TaskState.DEAD:
+        raise Conflict(f"the task is {state}; only a dead task can be repaired", state=state)
+    succeeded = {step.name for step in records.steps}
+    failures = [x for x in records.failures if _is_public(x) and x.name not in succeeded]
+    first = min([failure.position for failure in failures if failure.is_replayed], default=None)
+    if first is None:
+        text = f"the task needs no repair: {retry} continues it, and keeps its successful steps"
+        raise Conflict(text, state=state)
+    if task.history and task.history[-1].end != "failed":
+        text = (
+            "the task's last attempt was cut off, possibly in a step that undoes work: run "
+            f"{retry} first, which keeps its successful steps"
+        )
+        raise Conflict(text, state=state)
+    in_order = sorted(records.steps, key=lambda step: step.position)
+    return RepairPlan(
+        task.id,
+        failed=list(dict.fromkeys(failure.name for failure in failures)),
+        later=[step.name for step in in_order if step.position > first and _is_public(step)],
+        confirmation=f"{task.token}-{_fingerprint(records)}",
+    )
+
+
+def signal_value(current: RepairPlan, confirmation: str) -> bytes:
+    """Return the value of the repair signal, or raise Conflict if the confirmed plan is stale."""
+    if confirmation != current.confirmation:
+        raise Conflict("the task has run since its repair was planned; check its steps again")
+    return msgspec.msgpack.encode(confirmation)
+
+
+def is_request_for(value: bytes, records: StepList) -> bool:
+    """Return whether the value of a repair signal confirms exactly these records."""
+    return value.endswith(_fingerprint(records).encode())
+
+
+def _fingerprint(records: StepList) -> str:
+    steps = [step.position for step in records.steps]
+    failures = [(x.position, x.is_replayed) for x in records.failures if _is_public(x)]
+    encoded = msgspec.msgpack.encode([records.id, records.restarts, steps, failures])
+    return blake2b(encoded, digest_size=8).hexdigest()
+
+
+def _is_public(record: RecordedStep | FailedStep) -> bool:
+    return not record.name.startswith(_INTERNAL_PREFIX)
