@@ -103,8 +103,9 @@ test-memory-cluster: setup ## Run a backlog that outgrows the memory of three no
 test-memory-workflows: setup ## Run chains, joins, chords and fan-outs on a full node; ARGS=--help lists the options.
 	$(BIN)/python -m tests.support.real_nodes.full_workflows $(ARGS)
 
-test-replays: setup ## Check 20,000 generated durable tasks under faults in testing mode; ARGS=--help lists the options.
+test-replays: setup ## Check 20,000 generated durable tasks and 2,000 repairs under faults in testing mode; ARGS=--help lists the options.
 	$(BIN)/python -m tests.support.oracle testing-mode --programs 20000 $(ARGS)
+	$(BIN)/python -m tests.support.oracle repairs --programs 2000 $(ARGS)
 
 test-deployments: setup ## Check 10,000 generated deployments of new code in testing mode; ARGS=--help lists the options.
 	$(BIN)/python -m tests.support.deployment_oracle --deployments 10000 $(ARGS)

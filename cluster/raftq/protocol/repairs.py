@@ -50,9 +50,9 @@ def plan_repair(task: TaskStatus, records: StepList) -> RepairPlan:
     if first is None:
         text = f"the task needs no repair: {retry} continues it, and keeps its successful steps"
         raise Conflict(text, state=state)
-    if task.history and task.history[-1].end != "failed":
+    if task.crashes:
         text = (
-            "the task's last attempt was cut off, possibly in a step that undoes work: run "
+            "an attempt of the task has crashed, possibly in a step that undoes work: run "
             f"{retry} first, which keeps its successful steps"
         )
         raise Conflict(text, state=state)

@@ -141,4 +141,5 @@ class Since:
     SPILLING: Final = 12  # A leader that spills accepts more than an older follower could hold.
     CHOSEN_PARKED_TASKS: Final = 12  # A `ChosenLease` may pass the older tasks of a limit key.
     FREED_SLOTS: Final = 12  # The command `FreeSlots`.
+    REPAIR_SIGNAL: Final = 12
     UNIQUE_TICKS: Final = 12  # A late tick does not hold its unique key into a later period.

@@ -9,11 +9,12 @@ import sys
 import tempfile
 import time
 import traceback
+from collections import Counter
 from functools import partial
 from pathlib import Path
 
 from tests.support.compatibility.released import THIRD_COMMIT, unpack
-from tests.support.oracle import in_memory, real_nodes, strategies
+from tests.support.oracle import in_memory, real_nodes, repairs, strategies
 from tests.support.oracle.interpreter import Violation
 
 _CHUNK_SIZE = 20
@@ -21,7 +22,7 @@ _CHUNK_SIZE = 20
 
 def _parse_arguments():
     parser = argparse.ArgumentParser(prog="python -m tests.support.oracle", description=__doc__)
-    parser.add_argument("where", choices=["testing-mode", "real-nodes", "upgrade"])
+    parser.add_argument("where", choices=["testing-mode", "repairs", "real-nodes", "upgrade"])
     parser.add_argument("--programs", type=int, default=300, help="How many distinct programs.")
     parser.add_argument("--seed", type=int, default=0, help="Random seed.")
     parser.add_argument(
@@ -65,6 +66,24 @@ def _in_testing_mode(arguments):
     return not failing_seeds
 
 
+def _try_repair(seed):
+    try:
+        return repairs.run_at_some_points(repairs.Payroll.generate(seed))
+    except Violation:
+        traceback.print_exc(limit=0)
+        return "failed"
+
+
+def _with_repairs(arguments):
+    first = arguments.seed * arguments.programs
+    with multiprocessing.get_context("fork").Pool(arguments.jobs) as pool:
+        seeds = range(first, first + arguments.programs)
+        outcomes = Counter(pool.imap(_try_repair, seeds, _CHUNK_SIZE))
+    counts = ", ".join(f"{count:,} {outcome}" for outcome, count in sorted(outcomes.items()))
+    print(f"The outcomes of {arguments.programs:,} dead payrolls: {counts}.")
+    return not outcomes["failed"]
+
+
 def _on_real_nodes(arguments):
     directory = Path(tempfile.mkdtemp(prefix="raftq-oracle-"))
     release = unpack(THIRD_COMMIT) if arguments.where == "upgrade" else None
@@ -84,8 +103,8 @@ def _on_real_nodes(arguments):
 
 def main():
     arguments, started_at = _parse_arguments(), time.monotonic()
-    run = _in_testing_mode if arguments.where == "testing-mode" else _on_real_nodes
-    has_passed = run(arguments)
+    in_process = {"testing-mode": _in_testing_mode, "repairs": _with_repairs}
+    has_passed = in_process.get(arguments.where, _on_real_nodes)(arguments)
     print(f"That took {time.monotonic() - started_at:.0f} s.")
     sys.exit(0 if has_passed else 1)
 

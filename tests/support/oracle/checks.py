@@ -192,7 +192,7 @@ def _check_attempts(interpreter, events, history, ending, faults):
         is_retried = is_error and not interpreter.is_final(outcome)
         if is_retried:
             interpreter.retry(outcome)
-            escapes.update(outcome.origins)
+            escapes.update(interpreter.escaped(outcome))
         elif (conclusions := conclusions + 1) > 1 + faults:
             raise Violation("wrong ending", f"the task ran again after its outcome {expected}")
         elif is_error:

@@ -28,6 +28,8 @@ class Error:
     kind: str
     text: str
     origins: frozenset[str] = frozenset()
+    implicit: frozenset[str] = frozenset()
+    """The origins in whose handlers it was raised without `from`."""
 
 
 class Raised(Exception):
@@ -173,15 +175,20 @@ class Interpreter:
         for error in raised.errors:
             if error.kind in ("DoNotRetry", "WaitTimeout", "InvalidStep"):
                 return True
-            for label in () if error.kind == "RetryLater" else error.origins:
+            for label in () if error.kind == "RetryLater" else self.escaped(Raised(error)):
                 has_policy = label in self.steps and self.steps[label].policy
                 if has_policy or (self._program.is_strict and label in self.settled):
                     return True
         return False
 
+    def escaped(self, raised):
+        """Return the origins, except the settled failures whose handlers a strict task retries."""
+        kept = self.settled.keys() if self._program.is_strict else set()
+        return {label for x in raised.errors for label in x.origins - (x.implicit & kept)}
+
     def retry(self, raised):
         """Let the steps run again whose failures have escaped."""
-        names = {p.step_name(label) for label in raised.origins}
+        names = {p.step_name(label) for label in self.escaped(raised)}
         self.settled = {k: v for k, v in self.settled.items() if p.step_name(k) not in names}
 
     def prepare_manual_retry(self, raised):
@@ -455,7 +462,10 @@ class Interpreter:
             if node.ending == "raise":
                 raise
             kind = "Other" if node.ending.startswith("raise other") else node.ending
-            raise _raised(kind, raised.origins) from None
+            implicit = raised.origins if kind in ("Other", "KeyError") else frozenset()
+            if node.ending == "raise other from":
+                implicit = frozenset().union(*(error.implicit for error in raised.errors))
+            raise Raised(Error(kind, kind, raised.origins, implicit)) from None
 
     def _finally(self, node, path, state, branch):
         try:

@@ -26,7 +26,7 @@ from raftq.protocol.commands import (
 )
 from raftq.protocol.fields import OnConflict, SweepAction
 from raftq.protocol.options import NewTask, TaskFilter, TaskOptions
-from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL, FailedStep
+from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL, REPAIR_SIGNAL, FailedStep
 
 WAIT = OpenWait("wait", 500, signals=["yes"], tasks=[A], note=b"note", is_first=True)
 CLOSING = OpenWait("wait", 0, signals=["yes"], is_closing=True)
@@ -162,6 +162,19 @@ def test_a_release_wakes_a_closed_and_full_task_and_affects_nothing_else(cluster
     assert cluster.end_wait(RELEASE).signal == RELEASE_SIGNAL
     assert cluster.listed.is_closed and len(cluster.listed.signals) == 1
     assert cluster.end_wait(OpenWait("nap", 1)).is_cancel_request
+    cluster.send(RELEASE_SIGNAL)
+    assert cluster.one(Ack([AckItem(cluster.take())])).items[0].unread_signals == ("no",)
+
+
+def test_a_closed_and_full_task_keeps_one_repair_and_never_reports_it(cluster, monkeypatch):
+    monkeypatch.setattr(limits, "SIGNALS_UNREAD_MAX", 1)
+    cluster.send("no")
+    cluster.end_wait(CLOSING)
+    cluster.leave()
+    cluster.send(REPAIR_SIGNAL)
+    cluster.send(REPAIR_SIGNAL)
+    assert [signal.name for signal in cluster.listed.signals] == ["no", REPAIR_SIGNAL]
+    assert cluster.machine.task(ID).state == "scheduled"
     cluster.send(RELEASE_SIGNAL)
     assert cluster.one(Ack([AckItem(cluster.take())])).items[0].unread_signals == ("no",)
 

@@ -18,6 +18,7 @@ from raftq.app.durable.failures import FailureState, Verdict
 from raftq.app.durable.journal import DurableRun, StepJournal
 from raftq.app.durable.notes import Note
 from raftq.app.durable.operation import DurableOperation
+from raftq.app.durable.repair import Repair
 from raftq.app.durable.state import Stop, stop_for_upgrade
 from raftq.app.durable.turns import POLL_SECONDS, Turn
 from raftq.app.errors import CancelRequested, InvalidStep, Suspended
@@ -32,7 +33,7 @@ _OTHER_TRIES_MAX: Final = 10
 """A large cancelled TaskGroup must not use up the task's limit of failures."""
 _RETRY_ADVICE: Final = (
     "the retry runs the failed step again, although the task has run other steps since it failed; "
-    "if those undo anything, declare the task with @app.durable, or raise DoNotRetry after them"
+    "if those undo anything, the task is a saga, and a saga needs @app.durable"
 )
 
 
@@ -50,11 +51,17 @@ async def end_run(run: DurableRun, error: BaseException | None) -> bool:
     journal = run._journal
     assert journal is not None
     state, driver = journal.state, journal.callers_driver()
+    repair = journal.repair
     try:
-        if error is None:
+        if repair is not None:
+            error = repair.without_own_cancellation(error)
+        elif error is None:
             await _check_return(journal, driver)
         await _close(journal, driver, error)
-        _stop_instead_of_failing(journal, error)
+        if repair is None:
+            _stop_instead_of_failing(journal, error)
+        else:
+            await _end_dry_run(journal, repair, error)
         if journal.replay.late_names:  # Steps were inserted where a lower version had passed.
             has_returned = error is None and state.stop is None
             other_releases.warn_if_replaced(journal, has_returned=has_returned)
@@ -77,6 +84,26 @@ async def end_run(run: DurableRun, error: BaseException | None) -> bool:
     if state.fatal is not None and state.fatal is not error:
         raise state.fatal from state.fatal.__cause__
     return False
+
+
+async def _end_dry_run(journal: StepJournal, repair: Repair, error: BaseException | None) -> None:
+    """Requeue the task for the next stage of its repair, or let it die again."""
+    state = journal.state
+    if journal.attempt.is_unwanted:
+        state.abandon("the worker has stopped the attempt")
+    if _is_interrupt(error) or not repair.is_conclusive:
+        _stop_instead_of_failing(journal, error)
+        if state.stop is None:
+            repair.close_request()
+        return
+    state.lost_order = None  # A dry run acts on no order.
+    if repair.is_survey:
+        escaped = [] if error is None else verdict_of(journal, error).staying()
+        repair.finish_survey(journal.failures.received, escaped)
+    else:
+        repair.finish_check(journal.replay)
+    # If the cluster rejects the progress, the attempt must fail, or this run would repeat forever.
+    await journal.recorder.record_failures(journal.callers_driver(), [])
 
 
 def _stop_instead_of_failing(journal: StepJournal, error: BaseException | None) -> None:
@@ -189,12 +216,33 @@ def _explain_retry_decision(journal: StepJournal, verdict: Verdict, error: BaseE
     if name := verdict.first_step(FailureState.HANDLED):
         journal.attempt.warn("handled_failure_retried", step=name, advice=_RETRY_ADVICE)
     if name := verdict.first_step(FailureState.SETTLED):
+        text = f"The task is not retried, because it has gone on after step {name!r} failed."
+    elif name := verdict.first_step(FailureState.KEPT):
         text = (
-            f"The task is not retried, because it has gone on after step {name!r} failed. To run "
-            "that step again, retry the task with --from-step, from that step or an earlier one."
+            f"A retry repeats the handler of step {name!r}, but not the step. To end the task at "
+            "once, raise the handler's error `from` the step's."
         )
-        if text not in getattr(error, "__notes__", ()):
-            error.add_note(text)
+    elif not verdict.states and (name := _collected_failure(journal)):
+        text = f"A retry does not repeat the failed step {name!r}, because other steps followed it."
+    else:
+        return
+    condition = "" if journal.attempt.is_strict else " and declared with @app.durable"
+    text += (
+        f" Once the task is dead{condition}, `raftq task repair {journal.attempt.task_id}` runs "
+        "only its failed steps again, and stops if a later step, such as a refund, depends on the "
+        "failure. To prevent this, give the step its own retries: run.options(max_attempts=5)."
+    )
+    if text not in getattr(error, "__notes__", ()):
+        error.add_note(text)
+
+
+def _collected_failure(journal: StepJournal) -> str | None:
+    """Return a concurrent step whose recorded failure the task may report with its own error."""
+    for failure in journal.failures.received:
+        is_recorded = failure.state is FailureState.RECORDED and not failure.is_cancellation
+        if is_recorded and failure.note.is_branch and journal.attempt.is_strict:
+            return failure.stored.name
+    return None
 
 
 def _warn_if_swallowed(journal: StepJournal, stop: Stop, error: BaseException | None) -> None:

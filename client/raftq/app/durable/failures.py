@@ -54,7 +54,7 @@ class FailureState(Enum):
     """What has become of a failure that the task has received.
 
     A failure *escapes* if the attempt ends with it, or with an exception that its handler raised.
-    `decide` chooses among the four final states.
+    `decide` chooses among the five final states.
 
         the step raises                       a replay raises it again
               |                                          |
@@ -64,7 +64,7 @@ class FailureState(Enum):
       escapes | '------------> FORGOTTEN <-------------' | escapes
               v                                  .-------+-------.
            ESCAPED                               v               v
-                                              HANDLED         SETTLED
+                                              HANDLED     SETTLED or KEPT
     """
 
     HELD = auto()
@@ -79,6 +79,11 @@ class FailureState(Enum):
     """The same with a warning, because a lenient task has acted on it."""
     SETTLED = auto()
     """It stays recorded, and the task is dead, because a retry would only raise it again."""
+    KEPT = auto()
+    """It stays recorded, and the retry repeats its handler, which raised an unrelated exception."""
+
+
+_STAYING: Final = (FailureState.SETTLED, FailureState.KEPT)
 
 
 class Thrown(NamedTuple):
@@ -297,9 +302,13 @@ class Verdict:
     def first_step(self, wanted: FailureState) -> str | None:
         return next((x.stored.name for x, state in self.states if state is wanted), None)
 
+    def staying(self) -> list[StepFailure]:
+        """Return the failures that have escaped, and that the next attempt raises again."""
+        return [failure for failure, state in self.states if state in _STAYING]
+
     def repeated(self) -> list[StepFailure]:
         """Return the failures whose steps run again in the next attempt, in order."""
-        failures = {failure for failure, state in self.states if state is not FailureState.SETTLED}
+        failures = {failure for failure, state in self.states if state not in _STAYING}
         return sorted(failures, key=lambda failure: failure.number)
 
     def forgotten_records(self) -> Iterator[tuple[FailedStep, bool]]:
@@ -334,9 +343,30 @@ def _final_state(failure: StepFailure, raised: BaseException, is_strict: bool) -
         return FailureState.FORGOTTEN  # The handler asked for a retry, so the step runs again.
     if failure.state is FailureState.HELD:
         return FailureState.ESCAPED  # Nothing has acted on it, so the step runs again.
+    if is_strict and not (isinstance(raised, DoNotRetry) or _is_raised_from(raised, failure)):
+        return FailureState.KEPT  # The handler itself has failed, so only that runs again.
     if is_strict or failure.note.is_final or (is_replaced and isinstance(raised, DoNotRetry)):
         return FailureState.SETTLED  # It stays recorded, and the task is dead.
     return FailureState.HANDLED  # The step runs again, with a warning.
+
+
+def _is_raised_from(raised: BaseException, failure: StepFailure) -> bool:
+    """Return whether `raised` is the failure itself, or leads to it through `from` clauses."""
+    own_ids, visited_ids = set(map(id, leaves(failure.error))), set[int]()
+    pending = [raised]
+    while pending:
+        error = pending.pop()
+        if id(error) in own_ids or (failure.is_cancellation and _reports_cancellation(error)):
+            return True
+        if error.__cause__ is not None and id(error) not in visited_ids:
+            visited_ids.add(id(error))
+            pending += leaves(error.__cause__)
+    return False
+
+
+def _reports_cancellation(error: BaseException) -> bool:
+    """`gather`, a TaskGroup and `asyncio.timeout` raise a new exception for a cancelled step."""
+    return isinstance(error, asyncio.CancelledError) or _TracebackDepths(error).has_timeout_exit()
 
 
 def _with_consequences(

@@ -200,11 +200,13 @@ class RunFeed:
         """The number of the latest call of an operation; see `Note.call`."""
         self._replay_end: StepRecord | None = None
         """The record whose operation was called last, until this run has called it too."""
+        self.is_muted = False
+        """Whether this is a dry run, which leaves the feed as it is."""
 
     @property
     def is_replaying(self) -> bool:
         """Whether the items that the task emits outside of steps are already in its feed."""
-        return self._replay_end is not None
+        return self._replay_end is not None or self.is_muted
 
     async def load(self, driver: StepDriver, replay: Replay, position: int) -> None:
         """Continue the feed of earlier runs, and mark the items that this run may emit again."""
@@ -214,7 +216,8 @@ class RunFeed:
         read = driver.send(lambda client: client.feed_head(self._attempt.task_id, ""))
         head = await self._state.unless_lease_is_lost(read)
         self.writer = FeedWriter(self._attempt, position, head.latest_bytes, head.notes)
-        self.writer.discard_unrecorded(replay.ended_steps(), replay.last_call)
+        if not self.is_muted:
+            self.writer.discard_unrecorded(replay.ended_steps(), replay.last_call)
 
     def open(self) -> FeedWriter:
         """Start the feed of a task that has never emitted."""

@@ -15,6 +15,7 @@ from raftq.app.durable.feed import RunFeed
 from raftq.app.durable.operation import DurableOperation
 from raftq.app.durable.patches import Patches
 from raftq.app.durable.recorder import StepRecorder
+from raftq.app.durable.repair import Repair, read_request
 from raftq.app.durable.replay import Replay
 from raftq.app.durable.signals import Signals
 from raftq.app.durable.state import RunState
@@ -53,6 +54,8 @@ class StepJournal:
         self.signals: Final = Signals(attempt, self.recorder)
         self.replay = Replay(StepList(attempt.task_id.bytes), 0)
         self.patches = Patches(attempt, self.recorder, self.replay)
+        self.repair: Repair | None = None
+        """Present if this is a dry run that checks an operator's repair."""
         self.observer: Callable[[DurableOperation], None] | None = None
         """For `raftq replay`. It is called before an operation begins or returns its record."""
         self.blocking: Final = StepDriver(attempt.app._access, attempt.control)
@@ -67,6 +70,8 @@ class StepJournal:
                 asyncio_order.install()
         if run.has_steps:
             recorded = await self.recorder.read(self.callers_driver())
+            if recorded.signals and self.observer is None:
+                recorded = await self._start_any_repair(recorded)
             self.replay = Replay(recorded, version)
             self.patches = Patches(self.attempt, self.recorder, self.replay)
             version = self.replay.version
@@ -79,12 +84,22 @@ class StepJournal:
             self._async_drivers.clear()  # Their turns are for an empty journal.
             self.attempt.begin(version, run._caller)  # The time for reading does not count.
 
+    async def _start_any_repair(self, recorded: StepList) -> StepList:
+        """Make this a dry run if a repair is pending, and return the records to replay."""
+        progress = await read_request(recorded, self.recorder, self.callers_driver())
+        if progress is None:
+            return recorded
+        self.repair = Repair(progress, recorded, self.attempt, self.state, self.recorder)
+        self.feed.is_muted = True
+        self.repair.require_strict_task()
+        return self.repair.records
+
     def release(self) -> None:
         """Drop the references to the task's frames, once its outcome has been formatted."""
         stop_error = self.state.stop.error if self.state.stop else None
         drop_tracebacks([self.state.fatal, stop_error, *self.signals.raised.values()])
         self.failures.release()
-        self.attempt.context = None
+        self.attempt.context = self.repair = None
 
     def callers_driver(self) -> StepDriver:
         is_async = isinstance(self.attempt.caller, asyncio.Task)

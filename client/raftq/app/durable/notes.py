@@ -22,6 +22,16 @@ class LateCall(Struct, array_like=True, gc=False):
     is_branch: bool
 
 
+class RepairProgress(Struct, array_like=True, gc=False):
+    """What the dry runs of a repair have found so far; see `repair.py`."""
+
+    request: bytes
+    choices: list[list[int]] = []
+    """The sets of failures, as positions, that remain to be checked."""
+    calls: list[int] = []
+    """The digests of the names that the task calls if it receives all of its failures."""
+
+
 class Note(Struct, omit_defaults=True, gc=False):
     """The cluster stores a note as opaque bytes. The keys are short, because it is in memory."""
 
@@ -79,6 +89,7 @@ class Note(Struct, omit_defaults=True, gc=False):
     forgotten_at: int = field(default=0, name="g")
     """For a failure that is no longer replayed, the last position that may have depended on it."""
     malformed: Malformed | None = field(default=None, name="m")
+    repair: RepairProgress | None = field(default=None, name="rp")
 
 
 encode: Final = msgspec.msgpack.Encoder().encode

@@ -238,6 +238,10 @@ class StepRecorder:
         stored = FailedStep(step.name, self.next_position(), text, False, notes.encode(step.note))
         self.forget(stored, has_dependents=False)
 
+    def replace_note(self, stored: FailedStep, note: Note) -> None:
+        """Let the next `record_failures` change the note of a recorded failure."""
+        self._unsent.append(structs.replace(stored, note=notes.encode(note)))
+
     def add_unsent(self, stored: FailedStep) -> None:
         """Let the next `record_failures` send a record, such as a failed try of a step."""
         now = time.monotonic()  # A record without a period also needs its place in the timeline.

@@ -131,6 +131,8 @@ def _open(
         journal.feed.note_call(operation)
     if driver.turns is not None:
         driver.turns.enter(operation)
+    if journal.repair is not None:
+        journal.repair.note_call(operation)
     return operation
 
 
@@ -245,6 +247,10 @@ async def _perform(
     if not (journal.attempt.keeps_failures or journal.recorder.step_count):
         await journal.recorder.require_steps(driver)
     _check_may_begin(journal)
+    if journal.repair is not None:
+        if journal.repair.is_survey:  # A divergence here is not the repair's doing.
+            check_skipped(journal, f"reached the new step {operation.name!r}")
+        journal.repair.halt(journal.calls.open)
     if not operation.note.is_loose:
         if journal.replay.unreached:
             check_skipped(journal, f"reached the new step {operation.name!r}")

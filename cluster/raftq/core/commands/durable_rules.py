@@ -10,7 +10,7 @@ from raftq.core.tasks.task import TaskRecord
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest, PayloadTooLarge, QueueFull
 from raftq.protocol.replies import Rejected
-from raftq.protocol.steps import RELEASE_SIGNAL
+from raftq.protocol.steps import RELEASE_SIGNAL, REPAIR_SIGNAL
 from raftq.protocol.versions import Since
 
 NO_STEPS: Final = Durable()
@@ -46,8 +46,13 @@ def is_being_checked(task: TaskRecord) -> bool:
 
 
 def is_release(table: Table, signal: str) -> bool:
-    """Return whether a signal is addressed to the worker, so that the task never receives it."""
     return signal == RELEASE_SIGNAL and table.entry_version >= Since.RELEASE_SIGNAL
+
+
+def is_for_worker(table: Table, signal: str) -> bool:
+    """Return whether a signal is addressed to the worker, so that the task never receives it."""
+    is_repair = signal == REPAIR_SIGNAL and table.entry_version >= Since.REPAIR_SIGNAL
+    return is_repair or is_release(table, signal)
 
 
 def limit_rejection(durable: Durable, step_bytes: int, children: int) -> Rejected | None:

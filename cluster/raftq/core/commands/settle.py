@@ -6,7 +6,7 @@ from typing import Final
 from google_crc32c import value as crc32c
 
 from raftq.core.commands import debounce, readiness, task_end, timeline
-from raftq.core.commands.durable_rules import is_release
+from raftq.core.commands.durable_rules import is_for_worker
 from raftq.core.commands.enqueue import enqueue_parts
 from raftq.core.commands.enqueue_plan import rejection_of
 from raftq.core.state.state_hash import fold_done, result_number
@@ -111,7 +111,7 @@ def _ack(table: Table, item: AckItem) -> SettledTask:
             assert isinstance(enqueued, Enqueued), "validated follow-ups were rejected"
             timeline.note_children(table, task, before)
         if signals and table.entry_version >= Since.UNREAD_SIGNALS_IN_ACKS:
-            names = [each.name for each in signals if not is_release(table, each.name)]
+            names = [each.name for each in signals if not is_for_worker(table, each.name)]
             return SettledTask(DONE, unread_signals=tuple(names))
         return ACKED
     return ACKED if task.state is DONE else _lost(table, task, is_settled=True)

@@ -15,6 +15,7 @@ from raftq.core.commands.durable_rules import (
     NO_STEPS,
     changing,
     is_being_checked,
+    is_for_worker,
     is_release,
     limit_rejection,
     note_rejection,
@@ -211,12 +212,12 @@ def signal(table: Table, command: Signal) -> Done | Rejected:
     if is_final(task):
         return Rejected(Conflict.code, f"the task is {task.state}, so it cannot receive a signal")
     known = task.durable or NO_STEPS
-    releases = is_release(table, command.name)
-    if known.lifecycle is not None and is_closed(task) and not releases:
+    is_request = is_for_worker(table, command.name)
+    if known.lifecycle is not None and is_closed(task) and not is_request:
         return Rejected(Conflict.code, "the task is ending, because no signal had arrived in time")
     is_awaited = known.wait is not None and command.name in known.wait.signals
     if not is_awaited:
-        if len(known.signals) >= limits.SIGNALS_UNREAD_MAX and not releases:
+        if len(known.signals) >= limits.SIGNALS_UNREAD_MAX and not is_request:
             text = (
                 f"the task has {limits.SIGNALS_UNREAD_MAX} signals that it has not waited for yet"
             )
@@ -224,8 +225,8 @@ def signal(table: Table, command: Signal) -> Done | Rejected:
         if table.durable.size_bytes + len(command.value) > limits.DURABLE_BYTES_MAX:
             return ALL_FULL
     with changing(table, task) as durable:
-        if releases and command.name in (names := [each.name for each in durable.signals]):
-            durable.take_signal(names.index(command.name))  # Workers ignore an outdated release.
+        if is_request and command.name in (names := [each.name for each in durable.signals]):
+            durable.take_signal(names.index(command.name))  # Workers ignore an outdated request.
         index = table.index if table.entry_version >= Since.ARRIVAL_ORDER else 0
         durable.signals += (UnreadSignal(command.name, command.value, table.wall_now_ms, index),)
         table.mix(task.sequence, crc32c(command.name.encode()), crc32c(command.value))
@@ -234,7 +235,7 @@ def signal(table: Table, command: Signal) -> Done | Rejected:
             _end_wait_if_satisfied(table, task, durable)
     if is_awaited:
         readiness.place(table, task)
-    elif releases and needed_code(task):
+    elif is_release(table, command.name) and needed_code(task):
         table.take_out(task)
         task.not_before_at_ms = table.wall_now_ms
         readiness.place(table, task)
