@@ -233,7 +233,7 @@ def signal_names(wait: Wait) -> str:
 def wait_fields(steps: StepList, wait: Wait) -> dict[str, object]:
     """Return the fields that describe what a suspended task waits for, and until when."""
     if code := wait.needed_code:
-        return {"waits for": f"newer code ({safe(code)})", "remedy": code_advice(steps.id)}
+        return {"waits for": f"newer code ({safe(code)})", "remedy": code_advice(steps.id, code)}
     until_ms = steps.wait_until_ms
     types = "; ".join(f"{name}: {text}" for name, text in (wait.value_types or {}).items())
     return {

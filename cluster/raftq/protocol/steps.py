@@ -42,6 +42,8 @@ PATCH_PREFIX: Final = "raftq.patch:"
 """Precedes a patch's name in the step which records that `run.patched` has returned True."""
 NEEDS_PREFIX: Final = "raftq.needs:"
 """Precedes the name of a backoff with which a worker leaves a task to newer code."""
+CLASS_PREFIX: Final = "class "
+"""Follows `NEEDS_PREFIX` if the worker lacks a class of a recorded exception."""
 TEMPORARY_DIVERGENCE_PREFIX: Final = "on an older worker, "
 """Precedes the divergence of such a worker, which the next successful replay clears. It is part of
 the stored format: workers of other releases compare it, so it must never be reworded."""

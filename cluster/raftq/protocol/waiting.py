@@ -4,13 +4,13 @@ Programs see such a task as `scheduled`, because released clients know no other 
 reply therefore keeps that state and adds a `wait`, and people see the task as `waiting`.
 """
 
-from typing import Protocol, TypeVar, overload
+from typing import Final, Protocol, TypeVar, overload
 from uuid import UUID
 
 from msgspec import Struct
 
 from raftq.protocol.fields import ShownState, TimeOf
-from raftq.protocol.steps import NEEDS_PREFIX
+from raftq.protocol.steps import CLASS_PREFIX, NEEDS_PREFIX
 
 State_co = TypeVar("State_co", covariant=True)
 
@@ -45,8 +45,16 @@ class TaskWait(Struct, array_like=True, frozen=True, gc=False):
         return " or ".join(parts) or (f"retry of step {self.step}" if self.is_backoff else "sleep")
 
 
-def code_advice(task_id: bytes) -> str:
+CLASS_ADVICE: Final = (
+    "start a worker that has that class, or an alias under its name; otherwise the task is dead "
+    "after the workers' --unread"
+)
+
+
+def code_advice(task_id: bytes, code: str) -> str:
     """Return the remedy for a task that waits for newer code."""
+    if code.startswith(CLASS_PREFIX):
+        return CLASS_ADVICE
     release = f"`raftq task release {UUID(bytes=task_id)}`, which may repeat work"
     return f"start a worker with that code, or let older code continue the task with {release}"
 

@@ -13,7 +13,7 @@ from tests.support.oracle.interpreter import Violation
 from tests.support.oracle.virtual_loop import VirtualLoop
 
 import raftq
-from raftq.protocol.commands import Fail
+from raftq.protocol.commands import Fail, Requeue
 from raftq.protocol.errors import RaftqError
 from raftq.testing.memory.clients import MemoryCalls
 
@@ -198,6 +198,11 @@ class FaultyWorker:
         finally:
             self._is_own_request = False
 
+    def _record_tries(self):
+        with suppress(ModuleNotFoundError):  # A released version records none.
+            steps = import_module("raftq.app.execution.interrupted_steps")
+            self._send_now(steps.record_interrupted_steps(self._client, self._context._run, 1))
+
     def _end_lease(self):
         self._send_now(self._client.fail(self._context.token, "crashed", delay=0, is_crash=True))
 
@@ -205,7 +210,8 @@ class FaultyWorker:
         if self._context is None or self._is_own_request or not is_command(call):
             return await _send(transport, call, timeout)
         is_settlement = type(call).__name__ in _SETTLEMENTS or not _is_in_task()
-        if self._fault is Fault.SHUTDOWN and isinstance(call, Fail):
+        if self._fault is Fault.SHUTDOWN and isinstance(call, Fail | Requeue):
+            self._record_tries()
             self._send_now(self._client.requeue(self._context.token))
         kind = "settlement" if is_settlement else "commit"
         name = f"{type(call).__name__} {getattr(call, 'name', self._last_label)}"

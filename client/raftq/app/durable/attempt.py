@@ -10,6 +10,7 @@ from typing import Final, Protocol
 from uuid import UUID
 
 from raftq.app.durable.operation import DurableOperation, running_step
+from raftq.app.durable.unrecorded_steps import PublishTries
 from raftq.app.errors import InvalidStep
 from raftq.app.jobs.run_control import RunControl, Running
 from raftq.app.serialization.secrets import SecretMask
@@ -32,6 +33,8 @@ class LeasedRun(Protocol):
     _keeps_feeds: bool
     _combines_waits: bool
     _caller: object
+    _unread_seconds: float
+    _publish_tries: PublishTries | None
 
 
 class DurableAttempt:
@@ -50,6 +53,8 @@ class DurableAttempt:
         self.keeps_failures: Final = run._keeps_failures
         self.keeps_feeds: Final = run._keeps_feeds
         self.combines_waits: Final = run._combines_waits
+        self.unread_seconds = run._unread_seconds
+        self.publish_tries: Final = run._publish_tries
         self._limited_since = time.monotonic()
         self._warnings: Final[set[str]] = set()
         self.begin(0, run._caller)

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from raftq.app.durable import failures, other_releases, rules
+from raftq.app.durable import failures, missing_classes, other_releases, rules
 from raftq.app.durable.drivers import StepDriver
 from raftq.app.durable.failures import FailureState, Verdict
 from raftq.app.durable.journal import DurableRun, StepJournal
@@ -110,7 +110,9 @@ def _stop_instead_of_failing(journal: StepJournal, error: BaseException | None) 
     """Request a stop if the task needs another replay or newer nodes, or has been cancelled."""
     state = journal.state
     if journal.attempt.is_strict and state.stop is None and not _is_interrupt(error):
-        other_releases.stop_if_unreproduced(journal, error)
+        if not missing_classes.missing_since(journal):  # Otherwise no patch explains it.
+            other_releases.stop_if_unreproduced(journal, error)
+        missing_classes.stop_if_missing(journal)
     if error is not None and state.fatal is None:
         if state.has_cancel_request and _is_cancel_request(error):
             state.request_stop(Stop("the task is cancelled", CancelledItem(journal.attempt.token)))

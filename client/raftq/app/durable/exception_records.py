@@ -7,6 +7,7 @@ that are already loaded, so their properties and methods work as they did the fi
 """
 
 import zlib
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
@@ -14,7 +15,7 @@ import msgspec
 
 from raftq.app.durable.exceptions.format import Error
 from raftq.app.durable.exceptions.reader import read_error
-from raftq.app.durable.exceptions.unstored import OnUnstored, Origin, probing
+from raftq.app.durable.exceptions.unstored import MissingClass, OnUnstored, Origin, probing
 from raftq.app.durable.exceptions.writer import Detail, ErrorWriter
 
 RECORD_BYTES_MAX: Final = 16 * 1024
@@ -47,7 +48,9 @@ def record_of(error: BaseException, *, only_class: bool = False) -> bytes:
     return b""
 
 
-def rebuild(record: bytes, on_unstored: OnUnstored) -> BaseException:
+def rebuild(
+    record: bytes, on_unstored: OnUnstored, on_missing_class: Callable[[str], None] = lambda _: None
+) -> BaseException:
     """Return a new exception that behaves like the recorded one.
 
     Args:
@@ -55,11 +58,18 @@ def rebuild(record: bytes, on_unstored: OnUnstored) -> BaseException:
             something that the original had and the record lacks. This function itself calls it if
             the record is unreadable, or if its class was removed or renamed without an alias: a
             base class would silently select another `except` clause.
+        on_missing_class: Called first, with the name of a class, if the record is complete and this
+            process lacks that class.
     """
     name = "exception"
     with suppress(Exception), probing():
         error = _decoder.decode(zlib.decompressobj().decompress(record, _EXPANDED_BYTES_MAX))
         kind = error.classes[0].name
         name = str(kind)
-        return read_error(error, Origin(kind.qualname.rpartition(".")[2], on_unstored))
+        origin = Origin(kind.qualname.rpartition(".")[2], on_unstored, on_missing_class)
+        try:
+            return read_error(error, origin)
+        except MissingClass as missing:  # It may be that of a group's member.
+            name = str(missing)
+            on_missing_class(name)
     on_unstored(name)  # The block has failed. This call raises.

@@ -22,6 +22,7 @@ from raftq.app.durable.notes import Note
 from raftq.app.durable.operation import DurableOperation
 from raftq.app.durable.replay import Replay
 from raftq.app.durable.state import RunState
+from raftq.app.durable.unrecorded_steps import UnrecordedSteps
 from raftq.app.errors import InvalidStep
 from raftq.app.tasks.drafts import in_parts
 from raftq.client.async_client import AsyncClient
@@ -63,7 +64,8 @@ class StepRecorder:
         """The unsent markers of patches, with their positions and the operations after them."""
         self._has_patches = False
         self._origins: set[tuple[str, int, tuple[str, ...]]] = set()
-        self._reported_divergence = ""
+        self._reported_divergence = self.earlier_divergence = ""
+        self.unrecorded: Final = UnrecordedSteps(publish=attempt.publish_tries)
 
     async def read(self, driver: StepDriver) -> StepList:
         """Return the decoded records of earlier runs."""
@@ -76,6 +78,7 @@ class StepRecorder:
             decoding = self.codec.decode(recorded, may_block=driver.turns is None)
             recorded = await self._state.unless_codecs_fail(decoding)
         self.step_count, self._reported_divergence = len(recorded.steps), recorded.divergence
+        self.earlier_divergence = recorded.divergence
         return recorded
 
     async def decoded(self, driver: StepDriver, step: RecordedStep) -> RecordedStep:
@@ -86,9 +89,12 @@ class StepRecorder:
     def continue_after(self, replay: Replay) -> None:
         self._positions, self._has_patches = count(replay.last_position + 1), bool(replay.markers)
         self._origins = {(x.name, x.note.version, tuple(x.patches)) for x in replay.tries}
+        self.unrecorded.note_position(replay.last_position)
 
     def next_position(self) -> int:
-        return next(self._positions)
+        position = next(self._positions)
+        self.unrecorded.note_position(position)
+        return position
 
     @property
     def has_unsent(self) -> bool:
@@ -171,6 +177,8 @@ class StepRecorder:
         )
         if held:
             self._failures.note_recorded(held)
+        for recorded in (step, *failures):
+            self.unrecorded.remove(recorded.name)
         self.has_new_steps = True
         return reply
 
@@ -214,20 +222,30 @@ class StepRecorder:
         await self._checkpoint(driver, marker, ended_at=time.monotonic())
         self._markers.pop(name, None)
 
-    def forget(self, stored: FailedStep, *, has_dependents: bool) -> None:
-        """Let a failed step run again. The next `record_failures` sends this.
+    def _new_origin(self, name: str, call: Note) -> Note | None:
+        """Return the *origin* of a try: the version and the patches of the code that made it.
 
-        Its note gets the *origin*: the version and the patches of the code that tried it. The
-        cluster keeps every failure with a note, so a known or trivial origin is omitted.
+        The cluster keeps every failure with a note, so a known or trivial origin is omitted.
         """
-        call, note = notes.decode(stored.note), Note()
-        origin = stored.name, call.version, tuple(call.patches or ())
         declares_change = call.version > 1 or self._has_patches or call.patches or call.formerly
-        if declares_change and origin not in self._origins:
-            self._origins.add(origin)
-            note = Note(
-                call.version, is_loose=call.is_loose, formerly=call.formerly, patches=call.patches
-            )
+        if not declares_change or (name, call.version, tuple(call.patches or ())) in self._origins:
+            return None
+        return Note(
+            call.version, is_loose=call.is_loose, formerly=call.formerly, patches=call.patches
+        )
+
+    def note_start(self, step: DurableOperation) -> None:
+        """Prepare the try that a stopping worker records, unless a replay may skip the step."""
+        if not step.note.is_loose:
+            origin = self._new_origin(step.name, step.note)
+            self.unrecorded.add(step, b"" if origin is None else notes.encode(origin))
+
+    def forget(self, stored: FailedStep, *, has_dependents: bool) -> None:
+        """Let a failed step run again. The next `record_failures` sends this."""
+        if (note := self._new_origin(stored.name, notes.decode(stored.note))) is None:
+            note = Note()
+        else:
+            self._origins.add((stored.name, note.version, tuple(note.patches or ())))
         if has_dependents:
             note.forgotten_at = self.next_position()
         encoded = b"" if note == Note() else notes.encode(note)
@@ -278,6 +296,8 @@ class StepRecorder:
             ),
         )
         self._failures.note_recorded(held)
+        for failure in failures:
+            self.unrecorded.remove(failure.name)
         for failure in unsent:
             if failure in self._unsent:  # A concurrent call may have sent and removed it too.
                 self._unsent.remove(failure)

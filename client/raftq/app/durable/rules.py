@@ -190,7 +190,11 @@ async def _replay(
     journal.replay.finish_call(record.name)
     if isinstance(record.stored, RecordedStep):
         return record.stored
-    error = exception_records.rebuild(record.note.exception, partial(_on_unstored, journal, record))
+    error = exception_records.rebuild(
+        record.note.exception,
+        partial(_on_unstored, journal, record),
+        partial(_on_missing_class, journal),
+    )
     journal.failures.note_replayed(operation, error)
     return error
 
@@ -222,6 +226,12 @@ def _discard(journal: StepJournal, record: StepRecord, why: str) -> NoReturn:
     )
     journal.recorder.forget(record.stored, has_dependents=True)
     journal.state.halt(Stop(why))
+
+
+def _on_missing_class(journal: StepJournal, name: str) -> None:
+    """Let the task wait for the class, unless each replay would repeat a step's effect."""
+    if not (journal.state.has_ended or journal.recorder.unrecorded):
+        journal.state.missing_class = name
 
 
 def _on_unstored(journal: StepJournal, record: StepRecord, attribute: str) -> NoReturn:

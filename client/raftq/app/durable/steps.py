@@ -168,6 +168,7 @@ class StepCall:
         check = changed_arguments.watch(attempt, self.name, self.call) if is_test else None
         step.is_running, step.has_timeout = True, self.policy.timeout_seconds is not None
         call_function = commit or self.driver.call
+        journal.recorder.note_start(step)
         outer = running_step.set(step)
         try:
             value, error = await call_function(self.name, self.call, self.policy.timeout_seconds)

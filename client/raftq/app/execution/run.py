@@ -14,6 +14,7 @@ from msgspec import structs
 
 from raftq._aliases import released_names
 from raftq.app.durable.journal import StepJournal
+from raftq.app.durable.unrecorded_steps import PublishTries, StepTry
 from raftq.app.errors import (
     RetryLater,
     RunFailed,
@@ -139,6 +140,12 @@ class Run:
     """Notices about incompletely stored values. The history receives them after any outcome."""
     _forward_lost_data: Callable[[str], None] = field(default=_ignore, repr=False)
     """In a child process, sends a new notice to the worker."""
+    _unread_seconds: float = field(default=0.0, repr=False)
+    """How long a durable task may wait for a missing class. Testing mode has no other workers."""
+    _publish_tries: PublishTries | None = field(default=None, repr=False)
+    """In a child process, shares the steps that have begun and have no record with the worker."""
+    _child_tries: Callable[[], list[StepTry]] = field(default=list[StepTry], repr=False)
+    """In the worker, returns those steps."""
 
     def write_log(self, text: str) -> None:
         """Append to the attempt's log. The caller masks secrets first. This is thread-safe."""

@@ -5,6 +5,7 @@ so it has effects only in steps. The report states what a worker with this code 
 """
 
 import asyncio
+import math
 import threading
 from asyncio import run_coroutine_threadsafe
 from collections import Counter
@@ -36,7 +37,15 @@ from raftq.app.testing.memory_access import AppUnderTest
 from raftq.protocol.commands import WaitItem
 from raftq.protocol.fields import TaskState
 from raftq.protocol.options import NewTask
-from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL, PendingWait, RecordedStep, StepKind
+from raftq.protocol.steps import (
+    CLASS_PREFIX,
+    NEEDS_PREFIX,
+    RELEASE_SIGNAL,
+    PendingWait,
+    RecordedStep,
+    StepKind,
+)
+from raftq.protocol.waiting import CLASS_ADVICE
 
 _DECLARE: Final = (
     "use `if run.patched(…)` with any old code under `else`, or formerly= for a rename"
@@ -103,8 +112,8 @@ class ReplayReport:
     known_signals: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
     """The pending waits, with each signal that they accept. These need no further replay."""
 
-    def add(self, kind: str, text: str) -> None:
-        advice = _NOTICES.get(kind) or _PROBLEMS[kind]
+    def add(self, kind: str, text: str, advice: str = "") -> None:
+        advice = advice or _NOTICES.get(kind) or _PROBLEMS[kind]
         finding = ReplayFinding(kind, self.task, text, advice, kind in _NOTICES)
         if finding not in self.findings:
             self.findings.append(finding)
@@ -203,6 +212,7 @@ class Replayer:
         for _ in range(_RUNS_MAX):
             run = Run(status.id, status.queue, status.token or 0, status.attempts + 1, b"")
             run.has_steps = run._keeps_failures = run._keeps_feeds = run._combines_waits = True
+            run._unread_seconds = math.inf
             invocation = self._app._read_packed(records.call, status.queue)  # A run may change it.
             call = InlineCall(self._app, sandbox, False, [run], invocation)
             dry_run = _DryRun(call, sandbox, wait, report)
@@ -341,6 +351,9 @@ class _DryRun:
         if self._sandbox.unanswered or isinstance(error, Suspended):
             request = self._sandbox.unanswered or "from another thread"
             report.add("unchecked", f"would need the cluster outside of a step ({request})")
+        elif wait_name.startswith(NEEDS_PREFIX + CLASS_PREFIX):
+            text = f"would wait for class {journal.state.missing_class}, and die without it"
+            report.add("needs_code", text, CLASS_ADVICE)
         elif wait_name.startswith(NEEDS_PREFIX):
             report.add("needs_code", f"would wait for {wait_name.removeprefix(NEEDS_PREFIX)}")
         elif journal.state.divergence and not journal.attempt.is_strict:

@@ -51,7 +51,8 @@ from raftq.protocol import limits
 from raftq.protocol.fields import FINISHED_STATES, SweepAction
 from raftq.protocol.history import RetryTask
 from raftq.protocol.replies import Done
-from raftq.protocol.steps import RELEASE_SIGNAL, Wait
+from raftq.protocol.steps import CLASS_PREFIX, RELEASE_SIGNAL, Wait
+from raftq.protocol.waiting import CLASS_ADVICE
 from raftq.protocol.wire.edited_calls import Replacement
 from raftq.protocol.wire.envelope import json_argument
 from raftq.protocol.wire.json_form import messagepack_of
@@ -433,7 +434,10 @@ def release(where: Filters, options: BulkOptions, task_ids: Ids = None) -> None:
             records = await client.steps(task.id)
             if records.wait is None and records.divergence:  # Its next replay may diverge too.
                 raise Undecided("the task is queued or running; try again if it waits afterwards")
-            if records.wait is not None and records.wait.needed_code:
+            if records.wait is not None and (code := records.wait.needed_code):
+                if code.startswith(CLASS_PREFIX):
+                    text = f"older code cannot continue without the {code}: {CLASS_ADVICE}"
+                    raise (Conflict if task_ids else Skipped)(text)
                 if not dry_run:
                     await client.signal(task.id, RELEASE_SIGNAL)
                 return

@@ -99,7 +99,8 @@ def worker(
         str,
         typer.Option(
             help="How long a task that this App cannot decode, for example from a newer "
-            "version, is requeued before it is dead."
+            "version, is requeued before it is dead. The same applies to a durable task that "
+            "lacks the class of a recorded exception."
         ),
     ] = f"{UNREAD_SECONDS_DEFAULT / 3_600:g}h",
     child_tasks_max: Annotated[

@@ -25,6 +25,7 @@ from msgspec import structs
 from raftq.app.application.app import App
 from raftq.app.application.loading import AppNotFound, load_app
 from raftq.app.durable.step_calls import stop_timed_steps
+from raftq.app.durable.unrecorded_steps import StepTry
 from raftq.app.errors import LimitReached
 from raftq.app.execution.app_attempts import limit_seconds, make_context
 from raftq.app.execution.logs import LogRouting, restore_root_logger
@@ -124,6 +125,8 @@ class Child:
             _keeps_feeds=request.keeps_feeds,
             _combines_waits=request.combines_waits,
             _feed_position=request.feed_position,
+            _unread_seconds=request.unread_seconds,
+            _publish_tries=partial(self._write_tries, request.token),
         )
         if request.accepts_lost_data:
             run._forward_lost_data = partial(self._send_lost_data, run.token)
@@ -172,6 +175,10 @@ class Child:
         if self._log_fd is not None and self._log_owner == (os.getpid(), run.token):
             run.write_log(text)
             child_messages.write_log(self._log_fd, run.token, bytes(run.log))
+
+    def _write_tries(self, token: int, tries: list[StepTry]) -> None:
+        if self._log_fd is not None and self._log_owner == (os.getpid(), token):
+            child_messages.write_tries(self._log_fd, token, tries)
 
     def _read_commands(self, main_thread_id: int) -> None:
         while command := os.read(self._commands_fd, 1):

@@ -6,7 +6,8 @@ died. After an upgrade an old worker can start a new child, so tags and field or
 
 The child keeps the log of its attempt in a nameless file, which the worker reads when the attempt
 has ended, so the log survives even SIGKILL. Messages on the socket would load the worker's event
-loop with every line, and an interrupt could cut one in half.
+loop with every line, and an interrupt could cut one in half. After the log, that file has the
+durable steps that the attempt has begun and not recorded.
 """
 
 import math
@@ -20,6 +21,7 @@ from uuid import UUID
 import msgspec
 from msgspec import Struct
 
+from raftq.app.durable.unrecorded_steps import StepTry
 from raftq.app.execution.stacks import StackSample
 from raftq.app.jobs.feed_buffer import BufferedEntry
 from raftq.protocol import limits
@@ -38,7 +40,8 @@ CONFIRM_COMMAND: Final = b"f"
 CONFIRMED: Final = struct.Struct(">QQ")
 """The fencing token and the position that follow `CONFIRM_COMMAND`."""
 _LOG_HEADER: Final = struct.Struct(">QI")
-"""The attempt's fencing token, and the length of its log."""
+"""The attempt's fencing token, and the length of its log or of its tries."""
+_TRIES_OFFSET: Final = _LOG_HEADER.size + limits.ATTEMPT_LOG_BYTES_MAX
 
 
 class RunRequest(Struct, array_like=True, frozen=True):
@@ -57,6 +60,7 @@ class RunRequest(Struct, array_like=True, frozen=True):
     combines_waits: bool = False
     accepts_lost_data: bool = False
     """Whether the worker can decode `LostData`."""
+    unread_seconds: float = 0.0
 
 
 class ChildReady(Struct, array_like=True, frozen=True, tag=1):
@@ -163,6 +167,7 @@ def frame(message: RunRequest | ChildMessage) -> bytes:
 
 
 def write_log(fd: int, token: int, log: bytes) -> None:
+    log = log[-limits.ATTEMPT_LOG_BYTES_MAX :]  # Another thread may just have appended to it.
     os.pwrite(fd, _LOG_HEADER.pack(token, len(log)) + log, 0)
 
 
@@ -173,3 +178,18 @@ def read_log(fd: int, token: int) -> bytes:
         if owner == token:
             return os.pread(fd, min(size, limits.ATTEMPT_LOG_BYTES_MAX), _LOG_HEADER.size)
     return b""
+
+
+def write_tries(fd: int, token: int, tries: list[StepTry]) -> None:
+    body = _encoder.encode(tries)
+    with suppress(OSError):  # A full disk must not fail the step.
+        os.pwrite(fd, _LOG_HEADER.pack(token, len(body)) + body, _TRIES_OFFSET)
+
+
+def read_tries(fd: int, token: int) -> list[StepTry]:
+    with suppress(OSError, struct.error, msgspec.DecodeError):
+        owner, size = _LOG_HEADER.unpack(os.pread(fd, _LOG_HEADER.size, _TRIES_OFFSET))
+        if owner == token:
+            body = os.pread(fd, size, _TRIES_OFFSET + _LOG_HEADER.size)
+            return msgspec.msgpack.decode(body, type=list[StepTry])
+    return []

@@ -218,7 +218,10 @@ class ChildProcess:
             run._feed_position,
             run._combines_waits,
             accepts_lost_data=True,
+            unread_seconds=run._unread_seconds,
         )
+        if self._log_fd is not None:
+            run._child_tries = partial(child_messages.read_tries, self._log_fd, run.token)
         self._writer.write(child_messages.frame(request))
         timed.start_clock()
         if self.has_exited:
@@ -229,6 +232,7 @@ class ChildProcess:
             self._run, self._timed = None, None
             if self._log_fd is not None:
                 run.log += child_messages.read_log(self._log_fd, run.token)
+                run._child_tries = run._child_tries().copy  # The file is reused or closed next.
             self.was_interrupted = self.has_exited or self._was_signalled
 
     async def sample(self, tokens: Collection[int]) -> dict[int, StackSample]:

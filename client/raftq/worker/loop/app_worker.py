@@ -144,6 +144,7 @@ class AppWorker:
 
     async def _run(self, run: Run) -> bytes | None:
         run.pause_ms = self._app._pause_ms
+        run._unread_seconds = self._settings.unread_seconds
         started_at, codecs = time.monotonic(), self._app._codecs
         try:
             stored = packed = envelope.unpack(run.payload)

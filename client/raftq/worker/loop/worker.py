@@ -19,6 +19,7 @@ from uuid import UUID
 
 from raftq._aliases import released_names
 from raftq.app.errors.remote_error import RemoteError
+from raftq.app.execution.interrupted_steps import record_interrupted_steps
 from raftq.app.execution.lease_group import LeaseGroup
 from raftq.app.execution.outcomes import LeaseEnded, RequeueTask, RunCrashed, StillRunning
 from raftq.app.execution.run import (
@@ -77,6 +78,8 @@ _CANCEL_SECONDS: Final = 2.0
 """How long cancelled handlers may clean up before their tasks are requeued anyway."""
 _SETTLE_SECONDS: Final = 5.0
 """The minimum time that a stopping worker spends recording outcomes, and again on requeueing."""
+_TRIES_SECONDS: Final = 4.0
+"""How much of the time for outcomes it may first spend on recording the interrupted steps."""
 
 
 @released_names("crash_reason prefetched", struck_by="_crash_reason", unbegun="_prefetched")
@@ -712,6 +715,9 @@ class Worker:
         await cancel_and_wait(*handlers, timeout=_CANCEL_SECONDS)
         if stubborn := [task for task in handlers if not task.done()]:
             _log.error("handlers_ignore_cancellation", extra={"handlers": len(stubborn)})
+        # Tries, outcomes and reports share a deadline, so an outage delays a shutdown only once.
+        settle_by = self._loop.time() + _SETTLE_SECONDS
+        await self._record_tries(interrupted)
         if self._crash_reason is not None:
             for held in interrupted:
                 if not held.is_settling:
@@ -720,13 +726,19 @@ class Worker:
             self._settlements.add(failed)
         for held in interrupted:
             self._report(held.run)
-        # The reports are sent meanwhile, so they do not prolong a shutdown during an outage.
-        reports_end_at = self._loop.time() + _SETTLE_SECONDS
-        await self._record_all(give_up_at)
+        await self._record_all(settle_by, give_up_at)
         await self._feeds.close()
         await self._leases.requeue(_SETTLE_SECONDS)
         for reports in list(self._reports.values()):
-            await reports.flush(reports_end_at - self._loop.time())
+            await reports.flush(settle_by - self._loop.time())
+
+    async def _record_tries(self, interrupted: Sequence[AttemptLease]) -> None:
+        """Record the unfinished durable steps of the attempts whose leases are about to end."""
+        stuck = {failed.token for failed in self._deferred_failures}
+        runs = [held.run for held in interrupted if not held.is_settling or held.token in stuck]
+        await asyncio.gather(
+            *[record_interrupted_steps(self._client, run, _TRIES_SECONDS) for run in runs]
+        )
 
     async def _send_outcomes(self) -> None:
         """Wait for the feed items, then for the outcomes. A cancellation stops sending outcomes."""
@@ -739,10 +751,10 @@ class Worker:
             raise
         await asyncio.gather(*self._settlements.senders)
 
-    async def _record_all(self, give_up_at: float) -> None:
+    async def _record_all(self, settle_by: float, give_up_at: float) -> None:
         """Try to record every outcome, because a task with an unrecorded outcome runs again."""
         recording = asyncio.create_task(self._send_outcomes())
-        await asyncio.wait([recording], timeout=_SETTLE_SECONDS)
+        await asyncio.wait([recording], timeout=settle_by - self._loop.time())
         left = give_up_at - asyncio.get_running_loop().time()
         await self._wait_unless_abandoned(recording, left)
         recording.cancel()

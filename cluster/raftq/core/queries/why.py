@@ -61,7 +61,7 @@ def _state_reasons(table: Table, task: TaskRecord) -> list[Reason]:
     """Explain what a task waits for if it is suspended, and otherwise its current state."""
     if (durable := task.durable) is not None and durable.wait is not None:
         if code := durable.wait.needed_code:
-            text = f"it waits for newer code ({code}): {code_advice(task.id)}"
+            text = f"it waits for newer code ({code}): {code_advice(task.id, code)}"
             return [Reason("needs_code", text, {"code": code, "until_ms": task.not_before_at_ms})]
         waits = durable.awaited()  # Empty for an ordinary single wait.
         reasons = [_suspended(durable, wait, x.until_ms or 0) for x, wait in waits[:_SHOWN_MAX]]

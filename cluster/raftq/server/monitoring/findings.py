@@ -261,7 +261,7 @@ def _tasks_needing_code(machine: Machine) -> Iterator[TaskFinding]:
         count = f"at least {len(ids):,}" if len(tasks) == _TASKS_COUNTED_MAX else f"{len(ids):,}"
         noun, verb = ("task", "waits") if len(ids) == 1 else ("tasks", "wait")
         text = f"{count} {name or 'unnamed'} {noun} in {queue} {verb} for newer code ({code})"
-        yield TaskFinding("needs_code", name, queue, text, code_advice(min(ids)))
+        yield TaskFinding("needs_code", name, queue, text, code_advice(min(ids), code))
 
 
 def are_results_cut(history: History, now_ms: int) -> bool:

@@ -14,8 +14,9 @@ from typing import Any, Final, cast
 
 from raftq.app.durable.exceptions import format as stored
 from raftq.app.durable.exceptions.format import Value
-from raftq.app.durable.exceptions.loaded_classes import find_classes, may_have_moved
+from raftq.app.durable.exceptions.loaded_classes import ClassName, find_classes, may_have_moved
 from raftq.app.durable.exceptions.unstored import (
+    MissingClass,
     NotStorable,
     Origin,
     Unstored,
@@ -88,7 +89,8 @@ def _loaded_bases(
     if kinds := find_classes(classes[0].name):
         return kinds, True, {}
     if may_have_moved(classes[0].name):
-        raise NotStorable  # An `except` clause for the moved class would not match a stand-in.
+        # An `except` clause for the moved class would not match a stand-in.
+        raise MissingClass(classes[0].name)
     bases: list[type] = []
     members: dict[str, Value] = {}
     shadowed: set[str] = set()  # The attributes that an earlier class in the MRO defines.
@@ -160,7 +162,7 @@ def _read(value: Value, origin: Origin, owner: object = None) -> Any:
             case stored.Builtin(kind, parts):
                 return _JOINS[kind]([_read(part, origin.at("[…]"), owner) for part in parts])
             case stored.Constant(kind, name):
-                return _constant(find_classes(kind)[0], name)
+                return _constant(kind, name)
             case stored.Instance():
                 return _instance(value, origin)
             case stored.Opaque(state):
@@ -171,11 +173,20 @@ def _read(value: Value, origin: Origin, owner: object = None) -> Any:
                 return Unstored(origin) if owner is None else owner
             case _:
                 return value
+    except MissingClass as missing:
+        return Unstored(origin.lacking(str(missing)))
     except Exception:
         return Unstored(origin)
 
 
-def _constant(kind: Any, name: str | int) -> object:
+def _constant(kind: ClassName, name: str | int) -> object:
+    try:
+        return _member(find_classes(kind)[0], name)
+    except (LookupError, ValueError):  # Newer code may have the class, or more members in it.
+        raise MissingClass(kind) if kind.is_global else NotStorable from None
+
+
+def _member(kind: Any, name: str | int) -> object:
     """Look up a flag by value, or an enum member or a class's or module's constant by name."""
     if issubclass(kind, Flag):
         return kind(name)
@@ -194,6 +205,8 @@ def _instance(instance: stored.Instance, origin: Origin) -> object:
     kinds = find_classes(instance.kind)[:1]
     if kinds and stored.is_plain_struct(kinds[0]):
         return kinds[0](**state)
+    if not kinds and instance.kind.is_global:
+        origin = origin.lacking(str(instance.kind))
     if not kinds or not stored.is_copyable(kinds[0]) or type(content) is Unstored:
         return Unstored(origin, {name: value for name, value in state.items() if name[:1] != "_"})
     # An override reports any read. A plain placeholder attribute would pass `is None` unnoticed.

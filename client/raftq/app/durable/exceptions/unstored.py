@@ -27,6 +27,10 @@ class NotStorable(Exception):
     """A value cannot be recorded, or cannot be rebuilt in this process."""
 
 
+class MissingClass(NotStorable):
+    """Other code may be able to rebuild a value. The argument is the name of its class."""
+
+
 @contextmanager
 def probing() -> Generator[None]:
     """Make the use of a placeholder raise NotStorable, instead of being reported."""
@@ -42,13 +46,21 @@ class Origin(NamedTuple):
 
     path: str
     on_unstored: OnUnstored
+    on_missing_class: Callable[[str], None]
+    missing_class: str = ""
+    """The class without which the value cannot be rebuilt, although it was recorded."""
 
     def at(self, suffix: str) -> "Origin":
-        return Origin(self.path + suffix, self.on_unstored)
+        return self._replace(path=self.path + suffix)
+
+    def lacking(self, class_name: str) -> "Origin":
+        return self._replace(missing_class=class_name)
 
     def report(self) -> NoReturn:
         if _is_probing.get():
-            raise NotStorable
+            raise MissingClass(self.missing_class) if self.missing_class else NotStorable
+        if self.missing_class:
+            self.on_missing_class(self.missing_class)
         self.on_unstored(self.path)
 
     def read(self, shown: object) -> Any:
