@@ -9,7 +9,7 @@ from raftq.local_cluster import LocalCluster
 
 PAGE = Page("guide/deploying-code.md")
 ASLEEP = "signal:paid"
-NEEDED = "patch 'cards'"
+NEEDED = "patch 'cards' in patches or retired_patches"
 
 
 @pytest.mark.timeout(900)
@@ -61,7 +61,7 @@ def check_the_second_release(shop):
     assert (rejected.returncode, printed[0], printed[-1]) == (1, finding, summary)
     assert shop.replay("only-versioned") == ([("late", 500)], [])
     problems, (patch,) = shop.replay("second")
-    assert (problems, patch["old_tasks"], patch["is_removable"]) == ([], 500, False)
+    assert (problems, patch["tasks"], patch["can_advance"]) == ([], 500, False)
 
 
 def roll_out_while_the_leader_dies(shop, old):
@@ -95,22 +95,28 @@ def roll_back_and_forward(shop, old, patched):
 
 
 def delete_the_patch_too_early(shop, old):
-    assert shop.replay("third") == ([("fails", len(old))], [])
+    assert shop.replay("third")[0] == [("needs_code", len(old))]
     shop.deploy("third")
+    shop.pay(old[20:25])
+    shop.wait_for("raftq.needs:the old branch of patch 'cards' in patches", old[20:25])
+
+    shop.deploy("without-the-name")
     shop.pay(old[:20])
-    shop.wait_for("dead", old[:20])
+    shop.wait_for("dead", old[:25])
 
     shop.deploy("second")
     (retry,) = PAGE.blocks("sh")
     assert shop.raftq(retry.removeprefix("raftq ")).returncode == 0
-    shop.pay(old[20:])
+    shop.pay(old[25:])
     shop.wait_for("done", old)
 
 
 def delete_the_patch(shop, patched):
     problems, (patch,) = shop.replay("second")
-    assert (problems, patch["is_removable"]) == ([], True)
-    assert shop.replay("third") == ([], [])
+    assert (problems, patch["can_advance"]) == ([], True)
+    assert PAGE.blocks("text")[0].strip() in shop.raftq("replay checkout:app", "second").stdout
+    assert shop.replay("without-the-name")[0] == [("needs_code", len(patched))]
+    assert shop.replay("third")[0] == []
     shop.deploy("third", "east")
     mixed = place_on_both_releases(shop)
     finish(shop, mixed)

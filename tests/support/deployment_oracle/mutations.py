@@ -21,6 +21,7 @@ from tests.support.deployment_oracle.programs import (
 )
 
 from raftq.app.durable import added_signals, other_releases, spawns
+from raftq.app.durable.patch_trials import UndeclaredPatches
 from raftq.app.durable.patches import Patches
 from raftq.app.durable.recorder import StepRecorder
 from raftq.app.durable.replay import Replay
@@ -76,7 +77,7 @@ MUTATIONS = {
         deploy(ROLLBACK, Flag("edit"), Step("first"), replaced("patched flag", "escapes")),
     ),
     "the other branch is never tried": Mutation(
-        _returning(Patches, "start_next_trial", False),
+        _returning(UndeclaredPatches, "start_next_trial", False),
         deploy(ROLLBACK, Flag("edit"), Sleep("first"), replaced("patched flag")),
     ),
     "only its if reaches a marker": Mutation(

@@ -40,12 +40,15 @@ with shop.engine.begin() as db:
 _BANK = 'run.step("create-payment", create_payment, order, cents)'
 _CARD = 'run.step("charge-card", charge_card, order, cents)'
 _RENAME = {'run.step("reserve"': 'run.options(formerly="reserve").step("reserve-stock"'}
+_DECLARED = {"@app.durable(": '@app.durable(patches=["cards"], '}
+_RETIRED = {"@app.durable(": '@app.durable(retired_patches=["cards"], '}
 _EDITS = {
     "first": {},
     "undeclared": {_BANK: _CARD},
     "only-versioned": {_BANK: _CARD, "@app.durable(": "@app.durable(version=2, "},
-    "second": _RENAME | {_BANK: f'{_CARD} if run.patched("cards") else {_BANK}'},
-    "third": _RENAME | {_BANK: _CARD},
+    "second": _RENAME | {_BANK: f'{_CARD} if run.patched("cards") else {_BANK}'} | _DECLARED,
+    "third": _RENAME | {_BANK: _CARD} | _RETIRED,
+    "without-the-name": _RENAME | {_BANK: _CARD},
 }
 
 
@@ -121,7 +124,7 @@ class Shop(Deployment):
         report = json.loads(finished.stdout)
         problems = [(x["kind"], x["count"]) for x in report["findings"] if not x["is_notice"]]
         assert finished.returncode == (1 if problems else 0)
-        return problems, report["patches"]
+        return problems, report["declared_patches"]
 
     def place(self, count):
         orders = range(len(self.task_ids), len(self.task_ids) + count)

@@ -2,7 +2,7 @@
 
 import inspect
 import sys
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, ParamSpec, TypeVar, Unpack, overload
 from weakref import WeakValueDictionary, ref
@@ -14,6 +14,7 @@ from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
 from raftq.app.tasks.batch import AsyncBatchTask, Batching, BatchTask, SyncBatchTask
 from raftq.app.tasks.functions import without_staticmethod
 from raftq.app.tasks.options import TASK_OPTIONS, DeclarationOptions, checked_options
+from raftq.app.tasks.patch_stages import NO_PATCHES, PatchStages, checked_stages
 from raftq.app.tasks.placement import HOME_ONLY, Placement
 from raftq.app.tasks.task import AsyncTask, SyncTask, Task, TaskOwner
 from raftq.client.arguments.error_messages import did_you_mean
@@ -255,10 +256,26 @@ class Declarations:
     def durable(self, function: Callable[P, R], /) -> SyncTask[P, R]: ...
     @overload
     def durable(
-        self, function: None = None, /, *, version: int = 1, **options: Unpack[DeclarationOptions]
+        self,
+        function: None = None,
+        /,
+        *,
+        patches: Iterable[str] = (),
+        retired_patches: Iterable[str] = (),
+        dropped_patches: Iterable[str] = (),
+        version: int = 1,
+        **options: Unpack[DeclarationOptions],
     ) -> "TaskDecorator": ...
     def durable(
-        self, function: Callable[..., Any] | None = None, /, *, version: int = 1, **options: Any
+        self,
+        function: Callable[..., Any] | None = None,
+        /,
+        *,
+        patches: Iterable[str] = (),
+        retired_patches: Iterable[str] = (),
+        dropped_patches: Iterable[str] = (),
+        version: int = 1,
+        **options: Any,
     ) -> "Task[..., Any] | TaskDecorator":
         """Register a function as a task whose durable steps follow strict rules.
 
@@ -282,9 +299,15 @@ class Declarations:
             'declined'
 
         Args:
+            patches: The names that the task passes to `Context.patched`. A task on the new branch
+                of one continues only on code that declares it. Empty by default.
+            retired_patches: The patches whose `if` and old branch are deleted. A task that may need
+                an old branch waits for code that has it. Empty by default.
+            dropped_patches: Retired patches whose names a later release removes. They no longer
+                keep a task from code without the patch. Empty by default.
             version: Raising this number applies inserted, removed and reordered steps to the tasks
                 in progress too, whose records are then found by name and mostly unchecked. Prefer
-                `Context.patched`, and `formerly` in `Context.options`. Defaults to 1.
+                `patches`, and `formerly` in `Context.options`. Defaults to 1.
             options: The options of `App.task`.
 
         Raises:
@@ -296,7 +319,8 @@ class Declarations:
                 f"version is {version!r}; it must be a whole number, 1 to {_VERSION_MAX}"
             )
         checked = checked_options(options, TASK_OPTIONS, "@app.durable")
-        declaring = TaskDecorator(self, checked, version)
+        stages = checked_stages(patches, retired_patches, dropped_patches)
+        declaring = TaskDecorator(self, checked, version, stages)
         return declaring if function is None else declaring(function)
 
     def batch(
@@ -366,6 +390,7 @@ class TaskDecorator:
     _declarations: Declarations
     _options: DeclarationOptions
     _version: int = 0
+    _patches: PatchStages | None = None
 
     @overload
     def __call__(  # type: ignore[overload-overlap]
@@ -375,7 +400,7 @@ class TaskDecorator:
     def __call__(self, function: Callable[P, R], /) -> SyncTask[P, R]: ...
     def __call__(self, function: Callable[..., Any], /) -> Task[..., Any]:
         task = self._declarations._declare(function, self._options)
-        task.version = self._version
+        task.version, task._patches = self._version, self._patches or NO_PATCHES
         return task
 
 

@@ -382,14 +382,14 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             return StepOptions(journal, policy)
 
     def patched(self, name: str) -> bool:
-        """Declare a change of the code: return False if older code has already passed this point.
+        """Choose the branch of a patch: return False if older code has already passed this point.
 
         A task gets the same answer for a name wherever it asks, until `again` starts a new round.
-        Delete the `if` once `raftq replay` finds no task that takes the old branch. This call
-        never blocks, so an `async def` uses it too.
+        Once `raftq replay` finds no task that needs the old branch, delete the `if`, and move the
+        name to `retired_patches`. This call never blocks, so an `async def` uses it too.
 
         Example:
-            >>> @app.durable
+            >>> @app.durable(patches=["postage"])
             ... def gross(price: int) -> int:
             ...     run = current()
             ...     if run.patched("postage"):
@@ -403,8 +403,8 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             name: A name for the change, of up to 100 characters, that no earlier one has had.
 
         Raises:
-            InvalidStep: It is called inside a step, the task is not an `@app.durable`, or the
-                names of all its patches exceed 3,000 bytes.
+            InvalidStep: It is called inside a step, the task is not an `@app.durable`, it declares
+                only other patches, or the names of its undeclared patches exceed 3,000 bytes.
         """
         with Boundary(journal := self._journal):
             journal.state.check_is_open()

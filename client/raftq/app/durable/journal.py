@@ -9,10 +9,12 @@ from raftq.app.durable import asyncio_order
 from raftq.app.durable.attempt import DurableAttempt, LeasedRun
 from raftq.app.durable.calls import Calls
 from raftq.app.durable.children import Children
+from raftq.app.durable.declared_patches import DeclaredPatches, missing_code
 from raftq.app.durable.drivers import StepDriver
 from raftq.app.durable.failures import Failures
 from raftq.app.durable.feed import RunFeed
 from raftq.app.durable.operation import DurableOperation
+from raftq.app.durable.patch_trials import UndeclaredPatches
 from raftq.app.durable.patches import Patches
 from raftq.app.durable.recorder import StepRecorder
 from raftq.app.durable.repair import Repair, read_request
@@ -20,7 +22,9 @@ from raftq.app.durable.replay import Replay
 from raftq.app.durable.signals import Signals
 from raftq.app.durable.state import RunState
 from raftq.app.durable.turns import Turns
+from raftq.app.errors import InvalidStep
 from raftq.app.errors.groups import drop_tracebacks
+from raftq.app.tasks.patch_stages import PatchStages
 from raftq.protocol.options import NewTask
 from raftq.protocol.steps import StepList
 from raftq.protocol.versions import Since
@@ -53,7 +57,7 @@ class StepJournal:
         self.children: Final = Children(attempt, self.state, self.recorder.codec)
         self.signals: Final = Signals(attempt, self.recorder)
         self.replay = Replay(StepList(attempt.task_id.bytes), 0)
-        self.patches = Patches(attempt, self.recorder, self.replay)
+        self.patches: Patches = UndeclaredPatches(attempt, self.recorder, self.replay)
         self.repair: Repair | None = None
         """Present if this is a dry run that checks an operator's repair."""
         self.observer: Callable[[DurableOperation], None] | None = None
@@ -61,7 +65,7 @@ class StepJournal:
         self.blocking: Final = StepDriver(attempt.app._access, attempt.control)
         self._async_drivers: Final[dict[asyncio.AbstractEventLoop, StepDriver]] = {}
 
-    async def start(self, run: DurableRun, version: int) -> None:
+    async def start(self, run: DurableRun, version: int, stages: PatchStages) -> None:
         """Read what earlier runs have recorded. `version` is 0 unless the task is strict."""
         self.attempt.begin(version, run._caller)
         if version:
@@ -73,7 +77,7 @@ class StepJournal:
             if recorded.signals and self.observer is None:
                 recorded = await self._start_any_repair(recorded)
             self.replay = Replay(recorded, version)
-            self.patches = Patches(self.attempt, self.recorder, self.replay)
+            self.patches = UndeclaredPatches(self.attempt, self.recorder, self.replay)
             version = self.replay.version
             self.recorder.continue_after(self.replay)
             self.failures.load(recorded.failures)
@@ -83,6 +87,15 @@ class StepJournal:
             await self.feed.load(self.callers_driver(), self.replay, run._feed_position)
             self._async_drivers.clear()  # Their turns are for an empty journal.
             self.attempt.begin(version, run._caller)  # The time for reading does not count.
+        if stages:
+            self.patches = DeclaredPatches(
+                self.attempt, self.recorder, self.replay, self.state, stages
+            )
+        if run.has_steps and (missing := missing_code(self.replay, stages)):
+            self.patches.needed = missing.code  # The task waits for it; see `other_releases.py`.
+            self.repair = None  # Its request stays pending for that code.
+            self.state.note_divergence(missing.reason)
+            self.state.end_strict_task(InvalidStep(missing.reason))
 
     async def _start_any_repair(self, recorded: StepList) -> StepList:
         """Make this a dry run if a repair is pending, and return the records to replay."""

@@ -6,6 +6,8 @@ from typing import Final
 import msgspec
 from msgspec import Struct, field
 
+from raftq.app.tasks.patch_stages import PatchStage
+
 
 class Malformed(Enum):
     """What has become of a signal whose value did not match the wait's type; see `signals.py`."""
@@ -70,10 +72,12 @@ class Note(Struct, omit_defaults=True, gc=False):
     """Whether a lower version had already passed the point at which it began."""
     patches: dict[str, bool] | None = field(default=None, name="i")
     """The answers that `run.patched` had given when the operation was called."""
+    stages: dict[str, PatchStage] | None = field(default=None, name="P")
+    """The patches that the code declared."""
     has_rival: bool = field(default=False, name="q")
     """Whether an earlier wait for one of the same signals was open."""
     before: str = field(default="", name="w")
-    """For the marker of a patch, the operation that was called next."""
+    """For the marker of a patch, the operation at which code without that patch may pass it."""
     is_release: bool = field(default=False, name="z")
 
     exception: bytes = field(default=b"", name="e")

@@ -16,14 +16,16 @@ from raftq.app.durable.failures import shortened
 from raftq.app.durable.journal import StepJournal
 from raftq.app.durable.notes import Note
 from raftq.app.durable.operation import DurableOperation
-from raftq.app.durable.patches import OTHER_BRANCH
+from raftq.app.durable.patch_trials import UndeclaredPatches
 from raftq.app.durable.replay import Replay
 from raftq.app.durable.state import Stop
 from raftq.app.errors import UnreadableResult
 from raftq.app.errors.groups import leaves
+from raftq.app.tasks.patch_stages import PatchStage
 from raftq.protocol.commands import WaitItem
 from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL, TEMPORARY_DIVERGENCE_PREFIX
 
+_OTHER_BRANCH: Final = Stop("the task is replayed with the other branch of a patch")
 _DELAY_MS_MIN: Final = 1_000
 _DELAY_MS_MAX: Final = 60_000
 _NAME_CHARACTERS_MAX: Final = 128
@@ -32,7 +34,7 @@ _random: Final = random.SystemRandom()
 """Tasks may seed the global generator."""
 _REPLACED_ADVICE: Final = (
     "if the late step replaces a skipped one, that work was done twice; declare such a change with "
-    "run.patched or run.options(formerly=…), and check it with `raftq replay`"
+    "patches=[…] and run.patched, or run.options(formerly=…), and check it with `raftq replay`"
 )
 
 
@@ -46,8 +48,14 @@ def check_tries(journal: StepJournal, event: str) -> None:
     for record in journal.replay.tries:
         if not record.is_called and journal.patches.is_from_other_code(record):
             journal.state.diverge(f"the task {event} without calling the failed {record.name!r}")
-    if journal.patches.has_missed_tries and journal.patches.start_next_trial():
-        journal.state.halt(OTHER_BRANCH)
+    trials = _trials(journal)
+    if trials and trials.has_missed_tries and trials.start_next_trial():
+        journal.state.halt(_OTHER_BRANCH)
+
+
+def _trials(journal: StepJournal) -> UndeclaredPatches | None:
+    patches = journal.patches
+    return patches if isinstance(patches, UndeclaredPatches) and not patches.needed else None
 
 
 def stop_if_unreproduced(journal: StepJournal, error: BaseException | None) -> None:
@@ -56,7 +64,7 @@ def stop_if_unreproduced(journal: StepJournal, error: BaseException | None) -> N
     cause = state.fatal or error
     if cause is None or not _is_unreproduced(journal, cause):
         return
-    needed = _needed_code(journal)
+    needed = journal.patches.needed or _needed_code(journal)
     if not needed:
         _stop_for_next_trial(journal)
         return
@@ -75,11 +83,11 @@ def stop_if_unreproduced(journal: StepJournal, error: BaseException | None) -> N
 
 def _stop_for_next_trial(journal: StepJournal) -> bool:
     """Stop the run to replay it with another branch of a patch. Return False if none is left."""
-    state = journal.state
-    if not journal.patches.start_next_trial(has_diverged=state.fatal is not None):
+    state, trials = journal.state, _trials(journal)
+    if not (trials and trials.start_next_trial(has_diverged=state.fatal is not None)):
         return False
     state.divergence = None
-    state.request_stop(OTHER_BRANCH)
+    state.request_stop(_OTHER_BRANCH)
     return True
 
 
@@ -102,20 +110,23 @@ def _needed_code(journal: StepJournal) -> str | None:
     if (version := replay.newest_version()) > journal.attempt.version:
         return f"version {version}"
     next_expected = next(iter(replay.unreached), None)
-    for record in reversed([*replay.records, *replay.tries]):
+    for record in reversed(replay.calls):
         # An ordinary exception may have ended the run before the `run.patched` of a later record.
         is_evidence = record.is_called or record is next_expected or journal.state.fatal
         if is_evidence and replay.is_checked(record.stored):
             for name, answer in reversed(record.patches.items()):
-                if name not in journal.patches.answers:
-                    return f"patch {name!r}" if answer else f"the old branch of patch {name!r}"
+                if name in journal.patches.answers or record.stages.get(name) is PatchStage.DROPPED:
+                    continue
+                if answer and name in journal.patches.stages:
+                    return f"patch {name!r} in retired_patches, or code that reaches its `if`"
+                return f"patch {name!r}" if answer else f"the old branch of patch {name!r}"
     return journal.signals.unknown and f"signal {journal.signals.unknown!r}"
 
 
 def _wait_for_newer_code(journal: StepJournal, code: str) -> WaitItem:
     """Return a backoff, or a wait that takes an operator's signal to let older code continue."""
     token, position = journal.attempt.token, journal.recorder.next_position()
-    recorded_at_ms = max(x.stored.at_ms for x in (*journal.replay.records, *journal.replay.tries))
+    recorded_at_ms = max(x.stored.at_ms for x in journal.replay.calls)
     # Ignore a signal from before the latest record, because newer code has continued since then.
     if any(at_ms >= recorded_at_ms for at_ms in journal.signals.arrivals([RELEASE_SIGNAL])):
         name, note = f"{RELEASE_SIGNAL}:{position}", notes.encode(Note(is_release=True))

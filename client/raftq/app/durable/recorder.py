@@ -6,7 +6,7 @@ records. `keeps_failures` is False on older nodes, which store no failures, note
 """
 
 import time
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from itertools import count
 from typing import Final, TypeVar
 
@@ -60,10 +60,10 @@ class StepRecorder:
         """For a test, simulates a worker that dies as soon as it has recorded a step."""
         self._positions = count(1)
         self._unsent: Final[list[FailedStep]] = []
-        self._markers: Final[dict[str, tuple[int, DurableOperation]]] = {}
-        """The unsent markers of patches, with their positions and the operations after them."""
+        self._markers: Final[dict[str, tuple[int, DurableOperation, str]]] = {}
+        """The unsent markers of patches, each with its position, next operation and `before`."""
         self._has_patches = False
-        self._origins: set[tuple[str, int, tuple[str, ...]]] = set()
+        self._origins: set[Hashable] = set()
         self._reported_divergence = self.earlier_divergence = ""
         self.unrecorded: Final = UnrecordedSteps(publish=attempt.publish_tries)
 
@@ -88,7 +88,7 @@ class StepRecorder:
 
     def continue_after(self, replay: Replay) -> None:
         self._positions, self._has_patches = count(replay.last_position + 1), bool(replay.markers)
-        self._origins = {(x.name, x.note.version, tuple(x.patches)) for x in replay.tries}
+        self._origins = {_origin(x.name, x.note) for x in replay.tries}
         self.unrecorded.note_position(replay.last_position)
 
     def next_position(self) -> int:
@@ -207,17 +207,17 @@ class StepRecorder:
         step = await self._send(driver, what, lambda x: x.widen_wait(token, name, signals))
         return await self.decoded(driver, step)
 
-    def add_marker(self, name: str, operation: DurableOperation) -> None:
+    def add_marker(self, name: str, operation: DurableOperation, before: str) -> None:
         """Let the next `record_failures` send the marker of a patch that precedes an operation."""
-        self._markers[name] = self.next_position(), operation
+        self._markers[name] = self.next_position(), operation, before
         self.step_count += 1
 
     async def _record_marker(self, driver: StepDriver, name: str) -> None:
         """Record a marker atomically with the held failures that a replay needs to reach it."""
-        position, operation = self._markers[name]  # `operation` is the call after `run.patched`.
+        position, operation, before = self._markers[name]  # That call follows `run.patched`.
         call = operation.note  # The marker copies the timing and the answers of that call.
-        note = Note(call.version, is_branch=call.is_branch, after=call.after, before=operation.name)
-        note.late_ms, note.patches = call.late_ms, call.patches
+        note = Note(call.version, is_branch=call.is_branch, after=call.after, before=before)
+        note.late_ms, note.patches, note.stages = call.late_ms, call.patches, call.stages
         marker = structs.replace(operation, name=name, note=note, position=position, began_at=0.0)
         await self._checkpoint(driver, marker, ended_at=time.monotonic())
         self._markers.pop(name, None)
@@ -228,11 +228,11 @@ class StepRecorder:
         The cluster keeps every failure with a note, so a known or trivial origin is omitted.
         """
         declares_change = call.version > 1 or self._has_patches or call.patches or call.formerly
-        if not declares_change or (name, call.version, tuple(call.patches or ())) in self._origins:
+        if not (declares_change or call.stages) or _origin(name, call) in self._origins:
             return None
-        return Note(
-            call.version, is_loose=call.is_loose, formerly=call.formerly, patches=call.patches
-        )
+        note = Note(call.version, is_loose=call.is_loose, formerly=call.formerly)
+        note.patches, note.stages = call.patches, call.stages
+        return note
 
     def note_start(self, step: DurableOperation) -> None:
         """Prepare the try that a stopping worker records, unless a replay may skip the step."""
@@ -245,7 +245,7 @@ class StepRecorder:
         if (note := self._new_origin(stored.name, notes.decode(stored.note))) is None:
             note = Note()
         else:
-            self._origins.add((stored.name, note.version, tuple(note.patches or ())))
+            self._origins.add(_origin(stored.name, note))
         if has_dependents:
             note.forgotten_at = self.next_position()
         encoded = b"" if note == Note() else notes.encode(note)
@@ -331,6 +331,10 @@ class StepRecorder:
             if isinstance(error, Conflict):
                 raise  # A child's unique key is taken, which may change.
             raise InvalidStep(f"{what} was not recorded: {error.message}") from None
+
+
+def _origin(name: str, note: Note) -> Hashable:
+    return name, note.version, tuple(note.patches or ()), frozenset((note.stages or {}).items())
 
 
 def check_size(step: DurableOperation, value: bytes, bytes_max: int) -> None:

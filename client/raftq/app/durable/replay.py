@@ -14,6 +14,7 @@ from typing import Final
 
 from raftq.app.durable import notes
 from raftq.app.durable.notes import Malformed, Note
+from raftq.app.tasks.patch_stages import PatchStage
 from raftq.protocol.steps import PATCH_PREFIX, FailedStep, RecordedStep, StepList
 
 
@@ -46,6 +47,10 @@ class StepRecord:
     @property
     def patches(self) -> dict[str, bool]:
         return self.note.patches or {}
+
+    @property
+    def stages(self) -> dict[str, PatchStage]:
+        return self.note.stages or {}
 
     @property
     def is_cancellation(self) -> bool:
@@ -92,12 +97,21 @@ class Replay:
             if not any(record.position in span for span in forgotten)
         ]
         """The failures of steps that run again. They may have had an effect."""
+        self.calls: Final = [*self.records, *self.tries]
+        self.bound_patches: Final = {
+            name: stage
+            for record in self.calls
+            if record.note.stages and record.position > self.released_until
+            for name, stage in record.stages.items()
+            if record.patches.get(name) and stage is not PatchStage.DROPPED
+        }
+        """The patches that code must declare to continue the task, with their recorded stages."""
         self.markers: Final = {
             x.name.removeprefix(PATCH_PREFIX): x for x in values if x.note.before
         }
         self.trial: Final = next((x for x in failures if x.name == PATCH_PREFIX), None)
-        """The answers of `run.patched` to try next, stored as a failure; see `patches.py`."""
-        has_declared_change = bool(self.markers) or self.newest_version() > 1
+        """The answers of `run.patched` to try next, stored as a failure; see `patch_trials.py`."""
+        has_declared_change = bool(self.markers or self.bound_patches) or self.newest_version() > 1
         self.version: Final = max(version, 1) if has_declared_change else version
         """An `@app.task` has 0, but counts as strict once newer code has declared a change."""
         self.older: Final = [
@@ -148,7 +162,7 @@ class Replay:
         return is_current and position > self.released_until
 
     def newest_version(self) -> int:
-        records = [x for x in (*self.records, *self.tries) if x.position > self.released_until]
+        records = [x for x in self.calls if x.position > self.released_until]
         return max([record.note.version for record in records], default=0)
 
     def is_ahead(self, record: StepRecord) -> bool:
@@ -156,9 +170,18 @@ class Replay:
         received = self._received.get(record.note.version, 0)
         return not record.is_called and record.position >= received
 
-    def has_records_ahead(self, *, has_open_operations: bool) -> bool:
+    def latest_answer(self, patch: str) -> StepRecord | None:
+        marker = self.markers.get(patch)
+        answered = [record for record in self.calls if patch in record.patches or record is marker]
+        return max(answered, key=lambda record: record.position, default=None)
+
+    def reach_marker(self, patch: str) -> None:
+        if marker := self.markers.get(patch):
+            self.reach(marker)
+
+    def has_passed(self, *, has_open_operations: bool) -> bool:
         """Return whether an earlier run got further than this run has so far."""
-        if self.unreached or any(map(self.is_ahead, self.older)):
+        if self.unreached or self.tries_ahead() or any(map(self.is_ahead, self.older)):
             return True
         if has_open_operations:
             return False  # The other records may be an open operation's inner steps or handlers.

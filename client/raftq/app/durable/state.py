@@ -172,7 +172,9 @@ class RunState:
     def mismatch(self, how: str, advice: str) -> InvalidStep:
         """Return the error for a divergence after which not even a lenient task can continue."""
         self.note_divergence(how)
-        return InvalidStep(f"{how}; {advice}, and declare a change of the code with run.patched")
+        return InvalidStep(
+            f"{how}; {advice}, and declare a change of the code with patches=[…] and run.patched"
+        )
 
     def lose_order(self, how: str) -> None:
         """Report that the replay continues in another order, which is often harmless."""
@@ -187,7 +189,8 @@ class RunState:
             message = (
                 f"the replay diverged: {how}. Code outside of steps must do the same in every run, "
                 "so move what varies into a step. If you have changed the code, put the new code "
-                "under `if run.patched(…)` and the old under `else`, or give a renamed step "
+                "under `if run.patched(…)` and the old under `else`, and add that name to "
+                "@app.durable(patches=[…]), or give a renamed step "
                 "run.options(formerly=…), and retry the task. If you have edited the arguments, "
                 "retry it with --from-step, which runs that step and all later ones again"
             )

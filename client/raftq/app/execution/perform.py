@@ -45,7 +45,7 @@ def perform(invocation: Invocation, context: Context) -> bytes | None:
             try:
                 run._caller = threading.get_ident()
                 if run.has_steps or task.version or run._journal or run._feed_position:
-                    run_blocking(context._journal.start(run, task.version))
+                    run_blocking(context._journal.start(run, task.version, task._patches))
                 result = task.function(*invocation.args, **invocation.kwargs)
                 if type(result) not in KEPT and inspect.isawaitable(result):
                     if not inspect.iscoroutine(result):
@@ -77,7 +77,7 @@ async def aperform(invocation: Invocation, context: Context) -> bytes | None:
             try:
                 run._caller = asyncio.current_task()
                 if run.has_steps or task.version or run._journal or run._feed_position:
-                    await context._journal.start(run, task.version)
+                    await context._journal.start(run, task.version, task._patches)
                 result = await task.function(*invocation.args, **invocation.kwargs)
             except GeneratorExit:
                 raise

@@ -22,6 +22,7 @@ from raftq.app.durable.exceptions.format import Error, Opaque, Value
 from raftq.app.errors import UndecodableValue
 from raftq.app.errors.remote_error import RemoteError
 from raftq.app.jobs.job import Job
+from raftq.app.replaying import patch_checks
 from raftq.app.replaying.records import TaskRecords, fetch_records, run_on_new_loop
 from raftq.app.replaying.replayer import Replayer, ReplayFinding, ReplayReport, diverted
 from raftq.app.serialization import envelope
@@ -130,6 +131,12 @@ def replay(
     for name, answer in report.patches.items():
         if not answer:
             report.add("old_branch", f"would take the old branch of the patch {name!r}")
+    for name, stage in report.held_patches.items():
+        if report.patches.get(name, True) and not report.has_problem:
+            report.add("patch_in_use", f"still needs the patch {name!r} in {stage.keyword}")
+    if report.declaration is not None:
+        for text in patch_checks.undeclared_names(report.declaration):
+            report.add("patch_name", text)
     hint = ""
     if missing := [label for label in omitted if label not in stand_ins]:
         hint += f". The file omits the secrets {missing}; pass stand_ins= if the task needs them"

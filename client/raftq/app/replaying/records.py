@@ -152,8 +152,8 @@ def _open_waits(steps: StepList, version: int) -> tuple[list[PendingWait], int]:
         return steps.open_waits, steps.wait_position
     # Older nodes report only `wait`, which has no position or note, so derive both.
     position = 1 + Replay(steps, version).last_position
-    assumed_version = notes.decode(steps.steps[-1].note).version if steps.steps else version
-    note = notes.encode(notes.Note(assumed_version, is_branch=True))
+    latest = notes.decode(steps.steps[-1].note) if steps.steps else notes.Note(version)
+    note = notes.encode(notes.Note(latest.version, is_branch=True, stages=latest.stages))
     return [PendingWait(wait.name, wait.signals, wait.tasks, wait.has_timeout, note)], position
 
 

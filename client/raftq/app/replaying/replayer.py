@@ -27,11 +27,13 @@ from raftq.app.execution.outcomes import Interrupted, RunStopped
 from raftq.app.execution.perform import TASK_CALLERS, interrupt_run
 from raftq.app.execution.run import Run
 from raftq.app.jobs.connections import current_diversion
+from raftq.app.replaying import patch_checks
 from raftq.app.replaying.records import Sandbox, TaskRecords, possible_endings
 from raftq.app.serialization import envelope
 from raftq.app.serialization.secrets import is_secret
 from raftq.app.tasks.flows import WHEN_FAILED
-from raftq.app.tasks.task import Invocation
+from raftq.app.tasks.patch_stages import PatchStage
+from raftq.app.tasks.task import Invocation, Task
 from raftq.app.testing.call import InlineCall
 from raftq.app.testing.memory_access import AppUnderTest
 from raftq.protocol.commands import WaitItem
@@ -48,13 +50,19 @@ from raftq.protocol.steps import (
 from raftq.protocol.waiting import CLASS_ADVICE
 
 _DECLARE: Final = (
-    "use `if run.patched(…)` with any old code under `else`, or formerly= for a rename"
+    "declare patches=[…] and use `if run.patched(…)` with any old code under `else`, or formerly= "
+    "for a rename"
 )
 _PROBLEMS: Final = {
     "fails": f"restore the code, or {_DECLARE}",
     "diverges": "the task continues anyway; check that it repeats no effect",
     "late": _DECLARE,
     "needs_code": "keep workers with that code, or release the tasks, which may repeat work",
+    "patch_order": (
+        "keep the `if`, and the name in patches, until the patch can be retired; ignore this only "
+        "in a rollback from the release that removed a dropped name"
+    ),
+    "patch_name": "correct the name, or add it to @app.durable(patches=[…])",
     "unknown_task": "keep a task with the old name, or cancel its tasks and delete its schedules",
     "unreadable_call": "accept the old arguments too, for example with a default value",
     "unserved_queue": "move the tasks, or pass --serves QUEUE if a worker still names that queue",
@@ -68,6 +76,11 @@ _NOTICES: Final = {
     "added_signal": "the new signal does not wake them; they receive it when their wait ends",
     "unread_signal": 'they receive it when their wait ends; see Limits in "Deploying new code"',
     "old_branch": "keep the old branch",
+    "patch_in_use": "keep the patch in its stage until these tasks have finished",
+    "unasked_patch": (
+        "check that this code has the new branch, including its values; "
+        "@app.durable(patches=[…]) keeps the tasks of future patches from older code"
+    ),
     "other_app": "replay that App too, or pass --serves QUEUE if the queue is this App's",
 }
 _diverting: Final = threading.RLock()
@@ -85,8 +98,9 @@ class ReplayFinding:
 
     Attributes:
         kind: A problem is "fails", "diverges", "late", "needs_code", "unknown_task",
-            "unreadable_call" or "unchecked". A notice is "skips", "raises", "added_signal",
-            "unread_signal", "replaces_try" or "old_branch".
+            "patch_order", "patch_name", "unreadable_call" or "unchecked". A notice is "skips",
+            "raises", "added_signal", "unread_signal", "replaces_try", "patch_in_use",
+            "unasked_patch" or "old_branch".
         task: The task's name.
         text: What would happen, such as "would run 'charge card' late".
         advice: The remedy.
@@ -107,6 +121,10 @@ class ReplayReport:
     task: str
     findings: list[ReplayFinding] = field(default_factory=list[ReplayFinding])
     patches: dict[str, bool] = field(default_factory=dict[str, bool])
+    declaration: Task[..., Any] | None = None
+    """The App's task that would run it. Several may have its name."""
+    held_patches: dict[str, PatchStage] = field(default_factory=dict[str, PatchStage])
+    """The declared patches that this task keeps from their next stage."""
     public_signals: set[str] = field(default_factory=set[str])
     """The recorded waits whose `type` is known to contain no `Secret`."""
     known_signals: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
@@ -182,7 +200,7 @@ class Replayer:
         report = ReplayReport(call.name)
         if (invocation := read_call(self._app, call, status.queue, report)) is None:
             return report
-        task = invocation.task
+        task = report.declaration = invocation.task
         if invocation.skipped and status.state is not TaskState.BLOCKED:
             try:
                 call = await with_results(Sandbox(records).client, status.id, call, task.serializer)
@@ -348,6 +366,7 @@ class _DryRun:
         error = journal.state.fatal or self._call.error
         for name, answer in journal.patches.answers.items():
             report.patches[name] = answer and report.patches.get(name, True)
+        report.held_patches |= patch_checks.held_patches(journal)
         if self._sandbox.unanswered or isinstance(error, Suspended):
             request = self._sandbox.unanswered or "from another thread"
             report.add("unchecked", f"would need the cluster outside of a step ({request})")
@@ -367,6 +386,9 @@ class _DryRun:
             has_returned = ending is None or bool(self._wait)
             for name in journal.replay.skipped_names(has_returned):
                 report.add("skips", f"would skip the recorded {name!r}")
+        if not report.has_problem:
+            for kind, text in patch_checks.findings(journal):
+                report.add(kind, text)
 
     def _report_error(self, error: BaseException) -> None:
         """After its last record a task may raise on purpose, for example at a wait's timeout."""

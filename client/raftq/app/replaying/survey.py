@@ -1,8 +1,6 @@
 """Checks the tasks and schedules of a cluster against one App, and groups the findings."""
 
-import ast
 import asyncio
-import inspect
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -12,6 +10,7 @@ from typing import Final
 from msgspec import Struct
 
 from raftq.app.errors import CodecError, UnreadablePayload
+from raftq.app.replaying import patch_checks
 from raftq.app.replaying.records import TaskRecords, decoded, fetch_records
 from raftq.app.replaying.replayer import Replayer, ReplayReport, read_call
 from raftq.app.serialization.envelope import Envelope
@@ -35,7 +34,7 @@ class FindingGroup(Struct):
     kind: str
     task: str
     subject: str
-    """One of "task", "dead task" and "schedule"."""
+    """One of "task", "dead task", "schedule" and "function"."""
     text: str
     advice: str
     is_notice: bool
@@ -49,6 +48,17 @@ class PatchUse(Struct):
     dead_tasks: int = 0
     """The dead tasks that would take the old branch if they were retried."""
     is_removable: bool = False
+
+
+class DeclaredPatchUse(Struct):
+    task: str
+    name: str
+    declared_in: str
+    """The keyword of its stage."""
+    tasks: int = 0
+    """The tasks that keep it from its next stage."""
+    dead_tasks: int = 0
+    can_advance: bool = False
 
 
 class DeploymentSurvey:
@@ -65,8 +75,21 @@ class DeploymentSurvey:
         self._origins = {*app.tasks, *(task._module for task in app.tasks.values())}
         self._variants = Counter[tuple[str, str, str]]()
         self.groups: Final[dict[object, FindingGroup]] = {}
-        self.patches: Final = {name: PatchUse(name) for name in _patches_in_source(app)}
+        undeclared = patch_checks.undeclared_in_modules(app.tasks.values())
+        self.patches: Final = {name: PatchUse(name) for name in undeclared}
+        self.declared_patches: Final[dict[tuple[object, str], DeclaredPatchUse]] = {
+            (task, name): DeclaredPatchUse(task_name, name, stage.keyword)
+            for task_name, task in app.tasks.items()
+            for name, stage in task._patches.items()
+        }
         self.counts: Final = dict.fromkeys(("tasks", "replayed", "incomplete", "schedules"), 0)
+
+    def check_patch_names(self) -> None:
+        for task in self._app.tasks.values():
+            report = ReplayReport(task.name)
+            for text in patch_checks.undeclared_names(task):
+                report.add("patch_name", text)
+            self._add(report, "function", task.name)
 
     async def check_tasks(self, where: FilterKeywords, progress: Callable[[int], None]) -> None:
         capacity = asyncio.Semaphore(_CONCURRENT_MAX)
@@ -164,7 +187,13 @@ class DeploymentSurvey:
             is_notice = finding.is_notice or is_dead
             first = FindingGroup(*family, text, finding.advice, is_notice, example)
             self.groups.setdefault(key, first).count += 1
+        for name in report.held_patches:
+            declared = self.declared_patches[report.declaration, name]
+            declared.tasks += not is_dead
+            declared.dead_tasks += is_dead
         for name, answer in report.patches.items():
+            if (report.declaration, name) in self.declared_patches:
+                continue
             use = self.patches.setdefault(name, PatchUse(name))
             use.old_tasks += not answer and not is_dead
             use.dead_tasks += not answer and is_dead
@@ -178,14 +207,3 @@ def shape_of(records: TaskRecords) -> tuple[str, ...]:
 
 def _without_ids(text: str) -> str:
     return _NUMBER.sub("#", _RANDOM_ID.sub("0", text))
-
-
-def _patches_in_source(app: AppUnderTest) -> set[str]:
-    """Find the names passed to `run.patched` in durable tasks' modules; replays may miss some."""
-    names: set[str] = set()
-    modules = {inspect.getmodule(task.function) for task in app.tasks.values() if task.version}
-    for module in filter(None, modules):
-        with suppress(OSError, TypeError):  # The module has no source.
-            without_comments = ast.unparse(ast.parse(inspect.getsource(module)))
-            names.update(re.findall(r"\.patched\('([^']+)'\)", without_comments))
-    return names

@@ -62,6 +62,7 @@ from raftq.app.tasks.options import (
     limit_of,
     patterns_of,
 )
+from raftq.app.tasks.patch_stages import NO_PATCHES
 from raftq.app.tasks.placement import Placement
 from raftq.app.tasks.retry_rules import RetryRules
 from raftq.client.arguments import ids
@@ -411,6 +412,7 @@ class Task(Enqueueable[P, R]):
     is_async: Final[bool]
     version = 0
     """The `version` of an `@app.durable` task, or 0 for any other task."""
+    _patches = NO_PATCHES
 
     def __init__(
         self,

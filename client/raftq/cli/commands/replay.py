@@ -5,7 +5,7 @@ import os
 import sys
 from contextlib import ExitStack, closing, redirect_stdout
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 import typer
@@ -15,7 +15,7 @@ from raftq.app.jobs.connections import Connections
 from raftq.app.replaying.files import RecordsWriter
 from raftq.app.replaying.records import TaskRecords
 from raftq.app.replaying.replayer import Replayer, ReplayReport, diverted
-from raftq.app.replaying.survey import DeploymentSurvey, PatchUse, shape_of
+from raftq.app.replaying.survey import DeclaredPatchUse, DeploymentSurvey, PatchUse, shape_of
 from raftq.cli import output
 from raftq.cli.bulk_progress import progress
 from raftq.cli.commands.doctor import print_finding
@@ -32,6 +32,12 @@ from raftq.protocol.fields import TERMINAL_STATES, TaskState
 from raftq.protocol.replies import Finding
 from raftq.worker.loop.settings import WorkerSettings
 from raftq.worker.supervision.process import load_and_validate
+
+_NEXT_STAGES: Final = {
+    "patches": "delete the `if` and move the name to retired_patches",
+    "retired_patches": "keep the name, or move it to dropped_patches if older code never returns",
+    "dropped_patches": "remove the name",
+}
 
 
 def replay(
@@ -84,6 +90,7 @@ def replay(
         with diverted(Connections):
             queues = [*plan.queues, *(serves or ())]
             survey = DeploymentSurvey(app, client, replayer, queues, save_if_new)
+            survey.check_patch_names()
             async with open_in_worker(app.hooks if working_hooks else (), replayer.loop):
                 with progress(total, "checked", quiet_max=0) as update:
                     await survey.check_tasks(selected, update)
@@ -127,9 +134,12 @@ def _report(survey: DeploymentSurvey, *, is_filtered: bool, as_json: bool) -> in
     patches = sorted(survey.patches.values(), key=lambda patch: patch.name)
     for patch in patches:
         patch.is_removable = not (patch.old_tasks or patch.dead_tasks or doubt)
+    declared = list(survey.declared_patches.values())
+    for use in declared:
+        use.can_advance = not (use.tasks or use.dead_tasks or doubt)
     if as_json:
         fields = {"is_safe": not problems, **counts, "findings": groups, "patches": patches}
-        output.print_json(msgspec.to_builtins(fields))
+        output.print_json(msgspec.to_builtins({**fields, "declared_patches": declared}))
     else:
         for group in groups:
             subject = f"`{group.task}` {group.subject}" if group.task else group.subject
@@ -137,11 +147,24 @@ def _report(survey: DeploymentSurvey, *, is_filtered: bool, as_json: bool) -> in
             print_finding(Finding(group.kind, text, group.advice, is_note=group.is_notice))
         for patch in patches:
             print(f"patch {patch.name!r}: {_patch_text(patch, doubt)}")
+        for use in declared:
+            print(f"patch {use.name!r} of `{use.task}`: {_stage_text(use, doubt)}")
         print(
             f"{counted(problems, 'problem')} in {counted(counts['tasks'], 'task')} "
             f"({counts['replayed']:,} with records) and {counted(counts['schedules'], 'schedule')}"
         )
     return output.EXIT_FAILED if problems else 0
+
+
+def _stage_text(use: DeclaredPatchUse, caveat: str) -> str:
+    if use.can_advance:
+        return f"once every worker has this release, {_NEXT_STAGES[use.declared_in]}"
+    needed = "its name" if use.declared_in == "dropped_patches" else "its old branch"
+    tasks = output.counted(use.tasks, "task")
+    if use.dead_tasks:
+        tasks += f" and {output.counted(use.dead_tasks, 'dead task')}"
+    text = f"{tasks} may still need {needed}"
+    return f"{text}, but {caveat}" if caveat else text
 
 
 def _patch_text(patch: PatchUse, caveat: str) -> str:
