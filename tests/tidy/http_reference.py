@@ -110,6 +110,7 @@ call: A call of an App's task, instead of a payload. Invalid arguments make the 
 check_queue: The queue that receives the task if it is not confirmed in time.
 concurrency: The maximum number of tasks that are leased at a time.
 confirm_within_ms: If above 0, the task is only prepared, and must be confirmed within this time.
+confirmation: The `confirmation` of the plan that `GET /v1/tasks/{id}/repair` has returned.
 count: The maximum number of tasks to lease.
 count_max: The page size, 100 by default. With 0, tasks are only counted, in `matched`.
 crashes_max: Crashes before the task is dead. On a task, 0 uses the queue's setting.
@@ -133,7 +134,7 @@ fair_key: The keys of a queue take turns, according to their weights.
 fair_weights: The weight of each fair key. Other keys have the weight 1.
 filter: The tasks to change.
 follow_ups: Tasks to enqueue atomically with the ack. If they are rejected, the lease stays held.
-from_step: The first step to run again.
+from_step: The first step to run again, with new idempotency keys. See `/restart-points`.
 grace_ms: How long a task that has started may clean up. 0 cancels it at once.
 headers: Strings that the worker receives with the call, such as a `traceparent`.
 history_ms: How long finished tasks stay in the history. 0 records nothing.

@@ -6,6 +6,8 @@ from the history add a task's attempts and logs, and a notice of what they lack.
 
 import base64
 import re
+import shlex
+import sys
 from collections.abc import Sequence
 from typing import Final, cast
 from uuid import UUID
@@ -15,15 +17,23 @@ import msgspec
 from raftq.cli import output, times
 from raftq.cli.output import counted, printable, safe
 from raftq.cli.settings_text import backoff_text
-from raftq.cli.terminal import Tone, Toned
+from raftq.cli.terminal import Tone, Toned, fold, width_of
 from raftq.client import Reason, TaskStatus
 from raftq.presentation.timeline_periods import attempt_numbers
 from raftq.protocol.error_texts import was_retried
 from raftq.protocol.fields import TERMINAL_STATES, TaskState
 from raftq.protocol.history import AttemptRecord, Coverage, TaskReport
 from raftq.protocol.options import TaskOptions
+from raftq.protocol.restart_points import RESTART_EFFECT, restart_points
 from raftq.protocol.stacks import LiveStack
-from raftq.protocol.steps import NEEDS_PREFIX, SECRET_VALUE_PREFIX, StepList, TaskCode, Wait
+from raftq.protocol.steps import (
+    NEEDS_PREFIX,
+    REPAIR_SIGNAL,
+    SECRET_VALUE_PREFIX,
+    StepList,
+    TaskCode,
+    Wait,
+)
 from raftq.protocol.waiting import TaskWait, code_advice
 from raftq.protocol.wire import encoded, envelope
 from raftq.protocol.wire.json_form import to_json
@@ -230,6 +240,10 @@ def signal_names(wait: Wait) -> str:
     return " or ".join(map(safe, wait.signals))
 
 
+def step_names(names: Sequence[str]) -> str:
+    return ", ".join(map(safe, names)) or "none"
+
+
 def wait_fields(steps: StepList, wait: Wait) -> dict[str, object]:
     """Return the fields that describe what a suspended task waits for, and until when."""
     if code := wait.needed_code:
@@ -297,12 +311,12 @@ def print_advice_and_signals(steps: StepList, state: TaskState | None) -> None:
     may_replay = state is not None and state not in TERMINAL_STATES
     replayed = [failure for failure in steps.failures if failure.is_replayed]
     # A failure needs no advice if its step was tried again within the same attempt.
-    if may_replay and any(not was_retried(failure.error) for failure in replayed):
+    failed = [failure.name for failure in replayed if not was_retried(failure.error)]
+    if may_replay and failed:
         print("\nA replayed failure is repeated without running its step.")
         if state is TaskState.DEAD:
-            print("To run a step again, with all later ones:")
-            print(f"    raftq task retry {steps.uuid} --from-step STEP")
-    if steps.signals:
+            _print_ways_to_rerun(steps, failed[-1])
+    if signals := [signal for signal in steps.signals if signal.name != REPAIR_SIGNAL]:
         print()
         unread = [
             (
@@ -310,9 +324,18 @@ def print_advice_and_signals(steps: StepList, state: TaskState | None) -> None:
                 times.short_timestamp(signal.at_ms),
                 stored_value_text(signal.value),
             )
-            for signal in steps.signals
+            for signal in signals
         ]
         output.print_table(("unread signal", "received", "value"), unread, cut_last=True)
+
+
+def _print_ways_to_rerun(steps: StepList, failed: str) -> None:
+    repeated = step_names(restart_points(steps).repeated(failed))
+    warning = f"A retry from a step {RESTART_EFFECT}. Successful steps that it repeats: {repeated}"
+    print("To run only the failed steps again, and keep the successful ones:")
+    print(f"    raftq task repair {steps.uuid}")
+    print(*fold(warning, width_of(sys.stdout)), sep="\n")
+    print(f"    raftq task retry {steps.uuid} --from-step {shlex.quote(safe(failed))}")
 
 
 def stored_value_text(stored: bytes) -> str:

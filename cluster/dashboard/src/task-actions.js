@@ -5,7 +5,8 @@ import { BulkAction, Descendants } from "./bulk.js";
 import { Action, Field, html } from "./components.js";
 import { link, zone } from "./format.js";
 import { escapeBidi } from "./html.js";
-import { inOrder, isFailure, reachesTaskAgain } from "./task-steps.js";
+import { FromStep, Repair } from "./task-repair.js";
+import { inOrder, reachesTaskAgain } from "./task-steps.js";
 
 const KEEP = '"***"'; // The node keeps the stored argument.
 
@@ -37,25 +38,14 @@ function editedArguments(fields, values) {
 }
 
 // The part of a retry's dialog that shows what resumes, and offers to run steps again.
-async function resumeFields({ task, steps, base }) {
+async function resumeFields({ task, steps, base, path }) {
   const { descendants } = await get(`${base}v1/resumes`, { task_ids: task.id });
   const records = steps ? inOrder(steps) : [];
-  const newest = new Map(records.map((each) => [each.name, each]));
-  const option = (record) =>
-    html`<option value=${record.name}>
-      ${`Run again from ${record.name}${isFailure(record) ? " (failed)" : ""}`}
-    </option>`;
+  const points = await get(`${path}/restart-points`).catch(() => null);
   const hasReplayed = records.some(reachesTaskAgain);
-  return html`<${Descendants} count=${descendants} isRetry /> ${
-      records.length > 0 &&
-      html`<label
-        >Recorded steps<select name="from_step">
-          <option value="">Keep them and continue</option>
-          ${[...newest.values()].map(option)}
-        </select></label
-      >`
-    }
-    ${hasReplayed && html`<p class="dim">A replayed failure that you keep is repeated without running its step.</p>`}`;
+  return html`<${Descendants} count=${descendants} isRetry />
+    ${records.length > 0 && html`<${FromStep} records=${records} points=${points} />`}
+    ${hasReplayed && html`<p class="dim">A replayed failure that you keep is repeated without running its step. To run only the failed steps again, select Repair instead.</p>`}`;
 }
 
 function RetrySteps({ record }) {
@@ -277,6 +267,7 @@ export function Actions({ record }) {
   return [
     task.state === "dead" && [
       hasSteps ? html`<${RetrySteps} record=${record} />` : bulkAction("redrive", "Retry"),
+      steps?.failures?.some(reachesTaskAgain) && html`<${Repair} record=${record} />`,
       task.name && html`<${EditAndRetry} record=${record} />`,
       bulkAction("discard", "Discard"),
     ],

@@ -6,6 +6,7 @@ import { neededCode } from "./waiting.js";
 export const NIL_BASE64 = "wA=="; // None in MessagePack. Any other null could not be decoded.
 const CHARACTERS_SHOWN = 200;
 const TASKS_SHOWN = 5;
+const REPAIR_SIGNAL = "raftq.repair"; // It is for the worker, so the task never reads it.
 // How a worker words a failed try that is followed by another.
 const RETRIED = /^try \d+ of \d+: /;
 
@@ -76,12 +77,13 @@ export const isFailure = (record) => "error" in record;
 export const reachesTaskAgain = (record) => record.is_replayed && !RETRIED.test(record.error);
 
 export function UnreadSignals({ record: { steps } }) {
-  if (!steps?.signals.length) return null;
+  const signals = steps?.signals.filter(({ name }) => name !== REPAIR_SIGNAL);
+  if (!signals?.length) return null;
   const columns = [
     ["Signal", (row) => html`<b>${row.name}</b>`],
     ["Value", valueCell, "text"],
     ["Received", (row) => timestamp(row.at_ms), "number nowrap dim"],
   ];
   return html`<h2>Unread signals</h2>
-    <${Table} label="Unread signals" isStacked columns=${columns} rows=${steps.signals} />`;
+    <${Table} label="Unread signals" isStacked columns=${columns} rows=${signals} />`;
 }

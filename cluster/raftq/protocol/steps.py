@@ -38,6 +38,8 @@ MessagePack and UTF-8."""
 CANCEL_REQUEST: Final = "cancel"
 """The `signal` of a `TIMEOUT` step that a graceful cancellation ended. A new `StepKind` would make
 older clients unable to read the task's steps."""
+INTERNAL_PREFIX: Final = "raftq."
+"""Precedes the names of the records that workers make for themselves."""
 PATCH_PREFIX: Final = "raftq.patch:"
 """Precedes a patch's name in the step which records that `run.patched` has returned True."""
 NEEDS_PREFIX: Final = "raftq.needs:"

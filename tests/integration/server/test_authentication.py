@@ -246,6 +246,8 @@ CALLS = [
     "GET /v1/tasks/x/arguments",
     "POST /v1/tasks/x/retry",
     "POST /v1/tasks/x/restart",
+    "GET /v1/tasks/x/restart-points",
+    "POST /v1/tasks/x/repair",
     "GET /v1/tasks/x/steps",
     "POST /v1/signals",
     "GET /v1/tasks/x/feed",

@@ -111,3 +111,14 @@ def with_open_waits(client, queue):
     assert client.end_wait(item) is None
     client.end_runs([item])
     return str(lease.uuid)
+
+
+def dead_payroll(client, queue, people=3):
+    """Return the id of a dead task that has paid all people, except that `pay-1` failed."""
+    client.enqueue(queue, payload("payroll"))
+    (lease,) = client.lease(queue, worker="w1", takes_steps=True)
+    client.record_failures(lease.token, [FailedStep("pay-1", 2, "OSError: 503", True)])
+    for person in (0, *range(2, people)):
+        client.checkpoint(lease.token, f"pay-{person}", b"", position=person + 1)
+    client.fail(lease.token, "OSError: 503", is_final=True)
+    return str(lease.uuid)

@@ -14,6 +14,7 @@ from raftq.cli import output, times
 from raftq.cli.call_arguments import json_or_text
 from raftq.cli.commands.task_follow import follow
 from raftq.cli.commands.task_list import list_names, list_tasks
+from raftq.cli.commands.task_repair import repair
 from raftq.cli.commands.task_show import Freshness, Id, show
 from raftq.cli.confirm_bulk import (
     BulkOptions,
@@ -31,7 +32,7 @@ from raftq.cli.confirm_bulk import (
 from raftq.cli.filters import Filters
 from raftq.cli.options import Commands, CommonOptions, given_bytes, option
 from raftq.cli.suggestions import named_task
-from raftq.cli.task_text import reason_text, signal_names, stack_fields
+from raftq.cli.task_text import reason_text, signal_names, stack_fields, step_names
 from raftq.client import (
     AsyncClient,
     Conflict,
@@ -51,6 +52,7 @@ from raftq.protocol import limits
 from raftq.protocol.fields import FINISHED_STATES, SweepAction
 from raftq.protocol.history import RetryTask
 from raftq.protocol.replies import Done
+from raftq.protocol.restart_points import RESTART_EFFECT, restart_points
 from raftq.protocol.steps import CLASS_PREFIX, RELEASE_SIGNAL, Wait
 from raftq.protocol.waiting import CLASS_ADVICE
 from raftq.protocol.wire.edited_calls import Replacement
@@ -63,7 +65,7 @@ T = TypeVar("T")
 _TASK_IDS: Final = typer.Argument(metavar="TASK_ID", help="Task ids, or - to read them from stdin.")
 Ids = Annotated[list[str] | None, _TASK_IDS]
 
-app = Commands(help="List, show, retry, restart and cancel tasks.")
+app = Commands(help="List, show, retry, repair, restart and cancel tasks.")
 
 
 async def _named(texts: Sequence[str], client: AsyncClient) -> list[TaskStatus]:
@@ -291,7 +293,7 @@ def retry(
         option(
             "STEP",
             "Forget this step of a dead task and all later ones, and run them again with new "
-            "idempotency keys. It may be a step that failed.",
+            "idempotency keys. It may be a step that failed. --dry-run lists the successful ones.",
         ),
     ] = None,
 ) -> None:
@@ -300,7 +302,8 @@ def retry(
     A task continues after its last recorded step, and the descendants that its death cancelled
     resume. It stays dead if another task has since taken its unique key. A scheduled task that is
     selected by id becomes ready immediately, unless it sleeps in a step or waits for signals or
-    tasks. For a running task, use `raftq task restart`.
+    tasks. For a running task, use `raftq task restart`. If a durable task has continued after a
+    failed step, use `raftq task repair`.
     """
     values: dict[str, object] = {}
     for assignment in edits or ():
@@ -311,36 +314,50 @@ def retry(
     if values and not task_ids:
         output.abort("--arg works with task ids, not with filter options")
     is_by_filter = not _chosen_by_id(task_ids, where)
+    if from_step is not None:
+        output.notify(f"warning: --from-step {RESTART_EFFECT}")
     if is_by_filter and from_step is not None:
-        warning = (
-            f"the step {from_step!r} and all later ones run again with new idempotency keys, so "
-            "their effects, such as a charge, are repeated"
-        )
         action = TaskByTask("retried", partial(_retry_from, from_step), options)
-        action.run(matching(where, SweepAction.REDRIVE), warning, Effect.RESUME)
+        action.run(matching(where, SweepAction.REDRIVE), effect=Effect.RESUME)
     elif not task_ids:
         if_none = "no dead task matches; for running ones, use `raftq task restart`"
         change_many(SweepAction.REDRIVE, options, where, Effect.RESUME, if_none)
     elif options.dry_run:
-        options.run(partial(_count_retries, given_ids(task_ids), options))
+        options.run(partial(_count_retries, given_ids(task_ids), from_step, options))
     else:
         change_each(task_ids, partial(_retry, values, from_step), options, Effect.RESUME)
 
 
+app.command()(repair)
+
+
 async def _retry_from(step: str, client: AsyncClient, task: TaskStatus, dry_run: bool) -> None:
-    """Retry a dead task from a step. A dry run only checks that the task has that step."""
+    """Retry a dead task from a step. A dry run only lists the steps that this would repeat."""
     if not dry_run:
         # `client.retry` reads the task afterwards, which can fail although it was restarted.
         await client._call(RetryTask(task.id, from_step=step), Done, timeout=None)
         return
-    records = await client.steps(task.id)
-    if step not in [x.name for x in records.steps] + [x.name for x in records.failures]:
+    if not await _list_repeated_steps(client, task.uuid, step):
         raise Skipped(f"the task has no step {step!r}")
 
 
-async def _count_retries(texts: Sequence[str], options: BulkOptions, client: AsyncClient) -> None:
+async def _list_repeated_steps(client: AsyncClient, id: UUID, step: str) -> bool:
+    """Print what a retry from a step repeats to stderr. Return False if there is no such step."""
+    points = restart_points(await client.steps(id))
+    if step not in points.kept:
+        return False
+    output.notify(f"{id}: successful steps to run again: {step_names(points.repeated(step))}")
+    return True
+
+
+async def _count_retries(
+    texts: Sequence[str], from_step: str | None, options: BulkOptions, client: AsyncClient
+) -> None:
     """Print how many of some tasks are dead, and how many descendants their retry would resume."""
     dead = [task.uuid for task in await _named(texts, client) if task.state is TaskState.DEAD]
+    for id in dead:
+        if from_step is not None and not await _list_repeated_steps(client, id, from_step):
+            output.notify(f"{id} has no step {from_step!r}, so its retry would be rejected")
     resumes = await Effect.RESUME.affected(client, dead)
     also = Descendants(Effect.RESUME, resumes) if resumes else None
     print_total(len(dead), "would be retried", options, also)
@@ -349,8 +366,10 @@ async def _count_retries(texts: Sequence[str], options: BulkOptions, client: Asy
 async def _retry(
     values: dict[str, object], from_step: str | None, client: AsyncClient, id: UUID
 ) -> TaskState:
+    old = await _try_read(client.task(id))
+    if from_step is not None and old and old.state is TaskState.DEAD:
+        await _try_read(_list_repeated_steps(client, id, from_step))
     if not values:
-        old = await _try_read(client.task(id))
         state = await client.retry(id, from_step=from_step)
         if old and old.state is TaskState.LEASED:
             output.notify_unchanged(f"the task is running; if it hangs, `raftq task restart {id}`")

@@ -11,10 +11,13 @@ from fnmatch import translate
 from functools import cached_property
 from typing import Final
 
+from raftq.protocol.calls import Call
+from raftq.protocol.commands import Signal, SignalWithStart
 from raftq.protocol.errors import Forbidden, InvalidRequest
 from raftq.protocol.fields import NAME_PATTERN
 from raftq.protocol.operations import OPERATIONS, Auditing, Roles, Scoping
 from raftq.protocol.operations import Role as Role
+from raftq.protocol.steps import REPAIR_SIGNAL
 from raftq.protocol.vocabulary import one_of
 
 _TIMESTAMP_FORMAT: Final = "%Y%m%dT%H%M%SZ"
@@ -42,6 +45,11 @@ CLUSTER_WIDE_OPERATIONS: Final = _names_with(Scoping.CLUSTER)
 AUDITED: Final = _names_with(Auditing.ALWAYS)
 """The operations that the audit log records for every token."""
 AUDITED_FOR_OPERATORS: Final = _names_with(Auditing.ALWAYS, Auditing.OPERATORS)
+
+
+def is_repair(call: Call) -> bool:
+    """Return whether a call sends the repair signal, with or without a key or a new task."""
+    return isinstance(call, (Signal, SignalWithStart)) and call.name == REPAIR_SIGNAL
 
 
 @dataclass(frozen=True)
@@ -78,6 +86,12 @@ class Grant:
             roles = " or ".join(role for role in Role if operation in OPERATIONS_OF[role])
             scope = ", for all queues" if operation in CLUSTER_WIDE_OPERATIONS else ""
             raise Forbidden(f"the token {self.name} may not {operation}: it takes {roles}{scope}")
+
+    def require_call(self, operation: str, call: Call) -> None:
+        """Raise Forbidden unless the token allows this call of an operation."""
+        self.require(operation)
+        if is_repair(call) and Roles.OPERATE.value.isdisjoint(self.roles):
+            raise Forbidden(f"the token {self.name} may not repair: it takes operate or admin")
 
     def require_queue(self, queue: str | None) -> None:
         """Raise Forbidden unless the token covers this queue. None stands for all queues."""

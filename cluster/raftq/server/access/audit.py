@@ -12,6 +12,7 @@ from uuid import UUID
 import msgspec
 from msgspec import structs
 
+from raftq.protocol.auth.grants import is_repair
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import (
     Cancel,
@@ -82,7 +83,7 @@ class Audit:
 
     def on_answer(self, who: str, host: str, call: Call, answer: "asyncio.Future[Reply]") -> None:
         """Record a call that changed something or may have, even if its client disconnected."""
-        operation = METHOD_OF[type(call)]
+        operation = "repair" if is_repair(call) else METHOD_OF[type(call)]
         if isinstance(call, HistoryCall):
             self._record_copy(who, host, operation)
         elif _is_housekeeping(call):

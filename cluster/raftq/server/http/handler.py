@@ -206,14 +206,15 @@ class Handler(RequestHandler):
     def log_exception(self, typ: Any, value: Any, tb: Any) -> None:
         """Errors are logged in `write_error`, once."""
 
-    async def execute(self, call: Call, timeout_ms: int) -> Reply:
+    async def execute(self, call: Call, timeout_ms: int, *, is_keyed: bool = True) -> Reply:
+        """Execute a call. Only one call of a request can use the request's idempotency key."""
         deadline = deadline_in(timeout_ms) + wait_seconds(call)
-        idempotency_key = self.request_key()
+        idempotency_key = self.request_key() if is_keyed else None
         if idempotency_key is None and isinstance(call, Enqueue):
             # The client may have used these task ids before.
             idempotency_key = IdempotencyKey(self.context.new_id())
         grant, service, name = self.grant, self.context.service, METHOD_OF[type(call)]
-        grant.require(name)
+        grant.require_call(name, call)
         try:  # The listener has counted the body.
             size_bytes = service.client_memory.start_call(call, 0)
         except RateLimited as rejection:

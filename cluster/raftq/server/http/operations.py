@@ -48,6 +48,7 @@ from raftq.protocol.fields import (
 from raftq.protocol.history import PageSize, RetryTask, TaskReport
 from raftq.protocol.operations import OPERATIONS, HttpRoute, Operation
 from raftq.protocol.options import NewTask, TaskFilter
+from raftq.protocol.repairs import RepairPlan
 from raftq.protocol.replies import (
     Enqueued,
     Leased,
@@ -57,7 +58,8 @@ from raftq.protocol.replies import (
     TaskPage,
     TaskPayload,
 )
-from raftq.protocol.steps import StepName
+from raftq.protocol.restart_points import RestartPoints, restart_points
+from raftq.protocol.steps import StepList, StepName
 from raftq.protocol.topics import Publish, with_overrides
 from raftq.protocol.versions import Since
 from raftq.protocol.wire.edited_calls import TaskArguments, arguments_of, edited_payload
@@ -80,6 +82,7 @@ from raftq.server.http.handler import (
     deadline_in,
 )
 from raftq.server.http.leased_calls import CONVERTER, LEASES_ANSWER, leases_answer
+from raftq.server.http.repairs import RepairBody, read_plan, request_repair
 from raftq.server.http.schedule_secrets import execute_masked
 from raftq.server.monitoring.demand import demand, oldest_ready_age_ms
 
@@ -391,6 +394,31 @@ class RetryEndpoint(Endpoint):
         return self._render(await handler.execute(retry, body.timeout_ms), values)
 
 
+class RestartPointsEndpoint(Endpoint):
+    def answer_kind(self) -> type[Struct]:
+        return RestartPoints
+
+    def _render(self, reply: Reply, values: list[Any]) -> Struct:
+        assert isinstance(reply, StepList)
+        return restart_points(reply)
+
+
+class RepairPlanEndpoint(Endpoint):
+    def answer_kind(self) -> type[Struct]:
+        return form_of(RepairPlan).kind
+
+    async def answer(self, handler: Handler, values: list[Any]) -> Struct:
+        return to_json(await read_plan(handler, values[0], handler.query_timeout_ms()))
+
+
+class RepairEndpoint(Endpoint):
+    def _body_of(self, item: Any) -> _Body:
+        return RepairBody, _no_fields
+
+    async def answer(self, handler: Handler, values: list[Any]) -> Struct:
+        return self._render(await request_repair(handler, values[0], self.decode(handler)), values)
+
+
 class CancelBody(Struct, frozen=True, forbid_unknown_fields=True):
     """POST /v1/tasks/{id}/cancel. With `grace_ms`, a task that has started may clean up for that
     long, so the state in the response is not yet `cancelled`."""
@@ -528,13 +556,17 @@ _KINDS: Final[Mapping[str, type[Endpoint]]] = {
     "lease": LeaseEndpoint,
     "sweep": BulkActionEndpoint,
 }
+_KINDS_BY_ROUTE: Final[Mapping[str, type[Endpoint]]] = {
+    "GET /v1/tasks/{id}/arguments": ArgumentsEndpoint,
+    "GET /v1/tasks/{id}/restart-points": RestartPointsEndpoint,
+    "GET /v1/tasks/{id}/repair": RepairPlanEndpoint,
+    "POST /v1/tasks/{id}/repair": RepairEndpoint,
+}
 
 
 def _endpoint(operation: Operation, route: HttpRoute) -> Endpoint:
-    if "/arguments?" in route.http:
-        return ArgumentsEndpoint(operation, route)
     kind = Endpoint if route.part else _KINDS.get(operation.name, Endpoint)
-    return kind(operation, route)
+    return _KINDS_BY_ROUTE.get(route.http.partition("?")[0], kind)(operation, route)
 
 
 ENDPOINTS: Final = tuple(_endpoint(row, route) for row in OPERATIONS for route in row.routes)

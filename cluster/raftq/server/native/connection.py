@@ -353,7 +353,7 @@ class NativeConnection:
         idempotency_key = request.idempotency_key or self._service.idempotency_key_for(call)
         size_bytes = 0
         try:
-            self.grant.require(name)
+            self.grant.require_call(name, call)
             size_bytes = self._memory.start_call(call, len(request.params))
             needs_task = self.grant.queues or (self._hidden and self._hidden.may_be_erased_by(call))
             answer = None if needs_task else self._service.begin(call, deadline, idempotency_key)

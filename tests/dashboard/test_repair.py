@@ -1,0 +1,65 @@
+"""The dashboard lists the affected steps before a repair, or a retry from a step."""
+
+import pytest
+from playwright.sync_api import expect
+from tests.dashboard.actions import (
+    check_fit_and_accessibility,
+    expect_text,
+    ignore_errors,
+    open_view,
+    press,
+)
+from tests.dashboard.browser import CHROMIUM
+from tests.support.real_nodes.durable_tasks import dead_payroll
+from tests.support.real_nodes.nodes import new_queue
+from tests.support.real_nodes.secured import SecuredCluster
+
+from raftq.protocol.steps import REPAIR_SIGNAL
+
+pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh")
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with SecuredCluster(tmp_path_factory.mktemp("nodes"), size=1) as cluster:
+        yield cluster
+
+
+def test_a_repair_confirms_only_the_plan_that_was_shown(page, client):
+    id = dead_payroll(client, "payroll", people=40)
+    page.set_viewport_size({"width": 390, "height": 800})
+    open_view(page, f"task?id={id}")
+    press(page, "Repair")
+    expect_text(page, "(1): pay-1", ", ".join(f"pay-{n}" for n in range(2, 40)))
+    check_fit_and_accessibility(page, f"task?id={id}")
+    page.route("**/v1/tasks/**", lambda route: None)  # The page must not see the task in between.
+    client.retry(id)
+    (lease,) = client.lease("payroll", worker="w1", takes_failures=True)
+    client.fail(lease.token, "OSError: 503", is_final=True)
+    page.unroute_all(behavior="ignoreErrors")
+    press(page, "Confirm")
+    expect(page.get_by_role("dialog").get_by_role("alert")).to_be_visible()
+    ignore_errors(page, "409")
+    assert client.steps(id).signals == []
+    press(page, "Back")
+    expect(page.locator("dialog")).to_have_count(0)
+    press(page, "Repair", "Confirm")
+    expect(page.locator("h1")).to_contain_text("ready")
+    records = client.steps(id)
+    assert (len(records.steps), [x.name for x in records.signals]) == (39, [REPAIR_SIGNAL])
+    expect(page.get_by_text(REPAIR_SIGNAL)).to_have_count(0)
+
+
+@pytest.mark.parametrize("button", ["Retry", "Edit and retry"])
+def test_a_retry_from_a_step_lists_what_it_repeats_before_the_confirmation(page, client, button):
+    id = dead_payroll(client, new_queue())
+    open_view(page, f"task?id={id}")
+    press(page, button)
+    warning = page.get_by_role("dialog").get_by_role("alert")
+    for step, listed in {"pay-0": "(2): pay-0, pay-2", "pay-1": "(1): pay-2"}.items():
+        page.get_by_label("Recorded steps").select_option(step)
+        expect(warning).to_contain_text(listed)
+    assert client.task(id).state == "dead"
+    press(page, "Confirm")
+    expect(page.locator("h1")).to_contain_text("ready")
+    assert [step.name for step in client.steps(id).steps] == ["pay-0"]
