@@ -97,6 +97,8 @@ app_version: The version of the App.
 args: The positional arguments.
 RetryBody.args: All positional arguments. Omit it to keep them.
 RetryBody.kwargs: All keyword arguments. Omit it to keep them.
+RestartPoints.kept: For each possible `from_step`, the number of `steps` that the task keeps.
+RestartPoints.steps: The successful steps and waits, in order.
 TaskArguments.hidden: Why the arguments are missing, if codecs have encrypted or offloaded them.
 TaskArguments.is_editable: Whether a retry can replace the arguments.
 at_least: Nothing changes if the sum would be lower.

@@ -5,7 +5,6 @@ task decides whether it is safe; see `app/durable/repair.py`.
 """
 
 from hashlib import blake2b
-from typing import Final
 
 import msgspec
 from msgspec import Struct
@@ -13,10 +12,7 @@ from msgspec import Struct
 from raftq.protocol.errors import Conflict
 from raftq.protocol.fields import TaskId, TaskState, UuidOf
 from raftq.protocol.replies import TaskStatus
-from raftq.protocol.steps import FailedStep, RecordedStep, StepList
-
-_INTERNAL_PREFIX: Final = "raftq."
-"""Precedes the names of the records that workers make for themselves."""
+from raftq.protocol.steps import INTERNAL_PREFIX, FailedStep, RecordedStep, StepList
 
 
 class RepairPlan(Struct, frozen=True):
@@ -85,4 +81,4 @@ def _fingerprint(records: StepList) -> str:
 
 
 def _is_public(record: RecordedStep | FailedStep) -> bool:
-    return not record.name.startswith(_INTERNAL_PREFIX)
+    return not record.name.startswith(INTERNAL_PREFIX)

@@ -185,7 +185,9 @@ async def _record_escapes(
         if journal.attempt.is_strict:
             _record_other_tries(journal, verdict)
         escaped_wait = failures.escaped_wait(journal.calls.last_step, error)
-        journal.signals.advise_and_mark_escaped(journal.calls.last_step)
+        journal.signals.advise_and_mark_escaped(
+            journal.calls.last_step, journal.state.restart_advice
+        )
     try:
         await journal.recorder.record_failures(driver, [], escaped_wait)
     except RaftqError as rejection:  # It must not hide the task's own error.

@@ -77,6 +77,7 @@ class StepRecorder:
         if self._uses_codec or has_encoded(recorded):
             decoding = self.codec.decode(recorded, may_block=driver.turns is None)
             recorded = await self._state.unless_codecs_fail(decoding)
+        self._state.restart_advice.load(recorded)
         self.step_count, self._reported_divergence = len(recorded.steps), recorded.divergence
         self.earlier_divergence = recorded.divergence
         return recorded
@@ -136,6 +137,7 @@ class StepRecorder:
         children = in_parts(follow_ups) if follow_ups else ()
         reply = await self._checkpoint(driver, step, ended_at, stored, children)
         self.step_count += reply.is_new
+        self._state.restart_advice.add(reply.step)
         if self.dies_after_step:
             self._state.abandon(f"the test killed the worker after step {step.name!r}")
 
@@ -200,6 +202,7 @@ class StepRecorder:
         if step is None:
             return None
         self.step_count, self.has_new_steps = self.step_count + 1, True
+        self._state.restart_advice.add(step)
         return await self.decoded(driver, step)
 
     async def widen_wait(self, driver: StepDriver, name: str, signals: list[str]) -> RecordedStep:

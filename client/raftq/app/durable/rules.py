@@ -210,7 +210,8 @@ def check_arguments(journal: StepJournal, operation: DurableOperation, record: S
     given, recorded = operation.note.arguments, record.note.arguments
     are_checked = given is not None and recorded is not None
     if are_checked and given != recorded and journal.replay.is_binding(record):
-        journal.state.diverge(f"step {operation.name!r} was recorded with other arguments")
+        how = f"step {operation.name!r} was recorded with other arguments"
+        journal.state.diverge(how, from_step=record.name)
 
 
 def _discard(journal: StepJournal, record: StepRecord, why: str) -> NoReturn:

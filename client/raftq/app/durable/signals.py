@@ -16,6 +16,7 @@ from raftq.app.durable.failures import shortened
 from raftq.app.durable.notes import Malformed, Note
 from raftq.app.durable.recorder import StepRecorder
 from raftq.app.durable.replay import Replay
+from raftq.app.durable.restart_advice import RestartAdvice
 from raftq.app.errors import UnreadableResult
 from raftq.app.serialization.stored_results import ValueType
 from raftq.protocol.commands import WaitItem
@@ -86,7 +87,9 @@ class Signals:
                     return True
         return False
 
-    def advise_and_mark_escaped(self, last_step: RecordedStep | None) -> None:
+    def advise_and_mark_escaped(
+        self, last_step: RecordedStep | None, restart: RestartAdvice
+    ) -> None:
         """After a failed attempt, add recovery advice to the error of each malformed signal.
 
         If its wait was the task's last operation, also mark the signal as escaped, so that a retry
@@ -98,8 +101,7 @@ class Signals:
                 error.add_note("Send a correct signal, and retry the task if it is dead.")
             else:
                 error.add_note(
-                    f"Send a correct signal, and retry with --from-step {name!r}. That forgets "
-                    "the later steps, so first check that none has charged or undone anything."
+                    f"Send a correct signal, and retry from its wait: {restart.text(name)}."
                 )
 
     def _mark(self, name: str, mark: Malformed, error: UnreadableResult) -> None:

@@ -13,6 +13,7 @@ from typing import Final, NoReturn, TypeAlias, TypeVar
 
 from raftq.app.durable.attempt import DurableAttempt
 from raftq.app.durable.failures import shortened
+from raftq.app.durable.restart_advice import RestartAdvice
 from raftq.app.errors import CodecError, InvalidStep, Suspended
 from raftq.app.errors.groups import leaves
 from raftq.protocol.commands import AgainItem, CancelledItem, SuspendItem
@@ -58,6 +59,7 @@ class RunState:
     def __init__(self, attempt: DurableAttempt) -> None:
         self._attempt: Final = attempt
         self._tentative_stop: Stop | None = None
+        self.restart_advice: Final = RestartAdvice(attempt.task_id)
         self.stop: Stop | None = None
         self.fatal: Exception | None = None
         """The error that ends a strict task, even if the task catches it."""
@@ -182,7 +184,7 @@ class RunState:
         self.lost_order = self.lost_order or shortened(text)
         self._attempt.warn("replay_order_lost", divergence=how, advice=_ORDER_ADVICE)
 
-    def diverge(self, how: str) -> None:
+    def diverge(self, how: str, from_step: str = "") -> None:
         """Report that the replay differs from the recorded run. A strict task ends here."""
         self.note_divergence(how)
         if self._attempt.is_strict:
@@ -192,7 +194,7 @@ class RunState:
                 "under `if run.patched(…)` and the old under `else`, and add that name to "
                 "@app.durable(patches=[…]), or give a renamed step "
                 "run.options(formerly=…), and retry the task. If you have edited the arguments, "
-                "retry it with --from-step, which runs that step and all later ones again"
+                f"change them back, or retry it from a step: {self.restart_advice.text(from_step)}"
             )
             self.end_strict_task(InvalidStep(message))
         self._attempt.warn("replay_diverged", divergence=how)

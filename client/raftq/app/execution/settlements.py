@@ -22,6 +22,7 @@ from raftq.protocol.errors import (
     TaskCancelled,
 )
 from raftq.protocol.replies import SettledTask
+from raftq.protocol.steps import REPAIR_SIGNAL
 
 _log = logging.getLogger(__name__)
 _LEASE_CODES: Final = frozenset({LeaseLost.code, TaskCancelled.code})
@@ -80,10 +81,10 @@ def rejected_wait(item: SuspendItem, reply: SettledTask) -> InvalidStep:
 
 def log_unread_signals(run: Run, reply: SettledTask) -> None:
     """Warn about the signals that were discarded when a task succeeded."""
-    if reply.unread_signals:
+    if names := [name for name in reply.unread_signals if name != REPAIR_SIGNAL]:
         fields = {
-            "signals": ", ".join(dict.fromkeys(reply.unread_signals)),
-            "count": len(reply.unread_signals),
+            "signals": ", ".join(dict.fromkeys(names)),
+            "count": len(names),
             "advice": "the task finished without waiting for these signals, so they are lost",
         }
         _log.warning("signals_unread", extra={**run._log_fields, **fields})
