@@ -17,6 +17,7 @@ DEPLOYMENTS = (
     "if deleted gradually",
     "operator's release",
 )
+STAGED_DEPLOYMENTS = ("stages in any order", "patch dropped", "name removed", "stage skipped")
 
 
 def distinct_deployments(seed):
@@ -168,6 +169,8 @@ class _Generator:
 
     def deployment(self):
         kind = self._pick(*DEPLOYMENTS, *DEPLOYMENTS[:3], DEPLOYMENTS[0])
+        if self._one_in(5):
+            kind = self._pick(*STAGED_DEPLOYMENTS, *STAGED_DEPLOYMENTS[:1] * 2)
         program = self._program(kind)
         if kind == "operator's release" and any(x.kind in p.EXCEPTION_EDITS for x in program.edits):
             kind = "rollback"  # A release cannot supply a missing class.
@@ -176,7 +179,7 @@ class _Generator:
             edit.declaration in p.PATCHES[1:] or p.is_patched_in_branch(program, edit)
             for edit in program.edits
         )
-        if kind == "if deleted gradually" and is_early:
+        if kind == "if deleted gradually" and is_early and not program.declares_patches:
             program = replace(program, keeps_patch_calls=True)
         return p.Deployment(
             program,
@@ -198,10 +201,11 @@ class _Generator:
             has_codecs=self._one_in(10),
             has_early_signals=self._one_in(5),
             seed=self._random.randrange(1_000),
+            declares_patches=kind in STAGED_DEPLOYMENTS or self._one_in(2),
         )
         checked = (*p.PATCHES, "patched", "formerly", "compatible", "compatible")
         first = self._pick(checked, checked, checked, ["version"], ["none"])
-        if kind.startswith("if deleted"):
+        if kind.startswith("if deleted") or kind in STAGED_DEPLOYMENTS:
             first = p.PATCHES
         elif kind == "operator's release":
             first = self._pick(p.PATCHES, ["version"])
@@ -238,6 +242,14 @@ class _Generator:
             case "if deleted gradually":
                 both = p.NEW, p.CLEANED
                 return (*self._random.sample(both, 2), *mixed(*both), p.CLEANED)
+            case "stages in any order":
+                return (*mixed(p.OLD, p.PARTIAL, p.NEW, p.CLEANED, p.CLEANED), p.NEW)
+            case "patch dropped":
+                return (*mixed(p.NEW, p.CLEANED, p.DROPPED), p.DROPPED)
+            case "name removed":
+                return (*mixed(p.DROPPED, p.REMOVED), p.REMOVED)
+            case "stage skipped":
+                return (*runs(self._pick(p.NEW, p.CLEANED), 1, waits), p.REMOVED, p.DROPPED)
         return (*start, p.OLD)
 
 

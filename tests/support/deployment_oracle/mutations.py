@@ -1,16 +1,27 @@
 """Ways to disable one rule for changed code, each with a deployment that needs the rule."""
 
+from contextlib import contextmanager
 from functools import partial
+from types import SimpleNamespace
 from typing import NamedTuple
 from unittest.mock import patch
 
 from msgspec.structs import replace
-from tests.support.deployment_oracle.examples import AT_ONCE, ROLLBACK, deploy, edit, replaced
+from tests.support.deployment_oracle.examples import (
+    AT_ONCE,
+    ROLLBACK,
+    changed_value,
+    deploy,
+    edit,
+    replaced,
+)
 from tests.support.deployment_oracle.programs import (
     ADDED,
     CLEANED,
+    DROPPED,
     NEW,
     OLD,
+    REMOVED,
     SHARED,
     Deployment,
     Flag,
@@ -20,7 +31,14 @@ from tests.support.deployment_oracle.programs import (
     Wait,
 )
 
-from raftq.app.durable import added_signals, other_releases, spawns
+from raftq.app.durable import (
+    added_signals,
+    declared_patches,
+    journal,
+    other_releases,
+    replay,
+    spawns,
+)
 from raftq.app.durable.patch_trials import UndeclaredPatches
 from raftq.app.durable.patches import Patches
 from raftq.app.durable.recorder import StepRecorder
@@ -53,6 +71,22 @@ def _without_delay(*args, original=other_releases._wait_for_newer_code):
     return replace(original(*args), timeout_ms=1)
 
 
+def _declared(*releases, first=()):
+    return deploy(releases, *first, changed_value("patched", Step("offer")), declares_patches=True)
+
+
+def _with_unbound_marker(recorder, name, operation, _before, original=StepRecorder.add_marker):
+    original(recorder, name, operation, operation.name)
+
+
+@contextmanager
+def _unbound():
+    """Either the stages or the marker alone would keep older code from the task."""
+    marker = patch.object(StepRecorder, "add_marker", _with_unbound_marker)
+    with marker, patch.object(journal, "missing_code", return_value=None):
+        yield
+
+
 _WAIT = Wait("wait", style="explicit")
 _WIDENED = edit("add a signal", "compatible", _WAIT, replace(_WAIT, signals=(SHARED, ADDED)))
 
@@ -82,6 +116,21 @@ MUTATIONS = {
     ),
     "only its if reaches a marker": Mutation(
         _returning(Replay, "note_call"), deploy((NEW, CLEANED), replaced("patched"))
+    ),
+    "a declared patch does not bind": Mutation(partial(_unbound), _declared(*ROLLBACK)),
+    "a retired patch does not bind": Mutation(partial(_unbound), _declared(CLEANED, OLD, NEW)),
+    "retired code continues an old task": Mutation(
+        _returning(declared_patches, "may_need_old_branch", False), _declared(OLD, CLEANED, NEW)
+    ),
+    "retired code leaves a new task": Mutation(
+        _returning(declared_patches, "may_need_old_branch", True),
+        _declared(NEW, CLEANED, first=[Sleep("first")]),
+    ),
+    "retired code misses the marker": Mutation(
+        _returning(Replay, "reach_marker"), _declared(NEW, CLEANED)
+    ),
+    "a dropped patch binds": Mutation(
+        _replacing(replay, "PatchStage", SimpleNamespace(DROPPED=None)), _declared(DROPPED, REMOVED)
     ),
     "a former name is ignored": Mutation(
         _replacing(Replay, "step_names", lambda _replay, name, former: (name, former)),

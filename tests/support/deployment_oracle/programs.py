@@ -130,6 +130,7 @@ class Program(Node):
     keeps_patch_calls: bool = False
     """Whether the release that deletes an `if` still calls `patched`, and ignores the answer."""
     seed: int = 0
+    declares_patches: bool = False
 
     @property
     def edits(self):
@@ -138,10 +139,20 @@ class Program(Node):
 
 OLD, PARTIAL, NEW, CLEANED = range(4)
 """The releases have no edit, the first edit, all edits, and all edits without their `if`."""
+DROPPED, REMOVED = range(4, 6)
+"""These releases have the code of CLEANED, and the later stages of its declared patches."""
+_KEYWORDS = {CLEANED: "retired_patches", DROPPED: "dropped_patches"}
 
 
 def edits_in(program, release):
     return program.edits[:release]
+
+
+def declared_patches(program, release):
+    """Return a keyword of `app.durable`, and its names."""
+    edits = edits_in(program, release) if program.declares_patches and release != REMOVED else ()
+    names = tuple(edit.name for edit in edits if edit.declaration in PATCHES)
+    return _KEYWORDS.get(release, "patches"), names
 
 
 def is_patched_in_branch(program, edit):

@@ -61,7 +61,7 @@ class _Round:
         """Deleting an `if` whose old branch the task takes is an undeclared edit too."""
         has_passed = any(edit.name in x.places and not self._has(x, edit) for x in self._runs)
         if edit.declaration in p.PATCHES:
-            return has_passed and p.CLEANED in self.releases
+            return has_passed and p.CLEANED in self.releases and not self._program.declares_patches
         is_mixed = len({self._has(run, edit) for run in self._runs if edit.name in run.places}) > 1
         return edit.declaration == "none" and is_mixed
 
@@ -100,9 +100,17 @@ class _Round:
         for at, run in enumerate(self._runs):
             if run.ending == "needs code" and not self._is_undeclared:
                 earlier = self._runs[:at]
-                has_newer = any(x.release > run.release for x in earlier)
-                _require(has_newer, "the newest code waits for newer code", run.detail)
+                may_wait = any(self._may_leave(run.release, x.release) for x in earlier)
+                _require(may_wait, "the newest code waits for newer code", run.detail)
                 _require(not any(x.is_released for x in earlier), "release ignored", run.detail)
+
+    def _may_leave(self, release, other):
+        """Return whether a release may wait for code after another one has run the task."""
+        if release < p.NEW or not self._program.declares_patches:
+            return other > release
+        if release == p.CLEANED:
+            return any(edit.declaration in p.PATCHES for edit in self._edits[other:])
+        return release == p.REMOVED and other < p.DROPPED
 
     def _has_stopped(self, run):
         return run.ending == "dead" or (run.ending == "failed" and "Down" not in run.detail)
@@ -146,6 +154,8 @@ class _Round:
             return True
         if not self._has(first, edit):
             return not is_new
+        if self._program.declares_patches:
+            return is_new
         return is_new or any(f"old {edit.name}" in run.places for run in old)
 
     def _check_effects(self, reference):
@@ -198,7 +208,9 @@ class _Round:
         return {fee for name, fee in used if name in names}
 
     def _may_mix_values(self, edit):
-        """Code without the `if` passes a marker, and its records do not show which value it had."""
+        """Code without the `if` passes an undeclared patch, and does not record its own value."""
+        if self._program.declares_patches:
+            return self._is_released
         releases = [run.release for run in self._runs if edit.name in run.places]
         return releases != sorted(releases) or self._is_by_name or self._is_undeclared
 
@@ -297,6 +309,8 @@ class _Round:
 
     def _check_verdict(self, findings, earlier, runs):
         """Compare the findings with the runs of their release, up to the next deployment."""
+        if any(run.release == p.REMOVED for run in earlier):  # Its records look like old ones.
+            findings = {kind: text for kind, text in findings.items() if kind != "patch_order"}
         events = [event for run in runs for event in self._problems(earlier, run)]
         _require(findings or not events, "the check missed a problem", events)
         if "late" in findings:  # What follows may depend on the value of the late step.

@@ -106,10 +106,13 @@ class Shop:
         module = "shop.shipping" if "child's module" in kinds else "shop.tasks"
         queue = "other" if "child's queue" in kinds else "children"
         version = p.version_of(program, release)
-        self.app._registry._named = self._declare(version, self._argument_type, queue, module)
+        patches = p.declared_patches(program, release)
+        self.app._registry._named = self._declare(
+            version, patches, self._argument_type, queue, module
+        )
         exec(source_of(program, release), self._names)
 
-    def _declare(self, version, argument_type, child_queue, child_module):
+    def _declare(self, version, patches, argument_type, child_queue, child_module):
         def parent(round_: int, state: int) -> int:
             log = self.trial.start_run(round_, state)
             return self._names["main"](raftq.current(), log, round_, state)
@@ -125,6 +128,7 @@ class Shop:
 
         self.app._registry._named = {}
         options = {"version": version, "max_attempts": 5, "backoff": 1, "max_crashes": 1_000}
+        options.update([patches])
         self.app.durable(name="parent", **options)(async_parent if self._is_async else parent)
         function = async_child if self._is_async else child
         function.__name__ = function.__qualname__ = "child"  # With `name=`, it has no module.

@@ -21,7 +21,7 @@ class _Writer:
     def __init__(self, program, release):
         self._program = program
         self._edits = {edit.name for edit in p.edits_in(program, release)}
-        self._has_patches = release != p.CLEANED
+        self._has_patches = release < p.CLEANED
         self._loops = 0
 
     def function(self):

@@ -62,6 +62,7 @@ class _Trial(FaultyWorker):
         for number in range(_RUNS_MAX):
             run = Run(releases[min(number, len(releases) - 1)])
             if runs:
+                run.round, run.state = runs[-1].round, runs[-1].state  # Unless the function begins.
                 await self._prepare(run)
             runs.append(run)
             await self._run_parent(run)
