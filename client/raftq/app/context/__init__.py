@@ -19,6 +19,7 @@ from raftq.app.context import emitting
 from raftq.app.durable import children, ending, spawns, waits
 from raftq.app.durable.attempt import DurableAttempt
 from raftq.app.durable.drivers import StepDriver, run_blocking
+from raftq.app.durable.dropped_signals import log_duplicate
 from raftq.app.durable.journal import DurableRun, StepJournal
 from raftq.app.durable.operation import DurableOperation
 from raftq.app.durable.rules import Boundary
@@ -757,6 +758,9 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         if journal is None or self._running_step or running_loop() is None:
             return None
         return journal.async_driver().turns
+
+    def _note_duplicate_signal(self, step: Any, task: UUID, name: str, is_certain: bool) -> None:
+        log_duplicate(self._journal, step, task, name, is_certain)
 
     def _note_enqueue(self) -> None:
         if (run := self._run) is not None and run._journal is not None:

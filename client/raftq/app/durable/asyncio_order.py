@@ -34,6 +34,9 @@ def install() -> None:
         has_timed_out = bool(pending) and (wants_all or not done)
         if has_timed_out:
             turns.has_timed_out = True  # `Turns` may warn that the timeout is not recorded.
+        elif options.get("return_when") == asyncio.FIRST_COMPLETED:
+            run: Any = current_run.get()
+            run._journal.calls.sleeps.note_losers(pending)
         turns.raise_if_spinning(done)
         # Follow the order of the arguments. Any future that is not among them comes last.
         ordered = dict.fromkeys(turns.in_order(futures) + turns.in_order(done | pending))

@@ -5,6 +5,7 @@ from typing import Final
 
 from raftq.app.durable.attempt import DurableAttempt
 from raftq.app.durable.operation import DurableOperation
+from raftq.app.durable.sleep_races import SleepRaces
 from raftq.app.errors import InvalidStep
 from raftq.protocol.steps import RecordedStep
 from raftq.protocol.wire.envelope import HIDDEN
@@ -29,6 +30,7 @@ class Calls:
         cancellations at the call."""
         self._keys: Final[dict[str, str]] = {}
         """The name of each step, by the name from which its idempotency key is derived."""
+        self.sleeps: Final = SleepRaces(attempt)
         self.has_started_any = False
         self.open: Final[dict[DurableOperation, None]] = {}
         self.last_step: RecordedStep | None = None
@@ -78,6 +80,7 @@ class Calls:
         if isinstance(outcome, RecordedStep):
             self._claims[operation.name] = None
             self.last_step = outcome
+            self.sleeps.note_outcome(operation, outcome)
         else:
             self._claims.pop(operation.name, None)
 

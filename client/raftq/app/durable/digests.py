@@ -32,6 +32,7 @@ _CALL_BYTES: Final = 5
 """Each half of a digest in `Note.child_calls`. The note of the largest group then has 28 kB."""
 _Jobs: TypeAlias = Sequence[Sequence[Raw]]
 _Digest: TypeAlias = Callable[[Sequence[Raw]], bytes]
+_Call: TypeAlias = tuple[str, str, Any, list[Any]]
 _encode: Final = msgspec.msgpack.Encoder().encode
 _outline_decoder: Final = msgspec.msgpack.Decoder(tuple[str, str, Any, list[tuple[Any, Raw]]])
 _COMPOUND: Final = frozenset({dict, tuple, FunctionType})
@@ -138,11 +139,14 @@ def of_outlines(outlines: Sequence[Raw | Sequence[Raw]]) -> bytes:
 
 def _unordered_digest(outlines: Sequence[Raw]) -> bytes:
     """Return a digest of outlines that ignores the order of the items inside each argument."""
-    calls = [
+    return _digest(_encode(_unordered_calls(outlines)))
+
+
+def _unordered_calls(outlines: Sequence[Raw]) -> list[_Call]:
+    return [
         (name, queue, keys, [(place, _unordered(value)) for place, value in arguments])
         for name, queue, keys, arguments in map(_outline_decoder.decode, outlines)
     ]
-    return _digest(_encode(calls))
 
 
 def _unordered(stored: Raw) -> bytes:
@@ -202,6 +206,23 @@ def _pair_remaining(
             digest = digest_of(outlines)[: len(recorded[0])]  # Recorded digests may be shortened.
             if matches := unpaired[digest]:
                 pairs[index] = matches.popleft()
+
+
+def with_recorded_names(calls: _Jobs, renamings: Sequence[Mapping[str, str]], note: Note) -> _Jobs:
+    """Apply to each job the first renaming of tasks, if any, that gives it a recorded digest."""
+    recorded = set(_split(note.child_calls, _CALL_BYTES)[1::2])
+
+    def renamed(job: Iterable[_Call], names: Mapping[str, str]) -> list[Raw]:
+        return [Raw(_encode((names.get(name, name), *rest))) for name, *rest in job]
+
+    def as_recorded(outlines: Sequence[Raw]) -> Sequence[Raw]:
+        unordered = _unordered_calls(outlines)
+        for names in (dict[str, str](), *renamings):
+            if of_outlines(renamed(unordered, names))[:_CALL_BYTES] in recorded:
+                return renamed(map(_outline_decoder.decode, outlines), names)
+        return outlines
+
+    return [*map(as_recorded, calls)]
 
 
 def _split(digests: bytes, size: int) -> list[bytes]:

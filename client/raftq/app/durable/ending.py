@@ -23,7 +23,9 @@ from raftq.app.durable.state import Stop, stop_for_upgrade
 from raftq.app.durable.turns import POLL_SECONDS, Turn
 from raftq.app.errors import CancelRequested, InvalidStep, Suspended
 from raftq.app.errors.groups import leaves
+from raftq.app.tasks.arguments import CallArguments
 from raftq.app.tasks.drafts import in_parts
+from raftq.app.tasks.stored_arguments import keep_unknown_fields
 from raftq.app.tasks.task import Invocation
 from raftq.protocol.commands import AgainItem, CancelledItem, SuspendItem
 from raftq.protocol.errors import RaftqError
@@ -319,5 +321,6 @@ def start_round(run: DurableRun, invocation: Invocation, result: object) -> None
         has_backoff=invocation.has_backoff,
         inherited_secrets=invocation.secret_places,
     )
+    payload = keep_unknown_fields(invocation, CallArguments(result.args, result.kwargs), payload)
     item = AgainItem(run.token, payload, in_parts(run.follow_ups))
     journal.state.request_stop(Stop("the task starts a new round", item))

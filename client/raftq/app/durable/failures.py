@@ -182,7 +182,9 @@ class Failures:
                 shown, message = headline(error)
                 text = type_name(type(shown)) + ("" if is_brief else f": {message}")
                 exception = exception_records.record_of(error, only_class=is_brief)
-                note = structs.replace(note, exception=exception, children=None, child_calls=b"")
+                note = structs.replace(
+                    note, exception=exception, children=None, child_calls=b"", child_tasks=None
+                )
             text = shortened(prefix + self._secrets.text(text))
             stored = FailedStep(operation.name, position, text, True, notes.encode(note))
             if operation.began_at:

@@ -47,6 +47,8 @@ class Note(Struct, omit_defaults=True, gc=False):
     """For a spawn, one digest of all jobs in their order. Older workers do not record it."""
     child_calls: bytes = field(default=b"", name="k")
     """For a spawn, digests of the jobs that a compatible change of a child does not affect."""
+    child_tasks: list[str] | None = field(default=None, name="ct")
+    """For a spawn, the modules and names of its tasks, with which a moved one is recognized."""
     is_loose: bool = field(default=False, name="l")
     """Whether a replay may skip or reorder the operation, because it was called inside another
     step or from another thread."""

@@ -12,7 +12,7 @@ from uuid import UUID
 
 import msgspec
 
-from raftq.app.durable import digests, notes, rules
+from raftq.app.durable import digests, moved_children, notes, rules
 from raftq.app.durable.children import decode_ids
 from raftq.app.durable.drivers import StepDriver
 from raftq.app.durable.journal import StepJournal
@@ -23,6 +23,7 @@ from raftq.app.jobs.job import Job
 from raftq.app.tasks.drafts import DraftBatch
 from raftq.app.tasks.flows import Group, Predecessors, not_a_workflow
 from raftq.app.tasks.keys import unaligned_keys
+from raftq.app.tasks.task import TaskOwner
 from raftq.protocol.fields import OnConflict
 from raftq.protocol.steps import RecordedStep, StepKind
 
@@ -81,6 +82,7 @@ async def spawn(
         children=[*map(digests.of_job, children)],
         all_children=digests.of_outlines(children),
         child_calls=digests.of_calls(calls),
+        child_tasks=moved_children.full_names(calls),
     )
     step = rules.unwrap(
         await rules.operate(journal, driver, name, (StepKind.VALUE,), note, perform)
@@ -115,7 +117,7 @@ def _draft_as_recorded(
         return _draft(name, work, make_plan)
 
     def count_matches(drafted: _Drafted) -> int:
-        return len(digests.find_jobs(drafted.children, drafted.calls, record.note))
+        return len(_find_jobs(journal, drafted.children, drafted.calls, record.note))
 
     try:
         drafted = _draft(name, work, make_plan)
@@ -169,7 +171,7 @@ def _match_children(
     if (indexes := digests.pair_jobs(planned, note)) is not None:
         return indexes
     count = len(note.children)
-    pairs = digests.find_jobs(planned[:count], calls[:count], note)
+    pairs = _find_jobs(journal, planned[:count], calls[:count], note)
     are_all_paired = len(pairs) == len(planned) == count
     if not are_all_paired:
         # In an old record without `child_calls`, a task's new queue looks like other members.
@@ -183,6 +185,13 @@ def _match_children(
             )
     unmatched = iter(sorted(set(range(count)) - set(pairs.values())))
     return [pairs[index] if index in pairs else next(unmatched) for index in range(count)]
+
+
+def _find_jobs(
+    journal: StepJournal, planned: _Outlines, calls: _Outlines, note: Note
+) -> dict[int, int]:
+    tasks = cast(TaskOwner, journal.attempt.app).tasks
+    return digests.find_jobs(planned, moved_children.as_recorded(tasks, planned, calls, note), note)
 
 
 def _is_uniform(planned: _Outlines, pairs: dict[int, int]) -> bool:

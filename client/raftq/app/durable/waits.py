@@ -13,6 +13,7 @@ A signal that has already arrived is received under the current lease, which sav
 import asyncio
 import hashlib
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
@@ -69,7 +70,9 @@ async def sleep(
     if duration is None:
         raise InvalidStep(f"the sleep {name!r} needs a duration or a datetime, but got None")
     item = WaitItem(journal.attempt.token, journal.attempt.checked_name(name), *_expiry(duration))
-    await _wait(journal, driver, item, (StepKind.SLEEP,))
+    may_race = driver.turns is not None and not journal.replay.has_record(item.name)
+    with journal.calls.sleeps.watching(item, journal.state) if may_race else nullcontext():
+        await _wait(journal, driver, item, (StepKind.SLEEP,))
 
 
 async def for_signal(

@@ -41,6 +41,7 @@ from raftq.app.serialization.type_hints import hints_as_tags
 from raftq.app.tasks.drafts import in_parts
 from raftq.app.tasks.flows import JOIN, WHEN_FAILED
 from raftq.app.tasks.retry_rules import pause_ms
+from raftq.app.tasks.stored_arguments import warn_of_unknown_fields
 from raftq.app.tasks.task import Invocation, Task
 from raftq.client.async_client import AsyncClient
 from raftq.client.transport.fail_fast import full_timeout
@@ -113,6 +114,9 @@ def prepare_run(app: CallReader, run: Run, packed: Envelope, takes_results: bool
     """Decode a complete call, and give `run` the task's secrets, log setting and backoff."""
     invocation = _invocation_of(app, run, packed, takes_results)
     run.secrets, run.keeps_log = invocation.secrets, invocation.task._keeps_logs
+    # The listeners of a topic often declare only the fields that they need.
+    if not (packed.extras.is_json and is_copy(run.task_id)):
+        warn_of_unknown_fields(invocation)
     if invocation.has_backoff:
         run.pause_ms = default_retry_delay  # The cluster applies the call's own backoff.
     elif (options := invocation.task._policy.fixed) is not None and options.backoff is not None:

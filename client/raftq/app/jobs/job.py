@@ -4,6 +4,7 @@ import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeAlias, TypeVar
@@ -26,6 +27,7 @@ from raftq.client.arguments.iterables import listed
 from raftq.client.arguments.times import Duration
 from raftq.client.async_client import AsyncClient
 from raftq.client.direct_calls import Inline
+from raftq.client.methods.steps import duplicate_listener
 from raftq.client.transport.forks import after_fork
 from raftq.common.paths import expand_home
 from raftq.protocol import limits
@@ -234,7 +236,8 @@ class Job(JobFeed, Generic[R_co]):
                 values. Defaults to None.
             idempotency_key: If the task has received a signal with this name and key, the call
                 succeeds and sends nothing, even if the task has finished. In a step's function, it
-                defaults to a key that is derived from the step and the value.
+                defaults to a key that is derived from the step and the value, and the worker logs
+                each signal that this key drops. In a loop, pass the id of each event.
 
         Raises:
             Conflict: The task has finished, or has 100 signals that it has not waited for.
@@ -620,11 +623,14 @@ def with_key(
             with suppress(UnknownTask):  # `client` is for another cluster than this task's.
                 step_state["sequence"] = (await client.task(run.task_id)).sequence
         task_sequence = step_state.get("sequence", 0)
+        outer = duplicate_listener.set(partial(run._note_duplicate_signal, step))
         try:
             return await send(client, f"{digest.hex()}:{task_sequence}:{occurrence}")
         except Conflict as error:
             if not needs_newer_nodes(error):
                 raise
+        finally:
+            duplicate_listener.reset(outer)
         return await send(client, None)  # Older nodes do not support keys on signals.
 
     return send_with_derived_key

@@ -33,6 +33,7 @@ from raftq.app.serialization import envelope
 from raftq.app.serialization.secrets import is_secret
 from raftq.app.tasks.flows import WHEN_FAILED
 from raftq.app.tasks.patch_stages import PatchStage
+from raftq.app.tasks.stored_arguments import unknown_fields
 from raftq.app.tasks.task import Invocation, Task
 from raftq.app.testing.call import InlineCall
 from raftq.app.testing.memory_access import AppUnderTest
@@ -81,6 +82,7 @@ _NOTICES: Final = {
         "check that this code has the new branch, including its values; "
         "@app.durable(patches=[…]) keeps the tasks of future patches from older code"
     ),
+    "unknown_field": "unless you have removed it on purpose, check that they can run without it",
     "other_app": "replay that App too, or pass --serves QUEUE if the queue is this App's",
 }
 _diverting: Final = threading.RLock()
@@ -100,7 +102,7 @@ class ReplayFinding:
         kind: A problem is "fails", "diverges", "late", "needs_code", "unknown_task",
             "patch_order", "patch_name", "unreadable_call" or "unchecked". A notice is "skips",
             "raises", "added_signal", "unread_signal", "replaces_try", "patch_in_use",
-            "unasked_patch" or "old_branch".
+            "unasked_patch", "unknown_field" or "old_branch".
         task: The task's name.
         text: What would happen, such as "would run 'charge card' late".
         advice: The remedy.
@@ -162,6 +164,8 @@ def read_call(
     try:
         invocation = app._read_packed(call, queue)
         invocation.task._check_call(*invocation.args, **invocation.kwargs)
+        for name in unknown_fields(invocation):
+            report.add("unknown_field", f"would ignore the stored field {name}")
         if call.name == WHEN_FAILED:  # This internal task wraps a callback, so check that too.
             callback = msgspec.msgpack.decode(cast(bytes, invocation.args[1]), type=NewTask)
             call = envelope.unpack(callback.payload)

@@ -38,6 +38,16 @@ def has_model_hooks(kind: Any) -> bool:
     return bool(kind.__pydantic_post_init__ or kind.__pydantic_decorators__.model_validators)
 
 
+def has_free_keys(kind: Any, owner: Any) -> bool:
+    """Return whether a record within the model `owner` can write keys that are not its fields."""
+    if getattr(getattr(kind, "__pydantic_decorators__", None), "model_serializers", None):
+        return True
+    if is_pydantic_model(kind):
+        return is_root_model(kind) or kind.model_config.get("extra") == "allow"
+    config = getattr(kind, "__pydantic_config__", None) or getattr(owner, "model_config", {})
+    return dict in kind.__mro__ and config.get("extra") == "allow"
+
+
 def extra_fields(record: object) -> dict[str, object]:
     return getattr(record, "__pydantic_extra__", None) or {}
 

@@ -102,6 +102,9 @@ class Arguments:
         """The number of positional arguments and the keywords of calls that fit the signature."""
         self._warned: set[str] = set()
         """The parameters for which a change of type has been reported."""
+        self.unknown_fields: Final[set[str]] = set()
+        self.next_inspection_at = 0.0
+        """The fields that have been reported, and when a worker may search a call for more."""
         self.is_strict: Callable[[], bool] = lambda: False
         """Returns whether the task's App has `strict_values`."""
 
@@ -128,6 +131,10 @@ class Arguments:
         """Return the indexes of the parameters at which `args` may start, the best match first."""
         self._check_signature(call)
         return [call.skipped]  # Only a decorator that injects arguments allows other offsets.
+
+    def stored_offset(self, call: CallArguments, names: str) -> int:
+        """Return the offset of an encoded call. `names` are its producer's `positional_names`."""
+        return call.skipped
 
     def format_key(self, call: CallArguments, template: str) -> str:
         """Fill in a key such as "user-{user_id}" with a call's arguments, including defaults."""
@@ -166,6 +173,14 @@ class Arguments:
             for name, value in call.kwargs.items()
         }
         return positional, named
+
+    @cached_property
+    def has_records(self) -> bool:
+        """Whether the annotation of a parameter has a class with fields."""
+        try:
+            return any(parameter.typed.slot.has_records for parameter in self._parameters.values())
+        except InvalidTask:  # Decoding a call reports this.
+            return False
 
     @cached_property
     def direct_encoder(self) -> Callable[[object], bytes] | None:

@@ -187,6 +187,10 @@ class _ShiftedArguments(_WrapperArguments):
     def positional_names(self, call: CallArguments) -> list[str]:
         return self._names(self._offset(call), call)
 
+    def stored_offset(self, call: CallArguments, names: str) -> int:
+        offsets = self.offsets(call)
+        return next((at for at in offsets if names == " ".join(self._names(at, call))), offsets[0])
+
     def _names(self, offset: int, call: CallArguments) -> list[str]:
         injected = offset - call.skipped
         if injected > 0 and injected == len(self._positional):

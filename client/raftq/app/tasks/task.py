@@ -130,6 +130,8 @@ class Invocation(Struct, frozen=True):
     """The time limit that the call itself specifies, where 0 removes the task's."""
     secret_places: Sequence[int | str] = ()
     """The positions and keywords that the payload lists as secret."""
+    packed: envelope.Envelope | None = None
+    """The encoded call, which may have fields that this code does not know."""
 
 
 class TaskOwner(FlowProducer, Protocol):
@@ -589,8 +591,9 @@ class Task(Enqueueable[P, R]):
         call = envelope.with_details(packed)
         named = {key: read(raw) for key, raw in call.kwargs.items()} if call.kwargs else {}
         encoded = CallArguments([*map(read, call.args)], named, skipped)
+        as_json = extras.edited + extras.kept_json
         try:
-            args, kwargs = arguments.decode(encoded, extras.is_json, extras.edited, extras.names)
+            args, kwargs = arguments.decode(encoded, extras.is_json, as_json, extras.names)
         except InvalidArguments as error:
             # The decoder may quote an argument that only the producer declared as secret.
             given = {key: read(raw) for key, raw in packed.kwargs.items()}
@@ -622,6 +625,7 @@ class Task(Enqueueable[P, R]):
             (),
             extras.timeout_ms,
             extras.secret,
+            packed,
         )
 
     def _encode_result(self, value: object, run: Running | None = None) -> bytes | None:

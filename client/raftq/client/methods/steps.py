@@ -1,7 +1,9 @@
 """Methods for durable tasks: recording steps, suspending a task, signals and repairs."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from typing import Final, cast
+from uuid import UUID
 
 from msgspec import structs
 
@@ -49,6 +51,11 @@ from raftq.protocol.steps import (
     WaitEnded,
 )
 
+duplicate_listener: Final = ContextVar[Callable[[UUID, str, bool], None] | None](
+    "raftq_duplicate_listener", default=None
+)
+"""Receives the task and the name of a signal that may be a duplicate, and whether that is certain.
+It is neither a parameter nor a result, because programs replace the public methods with mocks."""
 _KEYED: Final = "a signal with an idempotency key"
 
 
@@ -212,7 +219,10 @@ class StepMethods(ClientBase):
         if idempotency_key is not None:
             call = KeyedSignalWithStart(call.parts, name, value, idempotency_key)
         with needing_new_nodes(_KEYED if idempotency_key else "a signal that starts a task"):
-            return (await self._call(call, Enqueued, timeout)).tasks[0]
+            receiver = (await self._call(call, Enqueued, timeout)).tasks[0]
+        if not receiver.created and (listener := duplicate_listener.get()):
+            listener(receiver.uuid, name, False)
+        return receiver
 
     async def signal(
         self,
@@ -236,7 +246,9 @@ class StepMethods(ClientBase):
             Conflict: The task has finished, or has 100 signals that it has not waited for.
             UnknownTask: No task has this id.
         """
-        await self._signal(id, name, value, idempotency_key, timeout)
+        is_sent = await self._signal(id, name, value, idempotency_key, timeout)
+        if not is_sent and (listener := duplicate_listener.get()):
+            listener(UUID(bytes=task_id(id)), name, True)
 
     async def _signal(
         self, id: AnyId, name: str, value: bytes, key: str | None, timeout: Duration | None = None

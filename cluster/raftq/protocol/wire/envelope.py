@@ -78,6 +78,9 @@ class Extras(Struct, frozen=True, omit_defaults=True):
     names: str = ""
     """The parameters of the positional arguments, separated by spaces, for searches. With `takes`,
     the first one is that of the parent results."""
+    kept_json: list[int | str] = []
+    """The positions and keywords of the arguments in which `again` has kept unknown fields from
+    JSON. They are read like JSON values, but an App has validated them."""
     padding: bytes = b""
     """If this is set, `packed` fills it so that `names` does not change the payload's checksum.
     It must remain the last field."""
