@@ -225,13 +225,13 @@ class StepRecorder:
         await self._checkpoint(driver, marker, ended_at=time.monotonic())
         self._markers.pop(name, None)
 
-    def _new_origin(self, name: str, call: Note) -> Note | None:
+    def _origin_note(self, call: Note) -> Note | None:
         """Return the *origin* of a try: the version and the patches of the code that made it.
 
-        The cluster keeps every failure with a note, so a known or trivial origin is omitted.
+        The cluster keeps every failure with a note, so a trivial origin is omitted.
         """
         declares_change = call.version > 1 or self._has_patches or call.patches or call.formerly
-        if not (declares_change or call.stages) or _origin(name, call) in self._origins:
+        if not (declares_change or call.stages):
             return None
         note = Note(call.version, is_loose=call.is_loose, formerly=call.formerly)
         note.patches, note.stages = call.patches, call.stages
@@ -240,13 +240,14 @@ class StepRecorder:
     def note_start(self, step: DurableOperation) -> None:
         """Prepare the try that a stopping worker records, unless a replay may skip the step."""
         if not step.note.is_loose:
-            origin = self._new_origin(step.name, step.note)
+            origin = self._origin_note(step.note)
             self.unrecorded.add(step, b"" if origin is None else notes.encode(origin))
 
     def forget(self, stored: FailedStep, *, has_dependents: bool) -> None:
         """Let a failed step run again. The next `record_failures` sends this."""
-        if (note := self._new_origin(stored.name, notes.decode(stored.note))) is None:
-            note = Note()
+        note = self._origin_note(notes.decode(stored.note))
+        if note is None or _origin(stored.name, note) in self._origins:
+            note = Note()  # Retries must not accumulate failures.
         else:
             self._origins.add(_origin(stored.name, note))
         if has_dependents:
