@@ -9,6 +9,7 @@ from unittest.mock import patch
 from msgspec.structs import replace
 from tests.support.deployment_oracle.examples import (
     AT_ONCE,
+    EXAMPLES,
     ROLLBACK,
     changed_value,
     deploy,
@@ -35,6 +36,7 @@ from raftq.app.durable import (
     added_signals,
     declared_patches,
     journal,
+    missing_classes,
     other_releases,
     replay,
     spawns,
@@ -131,6 +133,12 @@ MUTATIONS = {
     ),
     "a dropped patch binds": Mutation(
         _replacing(replay, "PatchStage", SimpleNamespace(DROPPED=None)), _declared(DROPPED, REMOVED)
+    ),
+    "a shutdown records no try": Mutation(
+        _returning(StepRecorder, "note_start"), EXAMPLES["shutdown in the old branch"]
+    ),
+    "a missing class ends the task": Mutation(
+        _returning(missing_classes, "stop_if_missing"), EXAMPLES["moved exception"]
     ),
     "a former name is ignored": Mutation(
         _replacing(Replay, "step_names", lambda _replay, name, former: (name, former)),

@@ -171,7 +171,8 @@ class _Round:
 
     def _leaves_no_trace(self, run, effect):
         """No worker can know of a step that a crash or a lost lease has left without a record."""
-        if effect.is_transient_failure and self._is_undeclared:
+        is_interrupted = run.fault == Fault.SHUTDOWN and not effect.is_recorded
+        if (effect.is_transient_failure or is_interrupted) and self._is_undeclared:
             return True
         firsts = [x.new[0] for x in self._edits if self._marks_its_first_step(run, x)]
         if effect.step in [step.name for step in firsts]:
