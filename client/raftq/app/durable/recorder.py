@@ -179,8 +179,9 @@ class StepRecorder:
         )
         if held:
             self._failures.note_recorded(held)
-        for recorded in (step, *failures):
-            self.unrecorded.remove(recorded.name)
+        for failure in failures:
+            self.unrecorded.remove(failure.name)
+        self.unrecorded.remove(step.name)
         self.has_new_steps = True
         return reply
 
