@@ -101,6 +101,9 @@ PROGRAMS = {
     "recorded_values_are_not_decoded": Program(STEP, has_codecs=True),
     "inline_values_are_not_encrypted": Program(STEP, emits=True, has_codecs=True),
     "an_accident_in_a_handler_is_no_escape": EXAMPLES["accident in a handler"],
+    "any_error_in_a_handler_ends_a_strict_task": Program(
+        (Try(FAILURE, STEP, ending="KeyError"),), is_strict=True
+    ),
     "a_strict_task_survives_an_invalid_step": EXAMPLES["caught repeated name"],
     "changed_arguments_are_not_noticed": EXAMPLES["changed argument"],
     "an_enqueue_outside_a_step_is_not_noticed": EXAMPLES["enqueue outside a step"],

@@ -56,6 +56,7 @@ from raftq.protocol.options import (
     TaskOptions,
     WorkerDescription,
 )
+from raftq.protocol.repairs import RepairPlan
 from raftq.protocol.replies import (
     Attempt,
     ClusterStatus,
@@ -129,6 +130,7 @@ __all__ = [
     "Rate",
     "RateLimited",
     "Reason",
+    "RepairPlan",
     "RequestError",
     "RequeueItem",
     "Schedule",

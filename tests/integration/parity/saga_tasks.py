@@ -202,3 +202,16 @@ async def clean_up_after_cancel(run):
             await run.step("delete", effect, "delete")
         finally:
             effect("unwound")
+
+
+@app.durable
+async def payroll():
+    run = current()
+    payment = asyncio.create_task(run.astep("pay", fail_first, "pay"))
+    await run.astep("slow", _after, payment)
+    await run.astep("mail", effect, "mail")
+    return await payment
+
+
+async def _after(payment) -> None:
+    await asyncio.wait([payment])

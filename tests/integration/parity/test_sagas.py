@@ -36,6 +36,22 @@ def test_a_compensated_failure_is_final_until_a_retry_from_its_step(site, execut
     assert effects() == ["charge", "ship", "refund", "ship"]
 
 
+def test_a_compensated_failure_is_not_repaired(site, execution):
+    job = tasks.compensate["durable"][execution].enqueue("raise")
+    site.failure(job)
+    site.client.repair(site.client.plan_repair(job.id))
+    assert "not repaired" in site.failure(app.job(job.id)).remote_message
+    assert effects() == ["charge", "ship", "refund"]
+
+
+def test_a_repair_runs_only_the_failed_step(site):
+    job = tasks.payroll.enqueue()
+    site.failure(job)
+    site.client.repair(site.client.plan_repair(job.id))
+    assert site.result(app.job(job.id)) == "pay"
+    assert effects() == ["pay", "mail", "pay"]
+
+
 @pytest.mark.parametrize(("decorator", "reaction"), [("task", "raise"), ("durable", "later")])
 def test_a_forgotten_failure_runs_its_step_again(site, execution, decorator, reaction):
     assert site.result(tasks.compensate[decorator][execution].enqueue(reaction)) == "ship"

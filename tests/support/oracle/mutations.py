@@ -121,6 +121,11 @@ def an_accident_in_a_handler_is_no_escape(original, error, *args):
     return None if isinstance(error, KeyError) else original(error, *args)
 
 
+@_replacing(step_failures, "_is_raised_from")
+def any_error_in_a_handler_ends_a_strict_task(_original, *_args):
+    return True
+
+
 # ---------------------------------------------------------------- mistakes
 
 

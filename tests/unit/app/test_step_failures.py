@@ -98,16 +98,24 @@ def test_failure_that_escapes_directly_is_retried(testing, declare):
     assert (run_out(testing, job), calls) == ("done", ["ship"] * 3)
 
 
-@pytest.mark.parametrize("then", ESCAPES)
+@pytest.mark.parametrize("then", [reraise, translate])
 def test_strict_task_is_dead_once_a_handled_failure_escapes(app, testing, then):
     calls = Calls(ship=1)
     job = app.durable(saga(calls, then)).enqueue()
     assert (run_out(testing, job), job.status().failures) == ("dead", 1)
-    assert "--from-step" in job.status().errors[-1]
+    assert "raftq task repair" in job.status().errors[-1]
     assert run_out(testing, retry(testing, job)) == "dead"
     assert calls == ["charge", "ship", "refund"]
     job = retry(testing, job, from_step="charge")
     assert (run_out(testing, job), calls[3:]) == ("done", ["charge", "ship"])
+
+
+@pytest.mark.parametrize("then", [raise_another, have_a_bug, name_another_cause, raise_a_group])
+@pytest.mark.parametrize(("errors", "state"), [(2, "done"), (99, "dead")])
+def test_strict_task_retries_only_a_handler_that_has_failed(app, testing, then, errors, state):
+    calls, reactions = Calls(ship=1), iter([then] * errors)
+    job = app.durable(saga(calls, lambda error: next(reactions, repr)(error))).enqueue()
+    assert (run_out(testing, job), calls) == (state, ["charge", "ship", "refund"])
 
 
 @pytest.mark.parametrize("then", ESCAPES)

@@ -94,6 +94,8 @@ class Note(Struct, omit_defaults=True, gc=False):
     number that the cancellations of one event-loop iteration share."""
     forgotten_at: int = field(default=0, name="g")
     """For a failure that is no longer replayed, the last position that may have depended on it."""
+    repaired_at: int = field(default=0, name="ra")
+    """For a failure that a repair has withdrawn, the last position before that repair."""
     malformed: Malformed | None = field(default=None, name="m")
     repair: RepairProgress | None = field(default=None, name="rp")
 

@@ -244,7 +244,7 @@ class StepRecorder:
             origin = self._origin_note(step.note)
             self.unrecorded.add(step, b"" if origin is None else notes.encode(origin))
 
-    def forget(self, stored: FailedStep, *, has_dependents: bool) -> None:
+    def forget(self, stored: FailedStep, *, has_dependents: bool, repaired_at: int = 0) -> None:
         """Let a failed step run again. The next `record_failures` sends this."""
         note = self._origin_note(notes.decode(stored.note))
         if note is None or _origin(stored.name, note) in self._origins:
@@ -253,6 +253,7 @@ class StepRecorder:
             self._origins.add(_origin(stored.name, note))
         if has_dependents:
             note.forgotten_at = self.next_position()
+        note.repaired_at = repaired_at
         encoded = b"" if note == Note() else notes.encode(note)
         self._unsent.append(FailedStep(stored.name, stored.position, stored.error, False, encoded))
 

@@ -155,7 +155,9 @@ class Repair:
         state.fatal = state.divergence = None  # These records were made up.
         if objection is None:
             for failure in self._withdrawn:
-                self._recorder.forget(failure, has_dependents=False)
+                self._recorder.forget(
+                    failure, has_dependents=False, repaired_at=replay.last_position
+                )
         elif remaining := self._progress.choices[1:]:
             self._continue(structs.replace(self._progress, choices=remaining))
         else:
@@ -207,7 +209,8 @@ class Repair:
 
 def _positions(failures: Sequence[StepFailure]) -> list[int]:
     """Include the tries of a step with `max_attempts`, so that it gets all of them again."""
-    return [x.position for failure in failures for x in (*failure.operation.tries, failure.stored)]
+    tries = [record.position for failure in failures for record in failure.operation.tries]
+    return tries + [failure.stored.position for failure in failures]
 
 
 def _digest(name: str) -> int:

@@ -142,6 +142,10 @@ class Replay:
         }
         """By wait, whether its unreadable signal was skipped or, as the last record, escaped."""
         numbered = [record for record in ordered if record.note.call and not record.is_optional]
+        # A repair can reorder the calls after its failure, so their feed items are emitted anew.
+        for failure in failures:
+            if until := failure.note.repaired_at:
+                numbered = [x for x in numbered if not failure.position < x.position <= until]
         self.last_called: Final = max(numbered, key=lambda record: record.note.call, default=None)
         """The record whose operation was called last."""
         self.last_call: Final = self.last_called.note.call if self.last_called else 0
