@@ -232,7 +232,7 @@ def test_a_task_that_a_retry_continues_has_no_plan(testing):
 def test_a_task_that_has_crashed_is_retried_first(testing):
     job, client = dead_payroll(testing, Calls(a=1)), testing.client()
     client.retry(job.id)
-    (lease,) = client.lease(["default"], worker="killed")
+    (lease,) = client.lease("default", worker="killed", takes_steps=True, takes_failures=True)
     client.fail(lease.token, "killed", is_crash=True)
     run_out(testing, job)
     with pytest.raises(Conflict, match="crashed"):
