@@ -147,6 +147,14 @@ def test_a_patch_is_removable_only_if_no_task_can_need_it(shop, replay):
     assert not any(patch["is_removable"] for patch in filtered["patches"])
 
 
+def test_a_declared_patch_is_counted_and_a_misspelt_one_is_a_problem(shop, replay):
+    edits = {"version=1": 'patches=["later"]', '("approved")': '("approved"), run.patched("late")'}
+    report = replay(edits, "--json", code=1)
+    assert problems(report) == {("patch_name", "fulfil", "function"): 1}
+    (patch,) = report["declared_patches"]
+    assert (patch["tasks"], patch["dead_tasks"], patch["can_advance"]) == (shop[2], 1, False)
+
+
 def test_one_task_is_saved_for_each_path(replay, tmp_path):
     replay({}, "--name", "fulfil", "--save", str(tmp_path))
     app = load_app("replayed_shop:app")

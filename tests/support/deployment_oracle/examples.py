@@ -15,6 +15,7 @@ from tests.support.deployment_oracle.programs import (
     Gather,
     Program,
     Quote,
+    Race,
     Sleep,
     Spawn,
     Step,
@@ -25,7 +26,7 @@ AT_ONCE, ROLLBACK = (OLD, NEW), (NEW, OLD, NEW)
 
 
 def deploy(releases, *body, **options):
-    is_async = any(isinstance(node, Gather) for node in body)
+    is_async = any(isinstance(node, Gather | Race) for node in body)
     return Deployment(Program((*body, Sleep("last")), is_async, **options), releases)
 
 
@@ -59,6 +60,18 @@ EXAMPLES = {
     # With this seed, a shutdown interrupts the old step after its effect.
     "shutdown in the old branch": replace(
         deploy(AT_ONCE, replaced("patched"), seed=4), fault_spacing=6
+    ),
+    # With this seed, both rivals are recorded, and only a replay cancels the slower one.
+    "cancelled record before a retired patch": replace(
+        deploy(
+            (NEW, NEW, CLEANED),
+            Race("race", (_A, _B)),
+            _SLEEP,
+            replaced("patched"),
+            declares_patches=True,
+            seed=18,
+        ),
+        fault_spacing=6,
     ),
     "patched argument": deploy(ROLLBACK, changed_value("patched", Step("offer"))),
     "patched item": deploy(ROLLBACK, changed_value("patched", Quote("offer", 0)), emits=True),

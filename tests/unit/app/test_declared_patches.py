@@ -217,6 +217,44 @@ def test_a_new_task_takes_the_new_branch_although_another_branch_has_records_ahe
     assert bank.finish("active") == [NEW]
 
 
+@pytest.mark.parametrize("dry_runs", [0, 1])
+def test_a_repair_waits_for_code_that_declares_the_patch(bank, dry_runs):
+    async def pay(fee):
+        if outages:
+            raise outages.pop()
+        bank.book([fee])
+
+    async def body(run):
+        async def other():
+            for name in "abc":
+                await run.astep(name, asyncio.sleep, 0)
+
+        error, _ = await asyncio.gather(
+            run.astep("pay", pay, bank.fee(run)), other(), return_exceptions=True
+        )
+        if error:
+            raise error
+
+    outages, bank.body = [Down()], body
+    bank.run("active")
+    assert bank.job.status().state == "dead"
+    plan = bank.app._access.run(lambda client: client.plan_repair(bank.job.id))
+    bank.app._access.run(lambda client: client.repair(plan))
+    bank.job = bank.app.tasks["loan"].job(bank.job.id)
+    for _ in range(dry_runs):
+        bank.testing.run_one()
+    bank.run("before")
+    assert bank.needs and bank.finish("retired") == [NEW]
+
+
+def test_saved_records_keep_their_declarations(bank, tmp_path):
+    bank.run("retired")
+    bank.job.save_records(path := tmp_path / "loan.json")
+    assert bank.app.replay(path) == []
+    bank.deploy("before")
+    assert [finding.kind for finding in bank.app.replay(path)] == ["needs_code"]
+
+
 def test_a_name_that_is_not_declared_stops_the_task_until_it_is_corrected(bank):
     bank.run("misspelt", "misspelt")
     assert "did you mean 'fees'" in bank.job.status().errors[-1] and not bank.ledger

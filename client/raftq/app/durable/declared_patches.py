@@ -118,8 +118,9 @@ class DeclaredPatches(Patches):
         return True
 
     def note_call(self, operation: DurableOperation) -> None:
+        # A replayed operation needs these too, because its cancellation can be a new record.
         operation.note.patches, operation.note.stages = dict(self.answers) or None, self.stages
-        while self.unmarked and operation.outer is None:
+        while self.unmarked and not (operation.record or operation.outer):
             self._recorder.add_marker(PATCH_PREFIX + self.unmarked.pop(0), operation, _NO_OPERATION)
 
     def _is_doubtful(self, record: StepRecord) -> bool:

@@ -83,7 +83,7 @@ class UndeclaredPatches(Patches):
                 self._tries_after.append(tries)  # The right branch calls one of these failed steps.
 
     def note_call(self, operation: DurableOperation) -> None:
-        if operation.outer is not None or not self.answers:
+        if not self.answers or operation.record or operation.outer:
             return
         operation.note.patches = dict(self.answers)
         while self.unmarked:

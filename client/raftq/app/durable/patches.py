@@ -68,4 +68,4 @@ class Patches(ABC):
 
     @abstractmethod
     def note_call(self, operation: DurableOperation) -> None:
-        """Add the answers to the note of a new operation, and put the new markers before it."""
+        """Add the answers to the note of an operation, and put any markers before a new one."""

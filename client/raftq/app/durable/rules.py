@@ -120,10 +120,9 @@ def _open(
     operation = DurableOperation(
         name, note, journal.attempt.token, outer, record, tries, seen_failures
     )
-    if record is None:
-        journal.patches.note_call(operation)
-        if journal.replay.older and outer is None:
-            operation.older_ahead = [*filter(journal.replay.is_ahead, journal.replay.older)]
+    journal.patches.note_call(operation)
+    if journal.replay.older and record is None and outer is None:
+        operation.older_ahead = [*filter(journal.replay.is_ahead, journal.replay.older)]
     _check_may_call(journal, operation, kinds)
     journal.calls.claim(name, operation)
     if outer is None:
