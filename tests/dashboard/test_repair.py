@@ -1,5 +1,7 @@
 """The dashboard lists the affected steps before a repair, or a retry from a step."""
 
+from collections import Counter
+
 import pytest
 from playwright.sync_api import expect
 from tests.dashboard.actions import (
@@ -8,12 +10,17 @@ from tests.dashboard.actions import (
     ignore_errors,
     open_view,
     press,
+    row,
 )
 from tests.dashboard.browser import CHROMIUM
+from tests.support.advice.ledger import ledger_of
+from tests.support.real_nodes.clusters import start_raftq
 from tests.support.real_nodes.durable_tasks import dead_payroll
+from tests.support.real_nodes.history import payload
 from tests.support.real_nodes.nodes import new_queue
 from tests.support.real_nodes.secured import SecuredCluster
 
+from raftq.protocol import limits
 from raftq.protocol.steps import REPAIR_SIGNAL
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh")
@@ -63,3 +70,46 @@ def test_a_retry_from_a_step_lists_what_it_repeats_before_the_confirmation(page,
     press(page, "Confirm")
     expect(page.locator("h1")).to_contain_text("ready")
     assert [step.name for step in client.steps(id).steps] == ["pay-0"]
+
+
+@pytest.fixture
+def ledger(request, cluster, tmp_path):
+    app = "tests.support.advice.payroll_app:app"
+    worker = start_raftq("worker", app, BANK=str(tmp_path), **cluster.variables)
+    try:
+        with ledger_of(request) as ledger:
+            yield ledger
+    finally:
+        worker.terminate()
+        worker.communicate(timeout=60)
+
+
+def test_advice_in_the_dialogs(page, client, ledger, tmp_path):
+    def run_payroll(month, note="", **options):
+        ledger.owed.update(f"{month}-{person}" for person in range(3))
+        id = client.enqueue("wages", payload("payroll", month, note), **options).uuid
+        client.result(id, wait=60)
+        open_view(page, f"task?id={id}")
+
+    def read_advice(button, words):
+        press(page, button)
+        ledger.read(page.get_by_text(words).inner_text())
+        page.keyboard.press("Escape")
+
+    def check_when_done(**harm):
+        expect(page.locator("h1")).to_contain_text("done")
+        ledger.paid = Counter((tmp_path / "paid").read_text().split())
+        ledger.check(**harm)
+
+    run_payroll("may", note="x" * (limits.EDITED_PAYLOAD_BYTES_MAX + 1))
+    read_advice("Edit and retry", "Retry it unchanged")
+    press(page, "Retry", "Confirm")
+    expect(row(page, "attempt 2")).to_contain_text("failed")
+    read_advice("Retry", "select Repair")
+    press(page, "Repair", "Confirm")
+    check_when_done()
+
+    run_payroll("june", unique_key="typo")
+    read_advice("Edit and retry", "a new call")
+    run_payroll("june", unique_key="june")
+    check_when_done(twice=["june-0", "june-2"])

@@ -53,12 +53,13 @@ _ADVICE: Final = {
     "forbidden": "set an API token in RAFTQ_TOKEN, or in a file named by RAFTQ_TOKEN_FILE or "
     "raftq.toml; `raftq config show` shows which one is used",
     "disk_full": "free space on the leader's disk",
-    "lease_lost": "lease it again; `raftq task list` shows the task's state",
+    "lease_lost": "lease it again, which may repeat work; `raftq task list` shows its state",
     "unknown_task": "check the id; finished tasks are evicted after a while",
     "forgotten_task": "raise the queue's result_ttl to keep outcomes longer",
     "unknown_schedule": "`raftq schedule list` shows all",
     "cancelled": "stop the attempt and release the lease with `raftq requeue`",
-    "key_taken": "wait until that task has finished, or pass --on-conflict existing or replace",
+    "key_taken": "wait until that task has finished, or pass --on-conflict existing, which drops "
+    "the new task, or replace, which cancels the old one",
 }
 _CONTROLS: Final = re.compile(r"[\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
 """The control and bidirectional characters that `json.dumps` does not escape."""
@@ -110,7 +111,8 @@ def fail(error: RaftqError, advice: Advice = NO_ADVICE) -> NoReturn:
     code = exit_code(error)
     if code == EXIT_TIMEOUT:
         hint = advice.get("outcome_unknown") or (
-            f"it may have happened; check whether it did, or retry:\n    {usage.command_line({})}"
+            "it may have happened; check that before you retry, which can repeat its effect:\n"
+            f"    {usage.command_line({})}"
         )
     else:
         usual = _UNAVAILABLE_ADVICE if code == EXIT_UNAVAILABLE else ""

@@ -24,7 +24,7 @@ from raftq.client.transport.endpoints import parse_addresses
 from raftq.client.transport.identity import ADDRESS_MAP_ADVICE, other_cluster
 from raftq.common.addresses import Address, address_text, parse_address
 from raftq.protocol.calls import ClusterCall
-from raftq.protocol.diagnosis import SILENT, combined_findings, subject_of
+from raftq.protocol.diagnosis import RESTORE_EFFECT, SILENT, combined_findings, subject_of
 from raftq.protocol.errors import Forbidden
 from raftq.protocol.fields import TERMINAL_STATES
 from raftq.protocol.groups import GroupEntry, GroupState, GroupTable
@@ -142,6 +142,7 @@ def _split_findings(answers: Iterable[ClusterStatus]) -> Iterator[Finding]:
         which = ", ".join(f"{node} to {cluster}" for node, cluster in sorted(clusters))
         advice = (
             "`raftq backup take` each, stop all, and `raftq restore` the right one for all members"
+            ", which loses the tasks of the others"
         )
         yield Finding("split", f"the nodes belong to different clusters: {which}", advice)
 
@@ -295,7 +296,8 @@ def _entry_findings(group: GroupReport, home: GroupReport) -> Iterator[Finding]:
         text = f"it is draining, and has {output.counted(group.unfinished, 'task')} left"
         yield Finding("group_draining", text, f"when none is left: {retire}", is_note=True)
     if group.status.cluster_id != entry.cluster_id:
-        yield Finding("group_restored", "it was restored from a backup", f"`{add} --force`")
+        advice = f"`{add} --force`; {RESTORE_EFFECT}"
+        yield Finding("group_restored", "it was restored from a backup", advice)
         return  # That command also copies the settings.
     unlisted = ", ".join(sorted(set(group.addresses) - set(entry.addresses)))
     if unlisted and not is_draining:  # `group add` would open it again.
@@ -331,7 +333,7 @@ def _queue_findings(
             tasks = output.counted(left, "task")
             text = f"queue {queue.queue} has {tasks} here, but the home group does not spread it"
             purge = f"raftq queue purge {queue.queue} --address {','.join(group.addresses)}"
-            advice = f"start a worker that declares it in `spread`, or run `{purge}`"
+            advice = f"start a worker that declares it in `spread`, or cancel them with `{purge}`"
             yield Finding("group_queue", text, advice)
 
 

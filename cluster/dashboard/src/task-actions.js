@@ -201,7 +201,7 @@ function EditAndRetry({ record }) {
       .filter((kind) => (options[`${kind}_key`] ?? name) !== name)
       .map((kind) => `${kind} key`)
       .join(", ");
-    const warning = `The task keeps its ${keys}. If a key depends on an argument that you change, enqueue a new call instead.`;
+    const warning = `The task keeps its ${keys}. If a key depends on an argument that you change, enqueue a new call instead, which runs all steps again.`;
     return html`<p class="dim">
         ${`Each argument of ${name} is JSON. "***" keeps the stored value, and an empty field removes a keyword argument.`}
       </p>

@@ -68,5 +68,6 @@ def _check_may_be_empty(config: NodeConfig) -> None:
     raise DataDirUnusable(
         f"{config.data_dir} has no data, but {source} shows that {config.node_id} has "
         "run before. Check that its volume is mounted and that data_dir is correct. To "
-        f"start empty on purpose, {undo}"
+        f"start empty on purpose, {undo}. That loses all tasks unless a majority of the nodes "
+        "still has its data"
     )

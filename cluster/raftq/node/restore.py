@@ -26,6 +26,7 @@ from raftq.history import backup_file
 from raftq.node.runtime import reexec_with_asserts
 from raftq.node.settings import BadSetting, parse_members
 from raftq.node.verify import fail, group_fields, history_report, load_backup, print_fields
+from raftq.protocol.diagnosis import RESTORE_EFFECT
 from raftq.protocol.errors import StorageError
 from raftq.storage.backups import BackupMeta
 from raftq.storage.data_dir import (
@@ -155,7 +156,7 @@ def _verified_history(backup: Path, meta: BackupMeta) -> dict[str, object]:
 def _next_steps(
     options: argparse.Namespace, missing: Sequence[str], summary: Mapping[str, object]
 ) -> list[str]:
-    lines = [""]
+    lines = ["", f"Note that {RESTORE_EFFECT}."]
     if missing:
         lines.append("Restore the other nodes, each on its own machine, before you start any node:")
     for node in missing:

@@ -12,6 +12,7 @@ from raftq.protocol.diagnosis import (
     CATCHING_UP,
     LOADING_SNAPSHOT,
     NO_LEADER,
+    RESTORE_EFFECT,
     SILENT,
     STATE_DISPUTED,
     catching_up_advice,
@@ -157,11 +158,13 @@ def _no_leader(replica: RaftReplica, voters: list[NodeStatus]) -> Finding:
     elif membership.join_advice:
         text = f"{node} is not a member yet"
         advice = f"{membership.join_advice}; if most have lost their data: `raftq restore` a backup"
+        advice += f", but {RESTORE_EFFECT}"
     elif 2 * len(empty) >= len(voters):
         text = f"{', '.join(empty)} started empty and may not vote, and the rest are not a majority"
         advice = (
             "stop them and restore their data: mount their volumes, or `raftq restore` "
-            "a backup for all members; `raftq recover` creates a backup from a survivor"
+            "a backup for all members; `raftq recover` creates a backup from a survivor; "
+            f"{RESTORE_EFFECT}"
         )
     elif not membership.quorum.is_voter:
         text = f"{node} is not a member yet"

@@ -18,6 +18,11 @@ LOADING_SNAPSHOT: Final = "loading_snapshot"
 NO_LEADER: Final = "no_leader"
 SILENT: Final = "silent"
 STATE_DISPUTED: Final = "state_disputed"
+RESTORE_EFFECT: Final = (
+    "a restore loses the tasks that were enqueued after the backup, and the tasks and steps that "
+    "finished after it run again"
+)
+"""Accompanies each recommendation of a restore."""
 _CONTACT_CODES: Final = (AWAY, SILENT, CATCHING_UP)
 """The findings about a node's contact with another member."""
 

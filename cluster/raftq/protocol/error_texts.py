@@ -50,6 +50,7 @@ _ADVICE_FOR_PROGRAMS: Final = {
     "commit_timeout": "; (repeat|retry) with the same ids",
     "unknown_method": "; there are: .*",
 }
+_SUPERSEDED: Final = r"supersedes the task; enqueue a new call$"
 CANCELLED_STEP: Final = "cancelled by the task"
 
 
@@ -62,7 +63,11 @@ def reason_in(code: str, message: str) -> ErrorReason | None:
 
 
 def for_people(code: str, message: str) -> str:
-    """Return a node's message without the advice that only a program can follow."""
+    """Return a node's message without the advice that only a program can follow.
+
+    This also adds the consequence that the frozen advice about a debounced call omits.
+    """
+    message = re.sub(_SUPERSEDED, r"\g<0>, which runs all steps again", message)
     return re.sub(_ADVICE_FOR_PROGRAMS.get(code, ""), "", message)
 
 

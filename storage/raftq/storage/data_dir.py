@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from raftq.protocol.diagnosis import RESTORE_EFFECT
 from raftq.protocol.errors import DataDirLocked, UnsupportedFormat
 from raftq.protocol.versions import DATA_FORMAT_VERSION
 from raftq.storage.files import (
@@ -415,7 +416,7 @@ def filled_directory(files: Files, path: Path, identity: Identity) -> Generator[
         if IDENTITY_NAME in files.names(path):
             raise UnsupportedFormat(
                 f"{path} is already a data directory and will not be overwritten: specify an "
-                "empty directory, or move this one away",
+                f"empty directory, or move this one away; {RESTORE_EFFECT}",
                 path=str(path),
                 found=IDENTITY_NAME,
             )

@@ -30,7 +30,8 @@ _WITHOUT_COLUMN = {
         App.read, Draft.with_options, Signature.draft_for_failure, Task.decode_arguments,
         Task.make_draft, Task.payload""",
     "It sends no call.": """
-        Client.payload, Client.set_quota, Context.step, Context.astep, raftq search""",
+        Client.payload, Client.set_quota, Context.step, Context.astep, raftq search,
+        POST /v1/tasks/{id}/repair""",
 }
 WITHOUT_COLUMN = {name.strip() for names in _WITHOUT_COLUMN.values() for name in names.split(",")}
 

@@ -103,8 +103,8 @@ def retire(
         if not sys.stdin.isatty():
             output.abort(f"{warning}: pass --yes to confirm")
         typer.confirm(f"With --force, {warning}. Continue?", abort=True, err=True)
-    advice = _ADVICE | {"no_leader": "start the group's nodes; if it is lost, pass --force"}
-    common.advice.update(advice)
+    if_down = "start the group's nodes; if it is lost, pass --force, which abandons its tasks"
+    common.advice.update(_ADVICE, no_leader=if_down)
     entry = common.run(
         lambda client: _change(client, lambda: client.retire_group(number, force=force))
     )

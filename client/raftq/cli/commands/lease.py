@@ -85,6 +85,7 @@ async def requeue(
     ] = "0",
 ) -> None:
     """Return a leased task to its queue without using up an attempt."""
+    common.advice["cancelled"] = "the lease is released, and the task does not run again"
     print_state(await client.requeue(token, delay=delay), common.as_json)
 
 

@@ -321,6 +321,7 @@ def retry(
         action.run(matching(where, SweepAction.REDRIVE), effect=Effect.RESUME)
     elif not task_ids:
         if_none = "no dead task matches; for running ones, use `raftq task restart`"
+        if_none += ", which may repeat work"
         change_many(SweepAction.REDRIVE, options, where, Effect.RESUME, if_none)
     elif options.dry_run:
         options.run(partial(_count_retries, given_ids(task_ids), from_step, options))
@@ -372,7 +373,8 @@ async def _retry(
     if not values:
         state = await client.retry(id, from_step=from_step)
         if old and old.state is TaskState.LEASED:
-            output.notify_unchanged(f"the task is running; if it hangs, `raftq task restart {id}`")
+            advice = f"if it hangs, use `raftq task restart {id}`, which may repeat work"
+            output.notify_unchanged(f"the task is running; {advice}")
         elif old and old.state is state and state is not TaskState.DEAD:
             output.notify_unchanged(f"the task is {old.shown_state}; see `raftq task why {id}`")
         elif state is TaskState.CANCELLED and (newer := (await client.task(id)).replaced_by):

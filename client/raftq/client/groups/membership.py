@@ -14,6 +14,7 @@ from raftq.client.groups.settings import copy_settings, delete_leftover_queues
 from raftq.common.addresses import address_text
 from raftq.protocol import limits
 from raftq.protocol.calls import ClusterCall, QueuesCall
+from raftq.protocol.diagnosis import RESTORE_EFFECT
 from raftq.protocol.errors import Conflict, InvalidRequest, RaftqError
 from raftq.protocol.groups import (
     ADDRESSES_MAX,
@@ -182,7 +183,10 @@ async def _check_can_join(cluster: RaftGroup, view: GroupTable, timeout: float) 
     if view.number:
         return
     if view.installation or cast(QueueList, await cluster.call(QueuesCall(), timeout)).queues:
-        raise Conflict("this cluster has been used; a new group needs empty data directories")
+        raise Conflict(
+            "this cluster has been used; a new group needs empty data directories, so start other "
+            "nodes, because emptying this cluster deletes its tasks"
+        )
     # A new cluster takes group commands once every member has responded to its leader.
     no_change = PreferLeader(view.preferred_leader)
     for _ in range(int(timeout / _POLL_SECONDS)):
@@ -207,7 +211,7 @@ def _listed_entry(
     if not force and (not table.installation or (old and old.cluster_id != cluster_id)):
         raise Conflict(
             f"this cluster is a group {view.number} that the home group does not know; if one of "
-            "them was restored from a backup, add it with --force"
+            f"them was restored from a backup, add it with --force; {RESTORE_EFFECT}"
         )
     return old
 

@@ -193,7 +193,8 @@ class ControlMethods(ClientBase):
             if kept_keys:
                 warn_caller(
                     f"task {UUID(bytes=call.task_id)} keeps its {kept_keys}; if a key depends on "
-                    "an edited argument, cancel the task and enqueue a new call"
+                    "an edited argument, cancel the task and enqueue a new call, which runs all "
+                    "steps again"
                 )
             return (await self._call(call, TaskStatus, timeout)).state
         task = await self._call(call, TaskStatus, timeout)

@@ -45,7 +45,7 @@ def dispute_advice(suggested: str, group: int = 0) -> str:
     command = f"raftq cluster resolve-dispute {suggested}" + (f" --group {group}" if group else "")
     return (
         f"start any stopped voters, so that a majority can decide, or run `{command}` to rebuild "
-        f"the other nodes from {suggested}"
+        f"the other nodes from {suggested}, which can lose or repeat the work on which they differ"
     )
 
 

@@ -44,7 +44,8 @@ _TEXTS: Final = {
     ),
     MemoryHolder.BACKLOG: (
         "a backlog of {:,} tasks",
-        "let workers process the backlog, or give it up with `raftq queue purge NAME`",
+        "let workers process the backlog, or give it up with `raftq queue purge NAME`, which also "
+        "cancels retrying and waiting tasks",
     ),
 }
 assert _TEXTS.keys() == set(MemoryHolder), "every holder needs a description and advice"

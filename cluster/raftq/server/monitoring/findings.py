@@ -180,6 +180,7 @@ def _long_attempt_finding(group: _AttemptGroup, durations: list[tuple[int, bytes
         minutes = shortest_ms // limits.MINUTE_MS
         options = f"--queue {queue} --name {shlex.quote(name)} --running-for {minutes}m"
         advice += f"; add a timeout, and restart with `raftq task restart {options}`"
+        advice += ", which may repeat work"
     code = "hanging_task" if is_hanging else "long_task"
     return TaskFinding(code, name, queue, text, advice, task_id)
 

@@ -516,7 +516,7 @@
           autocapitalize="off"
           defaultValue=${x}
         />
-      </label>`,p=e.status?.options??{},b=["unique","order","limit","fair","debounce"].filter(k=>(p[`${k}_key`]??o)!==o).map(k=>`${k} key`).join(", "),v=`The task keeps its ${b}. If a key depends on an argument that you change, enqueue a new call instead.`;return m`<p class="dim">
+      </label>`,p=e.status?.options??{},b=["unique","order","limit","fair","debounce"].filter(k=>(p[`${k}_key`]??o)!==o).map(k=>`${k} key`).join(", "),v=`The task keeps its ${b}. If a key depends on an argument that you change, enqueue a new call instead, which runs all steps again.`;return m`<p class="dim">
         ${`Each argument of ${o} is JSON. "***" keeps the stored value, and an empty field removes a keyword argument.`}
       </p>
       ${b&&m`<p>${v}</p>`} ${n.current.map(h)}
