@@ -11,7 +11,7 @@ from tests.support.faults import diverging_node
 from tests.support.real_nodes import clusters as command_line
 from tests.support.real_nodes.history import payload
 from tests.support.real_nodes.installations import clusters, installation
-from tests.support.real_nodes.nodes import follower_of, state_hash, wait_until
+from tests.support.real_nodes.nodes import follower_of, gauge, state_hash, wait_until
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster
@@ -131,6 +131,8 @@ def test_rebuilding_one_node(ledger, three):
         shutil.move(old, new)
         node.start()
         three.wait_ready(60)
+        alert = "raftq_state_mismatched_members"
+        wait_until(lambda: not any(gauge(x, alert) for x in three.nodes), "the alert to end")
         state_hash(three)
 
     owe(ledger, three, "paid")
