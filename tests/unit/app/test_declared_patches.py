@@ -247,6 +247,22 @@ def test_a_repair_waits_for_code_that_declares_the_patch(bank, dry_runs):
     assert bank.needs and bank.finish("retired") == [NEW]
 
 
+def test_a_task_of_a_release_without_the_patch_finishes_after_the_retirement(bank):
+    def body(run):
+        fee = bank.fee(run)
+        run.step(f"charge {fee}", bank.book, [fee])
+        run.sleep("ship", "1m")
+
+    bank.body = body
+    bank.run("removed")
+    assert bank.check("active") == ["fails"]
+    bank.run("active")
+    bank.job = retry(bank.testing, bank.job)
+    bank.run("retired")
+    bank.job.signal(RELEASE_SIGNAL)
+    assert bank.finish("retired") == [NEW]
+
+
 def test_saved_records_keep_their_declarations(bank, tmp_path):
     bank.run("retired")
     bank.job.save_records(path := tmp_path / "loan.json")

@@ -102,8 +102,10 @@ class DeclaredPatches(Patches):
         if name not in self.answers:
             self._replay.reach_marker(name)
             answer = recorded_answer(self._replay, name)
-            if answer is None and (answer := self._is_first_to_pass(name, has_open_operations)):
-                self.unmarked.append(name)
+            if answer is None:
+                answer = self._is_first_to_pass(name, has_open_operations)
+                if answer:
+                    self.unmarked.append(name)
             self.answers[name] = answer
         return self.answers[name]
 

@@ -98,7 +98,7 @@ class Replay:
         ]
         """The failures of steps that run again. They may have had an effect."""
         self.calls: Final = [*self.records, *self.tries]
-        self.bound_patches: Final = {
+        self.bound_patches: Final[dict[str, PatchStage]] = {
             name: stage
             for record in self.calls
             if record.note.stages and record.position > self.released_until

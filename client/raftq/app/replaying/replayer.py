@@ -71,7 +71,7 @@ _PROBLEMS: Final = {
 }
 """What a replay can find, and the remedies."""
 _NOTICES: Final = {
-    "skips": "a later step with its function and arguments would stop the task; see run.patched",
+    "skips": "a later step with its function and arguments would stop the task; declare a patch",
     "replaces_try": "if the failed step may have had its effect, declare the change",
     "raises": "check that this is the intended outcome",
     "added_signal": "the new signal does not wake them; they receive it when their wait ends",
