@@ -5,6 +5,7 @@ task decides whether it is safe; see `app/durable/repair.py`.
 """
 
 from hashlib import blake2b
+from typing import Final
 
 import msgspec
 from msgspec import Struct
@@ -14,23 +15,23 @@ from raftq.protocol.fields import TaskId, TaskState, UuidOf
 from raftq.protocol.replies import TaskStatus
 from raftq.protocol.steps import INTERNAL_PREFIX, FailedStep, RecordedStep, StepList
 
+NOT_REPAIRED: Final = "the task was not repaired, and no step has run"
+"""Starts the error of a rejected repair."""
+
 
 class RepairPlan(Struct, frozen=True):
     """What to check before a dead durable task is repaired.
 
-    Attributes:
-        id: The task.
-        failed: The steps that have failed. Those whose failures the task has not handled run again.
-        later: The steps and waits that succeeded after the first failure, and do not run again.
-            Do not repair the task if one of these or of the failed steps has undone earlier work.
-        confirmation: Identifies the task's last attempt and its records. The plan is valid only
-            while they are unchanged.
+    Do not repair it if a failed or a later step has undone or replaced the failed work.
     """
 
     id: TaskId
     failed: list[str]
+    """The failed steps. Those run again whose failures ended the task or one of its branches."""
     later: list[str]
+    """The steps and waits that succeeded after the first failure. They do not run again."""
     confirmation: str
+    """Identifies the task's last attempt and its records, which must not change."""
 
     uuid = UuidOf("id")
 
@@ -44,7 +45,10 @@ def plan_repair(task: TaskStatus, records: StepList) -> RepairPlan:
     failures = [x for x in records.failures if _is_public(x) and x.name not in succeeded]
     first = min([failure.position for failure in failures if failure.is_replayed], default=None)
     if first is None:
-        text = f"the task needs no repair: {retry} continues it, and keeps its successful steps"
+        text = (
+            f"the task has no recorded failure of a step to repair; {retry} keeps its successful "
+            "steps, and also the outcome of each wait that another step has followed"
+        )
         raise Conflict(text, state=state)
     if task.crashes:
         text = (

@@ -284,8 +284,7 @@ class _Trial(FaultyWorker):
             return "repaired"
         if self._snapshot() != before:
             raise Violation("rejected repair had an effect", (before, self._snapshot()))
-        await self._retry()  # The error advises that too.
-        return None if "needs no repair" in status.errors[-1] else "rejected"
+        return await self._retry() if "raftq task retry" in status.errors[-1] else "rejected"
 
     def _snapshot(self):
         records = self._job.steps()

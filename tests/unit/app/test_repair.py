@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from tests.support.replays import Calls, Down, retry, run_out
 
-from raftq import App, Conflict, DoNotRetry, InvalidRequest, RetryLater, WaitTimeout, current
+from raftq import App, Conflict, DoNotRetry, InvalidRequest, WaitTimeout, current
 from raftq.app.durable import repair as repair_module
 from raftq.app.durable import stalls
 from raftq.app.durable.recorder import StepRecorder
@@ -225,7 +225,7 @@ def test_a_plan_is_valid_only_until_the_task_runs(testing):
 
 def test_a_task_that_a_retry_continues_has_no_plan(testing):
     job = dead_payroll(testing, Calls(a=99), "a")
-    with pytest.raises(Conflict, match="needs no repair"):
+    with pytest.raises(Conflict, match="no recorded failure"):
         testing.client().plan_repair(job.id)
 
 
@@ -241,23 +241,37 @@ def test_a_task_that_has_crashed_is_retried_first(testing):
     assert repair(testing, job) == "done"
 
 
-def test_a_loop_that_collects_errors_finishes_once_its_code_asks_for_a_retry(testing):
-    calls, release = Calls(a=1, b=1), 1
+def test_a_failure_that_its_branch_has_caught_is_kept(testing):
+    calls = Calls(declined=1, a=1)
 
-    def payroll():
-        errors = []
-        for person in "abc":
-            try:
-                calls.step(current(), person)
-            except Down as error:
-                errors.append(error)
-        if errors:
-            raise (RetryLater() if release == 2 else RuntimeError()) from errors[0]
+    async def decline():
+        with pytest.raises(Down):
+            await calls.astep(current(), "declined")
+
+    async def payroll():
+        await asyncio.gather(decline(), pay_all(calls))
+
+    assert (repair(testing, dead(testing, payroll)), calls) == ("done", ["declined", *PAID])
+
+
+def test_failures_that_fill_a_semaphore_are_repaired_in_portions(testing):
+    people = "abcdefghijklmnop"
+    calls = Calls(**dict.fromkeys(people[:8], 1))
+
+    async def payroll():
+        async def limited(person):
+            async with slots:
+                await pay_all(calls, person)
+
+        slots = asyncio.Semaphore(5)
+        for error in await asyncio.gather(*map(limited, people), return_exceptions=True):
+            if error:
+                raise error
 
     job = dead(testing, payroll)
-    assert "not repaired" in repair(testing, job)
-    release = 2
-    assert (run_out(testing, retry(testing, job)), calls) == ("done", list("abcab"))
+    calls.clear()
+    assert any(repair(testing, job) == "done" for _ in range(4))
+    assert sorted(calls) == sorted([*people[:8], *(f"mail {x}" for x in people[:8])])
 
 
 def test_a_retry_finishes_gathered_payments_whose_own_retries_were_used_up(testing):

@@ -11,16 +11,20 @@ from typing import Final
 
 from raftq.app.codecs.encryption import OVERHEAD_BYTES
 from raftq.app.codecs.pipeline import Codecs, is_encoded
-from raftq.app.errors import StoreUnavailable, UndecodableValue
+from raftq.app.errors import InvalidStep, StoreUnavailable, UndecodableValue
 from raftq.app.errors.remote_error import type_name
 from raftq.protocol.error_texts import CANCELLED_STEP
+from raftq.protocol.repairs import NOT_REPAIRED
 from raftq.protocol.wire import lost_data
 from raftq.protocol.wire.encoded import TEXT_NOTICE, TEXT_SEPARATOR
 
 _HEAD: Final = r"(?:try \d{1,9} of \d{1,9}: )?(?:[\w.<>]{1,160}: )?"
 _READABLE: Final = re.compile(_HEAD)
 _ENCRYPTED: Final = re.compile(f"({_HEAD}){re.escape(TEXT_NOTICE + TEXT_SEPARATOR)}([\\w =-]*)")
-_OWN_ERRORS: Final = tuple(f"{type_name(kind)}: " for kind in (StoreUnavailable, UndecodableValue))
+_OWN_ERRORS: Final = (
+    *(f"{type_name(kind)}: " for kind in (StoreUnavailable, UndecodableValue)),
+    f"{type_name(InvalidStep)}: {NOT_REPAIRED}",
+)
 """Their messages contain no values, and an operator needs them most when a key is missing."""
 _FIRST_BYTES: Final = 500
 _MESSAGE_BYTES: Final = 1_100
@@ -32,7 +36,7 @@ def encode_error(codecs: Codecs, text: str, characters_max: int) -> str:
     """Encrypt the message and the traceback of an error, and shorten them if necessary."""
     if codecs.encrypt is None or codecs.encrypt.readable_errors or text in ("", CANCELLED_STEP):
         return text
-    if text.startswith(_OWN_ERRORS):  # Codec errors contain no user data, and stay readable.
+    if text.startswith(_OWN_ERRORS):  # These errors contain no user data, and stay readable.
         return text.partition("\n")[0]  # The traceback may quote one of the task's exceptions.
     readable_head = match[0] if (match := _READABLE.match(text)) else ""
     secret = text[len(readable_head) :].encode(errors="replace")

@@ -93,6 +93,9 @@ async def _end_dry_run(journal: StepJournal, repair: Repair, error: BaseExceptio
     state = journal.state
     if journal.attempt.is_unwanted:
         state.abandon("the worker has stopped the attempt")
+    if journal.attempt.is_past_limit and state.stop is None:
+        repair.reject("its replay has reached the task's timeout")
+        return
     if _is_interrupt(error) or not repair.is_conclusive:
         _stop_instead_of_failing(journal, error)
         if state.stop is None:
@@ -101,7 +104,7 @@ async def _end_dry_run(journal: StepJournal, repair: Repair, error: BaseExceptio
     state.lost_order = None  # A dry run acts on no order.
     if repair.is_survey:
         escaped = [] if error is None else verdict_of(journal, error).staying()
-        repair.finish_survey(journal.failures.received, escaped)
+        repair.finish_survey(escaped, failures.ending_branches(journal.failures))
     else:
         repair.finish_check(journal.replay)
     # If the cluster rejects the progress, the attempt must fail, or this run would repeat forever.
@@ -222,7 +225,7 @@ def _explain_retry_decision(journal: StepJournal, verdict: Verdict, error: BaseE
     if name := verdict.first_step(FailureState.HANDLED):
         journal.attempt.warn("handled_failure_retried", step=name, advice=_RETRY_ADVICE)
     if name := verdict.first_step(FailureState.SETTLED):
-        text = f"The task is not retried, because it has gone on after step {name!r} failed."
+        text = f"The task is not retried, because other steps followed the failure of {name!r}."
     elif name := verdict.first_step(FailureState.KEPT):
         text = (
             f"A retry repeats the handler of step {name!r}, but not the step. To end the task at "
@@ -235,8 +238,9 @@ def _explain_retry_decision(journal: StepJournal, verdict: Verdict, error: BaseE
     condition = "" if journal.attempt.is_strict else " and declared with @app.durable"
     text += (
         f" Once the task is dead{condition}, `raftq task repair {journal.attempt.task_id}` runs "
-        "only its failed steps again, and stops if a later step, such as a refund, depends on the "
-        "failure. To prevent this, give the step its own retries: run.options(max_attempts=5)."
+        "only its failed steps again. It lists the later steps first: do not confirm if one has "
+        "undone or replaced the failed work. To keep an outage from ending a task, give the step "
+        "its own retries: run.options(max_attempts=5)."
     )
     if text not in getattr(error, "__notes__", ()):
         error.add_note(text)
@@ -244,11 +248,8 @@ def _explain_retry_decision(journal: StepJournal, verdict: Verdict, error: BaseE
 
 def _collected_failure(journal: StepJournal) -> str | None:
     """Return a concurrent step whose recorded failure the task may report with its own error."""
-    for failure in journal.failures.received:
-        is_recorded = failure.state is FailureState.RECORDED and not failure.is_cancellation
-        if is_recorded and failure.note.is_branch and journal.attempt.is_strict:
-            return failure.stored.name
-    return None
+    collected = failures.ending_branches(journal.failures) if journal.attempt.is_strict else []
+    return collected[0].stored.name if collected else None
 
 
 def _warn_if_swallowed(journal: StepJournal, stop: Stop, error: BaseException | None) -> None:

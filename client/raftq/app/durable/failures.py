@@ -338,6 +338,17 @@ def decide(failures: Failures, error: BaseException, is_strict: bool) -> Verdict
     return verdict
 
 
+def ending_branches(failures: Failures) -> list[StepFailure]:
+    """Return the recorded failures that have ended an asyncio task, also as another exception."""
+    failures.contexts.restore()
+    search = _Search(failures)
+    errors = [x.error for x in failures.contexts.thrown if isinstance(x.error, Exception)]
+    causes = [
+        cause for error in errors for path in paths(error) for cause in search.causes_of(*path)
+    ]
+    return [cause for cause in causes if cause.state is FailureState.RECORDED]
+
+
 def _final_state(failure: StepFailure, raised: BaseException, is_strict: bool) -> FailureState:
     """Decide whether a step runs again after its failure has ended the attempt as `raised`."""
     is_replaced = raised not in leaves(failure.error)  # A handler raised another exception.

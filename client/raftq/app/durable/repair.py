@@ -12,7 +12,7 @@ After a successful check, the task is in the state of one whose worker died in t
 """
 
 import asyncio
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final, NoReturn
 from zlib import crc32
 
@@ -28,14 +28,13 @@ from raftq.app.durable.recorder import StepRecorder
 from raftq.app.durable.replay import Replay
 from raftq.app.durable.state import RunState, Stop
 from raftq.app.errors import InvalidStep, Suspended
-from raftq.protocol.repairs import is_request_for
-from raftq.protocol.steps import REPAIR_SIGNAL, RecordedStep, StepKind, StepList
+from raftq.protocol.repairs import NOT_REPAIRED, is_request_for
+from raftq.protocol.steps import REPAIR_SIGNAL, FailedStep, RecordedStep, StepKind, StepList
 
 _DRY_RUN: Final = Stop("the task was replayed to check its repair")
 _UNWIND_SECONDS: Final = 1.0
 """After this time, a function that has not noticed the end of its dry run is cancelled."""
 _NAMES_SHOWN_MAX: Final = 3
-_REJECTED: Final = "the task was not repaired, and no step has run"
 
 
 async def read_request(
@@ -74,10 +73,8 @@ class Repair:
         self.is_survey: Final = not progress.choices
         positions = set(progress.choices[0] if progress.choices else ())
         self._withdrawn: Final = [x for x in recorded.failures if x.position in positions]
-        failures = [
-            structs.replace(x, is_replayed=False) if x.position in positions else x
-            for x in recorded.failures
-        ]
+        self._last_position: Final = Replay(recorded, attempt.version).last_position
+        failures = [self._hidden(x) if x.position in positions else x for x in recorded.failures]
         self.records: Final = structs.replace(recorded, failures=failures)
         """What this run replays."""
         self._last_call_of_name: Final[dict[str, DurableOperation]] = {}
@@ -85,11 +82,15 @@ class Repair:
         self._open_at_end: set[str] = set()
         self._has_cancelled = False
 
+    def _hidden(self, failure: FailedStep) -> FailedStep:
+        note = structs.replace(notes.decode(failure.note), repaired_at=self._last_position)
+        return structs.replace(failure, is_replayed=False, note=notes.encode(note))
+
     def require_strict_task(self) -> None:
         """An `@app.task` may have effects outside of steps, which each dry run would repeat."""
         if not self._attempt.is_strict:
             advice = "declare it with @app.durable, deploy that, and repair it again"
-            self._state.end_strict_task(InvalidStep(f"{_REJECTED}: {advice}"))
+            self._state.end_strict_task(InvalidStep(f"{NOT_REPAIRED}: {advice}"))
 
     def note_call(self, operation: DurableOperation) -> None:
         self._last_call_of_name[operation.name] = operation
@@ -122,32 +123,31 @@ class Repair:
         is_survey_broken = self.is_survey and self._state.fatal is not None
         return self._state.stop in (None, _DRY_RUN) and not is_survey_broken
 
-    def finish_survey(
-        self, received: Sequence[StepFailure], escaped: Collection[StepFailure]
-    ) -> None:
-        """Choose the failures to withdraw: those that have `escaped` or have ended their branch.
+    def finish_survey(self, fatal: Sequence[StepFailure], others: Sequence[StepFailure]) -> None:
+        """Choose what to withdraw: the failures that ended the task, and `others` of its branches.
 
-        The task may have tolerated one of the latter, so the second choice omits them.
+        Each further choice has half as many of the others, because the task may have tolerated
+        one, or their steps may fill a semaphore for which the recorded steps would then wait.
         """
-        failures = [
+        fatal = [*filter(self._may_withdraw, fatal)]
+        others = [
             failure
-            for failure in received
-            if failure.operation.record is not None
-            if failure.operation is self._last_call_of_name[failure.operation.name]
-            if failure in escaped or not failure.is_cancellation
+            for failure in dict.fromkeys(others)
+            if self._may_withdraw(failure) and failure not in fatal
+            if failure.operation is self._last_call_of_branch[failure.task]
         ]
-        fatal = [failure for failure in failures if failure in escaped]
-        unhandled = [
-            failure
-            for failure in failures
-            if failure in escaped or failure.operation is self._last_call_of_branch[failure.task]
-        ]
-        choices = [unhandled, fatal] if fatal and fatal != unhandled else [unhandled or failures]
-        if not failures or (self._open_at_end and not unhandled):
-            self._reject("it needs no repair" if self._open_at_end else "its failures are handled")
+        counts = [len(others) >> halvings for halvings in range(len(others).bit_length() + 1)]
+        choices = [_positions([*fatal, *others[len(others) - count :]]) for count in counts]
+        if not any(choices):
+            self.reject("no recorded failure has ended it", may_continue=bool(self._open_at_end))
             return
         calls = list(map(_digest, self._last_call_of_name))
-        self._continue(RepairProgress(self._progress.request, [*map(_positions, choices)], calls))
+        self._continue(RepairProgress(self._progress.request, [*filter(None, choices)], calls))
+
+    def _may_withdraw(self, failure: StepFailure) -> bool:
+        """A step that the task has called again keeps its earlier failures."""
+        call = failure.operation
+        return call.record is not None and call is self._last_call_of_name[call.name]
 
     def finish_check(self, replay: Replay) -> None:
         """Withdraw the failures if no call depends on them, or else try the next choice."""
@@ -156,12 +156,12 @@ class Repair:
         if objection is None:
             for failure in self._withdrawn:
                 self._recorder.forget(
-                    failure, has_dependents=False, repaired_at=replay.last_position
+                    failure, has_dependents=False, repaired_at=self._last_position
                 )
         elif remaining := self._progress.choices[1:]:
             self._continue(structs.replace(self._progress, choices=remaining))
         else:
-            self._reject(objection)
+            self.reject(objection)
 
     def _objection(self, replay: Replay) -> str | None:
         """Return why the failures must stay, or None if the task has made all of its calls."""
@@ -174,12 +174,12 @@ class Repair:
         missing = [x.name for x in later if not (x.is_called or x.is_optional or x.note.is_loose)]
         cause = f"the failure of {_listed(names)}"
         if missing:
-            return f"{_listed(missing)} followed only after {cause}, and may have undone work"
+            return f"{_listed(missing)} waited for {cause}, and may have acted on it"
         # A failure is recorded only when another operation begins, so there must have been one.
         has_no_other_call = not later and len(self._open_at_end) == 1
         called = set(map(_digest, self._last_call_of_name))
         if has_no_other_call or not called.issuperset(self._progress.calls):
-            return f"an unrecorded step followed only after {cause}, and may have undone work"
+            return f"an unrecorded step waited for {cause}, and may have acted on it"
         if replay.unreached or not self._open_at_end.issuperset(names):
             how = f" ({self._state.divergence})" if self._state.divergence else ""
             return f"it has acted on {cause}, and may have undone work{how}"
@@ -189,13 +189,15 @@ class Repair:
         self._store(progress)
         self._state.request_stop(_DRY_RUN)
 
-    def _reject(self, reason: str) -> None:
+    def reject(self, reason: str, *, may_continue: bool = False) -> None:
         task_id = self._attempt.task_id
-        advice = (
-            f"`raftq task retry {task_id}` continues any unfinished steps, and "
-            f"`raftq task show {task_id}` lists the work that is done"
+        advice = f"`raftq task show {task_id}` lists the work that is done, so do only the rest"
+        if may_continue:
+            advice = f"`raftq task retry {task_id}` continues it"
+        self._state.stop, self._state.fatal = (
+            None,
+            InvalidStep(f"{NOT_REPAIRED}: {reason}. {advice}"),
         )
-        self._state.stop, self._state.fatal = None, InvalidStep(f"{_REJECTED}: {reason}. {advice}")
         self.close_request()
 
     def close_request(self) -> None:

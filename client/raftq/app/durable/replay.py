@@ -142,10 +142,14 @@ class Replay:
         }
         """By wait, whether its unreadable signal was skipped or, as the last record, escaped."""
         numbered = [record for record in ordered if record.note.call and not record.is_optional]
-        # A repair can reorder the calls after its failure, so their feed items are emitted anew.
-        for failure in failures:
-            if until := failure.note.repaired_at:
-                numbered = [x for x in numbered if not failure.position < x.position <= until]
+        # A repair can reorder the calls after its failure, for example behind a semaphore.
+        repaired = [
+            range(x.position, x.note.repaired_at + 1) for x in failures if x.note.repaired_at
+        ]
+        reordered = {x for span in repaired for x in ordered if x.position in span}
+        self.unawaited: Final = {record for record in reordered if not record.note.late_ms}
+        """No timer preceded these calls, so waiting would not restore their order."""
+        numbered = [x for x in numbered if x not in reordered]  # Their feed items are emitted anew.
         self.last_called: Final = max(numbered, key=lambda record: record.note.call, default=None)
         """The record whose operation was called last."""
         self.last_call: Final = self.last_called.note.call if self.last_called else 0

@@ -27,7 +27,7 @@ class Stalls:
         self._replay: Final = replay
         self._state: Final = state
         self._is_strict: Final = is_strict
-        self._expected: Final = list(reversed(replay.unreached))
+        self._expected: Final = [x for x in reversed(replay.unreached) if x not in replay.unawaited]
         """The records for whose calls the replay may still stall, with the next one last."""
         self._late: Final[list[tuple[int, LateCall, StepRecord | None]]] = []
         """Likewise the late calls, with the last position before each, and its record if known."""
