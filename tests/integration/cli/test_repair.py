@@ -186,7 +186,7 @@ def test_only_operators_send_the_signal_and_it_is_audited(
     assert [token for token in GRANTS if is_accepted(token, REPAIR_SIGNAL)] == operators
     assert audited_repairs(client, str(task)) == operators
     assert is_accepted("produce", "raftq.release")
-    assert state_and_signals(client, task)[1] == [REPAIR_SIGNAL] * 3 + ["raftq.release"]
+    assert state_and_signals(client, task)[1] == [REPAIR_SIGNAL, "raftq.release"]
 
 
 @pytest.mark.parametrize("more", [(), ("--arg", "month=5")])
