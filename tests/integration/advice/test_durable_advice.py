@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+from contextlib import suppress
 
 import pytest
 import sqlalchemy
@@ -58,6 +59,8 @@ def test_repair_of_a_payroll(shop, caplog):
 def test_repair_of_a_refunded_transfer(shop):
     @shop.app.durable
     def transfer() -> None:
+        with suppress(ConnectionError):
+            shop.step("notify")
         shop.step("withdraw")
         try:
             shop.step("deposit")
@@ -65,11 +68,13 @@ def test_repair_of_a_refunded_transfer(shop):
             shop.step("refund")
             raise
 
-    shop.outages["deposit"] = 1
+    shop.outages.update(notify=1, withdraw=1, deposit=1)
     job = shop.start(transfer, "withdraw refund")
-    shop.follow(job.status().errors[-1], "repair", "--yes")
+    shop.raftq("task", "repair", job.id, "--yes")
     shop.work()
     shop.follow(shop.error_of(job), "retry")
+    shop.work()  # It refunds, and dies of the deposit's error.
+    shop.follow(job.status().errors[-1], "repair", "--yes")
     shop.check()
 
 
