@@ -80,7 +80,7 @@ class Repair:
         self._last_call_of_name: Final[dict[str, DurableOperation]] = {}
         self._last_call_of_branch: Final[dict[asyncio.Task[Any] | None, DurableOperation]] = {}
         self._open_at_end: set[str] = set()
-        self._has_cancelled = False
+        self._cancelled_function: asyncio.Task[Any] | None = None
 
     def _hidden(self, failure: FailedStep) -> FailedStep:
         note = structs.replace(notes.decode(failure.note), repaired_at=self._last_position)
@@ -99,19 +99,19 @@ class Repair:
     def halt(self, open_operations: Iterable[DurableOperation]) -> NoReturn:
         """End the dry run, because no record is left to return, and a new operation would begin."""
         self._open_at_end = {x.name for x in open_operations if x.record is None}
+        function: Any = self._attempt.caller
         if isinstance(self._attempt.caller, asyncio.Task):
-            asyncio.get_running_loop().call_later(_UNWIND_SECONDS, self._cancel_function)
+            asyncio.get_running_loop().call_later(_UNWIND_SECONDS, self._cancel, function)
         self._state.halt(_DRY_RUN)
 
-    def _cancel_function(self) -> None:
+    def _cancel(self, function: asyncio.Task[Any]) -> None:
         """`Suspended` does not reach a function that awaits its branches through a queue."""
-        if not self._state.is_closed and isinstance(self._attempt.caller, asyncio.Task):
-            self._has_cancelled = self._attempt.caller.cancel()
+        if not self._state.is_closed and function.cancel():
+            self._cancelled_function = function
 
     def without_own_cancellation(self, error: BaseException | None) -> BaseException | None:
         """Return what the function has raised, or `Suspended` if this class has cancelled it."""
-        caller: Any = self._attempt.caller
-        if self._has_cancelled and caller.uncancel() == 0:
+        if self._cancelled_function and self._cancelled_function.uncancel() == 0:
             return Suspended(_DRY_RUN.reason)
         return error
 
