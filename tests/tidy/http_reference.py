@@ -112,7 +112,7 @@ call: A call of an App's task, instead of a payload. Invalid arguments make the 
 check_queue: The queue that receives the task if it is not confirmed in time.
 concurrency: The maximum number of tasks that are leased at a time.
 confirm_within_ms: If above 0, the task is only prepared, and must be confirmed within this time.
-confirmation: The `confirmation` of the plan that `GET /v1/tasks/{id}/repair` has returned.
+confirmation: The `confirmation` of the plan that `GET /v1/tasks/{{id}}/repair` has returned.
 count: The maximum number of tasks to lease.
 count_max: The page size, 100 by default. With 0, tasks are only counted, in `matched`.
 crashes_max: Crashes before the task is dead. On a task, 0 uses the queue's setting.
