@@ -11,11 +11,16 @@ import pydantic
 import pytest
 
 from raftq import App, Secret, current
+from raftq.app.errors import InvalidArguments, RunFailed
+from raftq.app.execution.app_attempts import prepare_run
+from raftq.app.execution.run import Run
 from raftq.app.serialization import envelope, stored_results
 from raftq.app.tasks import stored_arguments
 from raftq.app.tasks.arguments import CallArguments
 from raftq.codecs import Encrypt
 from raftq.protocol import limits
+from raftq.protocol.wire.edited_calls import edited_payload
+from raftq.protocol.wire.envelope import Extras
 
 
 @pytest.fixture(autouse=True)
@@ -169,6 +174,27 @@ def test_a_field_from_json_is_still_read_as_json():
     new = make_dataclass("Plan", [("cents", int), ("codes", dict[int, bytes] | None, None)])
     sent = {"cents": 900, "codes": {"1": "YQ=="}}
     assert after_round(Old, new, sent, is_json=True) == new(900, {1: b"a"})
+
+
+@pytest.mark.parametrize(("is_edited", "state"), [(False, "waits"), (True, "dead")])
+def test_a_round_with_a_field_from_json_waits_for_code_that_can_read_it(is_edited, state):
+    task, sender = declare(Old), declare(object)
+    sent = envelope.unpack(sender._payload([{"cents": 900, "coupon": "x"}], {}, {}))
+    call = task._read(msgspec.structs.replace(sent, extras=Extras(is_json=True)))
+    given = CallArguments(call.args, {"month": 1})
+    payload = task._payload(given.args, given.kwargs, {})
+    payload = stored_arguments.keep_unknown_fields(call, given, payload)
+    if is_edited:
+        payload = edited_payload(payload, None, {"month": 2})
+
+    older = App()
+
+    @older.durable
+    def subscription(plan: Old): ...
+
+    run = Run(bytes(16), "default", 1, 1, payload)
+    with pytest.raises({"waits": InvalidArguments, "dead": RunFailed}[state]):
+        prepare_run(older, run, envelope.unpack(payload), takes_results=False)
 
 
 def test_fields_that_exceed_the_size_of_a_round_are_dropped_with_a_warning(caplog):

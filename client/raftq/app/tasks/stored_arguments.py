@@ -19,6 +19,7 @@ from raftq.app.serialization.unknown_fields import scalars_of, unknown_places, w
 from raftq.app.tasks.arguments import CallArguments, Parameter
 from raftq.app.tasks.task import Invocation
 from raftq.protocol import limits
+from raftq.protocol.wire.envelope import VALIDATED
 
 _Place: TypeAlias = int | str
 _PARTS_MAX: Final = 1_000
@@ -63,7 +64,7 @@ def _arguments(invocation: Invocation) -> Iterator[_Argument]:
             parameter = arguments.parameter_named(place)
         if isinstance(raw, Raw) and parameter.typed.slot.has_records:
             is_secret = parameter.is_secret or place in extras.secret
-            is_json = extras.is_json or place in (*extras.edited, *extras.kept_json)
+            is_json = extras.is_json or place in extras.edited
             yield _Argument(place, parameter, bytes(raw), is_secret, is_json)
 
 
@@ -161,5 +162,5 @@ def _with_argument(call: Envelope, place: _Place, encoded: bytes, old: _Argument
     if old.is_secret and place not in extras.secret:
         extras = structs.replace(extras, secret=[*extras.secret, place])
     if old.is_json:
-        extras = structs.replace(extras, kept_json=[*extras.kept_json, place])
+        extras = structs.replace(extras, edited=[*(extras.edited or [VALIDATED]), place])
     return structs.replace(call, args=args, kwargs=kwargs, extras=extras)

@@ -591,9 +591,8 @@ class Task(Enqueueable[P, R]):
         call = envelope.with_details(packed)
         named = {key: read(raw) for key, raw in call.kwargs.items()} if call.kwargs else {}
         encoded = CallArguments([*map(read, call.args)], named, skipped)
-        as_json = extras.edited + extras.kept_json
         try:
-            args, kwargs = arguments.decode(encoded, extras.is_json, as_json, extras.names)
+            args, kwargs = arguments.decode(encoded, extras.is_json, extras.edited, extras.names)
         except InvalidArguments as error:
             # The decoder may quote an argument that only the producer declared as secret.
             given = {key: read(raw) for key, raw in packed.kwargs.items()}

@@ -32,6 +32,9 @@ OBJECT_EXTENSION: Final = 11
 """The extension code of an object, stored as module, class and fields. Lower codes wrap a value."""
 PADDING: Final = bytes(4)
 """The value of `Extras.padding` before a call is packed."""
+VALIDATED: Final = ""
+"""In `Extras.edited`, states that an App has validated those arguments. An edit removes it, and
+older workers ignore it, because no parameter has this name."""
 _CRC32C_POLYNOMIAL: Final = 0x82F63B78
 _ALL_BITS: Final = 0xFFFFFFFF
 ARGUMENT_CHARACTERS_MAX: Final = 500
@@ -45,7 +48,11 @@ UNREADABLE: Final = (msgspec.MsgspecError, ValueError, TypeError, OverflowError,
 
 
 class Extras(Struct, frozen=True, omit_defaults=True):
-    """The optional metadata of a call."""
+    """The optional metadata of a call.
+
+    Do not add a field. With more than 15, msgspec writes a longer map header, which changes the
+    checksum by which the cluster recognizes a released producer's retry of an enqueue.
+    """
 
     headers: dict[str, str] = {}
     timeout_ms: Annotated[int, Meta(ge=0)] | None = None
@@ -64,7 +71,8 @@ class Extras(Struct, frozen=True, omit_defaults=True):
     is_json: bool = False
     """Whether the arguments are JSON values that no App has validated."""
     edited: list[int | str] = []
-    """The positions and keywords of the arguments that were replaced with such JSON values."""
+    """The positions and keywords of the arguments that were replaced with such JSON values, or in
+    which `again` has kept unknown fields from JSON. In the latter case it also has `VALIDATED`."""
     exact: dict[int | str, str] = {}
     """The text of those JSON values in which a float has changed the digits of a number, by
     position or keyword. A worker that does not know this field reads the floats."""
@@ -78,12 +86,14 @@ class Extras(Struct, frozen=True, omit_defaults=True):
     names: str = ""
     """The parameters of the positional arguments, separated by spaces, for searches. With `takes`,
     the first one is that of the parent results."""
-    kept_json: list[int | str] = []
-    """The positions and keywords of the arguments in which `again` has kept unknown fields from
-    JSON. They are read like JSON values, but an App has validated them."""
     padding: bytes = b""
     """If this is set, `packed` fills it so that `names` does not change the payload's checksum.
     It must remain the last field."""
+
+    @property
+    def is_validated(self) -> bool:
+        """Whether an App has checked all arguments, so another release of it may accept them."""
+        return not self.is_json and (not self.edited or VALIDATED in self.edited)
 
 
 class Envelope(Struct, array_like=True, frozen=True):
