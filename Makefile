@@ -110,8 +110,9 @@ test-replays: setup ## Check 20,000 generated durable tasks and 2,000 repairs un
 test-deployments: setup ## Check 10,000 generated deployments of new code in testing mode; ARGS=--help lists the options.
 	$(BIN)/python -m tests.support.deployment_oracle --deployments 10000 $(ARGS)
 
-test-replays-real: setup ## Check 300 generated durable tasks on real nodes under faults, and 60 across an upgrade.
+test-replays-real: setup ## Check 300 generated durable tasks and 200 repairs on real nodes under faults, and 60 tasks across an upgrade.
 	$(BIN)/python -m tests.support.oracle real-nodes --programs 300 $(ARGS)
+	$(BIN)/python -m tests.support.oracle real-repairs --programs 200 $(ARGS)
 	$(BIN)/python -m tests.support.oracle upgrade --programs 60 $(ARGS)
 
 # Each version has its own environment. tests/upstream/celery-X.Y.txt, if it exists, constrains the

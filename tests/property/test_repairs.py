@@ -4,7 +4,7 @@ import pytest
 from tests.support.oracle import repairs
 from tests.support.oracle.faults import NoFaults
 from tests.support.oracle.interpreter import Violation
-from tests.support.oracle.repairs import Payroll
+from tests.support.oracle.payrolls import IDIOMS, UNDOING_HANDLERS, Payroll
 
 from raftq.app.durable.recorder import StepRecorder
 from raftq.app.durable.repair import Repair
@@ -17,12 +17,12 @@ OUTCOMES = {
 }
 
 
-@pytest.mark.parametrize("idiom", repairs.IDIOMS)
+@pytest.mark.parametrize("idiom", IDIOMS)
 def test_each_idiom_is_finished_or_rejected(idiom):
     assert repairs.run_at_some_points(Payroll(idiom, emits=True, seed=1)) == OUTCOMES[idiom]
 
 
-@pytest.mark.parametrize("handler", repairs.UNDOING_HANDLERS)
+@pytest.mark.parametrize("handler", UNDOING_HANDLERS)
 def test_a_refunded_payment_is_never_repaired(handler):
     assert repairs.run_at_some_points(Payroll("collect", handler, seed=2)) == "rejected"
 

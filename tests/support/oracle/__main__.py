@@ -14,15 +14,16 @@ from functools import partial
 from pathlib import Path
 
 from tests.support.compatibility.released import THIRD_COMMIT, unpack
-from tests.support.oracle import in_memory, real_nodes, repairs, strategies
+from tests.support.oracle import in_memory, real_nodes, real_repairs, repairs, strategies
 from tests.support.oracle.interpreter import Violation
+from tests.support.oracle.payrolls import Payroll
 
 _CHUNK_SIZE = 20
 
 
 def _parse_arguments():
     parser = argparse.ArgumentParser(prog="python -m tests.support.oracle", description=__doc__)
-    parser.add_argument("where", choices=["testing-mode", "repairs", "real-nodes", "upgrade"])
+    parser.add_argument("where", choices=_RUNNERS)
     parser.add_argument("--programs", type=int, default=300, help="How many distinct programs.")
     parser.add_argument("--seed", type=int, default=0, help="Random seed.")
     parser.add_argument(
@@ -68,7 +69,7 @@ def _in_testing_mode(arguments):
 
 def _try_repair(seed):
     try:
-        return repairs.run_at_some_points(repairs.Payroll.generate(seed))
+        return repairs.run_at_some_points(Payroll.generate(seed))
     except Violation:
         traceback.print_exc(limit=0)
         return "failed"
@@ -79,9 +80,26 @@ def _with_repairs(arguments):
     with multiprocessing.get_context("fork").Pool(arguments.jobs) as pool:
         seeds = range(first, first + arguments.programs)
         outcomes = Counter(pool.imap(_try_repair, seeds, _CHUNK_SIZE))
+    return _report_repairs(outcomes)
+
+
+def _report_repairs(outcomes):
     counts = ", ".join(f"{count:,} {outcome}" for outcome, count in sorted(outcomes.items()))
-    print(f"The outcomes of {arguments.programs:,} dead payrolls: {counts}.")
+    print(f"The outcomes of {outcomes.total():,} dead payrolls: {counts}.")
     return not outcomes["failed"]
+
+
+def _with_real_repairs(arguments):
+    directory = Path(tempfile.mkdtemp(prefix="raftq-oracle-"))
+    first = arguments.seed * arguments.programs
+    payrolls = map(Payroll.generate, range(first, first + arguments.programs))
+    outcomes, disruptions = real_repairs.run(payrolls, directory, arguments.seed)
+    print(f"The faults were {disruptions}.")
+    if outcomes["failed"]:
+        print(f"The logs are in {directory}.")
+    else:
+        shutil.rmtree(directory)
+    return _report_repairs(outcomes)
 
 
 def _on_real_nodes(arguments):
@@ -101,10 +119,18 @@ def _on_real_nodes(arguments):
     return not report.violations
 
 
+_RUNNERS = {
+    "testing-mode": _in_testing_mode,
+    "repairs": _with_repairs,
+    "real-nodes": _on_real_nodes,
+    "real-repairs": _with_real_repairs,
+    "upgrade": _on_real_nodes,
+}
+
+
 def main():
     arguments, started_at = _parse_arguments(), time.monotonic()
-    in_process = {"testing-mode": _in_testing_mode, "repairs": _with_repairs}
-    has_passed = in_process.get(arguments.where, _on_real_nodes)(arguments)
+    has_passed = _RUNNERS[arguments.where](arguments)
     print(f"That took {time.monotonic() - started_at:.0f} s.")
     sys.exit(0 if has_passed else 1)
 

@@ -25,7 +25,8 @@ _OUTAGE_SECONDS = 1.5
 class Deployment:
     """Use it in `with`. Given a release, it starts on that version and can be upgraded."""
 
-    def __init__(self, directory, seed, release=None):
+    def __init__(self, directory, seed, release=None, app="tests.support.oracle.worker_app:app"):
+        self._app = app
         self._directory = directory
         self._random = random.Random(seed)
         self._release = release
@@ -61,7 +62,7 @@ class Deployment:
         if release:
             command = [sys.executable, "-S", "-m", "raftq.cli.main"]
             environment |= release.environment
-        command += ["worker", "tests.support.oracle.worker_app:app", "--children", "3"]
+        command += ["worker", self._app, "--children", "3"]
         command += ["--lease", f"{_LEASE_SECONDS}s", "--drain", drain]
         with (self._directory / f"worker-{len(self._workers)}.log").open("wb") as log:
             self._workers.append(
