@@ -54,6 +54,14 @@ async def failed_group(duration):
             group.create_task(current().astep("work", int, "no number"))
 
 
+async def failed_gather(duration):
+    run = current()
+    try:
+        await asyncio.gather(run.astep("work", int, "no number"), run.asleep("timer", duration))
+    except ValueError:
+        await run.astep("undo", asyncio.sleep, 0.005)
+
+
 async def race_with_a_signal(duration):
     work, timer = start(duration)
 
@@ -79,6 +87,7 @@ async def race_with_a_signal(duration):
         (gather, "1ms", 0),
         (wait_for_all, "1ms", 0),
         (failed_group, "1ms", 0),
+        (failed_gather, "1ms", 0),
         (race_with_a_signal, "2m", 0),
     ],
 )

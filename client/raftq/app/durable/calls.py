@@ -80,9 +80,9 @@ class Calls:
         if isinstance(outcome, RecordedStep):
             self._claims[operation.name] = None
             self.last_step = outcome
-            self.sleeps.note_outcome(operation, outcome)
         else:
             self._claims.pop(operation.name, None)
+        self.sleeps.note_outcome(operation, outcome)
 
     def running_step_name(self) -> str | None:
         return next((step.name for step in list(self.open) if step.is_running), None)

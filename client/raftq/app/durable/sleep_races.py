@@ -35,6 +35,8 @@ class _Sleep:
     step: str | None = None
     """The latest step that has run beside it."""
     has_other_wait_ended: bool = False
+    has_other_failed: bool = False
+    """If so, `gather` may have raised, and left the sleep behind."""
     is_overdue: bool = False
     has_lost: bool = False
 
@@ -56,17 +58,18 @@ class SleepRaces:
             yield
         except (asyncio.CancelledError, Suspended):
             is_stopped = state.stop or state.fatal or state.has_failed
-            if (sleep.is_overdue or sleep.has_lost) and not (
-                is_stopped or self._attempt.is_interrupted
-            ):
+            has_raced = sleep.has_lost or (sleep.is_overdue and not sleep.has_other_failed)
+            if has_raced and not (is_stopped or self._attempt.is_interrupted):
                 self._warn(sleep)
             raise
         finally:
             del self._open[task]
 
-    def note_outcome(self, operation: DurableOperation, outcome: RecordedStep) -> None:
+    def note_outcome(self, operation: DurableOperation, outcome: object) -> None:
         for sleep in list(self._open.values()):
-            if outcome.kind is not StepKind.VALUE:
+            if not isinstance(outcome, RecordedStep):
+                sleep.has_other_failed |= isinstance(outcome, Exception)
+            elif outcome.kind is not StepKind.VALUE:
                 sleep.has_other_wait_ended = True
             elif operation.began_at:  # A replayed step takes no time.
                 sleep.step, sleep.is_overdue = operation.name, time.time() > sleep.due_at
