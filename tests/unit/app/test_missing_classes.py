@@ -11,6 +11,7 @@ from tests.support.replays import retry, run_out
 
 from raftq import App, current
 from raftq.app.durable import missing_classes
+from raftq.app.durable.exceptions import loaded_classes
 
 UNREAD_SECONDS = 3_600
 SOURCE = """
@@ -140,3 +141,34 @@ def test_ordinary_task_runs_the_step_again(rollout):
     rollout.start(declare=App.task)
     with rollout.without("Declined"):
         assert (rollout.run_after(61), rollout.charges) == ("done", 2)
+
+
+@pytest.mark.parametrize(
+    ("caught", "outcome"), [(KeyError, "class cards.Declined"), (Exception, "done")]
+)
+def test_task_waits_for_an_unimported_class_only_if_its_handler_needs_it(
+    rollout, monkeypatch, caught, outcome
+):
+    handled = [Exception]
+
+    def charge():
+        raise rollout.cards.Declined
+
+    @rollout.app.durable
+    def collect():
+        current()._journal.attempt.unread_seconds = UNREAD_SECONDS
+        try:
+            current().step("charge", charge)
+        except handled[0]:
+            current().sleep("first", "1m")
+
+    with rollout.app.testing() as rollout.testing:
+        rollout.job = collect.enqueue()
+        rollout.run_after(0)
+        with rollout.without("Declined"), monkeypatch.context() as old_worker:
+            old_worker.delitem(sys.modules, "cards")
+            old_worker.setattr(loaded_classes, "_is_importable", lambda _: True)
+            handled[0] = caught  # On the old worker, the class has another module.
+            assert rollout.run_after(61) == outcome
+        handled[0] = Exception
+        assert rollout.run_after(61) == "done"

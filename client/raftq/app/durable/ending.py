@@ -115,6 +115,7 @@ def _stop_instead_of_failing(journal: StepJournal, error: BaseException | None) 
     """Request a stop if the task needs another replay or newer nodes, or has been cancelled."""
     state = journal.state
     if journal.attempt.is_strict and state.stop is None and not _is_interrupt(error):
+        missing_classes.note_stand_in(journal, error)
         if not missing_classes.missing_since(journal):  # Otherwise no patch explains it.
             other_releases.stop_if_unreproduced(journal, error)
         missing_classes.stop_if_missing(journal)

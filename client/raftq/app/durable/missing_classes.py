@@ -7,13 +7,17 @@ that gets past the class clears it.
 
 import random
 import re
+import sys
 import time
+from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from typing import Final
 
-from raftq.app.durable.failures import shortened
+from raftq.app.durable.exceptions.unstored import StandIn
+from raftq.app.durable.failures import decide, shortened
 from raftq.app.durable.journal import StepJournal
 from raftq.app.durable.state import Stop
+from raftq.app.errors.groups import leaves
 from raftq.protocol.commands import WaitItem
 from raftq.protocol.steps import CLASS_PREFIX, NEEDS_PREFIX, TEMPORARY_DIVERGENCE_PREFIX
 from raftq.protocol.waiting import CLASS_ADVICE
@@ -26,6 +30,31 @@ _DELAY_SECONDS_MAX: Final = 60.0
 _NAME_CHARACTERS_MAX: Final = 128
 _random: Final = random.SystemRandom()
 """Tasks may seed the global generator."""
+
+
+def note_stand_in(journal: StepJournal, error: BaseException | None) -> None:
+    """Regard a class whose module is not imported as missing, if the replay has failed without it.
+
+    Its stand-in usually suffices, but it matches no `except` clause for a class that has moved.
+    """
+    state, received = journal.state, journal.failures.received
+    if state.missing_class or journal.recorder.unrecorded or not journal.replay.unreached:
+        return
+    is_diverged = state.fatal is not None and state.divergence is not None
+    if is_diverged or (error is not None and decide(journal.failures, error, True).is_final):
+        state.missing_class = next(_unimported_classes(x.error for x in received), "")
+
+
+def _unimported_classes(errors: Iterable[BaseException]) -> Iterator[str]:
+    pending, visited_ids = list(errors), set[int]()
+    while pending:
+        for error in leaves(pending.pop()):
+            kind = type(error)
+            if issubclass(kind, StandIn) and kind.__module__ not in sys.modules:
+                yield f"{kind.__module__}.{kind.__qualname__}"
+            if error.__cause__ is not None and id(error) not in visited_ids:
+                visited_ids.add(id(error))
+                pending.append(error.__cause__)
 
 
 def missing_since(journal: StepJournal) -> datetime | None:
@@ -59,4 +88,5 @@ def stop_if_missing(journal: StepJournal) -> None:
     backoff = WaitItem(attempt.token, name, delay_ms, is_backoff=True)
     state.request_stop(Stop(f"the task needs the {needed}", backoff))
     if earlier is None:
-        attempt.warn("newer_code_needed", needs=needed, error=str(state.fatal), advice=CLASS_ADVICE)
+        error = str(state.fatal or state.divergence)
+        attempt.warn("newer_code_needed", needs=needed, error=error, advice=CLASS_ADVICE)

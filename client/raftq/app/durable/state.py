@@ -76,7 +76,7 @@ class RunState:
         """Whether `Suspended` was raised in the function itself, and not only in its branches."""
         self.is_left_to_newer_code = False
         self.missing_class = ""
-        """The class of a recorded exception, or of a part of one, whose absence is `fatal`."""
+        """The class of a recorded exception, or of a part of one, whose absence ends the run."""
         self.has_stepped_after_limit = False
         """Whether a step was recorded that began after the attempt's time limit."""
 
