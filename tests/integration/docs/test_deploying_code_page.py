@@ -98,7 +98,7 @@ def delete_the_patch_too_early(shop, old):
     assert shop.replay("third")[0] == [("needs_code", len(old))]
     shop.deploy("third")
     shop.pay(old[20:25])
-    shop.wait_for("raftq.needs:the old branch of patch 'cards' in patches", old[20:25])
+    shop.wait_for("raftq.needs:patch 'cards' in patches, with its old branch", old[20:25])
 
     shop.deploy("without-the-name")
     shop.pay(old[:20])

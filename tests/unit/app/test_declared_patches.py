@@ -117,7 +117,7 @@ def test_neighbouring_stages_continue_each_others_tasks(bank, pair):
         ("active", "not moved", "'fee' in retired_patches", "retired"),
         ("not moved", "active", "without asking", "retired"),
         ("retired", "removed", "'fee' in retired_patches or dropped_patches", "dropped"),
-        ("before", "retired", "old branch of patch 'fee' in patches", "active"),
+        ("before", "retired", "'fee' in patches, with its old branch", "active"),
     ],
 )
 def test_a_waiting_task_names_the_declaration_that_resumes_it(bank, first, then, needs, resumes):

@@ -41,7 +41,7 @@ def missing_code(replay: Replay, stages: PatchStages) -> MissingCode | None:
     for name, stage in stages.items():
         if stage is PatchStage.ACTIVE:
             continue
-        code = f"the old branch of patch {name!r} in patches"
+        code = f"patch {name!r} in patches, with its old branch"
         if recorded_answer(replay, name) is False:
             return MissingCode(code, f"the task has taken the old branch of {name!r}")
         if stage is PatchStage.RETIRED and may_need_old_branch(replay, name):

@@ -35,7 +35,7 @@ from raftq.worker.supervision.process import load_and_validate
 
 _NEXT_STAGES: Final = {
     "patches": "delete the `if` and move the name to retired_patches",
-    "retired_patches": "keep the name, or move it to dropped_patches if older code never returns",
+    "retired_patches": "you may move the name to dropped_patches, if older code never returns",
     "dropped_patches": "remove the name",
 }
 
