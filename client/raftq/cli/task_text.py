@@ -24,9 +24,11 @@ from raftq.protocol.error_texts import was_retried
 from raftq.protocol.fields import TERMINAL_STATES, TaskState
 from raftq.protocol.history import AttemptRecord, Coverage, TaskReport
 from raftq.protocol.options import TaskOptions
+from raftq.protocol.repairs import is_request_for
 from raftq.protocol.restart_points import RESTART_EFFECT, restart_points
 from raftq.protocol.stacks import LiveStack
 from raftq.protocol.steps import (
+    INTERNAL_PREFIX,
     NEEDS_PREFIX,
     REPAIR_SIGNAL,
     SECRET_VALUE_PREFIX,
@@ -332,6 +334,12 @@ def print_advice_and_signals(steps: StepList, state: TaskState | None) -> None:
 def _print_ways_to_rerun(steps: StepList, failed: str) -> None:
     repeated = step_names(restart_points(steps).repeated(failed))
     warning = f"A retry from a step {RESTART_EFFECT}. Successful steps that it repeats: {repeated}"
+    ended = {step.name for step in steps.steps} | {x.name for x in steps.failures if x.is_replayed}
+    unfinished = {failure.name for failure in steps.failures} - ended
+    if any(not name.startswith(INTERNAL_PREFIX) for name in unfinished):
+        print(f"First continue its unfinished steps:\n    raftq task retry {steps.uuid}")
+    if any(x.name == REPAIR_SIGNAL and is_request_for(x.value, steps) for x in steps.signals):
+        print("The last repair ran no step: it was rejected, or its worker was older than 0.4.0.")
     print("To run only the failed steps again, and keep the successful ones:")
     print(f"    raftq task repair {steps.uuid}")
     print(*fold(warning, width_of(sys.stdout)), sep="\n")

@@ -22,8 +22,8 @@ export function Repair({ record: { path, base, task } }) {
       <${StepNames} label="Later steps, which are kept" names=${plan.current.later} />
       <${Descendants} count=${descendants} isRetry />
       <p class="finding warning">
-        Do not repair the task if one of these steps has undone earlier work, as a refund does. The
-        worker checks that before it runs a step, but its check can miss a refund.
+        Do not repair the task if one of these steps has undone or replaced earlier work, as a
+        refund does. The worker checks that before it runs a step, but its check can miss a refund.
       </p>`;
   }
   async function act() {

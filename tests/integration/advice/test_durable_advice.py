@@ -78,6 +78,27 @@ def test_repair_of_a_refunded_transfer(shop):
     shop.check()
 
 
+@pytest.mark.parametrize("is_repaired_first", [False, True])
+def test_retry_of_a_pending_refund(shop, is_repaired_first):
+    @shop.app.durable
+    def order() -> None:
+        try:
+            shop.step("ship")
+        except ConnectionError:
+            shop.step("refund")
+
+    shop.outages.update(ship=1, refund=1)
+    job = shop.start(order, "refund")
+    advice = shop.advice("task", "show", job.id).rpartition("replayed failure")[2]
+    if is_repaired_first:
+        shop.raftq("task", "repair", job.id, "--yes")
+        shop.work()
+        advice = job.status().errors[-1]
+    assert command_in(advice, "task") == ["task", "retry", str(job.id)]
+    shop.follow(advice, "retry")
+    shop.check()
+
+
 def test_repair_of_a_lenient_task(shop):
     @shop.app.task
     def payroll() -> None:

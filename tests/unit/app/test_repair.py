@@ -1,6 +1,7 @@
 """A repair runs only the failed steps of a dead task, unless other work depends on the failures."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 from tests.support.replays import Calls, Down, retry, run_out
@@ -254,24 +255,93 @@ def test_a_failure_that_its_branch_has_caught_is_kept(testing):
     assert (repair(testing, dead(testing, payroll)), calls) == ("done", ["declined", *PAID])
 
 
-def test_failures_that_fill_a_semaphore_are_repaired_in_portions(testing):
-    people = "abcdefghijklmnop"
-    calls = Calls(**dict.fromkeys(people[:8], 1))
+@pytest.mark.parametrize(("failing", "outcome"), [("ab", "done"), ("abc", "not repaired")])
+def test_a_repair_needs_a_semaphore_slot_that_no_failed_step_holds(testing, failing, outcome):
+    calls = Calls(**dict.fromkeys(failing, 1))
 
     async def payroll():
         async def limited(person):
             async with slots:
                 await pay_all(calls, person)
 
-        slots = asyncio.Semaphore(5)
-        for error in await asyncio.gather(*map(limited, people), return_exceptions=True):
+        slots = asyncio.Semaphore(3)
+        for error in await asyncio.gather(*map(limited, "abcdefgh"), return_exceptions=True):
             if error:
                 raise error
 
     job = dead(testing, payroll)
     calls.clear()
-    assert any(repair(testing, job) == "done" for _ in range(4))
-    assert sorted(calls) == sorted([*people[:8], *(f"mail {x}" for x in people[:8])])
+    assert outcome in repair(testing, job)
+    assert sorted(calls) == (["a", "b", "mail a", "mail b"] if outcome == "done" else [])
+
+
+@pytest.mark.parametrize("is_caught", [False, True])
+def test_a_refund_that_either_of_two_failures_causes_rejects_the_repair(testing, is_caught):
+    calls = Calls(a=1, b=1)
+
+    async def payroll():
+        payments = [asyncio.create_task(calls.astep(current(), person)) for person in "ab"]
+        await asyncio.wait(payments, return_when=asyncio.FIRST_EXCEPTION)
+        if any(payment.done() and payment.exception() for payment in payments):
+            await calls.astep(current(), "refund all")
+            await calls.astep(current(), "report")
+        if is_caught:
+            with suppress(Down):
+                await payments[0]
+        await payments[1]
+
+    assert "'refund all', 'report' waited" in repair(testing, dead(testing, payroll))
+    assert calls == ["a", "b", "refund all", "report"]
+
+
+@pytest.mark.parametrize("ups_iterations", [0, 100])
+def test_a_failure_that_an_earlier_race_has_replaced_is_kept(testing, ups_iterations):
+    calls = Calls(dhl=1, a=1)
+
+    async def book(courier, iterations):
+        calls.do(courier)
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+
+    async def order():
+        offers = [current().astep(name, book, name, ups_iterations) for name in ("dhl", "ups")]
+        offers = [*map(asyncio.ensure_future, offers)]
+        for offer in asyncio.as_completed(offers):
+            with suppress(Down):
+                await offer
+                break
+        offers[0].add_done_callback(lambda task: task.cancelled() or task.exception())
+        await pay_all(calls)
+
+    assert (repair(testing, dead(testing, order)), calls) == ("done", ["dhl", "ups", *PAID])
+
+
+def test_a_timeout_of_asyncio_wait_does_not_hide_a_refund(testing, monkeypatch):
+    monkeypatch.setattr(stalls, "OVERDUE_SECONDS", 60)
+    calls, timeouts = Calls(ship=1), [60]
+
+    async def order():
+        shipping = asyncio.create_task(calls.astep(current(), "ship"))
+        done, _ = await asyncio.wait([shipping], timeout=timeouts[0])
+        if not done or shipping.exception():
+            await asyncio.sleep(0.01)  # A replay waits for a call that has followed a timer.
+            await calls.astep(current(), "refund")
+        await shipping
+
+    job = dead(testing, order)
+    timeouts[0] = 0.5
+    assert "not repaired" in repair(testing, job)
+    assert calls == ["ship", "refund"]
+
+
+def test_a_request_ends_with_the_attempt_of_a_worker_that_ignores_it(testing):
+    job, client = dead_payroll(testing, calls := Calls(a=1)), testing.client()
+    request_repair(testing, job)
+    testing.advance("1s")
+    (lease,) = client.lease("default", worker="old", takes_steps=True, takes_failures=True)
+    client.fail(lease.token, "Down: a", is_final=True)
+    assert (run_out(testing, retry(testing, job)), calls) == ("dead", PAID[:3])
+    assert (repair(testing, job), calls) == ("done", PAID)
 
 
 def test_a_retry_finishes_gathered_payments_whose_own_retries_were_used_up(testing):

@@ -32,10 +32,12 @@ def install() -> None:
             return done, pending
         wants_all = options.get("return_when") in (None, asyncio.ALL_COMPLETED)
         has_timed_out = bool(pending) and (wants_all or not done)
+        run: Any = current_run.get()
         if has_timed_out:
             turns.has_timed_out = True  # `Turns` may warn that the timeout is not recorded.
+            if run._journal.repair is not None:
+                run._journal.repair.has_timed_out = True
         elif options.get("return_when") == asyncio.FIRST_COMPLETED:
-            run: Any = current_run.get()
             run._journal.calls.sleeps.note_losers(pending)
         turns.raise_if_spinning(done)
         # Follow the order of the arguments. Any future that is not among them comes last.

@@ -28,8 +28,13 @@ class RepairProgress(Struct, array_like=True, gc=False):
     """What the dry runs of a repair have found so far; see `repair.py`."""
 
     request: bytes
-    choices: list[list[int]] = []
-    """The sets of failures, as positions, that remain to be checked."""
+    hidden: list[int] = []
+    """The positions of the failures that the check replays as running steps. It is empty before the
+    survey and after a rejection."""
+    withdrawn: list[int] = []
+    """Those of them whose steps then run again."""
+    can_continue: bool = False
+    """Whether an ordinary retry would begin a step, such as a refund that has not finished."""
     calls: list[int] = []
     """The digests of the names that the task calls if it receives all of its failures."""
 

@@ -82,6 +82,12 @@ class StepRecorder:
         self.earlier_divergence = recorded.divergence
         return recorded
 
+    async def read_last_failure_ms(self, driver: StepDriver) -> int:
+        """Return when the task's latest failed attempt ended, or 0."""
+        read = driver.send(lambda client: client.task(self._attempt.task_id))
+        history = (await self._state.unless_lease_is_lost(read)).history
+        return next((x.ended_at_ms for x in reversed(history) if x.end == "failed"), 0)
+
     async def decoded(self, driver: StepDriver, step: RecordedStep) -> RecordedStep:
         """Decode a signal, whose sender may have used codecs that this App lacks."""
         decoding = self.codec.decode_step(step, may_block=driver.turns is None)

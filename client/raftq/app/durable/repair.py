@@ -6,7 +6,8 @@ Each one stops before any new operation begins, and requeues the task:
 1. The *survey* replays the records as they are. It collects the task's calls, including those that
    a crash has left without a record, and chooses the failures to withdraw.
 2. The *check* replays them as if those steps were still running. A call that is now missing, such
-   as a refund, depended on a failure, so the repair is rejected.
+   as a refund, depended on a failure, so the repair is rejected. It hides the concurrent failures
+   together, because any one of them may be enough to cause that call.
 
 After a successful check, the task is in the state of one whose worker died in these steps.
 """
@@ -48,10 +49,12 @@ async def read_request(
     step = await recorder.decoded(driver, RecordedStep("", StepKind.SIGNAL, 0, signal.value))
     if carrier is None or not is_request_for(step.value, recorded):
         return None
+    if await recorder.read_last_failure_ms(driver) > signal.at_ms:
+        return None  # An older worker has ignored it, and the operator may have acted since.
     progress = notes.decode(carrier.note).repair
     if progress is None or progress.request != step.value:
         return RepairProgress(step.value)
-    return progress if progress.choices else None  # Without a choice, it has been rejected.
+    return progress if progress.hidden else None
 
 
 class Repair:
@@ -70,19 +73,21 @@ class Repair:
         self._state: Final = state
         self._recorder: Final = recorder
         self._carrier: Final = next(x for x in recorded.failures if x.is_replayed)
-        self.is_survey: Final = not progress.choices
-        positions = set(progress.choices[0] if progress.choices else ())
-        self._withdrawn: Final = [x for x in recorded.failures if x.position in positions]
+        self.is_survey: Final = not progress.hidden
+        positions = set(progress.hidden)
+        self._hidden: Final = [x for x in recorded.failures if x.position in positions]
         self._last_position: Final = Replay(recorded, attempt.version).last_position
-        failures = [self._hidden(x) if x.position in positions else x for x in recorded.failures]
+        failures = [self._hide(x) if x.position in positions else x for x in recorded.failures]
         self.records: Final = structs.replace(recorded, failures=failures)
         """What this run replays."""
         self._last_call_of_name: Final[dict[str, DurableOperation]] = {}
         self._last_call_of_branch: Final[dict[asyncio.Task[Any] | None, DurableOperation]] = {}
         self._open_at_end: set[str] = set()
         self._cancelled_function: asyncio.Task[Any] | None = None
+        self.has_timed_out = False
+        """Whether an `asyncio.wait` has timed out. The task may treat that like a failure."""
 
-    def _hidden(self, failure: FailedStep) -> FailedStep:
+    def _hide(self, failure: FailedStep) -> FailedStep:
         note = structs.replace(notes.decode(failure.note), repaired_at=self._last_position)
         return structs.replace(failure, is_replayed=False, note=notes.encode(note))
 
@@ -126,8 +131,8 @@ class Repair:
     def finish_survey(self, fatal: Sequence[StepFailure], others: Sequence[StepFailure]) -> None:
         """Choose what to withdraw: the failures that ended the task, and `others` of its branches.
 
-        Each further choice has half as many of the others, because the task may have tolerated
-        one, or their steps may fill a semaphore for which the recorded steps would then wait.
+        A step that was called before the fatal ones stays failed, because the task has continued
+        without it, and may have replaced it.
         """
         fatal = [*filter(self._may_withdraw, fatal)]
         others = [
@@ -136,13 +141,19 @@ class Repair:
             if self._may_withdraw(failure) and failure not in fatal
             if failure.operation is self._last_call_of_branch[failure.task]
         ]
-        counts = [len(others) >> halvings for halvings in range(len(others).bit_length() + 1)]
-        choices = [_positions([*fatal, *others[len(others) - count :]]) for count in counts]
-        if not any(choices):
-            self.reject("no recorded failure has ended it", may_continue=bool(self._open_at_end))
-            return
-        calls = list(map(_digest, self._last_call_of_name))
-        self._continue(RepairProgress(self._progress.request, [*filter(None, choices)], calls))
+        since = min([failure.note.after for failure in fatal or others[-1:]], default=0)
+        progress = RepairProgress(
+            self._progress.request,
+            hidden=_positions([*fatal, *(x for x in others if x.stored.position > since)]),
+            withdrawn=_positions([*fatal, *(x for x in others if x.note.after >= since)]),
+            can_continue=bool(self._open_at_end),
+            calls=list(map(_digest, self._last_call_of_name)),
+        )
+        if progress.withdrawn:
+            self._store(progress)
+            self._state.request_stop(_DRY_RUN)
+        else:
+            self.reject("no recorded failure has ended it", can_continue=progress.can_continue)
 
     def _may_withdraw(self, failure: StepFailure) -> bool:
         """A step that the task has called again keeps its earlier failures."""
@@ -150,26 +161,26 @@ class Repair:
         return call.record is not None and call is self._last_call_of_name[call.name]
 
     def finish_check(self, replay: Replay) -> None:
-        """Withdraw the failures if no call depends on them, or else try the next choice."""
+        """Withdraw the failures if no call depends on them, or else reject the repair."""
         state, objection = self._state, self._objection(replay)
         state.fatal = state.divergence = None  # These records were made up.
-        if objection is None:
-            for failure in self._withdrawn:
+        if objection is not None:
+            self.reject(objection, can_continue=self._progress.can_continue)
+            return
+        withdrawn = set(self._progress.withdrawn)
+        for failure in self._hidden:
+            if failure.position in withdrawn:
                 self._recorder.forget(
                     failure, has_dependents=False, repaired_at=self._last_position
                 )
-        elif remaining := self._progress.choices[1:]:
-            self._continue(structs.replace(self._progress, choices=remaining))
-        else:
-            self.reject(objection)
 
     def _objection(self, replay: Replay) -> str | None:
         """Return why the failures must stay, or None if the task has made all of its calls."""
-        names = [failure.name for failure in self._withdrawn]
+        names = [failure.name for failure in self._hidden]
         later = [
             record
             for record in (*replay.records, *replay.tries)  # A try may have had its effect too.
-            if record.position > self._withdrawn[0].position and record.name not in names
+            if record.position > self._hidden[0].position and record.name not in names
         ]
         missing = [x.name for x in later if not (x.is_called or x.is_optional or x.note.is_loose)]
         cause = f"the failure of {_listed(names)}"
@@ -183,21 +194,20 @@ class Repair:
         if replay.unreached or not self._open_at_end.issuperset(names):
             how = f" ({self._state.divergence})" if self._state.divergence else ""
             return f"it has acted on {cause}, and may have undone work{how}"
+        if self.has_timed_out:
+            return f"a timeout of asyncio.wait can hide a step that has acted on {cause}"
         return None
 
-    def _continue(self, progress: RepairProgress) -> None:
-        self._store(progress)
-        self._state.request_stop(_DRY_RUN)
-
-    def reject(self, reason: str, *, may_continue: bool = False) -> None:
+    def reject(self, reason: str, *, can_continue: bool = False) -> None:
         task_id = self._attempt.task_id
-        advice = f"`raftq task show {task_id}` lists the work that is done, so do only the rest"
-        if may_continue:
-            advice = f"`raftq task retry {task_id}` continues it"
-        self._state.stop, self._state.fatal = (
-            None,
-            InvalidStep(f"{NOT_REPAIRED}: {reason}. {advice}"),
+        advice = (
+            f"`raftq task show {task_id}` lists the work that is done, so do only the rest in a "
+            "new task"
         )
+        if can_continue:
+            advice = f"`raftq task retry {task_id}` continues it with its unfinished steps"
+        self._state.stop = None
+        self._state.fatal = InvalidStep(f"{NOT_REPAIRED}: {reason}. {advice}")
         self.close_request()
 
     def close_request(self) -> None:

@@ -15,12 +15,13 @@ from raftq.client import AsyncClient, Conflict, RequestError
 from raftq.protocol.repairs import RepairPlan
 
 _WARNING: Final = (
-    "warning: do not repair a task if one of these steps has undone earlier work, as a refund "
-    "does. The worker checks that before it runs a step, but its check can miss a refund"
+    "warning: do not repair a task if one of these steps has undone or replaced earlier work, as a "
+    "refund does. The worker checks that before it runs a step, but its check can miss a refund"
 )
 _OUTCOME: Final = (
     "a worker now checks the repair, and `raftq task show {id} --wait 1m` shows the outcome. If "
-    'the worker rejects it, the task is dead again with the error "the task was not repaired"'
+    'the worker rejects it, the task is dead again with the error "the task was not repaired". '
+    "A worker before 0.4.0 ignores it, and the task is dead with its old error"
 )
 
 
@@ -35,8 +36,8 @@ def repair(
     """Run only the failed steps of dead durable tasks again, after a confirmation.
 
     A task keeps its successful steps and all idempotency keys. The command first lists the failed
-    steps and those that succeeded later. Do not confirm if one of them has undone earlier work.
-    It needs the role operate.
+    steps and those that succeeded later. Do not confirm if one of them has undone or replaced
+    earlier work. It needs the role operate.
     """
     texts = given_ids(task_ids)
     plans: dict[UUID, RepairPlan] = {}
@@ -62,6 +63,7 @@ def repair(
         errors[id] = error
         output.notify(f"raftq: {id}: {output.error_sentence(error)}")
 
+    common.advice["forbidden"] = "a repair needs a token with the role operate for the task's queue"
     resumes = common.run(plan_all)
     must_ask = not (yes or dry_run)
     if plans and (must_ask or not common.as_json):

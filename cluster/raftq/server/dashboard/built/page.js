@@ -446,8 +446,8 @@
       <${Oi} label="Later steps, which are kept" names=${s.current.later} />
       <${kr} count=${l} isRetry />
       <p class="finding warning">
-        Do not repair the task if one of these steps has undone earlier work, as a refund does. The
-        worker checks that before it runs a step, but its check can miss a refund.
+        Do not repair the task if one of these steps has undone or replaced earlier work, as a
+        refund does. The worker checks that before it runs a step, but its check can miss a refund.
       </p>`}async function o(){return await ie("POST",`${e}/repair`,{confirmation:s.current.confirmation}),"The repair was requested. This page shows its outcome."}return m`<${$e} needs="retry_task" label="Repair" ask=${r} act=${o} />`}function rd({records:e,points:t}){let[n,s]=te(""),r=new Map(e.map(i=>[i.name,i])),o=i=>m`<option value=${i.name}>
       ${`Run again from ${i.name}${Oo(i)?" (failed)":""}`}
     </option>`,l=t?.steps.slice(t.kept[n]);return m`<label
