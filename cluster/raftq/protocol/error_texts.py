@@ -50,7 +50,10 @@ _ADVICE_FOR_PROGRAMS: Final = {
     "commit_timeout": "; (repeat|retry) with the same ids",
     "unknown_method": "; there are: .*",
 }
-_SUPERSEDED: Final = r"supersedes the task; enqueue a new call$"
+_CONSEQUENCES: Final = {
+    "supersedes the task; enqueue a new call$": ", which runs all steps again",
+    "a new group needs empty data directories$": ", and emptying this cluster deletes its data",
+}
 CANCELLED_STEP: Final = "cancelled by the task"
 
 
@@ -65,9 +68,9 @@ def reason_in(code: str, message: str) -> ErrorReason | None:
 def for_people(code: str, message: str) -> str:
     """Return a node's message without the advice that only a program can follow.
 
-    This also adds the consequence that the frozen advice about a debounced call omits.
+    This also adds the consequences that the state machine's frozen advice omits.
     """
-    message = re.sub(_SUPERSEDED, r"\g<0>, which runs all steps again", message)
+    message += "".join(text for end, text in _CONSEQUENCES.items() if re.search(end, message))
     return re.sub(_ADVICE_FOR_PROGRAMS.get(code, ""), "", message)
 
 

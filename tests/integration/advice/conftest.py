@@ -1,8 +1,11 @@
 import pytest
 from tests.support.advice.ledger import ledger_of
 from tests.support.advice.shop import Shop
+from tests.support.faults import diverging_node
+from tests.support.real_nodes.installations import clusters
 
 from raftq import App
+from raftq.local_cluster import LocalCluster
 
 
 @pytest.fixture
@@ -20,3 +23,21 @@ def app():
 def shop(app, ledger, monkeypatch):
     with app.testing() as testing, testing.client() as client:
         yield Shop(app, testing, client, ledger, monkeypatch)
+
+
+@pytest.fixture
+def single(tmp_path):
+    with clusters(tmp_path / "single", 1) as (cluster,):
+        yield cluster
+
+
+@pytest.fixture
+def three(tmp_path):
+    with LocalCluster(tmp_path, program=[diverging_node.__file__]) as cluster:
+        yield cluster
+        cluster.kill_all()
+
+
+@pytest.fixture
+def backup(tmp_path):
+    return tmp_path / "monday.backup"

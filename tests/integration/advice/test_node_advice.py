@@ -1,14 +1,22 @@
 """An operator does what real nodes and `raftq doctor` recommend."""
 
-import json
 import re
 import shutil
 from functools import partial
 
 import pytest
 from tests.support.advice.ledger import command_in
-from tests.support.faults import diverging_node
-from tests.support.real_nodes import clusters as command_line
+from tests.support.advice.nodes import (
+    doctors_advice,
+    offline,
+    owe,
+    raftq,
+    restore_command,
+    restore_only_node,
+    start_error,
+    wipe,
+    work,
+)
 from tests.support.real_nodes.history import payload
 from tests.support.real_nodes.installations import clusters, installation
 from tests.support.real_nodes.nodes import follower_of, gauge, state_hash, wait_until
@@ -18,88 +26,6 @@ from raftq.local_cluster import LocalCluster
 from raftq.protocol.options import NewTask
 from raftq.protocol.placement import in_group
 from raftq.storage.data_dir import IDENTITY_NAME
-
-
-def offline(*words, fails=False):
-    ended = command_line.raftq(*map(str, words))
-    assert bool(ended.code) == fails, ended
-    return ended.out + ended.err
-
-
-def raftq(cluster, *words, fails=False):
-    ended = command_line.raftq_inside(*map(str, words), RAFTQ_ADDRESSES=cluster.addresses)
-    assert bool(ended.code) == fails, ended
-    return ended.out + ended.err
-
-
-def doctors_advice(addresses, containing):
-    matches = []
-
-    def has_advice():
-        ended = command_line.raftq_inside("doctor", "--json", "--timeout", "1s", "-a", addresses)
-        texts = map(json.loads, re.findall(r'"advice": ("(?:[^"\\]|\\.)*")', ended.out))
-        matches.extend(text for text in texts if containing in text)
-        return bool(matches)
-
-    wait_until(has_advice, f"advice with {containing!r}", 60, 0.2)
-    return matches[0]
-
-
-def owe(ledger, cluster, payment, queue="pay"):
-    ledger.owed.add(payment)
-    with Client(cluster.addresses, timeout=60) as client:
-        client.enqueue(queue, payment.encode())
-
-
-def work(ledger, cluster, queue="pay"):
-    with Client(cluster.addresses, timeout=60) as client:
-        for lease in client.lease(queue, worker="w", count=100):
-            ledger.paid[lease.payload.decode()] += 1
-            client.ack(lease.token)
-
-
-def start_error(node):
-    node.log.write_text("")
-    node.start()
-    wait_until(lambda: not node.is_running, "the node to reject its directory")
-    node.stop()
-    return node.log.read_text()
-
-
-def wipe(*nodes):
-    for node in nodes:
-        node.kill()
-        shutil.rmtree(node.directory)
-
-
-def restore_command(cluster, backup):
-    members = ",".join(f"{node.id}={node.peer}" for node in cluster.nodes)
-    return "restore", backup, "--cluster", members, "--node", f"n1={cluster.nodes[0].directory}"
-
-
-def restore_only_node(cluster, backup, *options):
-    wipe(*cluster.nodes)
-    printed = offline(*restore_command(cluster, backup), *options)
-    cluster.start()
-    return printed
-
-
-@pytest.fixture
-def single(tmp_path):
-    with clusters(tmp_path / "single", 1) as (cluster,):
-        yield cluster
-
-
-@pytest.fixture
-def three(tmp_path):
-    with LocalCluster(tmp_path, program=[diverging_node.__file__]) as cluster:
-        yield cluster
-        cluster.kill_all()
-
-
-@pytest.fixture
-def backup(tmp_path):
-    return tmp_path / "monday.backup"
 
 
 def test_retry_of_an_error_group(ledger, single):

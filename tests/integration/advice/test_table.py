@@ -24,9 +24,7 @@ def test_each_section_has_a_test_with_a_ledger_or_a_reason():
     files = [*Path(__file__).parent.glob("test_*.py"), ROOT / "tests/dashboard/test_repair.py"]
     source = "".join(file.read_text() for file in files)
     tests = set(re.findall(r"def (test_\w+)\([^)]*\b(?:shop|ledger)\b", source))
-    assert tests == {
-        x.section for x in ROWS if not x.section.startswith(("not followed: ", "harmless: "))
-    }
+    assert tests == {x.section for x in ROWS if not x.section.startswith("harmless: ")}
 
 
 @pytest.mark.parametrize(

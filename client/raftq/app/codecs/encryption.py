@@ -9,6 +9,7 @@ from typing import Final
 
 from raftq.app.errors import UndecodableValue
 from raftq.client.arguments.user_warnings import warn_caller
+from raftq.protocol.diagnosis import RESTORE_EFFECT
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.wire.encoded import PREFIX, EncodedForm
 
@@ -63,7 +64,7 @@ class Key:
         except (InvalidTag, ValueError):
             raise UndecodableValue(
                 f"a value was changed after it was encrypted with key {self.id.hex()}; restore it "
-                "from a backup"
+                f"from a backup, but note that {RESTORE_EFFECT}"
             ) from None
 
     def digest(self, data: bytes) -> bytes:
