@@ -61,6 +61,7 @@ def selecting_commands():
         name: command
         for name, command in commands().items()
         if any(signs & set(parameter.opts) for parameter in command.params)
+        if name != "task repair"  # It takes only ids, because a person must check each task.
     }
 
 

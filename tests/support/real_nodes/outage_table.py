@@ -25,6 +25,7 @@ from raftq.protocol.commands import (
 )
 from raftq.protocol.history import AttemptReport
 from raftq.protocol.options import Schedule, WorkerDescription
+from raftq.protocol.repairs import RepairPlan
 from raftq.protocol.steps import FailedStep
 from raftq.protocol.topics import Binding
 
@@ -135,6 +136,10 @@ CLIENT = {
     "cancel_many": task(lambda m, s: m([s.id])),
     "edit": task(lambda m, s: m(s.id, priority=1)),
     "retry": task(by_id, "dead"),
+    "plan_repair": task(by_id, "dead", answer="no recorded failure"),
+    "repair": task(
+        lambda m, s: m(RepairPlan(s.id.bytes, [], [], "")), "dead", answer="no recorded failure"
+    ),
     "restart": task(lambda m, s: m(s.id, s.token), "leased"),
     "resumes": task(lambda m, s: m([s.id]), "dead"),
     "erase": task(by_id, "done"),
@@ -246,6 +251,7 @@ COMMANDS = {
     "task confirm": task("{id}", waits=True, answer="is ready"),
     "task signal": task("{id} go", waits=True),
     "task retry": task("{id}", "dead"),
+    "task repair": task("{id} --yes", "dead", answer="no recorded failure"),
     "task restart": task("{id}", "leased"),
     "task release": task("{id}", answer="does not wait for newer code"),
     "task erase": task("{id}", "done"),

@@ -110,7 +110,7 @@ class World:
 
     def declare(self, decorator, **options):
         task = getattr(App(), decorator)(**options)(echo_batch)
-        return task._patterns, task._retrying
+        return task._patterns, task._retrying, task._patches
 
     def schedule(self, args):
         self.app.schedule(every="1h", args=args)(self.task)
@@ -262,6 +262,10 @@ CASES = {
         for option, names in (("injected", ["c", "d"]), ("consumed", ["a", "b"]))
     },
     **dict(CLIENT_CASES),
+    **dict(
+        declaration_case("durable", option, ["fee", "cards"])
+        for option in ("patches", "retired_patches", "dropped_patches")
+    ),
     **dict(
         declaration_case(decorator, option, items)
         for decorator in ("task", "durable", "batch")
