@@ -51,7 +51,7 @@ from raftq.protocol.fields import SweepAction
 from raftq.protocol.groups import RetireGroup
 from raftq.protocol.history import Erase, MarkSecrets
 from raftq.protocol.options import KeyLimit, NewTask, Rate, TaskFilter, TaskOptions
-from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL
+from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL, REPAIR_SIGNAL
 from raftq.protocol.topics import Bind, Unbind
 from raftq.protocol.values import ReleaseResults, SetResult
 from raftq.protocol.versions import ENTRY_VERSION
@@ -131,7 +131,7 @@ _listeners = st.builds(
     st.sampled_from("stuv"),
 )
 _deployments = [
-    _ids.map(lambda known_id: Signal(known_id, RELEASE_SIGNAL, b"")),
+    st.builds(Signal, _ids, st.sampled_from([RELEASE_SIGNAL, REPAIR_SIGNAL]), st.just(b"")),
     *[some.KINDS[WidenWait]] * 3,
     _tokens.map(lambda x: StartWaits([WaitItem(x, f"{NEEDS_PREFIX}code", 900, is_backoff=True)])),
 ]

@@ -77,6 +77,28 @@ def test_one_repair_runs_all_failed_steps_and_no_other(testing, caplog):
     assert "signals_unread" not in caplog.messages
 
 
+def test_one_repair_runs_all_steps_whose_own_retries_were_used_up(testing):
+    calls = Calls(a=3, b=3, c=3)
+
+    async def pay(person, backoff):
+        await calls.astep(current().options(max_attempts=3, backoff=backoff), person)
+        await calls.astep(current(), f"mail {person}")
+
+    async def slow():
+        await current().asleep("wait", "1h")
+        await calls.astep(current(), "audit")
+
+    async def payroll():
+        branches = pay("a", "5m"), pay("b", "1s"), pay("c", "1m"), slow()
+        for error in filter(None, await asyncio.gather(*branches, return_exceptions=True)):
+            raise error
+
+    job = dead(testing, payroll)
+    calls.clear()
+    assert repair(testing, job) == "done"
+    assert sorted(calls) == ["a", "b", "c", "mail a", "mail b", "mail c"]
+
+
 def test_a_step_that_fails_again_gets_the_tasks_ordinary_retries(testing):
     job = dead_payroll(testing, calls := Calls(a=3))
     assert (repair(testing, job), calls.count("a"), calls.count("b")) == ("done", 4, 1)
