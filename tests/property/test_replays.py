@@ -9,6 +9,7 @@ from tests.support.oracle.programs import (
     FOREVER,
     Concurrent,
     Finally,
+    Nested,
     Program,
     Sleep,
     Spawn,
@@ -55,6 +56,11 @@ def test_a_wait_suspends_after_another_operation_was_cancelled_before_it_began(s
     group = Concurrent(((Step(FOREVER),), (Spawn(),)), "TaskGroup")
     body = Concurrent(((group,), (Sleep(),)), "return_exceptions")
     in_memory.run_at_some_points(Program((body,), is_async=True, seed=seed))
+
+
+def test_a_failed_handler_keeps_the_failures_inside_the_handled_step():
+    saga = Try((Nested((Step(FOREVER),)),), (Step(2),), ending="raise other")
+    in_memory.run_at_some_points(Program((saga,), is_strict=True))
 
 
 @pytest.mark.parametrize("is_strict", [False, True])

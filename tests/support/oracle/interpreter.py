@@ -182,9 +182,17 @@ class Interpreter:
         return False
 
     def escaped(self, raised):
-        """Return the origins, except the settled failures whose handlers a strict task retries."""
-        kept = self.settled.keys() if self._program.is_strict else set()
-        return {label for x in raised.errors for label in x.origins - (x.implicit & kept)}
+        """Return the origins, except the settled failures whose handlers a strict task retries.
+
+        The failures inside such a step stay too, because its function is not called again.
+        """
+        settled = self.settled.keys() if self._program.is_strict else set()
+        return {
+            label
+            for error in raised.errors
+            for label in error.origins
+            if not any(f"{label}.".startswith(f"{kept}.") for kept in error.implicit & settled)
+        }
 
     def retry(self, raised):
         """Let the steps run again whose failures have escaped."""

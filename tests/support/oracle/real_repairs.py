@@ -67,6 +67,8 @@ class _Operator:
             if status.state == "done":
                 self._payroll.check_is_complete([x.name for x in self._bank.entries()], self._job)
                 return outcome
+            if "cannot be repaired" in status.errors[-1]:
+                return "rejected"
             try:
                 plan = self._client.plan_repair(self._job.id)
             except raftq.Conflict:

@@ -98,9 +98,13 @@ class _Trial(FaultyWorker):
             if self._job.status().state == "done":
                 self._program.check_is_complete(self.history, self._job)
                 return outcome
+            if "cannot be repaired" in self._job.status().errors[-1] and "REPAIR" in self.history:
+                break
             outcome = await self._repair() or outcome
             if outcome == "rejected":
                 break
+        else:
+            raise Violation("the advice does not end", self._job.status().errors[-1])
         if self._program.is_repairable:
             raise Violation("task not repaired", self._job.status().errors[-1])
         return "rejected"

@@ -169,6 +169,26 @@ def test_a_function_that_awaits_its_branches_through_a_queue_is_repaired(testing
     assert (repair(testing, dead(testing, payroll)), calls) == ("done", PAID)
 
 
+def test_the_error_of_a_step_inside_a_step_does_not_recommend_a_repair(testing):
+    calls = Calls(deposit=1)
+
+    def deposit():
+        try:
+            calls.step(current(), "deposit")
+        except Down:
+            calls.step(current(), "refund")
+            raise
+
+    def transfer():
+        current().step("outer", deposit)
+
+    job = dead(testing, transfer)
+    assert "not repaired" in repair(testing, job)
+    assert run_out(testing, retry(testing, job)) == "dead"
+    assert "cannot be repaired" in job.status().errors[-1]
+    assert "task repair" not in job.status().errors[-1] and calls == ["deposit", "refund"]
+
+
 def test_a_closed_task_is_repaired(testing):
     calls = Calls(a=1)
 

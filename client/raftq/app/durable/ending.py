@@ -236,15 +236,30 @@ def _explain_retry_decision(journal: StepJournal, verdict: Verdict, error: BaseE
         text = f"A retry does not repeat the failed step {name!r}, because other steps followed it."
     else:
         return
-    condition = "" if journal.attempt.is_strict else " and declared with @app.durable"
     text += (
-        f" Once the task is dead{condition}, `raftq task repair {journal.attempt.task_id}` runs "
-        "only its failed steps again. It lists the later steps first: do not confirm if one has "
-        "undone or replaced the failed work. To keep an outage from ending a task, give the step "
-        "its own retries: run.options(max_attempts=5)."
+        f" {_repair_advice(journal)} To keep an outage from ending a task, give the step its "
+        "own retries: run.options(max_attempts=5)."
     )
     if text not in getattr(error, "__notes__", ()):
         error.add_note(text)
+
+
+def _repair_advice(journal: StepJournal) -> str:
+    task_id, unrecorded = journal.attempt.task_id, {x.operation for x in journal.failures.held()}
+    for failure in journal.failures.received:
+        # Every retry calls the outer step and replays this failure, and no dry run reaches it.
+        if failure.state is FailureState.RECORDED and failure.operation.outer in unrecorded:
+            return (
+                f"The step {failure.stored.name!r} is inside another step, and cannot be repaired: "
+                f"`raftq task show {task_id}` lists the work that is done, so do only the rest in "
+                "a new task."
+            )
+    condition = "" if journal.attempt.is_strict else " and declared with @app.durable"
+    return (
+        f"Once the task is dead{condition}, `raftq task repair {task_id}` runs only its failed "
+        "steps again. It lists the later steps first: do not confirm if one has undone or replaced "
+        "the failed work."
+    )
 
 
 def _collected_failure(journal: StepJournal) -> str | None:
