@@ -261,7 +261,7 @@ def test_the_status_lists_failed_steps_in_order_and_a_retry_can_name_one(client,
         ("mail", "failed (runs again)"),
     ]
     assert "try 1 of 2: CarrierDown" in text and "\x1b" not in text
-    (command,) = re.findall(r"raftq (task retry .*)", text)
+    (command,) = re.findall(r"raftq (task retry .* --from-step .*)", text)
     raftq(*command.replace("STEP", "ship").split())
     assert step_rows(raftq("status", str(lease.uuid)).out) == [("charge", "done")]
 
