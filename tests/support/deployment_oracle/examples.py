@@ -120,4 +120,11 @@ EXAMPLES = {
     "name added after a timeout in a branch": deploy(
         (OLD, *AT_ONCE), Gather((_WIDENED, _A), (_SLEEP, Sleep("second")))
     ),
+    "name added after a lower version's timeout, next to a new wait": deploy(
+        (OLD, OLD, NEW),
+        Gather(
+            (_A, _WIDENED, edit("group", "version", Spawn("jobs"), Spawn("jobs", "b"), "version")),
+            (_SLEEP, Wait("second", (f"{NEVER}2",))),
+        ),
+    ),
 }

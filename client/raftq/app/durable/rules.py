@@ -82,6 +82,10 @@ async def operate(
                 claim(journal, other)
                 operation.record, _ = journal.replay.look_up(other)
                 journal.feed.pass_records(operation)
+            elif driver.turns is not None and journal.replay.older and journal.replay.unreached:
+                # A wait that began in the same turn may have adopted a lower version's record. The
+                # calls that follow it must come first, or their records would look skipped.
+                await driver.turns.wait(operation, Turn.BEGIN)
         if operation.record is None:
             outcome = await _perform(journal, driver, operation, perform)
         else:
