@@ -184,6 +184,7 @@ def test_a_round_with_a_field_from_json_waits_for_code_that_can_read_it(is_edite
     given = CallArguments(call.args, {"month": 1})
     payload = task._payload(given.args, given.kwargs, {})
     payload = stored_arguments.keep_unknown_fields(call, given, payload)
+    assert not envelope.unpack(payload).extras.edited  # A worker of 0.3.0 would fail the task.
     if is_edited:
         payload = edited_payload(payload, None, {"month": 2})
 

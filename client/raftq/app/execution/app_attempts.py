@@ -132,7 +132,7 @@ def _invocation_of(app: CallReader, run: Run, packed: Envelope, takes_results: b
     except InvalidArguments as error:
         if takes_results and error.argument:
             raise failed(error) from error  # The task does not accept its parent's result.
-        if not packed.extras.is_validated:
+        if packed.extras.is_json or packed.extras.edited:
             # No App has validated these arguments, and the producer should get the error now.
             raise RunFailed(failed(error).text, is_final=True) from error
         raise  # A worker with another version of the code may accept them.

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final, NamedTuple, TypeAlias
 
-from msgspec import Raw, structs
+from msgspec import Raw, msgpack, structs
 
 from raftq.app.codecs.pipeline import ENVELOPE_BYTES
 from raftq.app.serialization import envelope
@@ -19,7 +19,7 @@ from raftq.app.serialization.unknown_fields import scalars_of, unknown_places, w
 from raftq.app.tasks.arguments import CallArguments, Parameter
 from raftq.app.tasks.task import Invocation
 from raftq.protocol import limits
-from raftq.protocol.wire.envelope import VALIDATED
+from raftq.protocol.wire.envelope import KEPT_JSON
 
 _Place: TypeAlias = int | str
 _PARTS_MAX: Final = 1_000
@@ -64,7 +64,7 @@ def _arguments(invocation: Invocation) -> Iterator[_Argument]:
             parameter = arguments.parameter_named(place)
         if isinstance(raw, Raw) and parameter.typed.slot.has_records:
             is_secret = parameter.is_secret or place in extras.secret
-            is_json = extras.is_json or place in extras.edited
+            is_json = extras.is_json or place in extras.json_places
             yield _Argument(place, parameter, bytes(raw), is_secret, is_json)
 
 
@@ -162,5 +162,7 @@ def _with_argument(call: Envelope, place: _Place, encoded: bytes, old: _Argument
     if old.is_secret and place not in extras.secret:
         extras = structs.replace(extras, secret=[*extras.secret, place])
     if old.is_json:
-        extras = structs.replace(extras, edited=[*(extras.edited or [VALIDATED]), place])
+        # In `edited`, it would make a worker that rejects the call fail it, instead of leaving it.
+        places = msgpack.encode([*extras.json_places, place])
+        extras = structs.replace(extras, marked={**extras.marked, KEPT_JSON: places})
     return structs.replace(call, args=args, kwargs=kwargs, extras=extras)

@@ -592,7 +592,9 @@ class Task(Enqueueable[P, R]):
         named = {key: read(raw) for key, raw in call.kwargs.items()} if call.kwargs else {}
         encoded = CallArguments([*map(read, call.args)], named, skipped)
         try:
-            args, kwargs = arguments.decode(encoded, extras.is_json, extras.edited, extras.names)
+            args, kwargs = arguments.decode(
+                encoded, extras.is_json, extras.json_places, extras.names
+            )
         except InvalidArguments as error:
             # The decoder may quote an argument that only the producer declared as secret.
             given = {key: read(raw) for key, raw in packed.kwargs.items()}

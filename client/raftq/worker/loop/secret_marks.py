@@ -36,7 +36,7 @@ def _secret_places(arguments: Arguments, stored: Envelope) -> list[int | str]:
         try:
             places += arguments.secret_places(part)
         except (KeyError, InvalidArguments):
-            if not stored.extras.is_validated:
+            if stored.extras.is_json or stored.extras.edited:
                 places += by_place(part.args, part.kwargs)
     return places
 

@@ -139,7 +139,7 @@ def edited_payload(
                     marked[place], _ = _with_marks(plain, old, plain_value(old), is_replaced)
         except UNREADABLE as error:
             raise InvalidRequest(f"argument {place!r} cannot be stored: {error}") from None
-    secret, edited = set(call.extras.secret), {*call.extras.edited, *changed}
+    secret, edited = set(call.extras.secret), {*call.extras.json_places, *changed}
     if secret - given.keys():  # A secret may have moved, for example from a position to a keyword.
         secret.update(changed)
     extras = structs.replace(

@@ -32,9 +32,9 @@ OBJECT_EXTENSION: Final = 11
 """The extension code of an object, stored as module, class and fields. Lower codes wrap a value."""
 PADDING: Final = bytes(4)
 """The value of `Extras.padding` before a call is packed."""
-VALIDATED: Final = ""
-"""In `Extras.edited`, states that an App has validated those arguments. An edit removes it, and
-older workers ignore it, because no parameter has this name."""
+KEPT_JSON: Final = "kept json"
+"""A key of `Extras.marked` that no parameter has, so older workers ignore it. Its value is the
+encoded list of the places at which `again` has kept unknown fields from JSON."""
 _CRC32C_POLYNOMIAL: Final = 0x82F63B78
 _ALL_BITS: Final = 0xFFFFFFFF
 ARGUMENT_CHARACTERS_MAX: Final = 500
@@ -71,8 +71,7 @@ class Extras(Struct, frozen=True, omit_defaults=True):
     is_json: bool = False
     """Whether the arguments are JSON values that no App has validated."""
     edited: list[int | str] = []
-    """The positions and keywords of the arguments that were replaced with such JSON values, or in
-    which `again` has kept unknown fields from JSON. In the latter case it also has `VALIDATED`."""
+    """The positions and keywords of the arguments that were replaced with such JSON values."""
     exact: dict[int | str, str] = {}
     """The text of those JSON values in which a float has changed the digits of a number, by
     position or keyword. A worker that does not know this field reads the floats."""
@@ -91,9 +90,11 @@ class Extras(Struct, frozen=True, omit_defaults=True):
     It must remain the last field."""
 
     @property
-    def is_validated(self) -> bool:
-        """Whether an App has checked all arguments, so another release of it may accept them."""
-        return not self.is_json and (not self.edited or VALIDATED in self.edited)
+    def json_places(self) -> list[int | str]:
+        """The positions and keywords of the arguments that are JSON values without `is_json`."""
+        if (kept := self.marked.get(KEPT_JSON)) is None:
+            return self.edited
+        return self.edited + msgspec.msgpack.decode(kept, type=list[int | str])
 
 
 class Envelope(Struct, array_like=True, frozen=True):
