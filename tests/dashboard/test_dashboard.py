@@ -173,6 +173,35 @@ def test_an_unusually_long_attempt_is_highlighted(page, client):
     expect_text(page, "shop:app 1.4", "1/16", re.compile(r"send\(.*average"))
 
 
+_TOAST_AS_THE_LAST_EXPIRES = """async () => {
+  const [start, stop, expiries] = [setTimeout, clearTimeout, new Map()];
+  const rendered = () => new Promise(resolve => requestAnimationFrame(() => start(resolve, 200)));
+  const toast = detail => dispatchEvent(new CustomEvent("toast", {detail}));
+  window.setTimeout = (expire, ms, ...rest) => {
+    const timer = start(expire, ms, ...rest);
+    if (ms === 10000) expiries.set(timer, () => expire(...rest));
+    return timer;
+  };
+  window.clearTimeout = timer => (expiries.delete(timer), stop(timer));
+  await rendered();
+  toast("The first message.");
+  await rendered();
+  const due = [...expiries.keys()];
+  toast("The second message.");
+  due.forEach(timer => expiries.get(timer)?.());
+  await rendered();
+  const shown = document.querySelector("[role=status]").textContent;
+  expiries.forEach(expire => expire());
+  return shown;
+}"""
+
+
+def test_a_message_outlasts_the_expiry_of_the_one_before(page):
+    open_view(page, "queues")
+    assert page.evaluate(_TOAST_AS_THE_LAST_EXPIRES) == "The second message."
+    expect(page.get_by_role("status")).to_be_empty()
+
+
 def test_markup_stays_text(page, client):
     task = client.enqueue(
         "odd", call_payload("f", [MARKUP], {}), name=MARKUP, limit_key=MARKUP, attempts_max=1

@@ -1,6 +1,6 @@
 // The entry point: sign-in, navigation, and the view that the URL selects.
 import { render } from "preact";
-import { useEffect, useLayoutEffect, useState } from "preact/hooks";
+import { useLayoutEffect, useState } from "preact/hooks";
 import { Cluster } from "./cluster.js";
 import { may, readSession, session, signIn, useLive } from "./api.js";
 import { Overview } from "./overview.js";
@@ -55,11 +55,15 @@ function SignIn() {
 
 function Toast() {
   const [toast, setToast] = useState(null);
-  useEffect(() => addEventListener("toast", setToast), []);
-  useEffect(() => {
-    const timer = setTimeout(setToast, TOAST_MS, null);
-    return () => clearTimeout(timer);
-  }, [toast]);
+  // The timer restarts in the listener. An effect runs later, when the old timer may have fired.
+  useLayoutEffect(() => {
+    let timer;
+    addEventListener("toast", (event) => {
+      clearTimeout(timer);
+      timer = setTimeout(setToast, TOAST_MS, null);
+      setToast(event);
+    });
+  }, []);
   return html`<div role="status" class=${toast && "toast"}>${toast?.detail}</div>`;
 }
 
