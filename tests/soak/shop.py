@@ -217,6 +217,28 @@ async def hold_stock(order: int) -> None:
         raise
 
 
+def pay_wage(month: int, person: int) -> str:
+    if person == 0 and not marker(f"bank-{month}").exists():
+        raise ConnectionError("the bank is closed")
+    return charge(person)
+
+
+@app.durable(queue="accounts", result_ttl=RESULT_TTL)
+async def pay_wages(month: int) -> Receipt:
+    """Pay the others after the first payment has failed, so that only a repair can finish."""
+    run = current()
+
+    async def pay_person(person):
+        if person:
+            await run.asleep(f"queue {person}", "300ms")
+        observed(f"wage {person}", await run.astep(f"wage {person}", pay_wage, month, person))
+
+    for error in await asyncio.gather(*map(pay_person, range(3)), return_exceptions=True):
+        if error:
+            raise error
+    return receipt(month)
+
+
 engine = sa.create_engine(f"sqlite:///{DATABASE}", poolclass=sa.NullPool)
 _sessions = sessionmaker(engine)
 

@@ -304,6 +304,18 @@ async def resume_claim(number, client):
 
 
 @every(4)
+async def repair_payroll(number, client):
+    job = await enqueue(shop.pay_wages.draft(number))
+    await expect_failure(job, "dead")
+    shop.marker(f"bank-{number}").touch()
+    plan = await persist(client.plan_repair, job.id)
+    with suppress(Conflict):  # A repeated repair finds the task alive.
+        await persist(client.repair, plan)
+    await expect_result(shop.pay_wages.job(job.id), number)
+    shop.marker(f"bank-{number}").unlink()
+
+
+@every(4)
 async def audit_old_and_new(number, _client):
     old = await enqueue(shop.geocode.draft(number))
     await expect_result(old, number)
