@@ -195,7 +195,9 @@ def test_a_retry_resumes_as_many_tasks_as_were_predicted(data: st.DataObject) ->
             trial = Play(Machine.load(play.machine.dump()), index=play.index)
             predicted = trial.machine.resumed_by([trial.machine.record_of(dead.id)])
             trial.one(RetryTask(dead.id))
-            resumed = [x for state, x in trial.events if x != dead.id and state in WAITING]
+            # A child that the failure has released also waits again, but it was not cancelled.
+            waiting = [x for state, x in trial.events if state in WAITING]
+            resumed = [x for x in waiting if play.state(x) is TaskState.CANCELLED]
             assert len(resumed) == len(predicted)
 
 
