@@ -8,6 +8,7 @@ import { isLate } from "./queues.js";
 const RECENT_MS = 15 * 60e3;
 const SHOWN = 8;
 const to = (label, view, query) => html`<a href=${link(view, query)}>${label}</a>`;
+const capitalized = (text) => text[0].toUpperCase() + text.slice(1);
 const LINKS = {
   hanging_task: ({ task_id }) => to("View the stack", "task", { id: task_id }),
   failing_task: ({ subject, queue }) =>
@@ -79,11 +80,14 @@ function findingsOf(reports) {
   return addRows(lists, keyOf, (first) => ({ ...first, group: null }));
 }
 
-// A long task may be intended, so its note does not rule out "Healthy".
+// A long task or a skipping schedule may be intended, so a note does not rule out "Healthy".
 const notesOf = ({ notes, group }) =>
-  (notes ?? []).slice(0, SHOWN).map(({ text, task_id }) => ({
-    text: named(group, text),
-    advice: to("View the task", "task", { id: task_id }),
+  (notes ?? []).slice(0, SHOWN).map(({ code, subject, text, task_id }) => ({
+    text: named(group, capitalized(text)),
+    advice:
+      code === "skipping_schedule" && !task_id
+        ? to("View the schedule", "schedule", { name: subject })
+        : to("View the task", "task", { id: task_id }),
     isWarning: true,
   }));
 
@@ -103,7 +107,7 @@ export function Findings({ live }) {
   const findings = findingsOf(checks.value?.values ?? []);
   const error = leader && (checks.error ?? statistics.error);
   const ofTasks = findings.map((each) => {
-    const text = each.text[0].toUpperCase() + each.text.slice(1);
+    const text = capitalized(each.text);
     return {
       text: each.group ? named(each.group, text) : text,
       advice: LINKS[each.code]?.(each) ?? withCode(each.advice),

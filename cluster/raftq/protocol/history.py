@@ -599,14 +599,14 @@ class TaskFinding(Struct, array_like=True, frozen=True):
 
     code: str
     """`hanging_task`, `failing_task`, `slow_task`, `failing_schedule`, `no_worker` or `needs_code`,
-    or `long_task` for a note."""
+    or `long_task` or `skipping_schedule` for a note."""
     subject: str
     """The name of the task, the schedule or the queue."""
     queue: QueueName
     text: str
     advice: str
     task_id: TaskId | None = None
-    """For running tasks, the one that has taken the longest."""
+    """The running task that has taken the longest, or the task that a schedule waits for."""
 
 
 class TaskFindings(Struct, array_like=True, frozen=True, tag=87):
@@ -617,7 +617,7 @@ class TaskFindings(Struct, array_like=True, frozen=True, tag=87):
     checks_slowdowns: bool = False
     """False if the leader runs a version that does not look for slow tasks."""
     notes: list[TaskFinding] = []
-    """The tasks that have run for long, which may be intended."""
+    """Tasks that have run for long and schedules that keep skipping, which may be intended."""
 
 
 class HistoryContent(Struct, array_like=True, frozen=True, tag=88):

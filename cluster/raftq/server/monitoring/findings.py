@@ -4,6 +4,7 @@ import asyncio
 import shlex
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from itertools import islice
 from typing import Final, NamedTuple
 from uuid import UUID
 
@@ -28,6 +29,7 @@ from raftq.server.history.answers import live_run
 from raftq.server.history.in_memory import is_in_scope
 from raftq.server.history.link import HistoryUnavailable
 from raftq.server.history.local import History, describe_gap
+from raftq.server.monitoring.skipping_schedules import SKIPPING_SCHEDULE, skipping_schedules
 from raftq.server.presence.workers import ReportedStacks
 
 _WINDOW_MS: Final = 15 * limits.MINUTE_MS
@@ -42,6 +44,8 @@ _REUSE_PER_READ_SECOND: Final = 20
 """A search for slowdowns that takes 0.1 s is reused for 2 s."""
 _SLOWDOWNS_SECONDS: Final = 3.0
 _FAILED: Final = (ShownState.DEAD, ShownState.FAILED, ShownState.EXPIRED)
+_NOTES: Final = ("long_task", SKIPPING_SCHEDULE)
+"""The codes of the findings that may be intended."""
 _Failures = tuple[list[tuple[str, str, int, int]], list[list[ScheduleRun]]]
 _Slowdowns = list[tuple[str, str, Slowdown]]
 
@@ -72,6 +76,7 @@ class TaskProblems:
         except HistoryUnavailable as error:
             failure = str(error)
         failure_counts, schedule_runs = stored
+        latest_runs = dict(zip(names, schedule_runs or [[] for _ in names], strict=True))
         slowdowns, search_failure = ([], "") if failure else await self._search_slowdowns()
 
         def gather(machine: Machine) -> list[TaskFinding]:
@@ -79,14 +84,15 @@ class TaskProblems:
                 long_attempts(self.stacks, machine, now_ms),
                 _failing_tasks(failure_counts),
                 _slow_tasks(slowdowns, now_ms),
-                _failing_schedules(machine, dict(zip(names, schedule_runs, strict=False))),
+                _failing_schedules(machine, latest_runs),
+                skipping_schedules(machine, latest_runs),
                 _unserved_queues(machine, self.served(), now_ms),
                 _tasks_needing_code(machine),
             )
             findings: list[TaskFinding] = []
             for kind in kinds:
-                visible = [finding for finding in kind if is_in_scope(finding.queue, scope)]
-                findings += visible[:_FINDINGS_MAX]
+                visible = (finding for finding in kind if is_in_scope(finding.queue, scope))
+                findings += islice(visible, _FINDINGS_MAX)
             return findings
 
         coverage = self.history.coverage(failure=failure, since_ms=now_ms - _WINDOW_MS)
@@ -94,8 +100,8 @@ class TaskProblems:
             notice = f"{coverage.notice} Slow tasks were not checked: {search_failure}.".strip()
             coverage = structs.replace(coverage, notice=notice, is_available=False)
         findings = await self._reads.run(gather)
-        problems = [finding for finding in findings if finding.code != "long_task"]
-        notes = [finding for finding in findings if finding.code == "long_task"]
+        problems = [finding for finding in findings if finding.code not in _NOTES]
+        notes = [finding for finding in findings if finding.code in _NOTES]
         return TaskFindings(problems, coverage, checks_slowdowns=True, notes=notes)
 
     async def _search_slowdowns(self) -> tuple[_Slowdowns, str]:
