@@ -328,6 +328,8 @@ class AddNote(Struct, array_like=True, tag=108):
     topic: str
     content: bytes
     count_max: int
+    replaces: list[bytes] = []
+    """The contents of notes of this topic to delete."""
 
 
 class GetNotes(Struct, array_like=True, tag=109):

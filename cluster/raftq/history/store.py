@@ -194,6 +194,11 @@ class Store:
 
     def add_note(self, note: AddNote) -> None:
         with self._transaction():
+            self.db.executemany(
+                "DELETE FROM notes WHERE rowid = "
+                "(SELECT rowid FROM notes WHERE topic = ? AND content = ? ORDER BY rowid LIMIT 1)",
+                [(note.topic, content) for content in note.replaces],
+            )
             self.db.execute("INSERT INTO notes VALUES (?, ?)", (note.topic, note.content))
             self.db.execute(
                 "DELETE FROM notes WHERE topic = ? AND rowid <= "

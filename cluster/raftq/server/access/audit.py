@@ -1,11 +1,9 @@
-"""The audit trail of a node: every administrative change is logged, and the newest are kept."""
+"""The audit trail of a node: every administrative change is logged, and some are kept to list."""
 
 import asyncio
 import logging
 import re
-from collections import deque
 from collections.abc import Callable
-from itertools import takewhile
 from typing import Final
 from uuid import UUID
 
@@ -30,12 +28,15 @@ from raftq.protocol.operations import METHOD_OF, TASK_ID_FIELD
 from raftq.protocol.options import QueueChanges
 from raftq.protocol.replies import Change, ChangeList, Done, Reply, Swept
 from raftq.protocol.topics import Bind, Unbind
+from raftq.server.access.audit_entries import AuditEntries, AuditEntry
 from raftq.server.history.local import History
 
 _log = logging.getLogger(__name__)
 _CHANGES_MAX: Final = 1_000
 _SIGNALS_MAX: Final = 200
 """Signals are kept apart, so that a program with an operator's token displaces no other change."""
+_STORED_PER_KEPT: Final = 2
+"""The history misses evictions while it is down, and its own bound evicts the oldest entry."""
 _CHARACTERS_MAX: Final = 500
 _COPY_MS: Final = 600_000
 _TRANSIENT_QUEUE: Final = re.compile(
@@ -52,21 +53,20 @@ class Audit:
     def __init__(self, wall_ms: Callable[[], int], history: History) -> None:
         self._wall_ms = wall_ms
         self._history = history
-        self._changes: deque[Change] = deque(maxlen=_CHANGES_MAX)
-        self._signals: deque[Change] = deque(maxlen=_SIGNALS_MAX)
+        self._changes = AuditEntries(_CHANGES_MAX)
+        self._signals = AuditEntries(_SIGNALS_MAX, is_one_series=True)
         self._number = 0
 
     async def restore(self) -> None:
         """Load the changes from before this start."""
         for topic, kept in (("audit", self._changes), ("signals", self._signals)):
-            stored: list[Change] = await self._history.notes(topic, Change)
-            by_number = {change.number: change for change in (*stored, *kept)}
-            kept.clear()
-            kept.extend(by_number[number] for number in sorted(by_number))
-            self._number = max([self._number, *by_number])
+            stored: list[AuditEntry] = await self._history.notes(topic, AuditEntry)
+            kept.restore(stored)
+            self._number = max([self._number, *(entry.number for entry in stored)])
 
     def after(self, number: int) -> ChangeList:
-        newer = [change for change in (*self._changes, *self._signals) if change.number > number]
+        changes = (*self._changes.changes(), *self._signals.changes())
+        newer = [change for change in changes if change.number > number]
         return ChangeList(sorted(newer, key=lambda change: change.number))
 
     def record(self, who: str, host: str, operation: str, what: str, outcome: str = "ok") -> None:
@@ -76,8 +76,9 @@ class Audit:
         change = Change(self._number, at_ms, who, host, operation, what[:_CHARACTERS_MAX], outcome)
         is_signal = "signal" in operation.split("_")  # It may have a key, or start its task.
         topic, kept = ("signals", self._signals) if is_signal else ("audit", self._changes)
-        kept.append(change)
-        self._history.add_note(topic, change, kept.maxlen or 0)
+        note = kept.add(change).stored_form()
+        evicted = [entry.stored_form() for entry in kept.take_evicted()]
+        self._history.add_note(topic, note, _STORED_PER_KEPT * kept.count_max, replaces=evicted)
         details = {"who": who, "client": host, "operation": operation, "what": what}
         _log.info("changed", extra={**details, "outcome": outcome})
 
@@ -101,17 +102,16 @@ class Audit:
                     self.record(who, host, operation, _describe(call))
 
     def _record_copy(self, who: str, host: str, operation: str) -> None:
-        """Record a copy of the history once, because its pages would displace all real changes."""
-        since_ms = self._wall_ms() - _COPY_MS
-        recent = takewhile(lambda change: change.at_ms > since_ms, reversed(self._changes))
-        if not any((change.who, change.operation) == (who, operation) for change in recent):
+        """Record a copy of the history once, instead of each of its pages."""
+        last_at_ms = self._changes.newest_at_ms(who, operation)
+        if last_at_ms is None or last_at_ms <= self._wall_ms() - _COPY_MS:
             self.record(who, host, operation, "")
 
 
 def _is_housekeeping(call: Call) -> bool:
     """Return whether a call only sets up or removes one of Celery's transient queues.
 
-    Every `celery inspect ping` does both, and a health check would soon displace all real changes.
+    Every `celery inspect ping` does both, and a health check would soon bury all real changes.
     The rule depends on the queue's name, so it cannot be used to hide a change to another queue.
     """
     match call:

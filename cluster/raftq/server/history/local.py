@@ -1,7 +1,7 @@
 """This node's history as the other modules use it, and the histories of its peers."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import UTC, datetime
 from math import inf
@@ -139,9 +139,11 @@ class History:
         task.add_done_callback(self._syncs.discard)
         task.add_done_callback(lambda _: None if self._is_stopping else then())
 
-    def add_note(self, topic: str, note: object, count_max: int) -> None:
+    def add_note(
+        self, topic: str, note: object, count_max: int, replaces: Iterable[object] = ()
+    ) -> None:
         if self.link is not None:
-            self.link.notify(AddNote(topic, encode(note), count_max))
+            self.link.notify(AddNote(topic, encode(note), count_max, [*map(encode, replaces)]))
 
     async def notes(self, topic: str, kind: Any) -> list[Any]:
         """Return the stored notes of a topic, oldest first, or none if they cannot be read."""
