@@ -12,7 +12,7 @@ from typing import Final
 from google_crc32c import value as crc32c
 from msgspec import structs
 
-from raftq.core.commands import clock, debounce, feeds, task_end
+from raftq.core.commands import clock, debounce, feeds, task_end, task_limits
 from raftq.core.commands.enqueue_plan import existing_task
 from raftq.core.commands.execute import execute_entry
 from raftq.core.commands.groups import group_table
@@ -22,11 +22,13 @@ from raftq.core.commands.lease import (
     may_be_chosen,
     set_queue_timer,
 )
+from raftq.core.limiting.limiter import Limiter
 from raftq.core.queries.memory import Holding, MemoryHolder, held_bytes, holdings
 from raftq.core.queries.ready_times import batch_due_at_ms, oldest_ready_at_ms
 from raftq.core.queries.resumes import count_resumable, resumed_by
 from raftq.core.queries.search import NewestSearch, Search, TaskTest
 from raftq.core.queries.statuses import held_tasks, queue_status, step_list, task_page, task_status
+from raftq.core.queries.task_limits import limit_statuses, queue_limits
 from raftq.core.queries.why import cause_of, first_blocker, reasons
 from raftq.core.snapshots.dump import dump
 from raftq.core.snapshots.load import load
@@ -51,7 +53,6 @@ from raftq.core.tasks.task import (
     CANCELLED,
     TaskRecord,
     is_final,
-    limit_key_of,
     round_payload,
     state_of,
 )
@@ -78,6 +79,7 @@ from raftq.protocol.replies import (
     Why,
 )
 from raftq.protocol.steps import StepList
+from raftq.protocol.task_limits import QueueLimits
 from raftq.protocol.versions import STATE_FORMATS, Since
 from raftq.protocol.wire.entries import decode_entry
 from raftq.protocol.wire.envelope import with_secrets
@@ -134,6 +136,8 @@ class Machine:
             task_end.notify_after_upgrade(table)
         if version_before < Since.EXACT_SNAPSHOTS <= entry.version:
             task_end.align_after_upgrade(table)
+        if version_before < Since.TENANT_LIMITS <= entry.version:
+            task_limits.move_to_lanes(table)
         applied = Applied(index=index, commands=entry.commands)
         clock.advance(table, entry.lease_advance_ms, entry.wall_at_ms)
         execute_entry(table, entry, applied)
@@ -437,7 +441,7 @@ class Machine:
             return False
         if task.lease.deadline_ms - self.lease_now_ms < limits.DELAYED_ACK_LEASE_MS_MIN:
             return False
-        if task.extras and (task.extras.options.order_key or task.extras.options.limit_key):
+        if (task.extras and task.extras.options.order_key) or self._table.limiter.counts(task):
             return False  # Another task may be waiting for the key.
         if self.feeds.position_of(task.sequence):  # The feed's readers may be between two polls.
             return False
@@ -599,7 +603,19 @@ class Machine:
         return QueueList([self.queue(name) for name in self.queues()])
 
     def settings(self) -> Settings:
-        return Settings(self._table.quota, self._table.limit_keys.statuses())
+        return Settings(self._table.quota, limit_statuses(self._table))
+
+    def queue_limits(self, name: QueueName) -> QueueLimits:
+        return queue_limits(self._table, name)
+
+    def declared_limit_keys(self, queue: QueueName) -> dict[str, str]:
+        """Return the limit keys that are or were declared for the task names of a queue."""
+        limiter = self._table.limiter
+        declared = limiter.names.declared.get(queue, {}) if isinstance(limiter, Limiter) else {}
+        return {name: each.key for name, each in declared.items() if limiter.is_set(each.key)}
+
+    def has_limit(self, key: str) -> bool:
+        return self._table.limiter.is_set(key)
 
     @property
     def schedules(self) -> Schedules:
@@ -649,7 +665,7 @@ class Machine:
         task = table.by_token.get(token)
         if task is None or task.lease is None or token in table.slotless_tokens:
             return False
-        has_key_limit = table.limit_keys.concurrency(limit_key_of(task) or "") is not None
+        has_key_limit = table.limiter.has_concurrency_limit(task)
         return has_key_limit or table.queues[task.queue].settings.concurrency is not None
 
     def sequences_before(self, name: QueueName | None, before: int) -> Iterator[int]:
@@ -707,7 +723,7 @@ class Machine:
             table.grace_timers.next_ms() if table.grace_timers.live else None,
             None if evicts_at_ms is None else evicts_at_ms + eviction_slack_ms,
             next(iter(table.held.values()), None),
-            table.limit_keys.wakes.next_ms(),
+            table.limiter.next_ms(),
             table.queue_timers.next_ms(),
             table.unique_keys.next_ms(),
             table.values.next_ms(),

@@ -38,6 +38,7 @@ from raftq.protocol.history import FindingsCall, HistoryCall, HistoryRead
 from raftq.protocol.options import TaskFilter, WorkerDescription
 from raftq.protocol.stacks import ReportStacks
 from raftq.protocol.steps import StepsCall
+from raftq.protocol.task_limits import QueueLimitsCall
 from raftq.protocol.topics import BindingsCall
 from raftq.protocol.values import ValuesCall
 
@@ -249,6 +250,7 @@ ReadCall: TypeAlias = (
     | NamesCall
     | WorkersCall
     | BindingsCall
+    | QueueLimitsCall
     | ValuesCall
     | StepsCall
     | ResumesCall

@@ -66,6 +66,7 @@ from raftq.protocol.steps import (
     StepPosition,
     StepValue,
 )
+from raftq.protocol.task_limits import DeclareLimit, SetOverride, WithdrawLimit
 from raftq.protocol.topics import Bind, OverridingPublish, Publish, PublishFollowUp, Unbind
 from raftq.protocol.values import AddToValue, DeleteValues, ReleaseResults, SetResult, SetValue
 
@@ -671,6 +672,9 @@ ControlCommand: TypeAlias = (
     | SetQueue
     | DeleteQueue
     | SetLimit
+    | DeclareLimit
+    | WithdrawLimit
+    | SetOverride
     | SetQuota
     | SetSchedule
     | DeleteSchedule

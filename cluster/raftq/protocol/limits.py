@@ -90,7 +90,9 @@ TASKS_PER_SWEEP_MAX: Final = 1_000
 TASKS_LOOKED_AT_MAX: Final = 20_000
 """Tasks that one page of a bulk action or a listing scans."""
 PARKED_PER_COMMAND_MAX: Final = 1_000
-"""Tasks that one command blocks on their limit keys, or releases from them."""
+"""Tasks that one command blocks on their limits, or releases from them."""
+PARKED_PER_TURN: Final = 100
+"""Blocking this many tasks of a fair key on their limits counts as one lease of that key."""
 DUE_PER_ENTRY_MAX: Final = 5_000
 """Tasks that one log entry makes ready, expires or evicts, each. Later entries handle the rest."""
 FORGOTTEN_AT_ONCE: Final = 500
@@ -128,6 +130,16 @@ AGEING_MS_MAX: Final = 365 * DAY_MS
 """The longest waiting time that can be set to count as one priority level."""
 LIMITS_MAX: Final = 10_000
 """Limit keys that have a limit."""
+LIMITED_TASKS_MAX: Final = 100_000
+"""Pairs of a queue and a task name that have a declared limit."""
+LIMITED_TASKS_PER_CALL_MAX: Final = 10_000
+"""Such pairs in one declaration."""
+OVERRIDES_MAX: Final = 10_000
+"""Overrides of the limits of tasks and fair keys."""
+QUEUE_LIMITS_SHOWN_MAX: Final = 100
+"""Limit keys that are listed for a queue."""
+BACKLOGS_SHOWN_MAX: Final = 10
+"""Fair keys that are listed with their backlogs for a queue."""
 SCHEDULES_MAX: Final = 10_000
 """Schedules in the cluster."""
 SCHEDULE_PAYLOAD_BYTES_MAX: Final = 64 * KIB

@@ -20,6 +20,7 @@ from raftq.protocol import (
     replies,
     stacks,
     steps,
+    task_limits,
     topics,
     values,
 )
@@ -206,6 +207,7 @@ _SIGNAL_KEYS: Final = VersionGate(Since.SIGNAL_KEYS, "a signal with an idempoten
 _SIGNAL_START: Final = VersionGate(Since.SIGNAL_WITH_START, "a signal that starts a task")
 _GRACE: Final = VersionGate(Since.GRACEFUL_CANCELLATION, "cancelling with a grace period")
 _RETRY: Final = VersionGate(Since.RETRY_OF_ONE_TASK, "retrying a single task")
+_DECLARATIONS: Final = VersionGate(Since.TENANT_LIMITS, "a limit by task name")
 OPEN_WAITS: Final = VersionGate(Since.CONCURRENT_WAITS, "combining waits", NotReady)
 # fmt: off
 OPERATIONS: Final = (
@@ -535,6 +537,22 @@ OPERATIONS: Final = (
         Logged(Admission.ALWAYS, []),
         [HttpRoute("PUT /v1/limits/{key}?timeout_ms"),
          HttpRoute("DELETE /v1/limits/{key}?timeout_ms", "Remove the limit of a key")]),
+    Operation("declare_limit", task_limits.DeclareLimit, replies.Done,
+        "Limit the calls of tasks, in total and for each fair key",
+        Roles.DECLARE, Scoping.QUEUES, Auditing.ALWAYS, Routing.HOME, Work.NONE,
+        Logged(Admission.ALWAYS, [_DECLARATIONS])),
+    Operation("withdraw_limit", task_limits.WithdrawLimit, replies.Done,
+        "Stop limiting the new calls of tasks by their name",
+        Roles.DECLARE, Scoping.QUEUES, Auditing.ALWAYS, Routing.HOME, Work.NONE,
+        Logged(Admission.ALWAYS, [_DECLARATIONS])),
+    Operation("set_override", task_limits.SetOverride, replies.Done,
+        "Override the limit of a task or of one of its fair keys",
+        Roles.OPERATE, Scoping.QUEUES, Auditing.ALWAYS, Routing.HOME, Work.NONE,
+        Logged(Admission.ALWAYS, [VersionGate(Since.TENANT_LIMITS, "an override")])),
+    Operation("queue_limits", task_limits.QueueLimitsCall, task_limits.QueueLimits,
+        "Read the limits that block the tasks of a queue",
+        Roles.VIEW, Scoping.QUEUES, Auditing.NEVER, Routing.HOME, Work.NONE,
+        Execution.LIST, [HttpRoute("GET /v1/queues/{queue}/limits?consistency&timeout_ms")]),
     Operation("schedules", calls.SchedulesCall, replies.ScheduleList, "Read all schedules",
         Roles.VIEW_OR_DECLARE, Scoping.QUEUES, Auditing.NEVER, Routing.HOME, Work.NONE,
         Execution.LIST,

@@ -19,6 +19,7 @@ from raftq.protocol.options import (
 )
 from raftq.protocol.stacks import LiveStack
 from raftq.protocol.steps import FailedStep, Recorded, RecordedStep, StepList, TaskCode, WaitEnded
+from raftq.protocol.task_limits import NO_LIMIT, LimitedTask, QueueLimits
 from raftq.protocol.topics import BindingList, Published
 from raftq.protocol.values import Sum, ValueList
 from raftq.protocol.waiting import ShownStateOf, TaskWait, with_waiting
@@ -262,8 +263,9 @@ class Reason(Struct, array_like=True, frozen=True):
 
     rule: str
     """`not_before`, `sleep`, `backoff`, `signal`, `tasks`, `first`, `parents`, `order_key`,
-    `limit_key`, `unconfirmed`, `behind`, `paused`, `queue_concurrency`, `queue_rate`, `given_back`,
-    `memory`, `leased`, `over` or `nothing`. `diverged` may follow any of them."""
+    `limit_key`, `fair_key_limit`, `override`, `unconfirmed`, `behind`, `paused`,
+    `queue_concurrency`, `queue_rate`, `given_back`, `memory`, `leased`, `over` or `nothing`.
+    `diverged` may follow any of them."""
     text: str
     facts: dict[str, int | str | list[str]]
 
@@ -307,6 +309,10 @@ class QueueStatus(Struct, array_like=True, frozen=True, tag=104):
     history_ms: int | None = None
     waiting: int = 0
     """How many of the scheduled tasks are waiting for a signal, other tasks or a sleep."""
+    parked: int = 0
+    """How many of the blocked tasks wait for a limit."""
+    oldest_parked_at_ms: int | None = None
+    """When the oldest of those became ready."""
 
     @property
     def shown_counts(self) -> dict[str, int]:
@@ -328,6 +334,9 @@ class LimitStatus(Struct, array_like=True, frozen=True):
     limit: KeyLimit
     leased: int
     parked: int
+    per_fair_key: KeyLimit = NO_LIMIT
+    tasks: list[LimitedTask] = []
+    """The tasks whose calls count against it even if they have no limit key."""
 
 
 class Settings(Struct, array_like=True, frozen=True, tag=114):
@@ -491,6 +500,7 @@ ReadReply: TypeAlias = (
     | NameList
     | WorkerList
     | BindingList
+    | QueueLimits
     | ValueList
     | StepList
     | Resumes

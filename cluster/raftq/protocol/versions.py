@@ -108,6 +108,9 @@ class Since:
     """A two-phase task that is never confirmed can displace another call with its unique key."""
     EXPLICIT_DEFAULTS: Final = 12
     """A publisher's option that equals its default, such as `delay=0`, overrides no binding."""
+    TENANT_LIMITS: Final = 12
+    """Limits for each fair key and by task name do not apply, and fair keys do not take turns
+    behind a limit. Setting an override raises `Conflict`."""
 
     # The manual omits the following rules and formats. `storage/DESIGN.md` has their details.
     IDEMPOTENCY: Final = 3  # Responses are stored for retries.
@@ -139,7 +142,6 @@ class Since:
     RECORDED_OUTCOMES: Final = 12  # The command `EvictRecorded`.
     EARLY_RESULT_RELEASE: Final = 12  # Conditional writes see the results that left early.
     SPILLING: Final = 12  # A leader that spills accepts more than an older follower could hold.
-    CHOSEN_PARKED_TASKS: Final = 12  # A `ChosenLease` may pass the older tasks of a limit key.
     FREED_SLOTS: Final = 12  # The command `FreeSlots`.
     REPAIR_SIGNAL: Final = 12
     UNIQUE_TICKS: Final = 12  # A late tick does not hold its unique key into a later period.

@@ -63,6 +63,7 @@ from raftq.protocol.replies import (
     WorkerStatus,
 )
 from raftq.protocol.steps import StepList, StepsCall
+from raftq.protocol.task_limits import QueueLimitsCall
 from raftq.protocol.topics import Binding, BindingList, BindingsCall
 from raftq.protocol.values import ValueList, ValuesCall
 from raftq.protocol.wire import codec
@@ -262,6 +263,8 @@ def read(machine: Machine, workers: Workers, call: ReadCall, index: int = 0) -> 
             return _truncate(page)
         case ValuesCall():
             return read_values(machine, call, index)
+        case QueueLimitsCall():
+            return machine.queue_limits(call.queue)
         case BindingsCall():
             remaining = (row for row in machine.bindings.rows() if row.key > (call.after or ""))
             return BindingList(*_page(remaining, lambda row: row.key))

@@ -143,6 +143,21 @@ DERIVED = {
     "UniqueKeys.ends": lambda keys, heap: {(x.until_ms, key) for key, x in keys} & {*heap},
     "OrderKeys._holders": _unordered,
     "OrderKeys._blocked": _unordered,
+    "Limiter.gates": _unordered,
+    "Gate.tenants": _unordered,
+    "Gate.overrides": _unordered,
+    "TaskNames.declared": _nested_unordered,
+    "TaskNames.by_key": _nested_unordered,
+    "TaskNames.overridden": _nested_unordered,
+    "Lanes.by_queue": _unordered,
+    "Lanes.by_gate": lambda _, by_gate: {
+        gate_id: {line: (list(x.lanes), sorted(x.delegating)) for line, x in sorted(lines.items())}
+        for gate_id, lines in sorted(by_gate.items())
+    },
+    "Rotation.delegating": lambda _, lanes: sorted(lanes),
+    "Lane.gates": lambda _, gates: [gate.id for gate in gates],
+    "Lane.shares": _unordered,
+    "Lane._heap": lambda lane, heap: set(filter(lane._is_current, heap)),
     "LimitKeys._keys": _unordered,
     "_KeyState.parked": _unordered,
     "Schedules._entries": _unordered,

@@ -1,6 +1,7 @@
 """A chosen lease may pass the older tasks of a limit key, but never exceeds the limit."""
 
 import pytest
+from tests.support.state_machine.machines import use_entry_version
 from tests.support.state_machine.reloading import Cluster
 
 from raftq.protocol.commands import Ack, AckItem, ChosenLease, Lease, SetLimit
@@ -14,7 +15,7 @@ def test_a_parked_task_is_chosen_only_while_its_key_has_a_slot(is_upgraded, monk
         return cluster.one(ChosenLease(Lease(["q"], 2, 1_000, "w", "chosen"), [4, 3])).leases
 
     if not is_upgraded:
-        monkeypatch.setattr(Since, "CHOSEN_PARKED_TASKS", Since.CHOSEN_PARKED_TASKS + 1)
+        use_entry_version(monkeypatch, Since.TENANT_LIMITS - 1)
     cluster = Cluster()
     cluster.one(SetLimit("k", KeyLimit(concurrency=1)))
     for number in range(1, 5):

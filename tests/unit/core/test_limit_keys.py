@@ -7,9 +7,10 @@ import msgspec
 import pytest
 from tests.support.state_machine.samples import seeds
 
-from raftq.core.state.limit_keys import NO_LIMIT, LimitKeys, LimitRow
+from raftq.core.limiting.limit_keys import LimitKeys, LimitRow
 from raftq.protocol import limits
 from raftq.protocol.options import KeyLimit, Rate
+from raftq.protocol.task_limits import NO_LIMIT
 
 QUEUES = ("x", "y", "z")
 

@@ -31,7 +31,8 @@ def advance(table: Table, lease_advance_ms: int, wall_at_ms: int) -> None:
         _start(table, sequence)
         started += 1
         table.may_pause()
-    if table.limit_keys.wakes.heap or table.queue_timers.heap or table.unique_keys.ends:
+    table.limiter.advance()
+    if table.queue_timers.heap or table.unique_keys.ends:
         _free_limits(table)
     if table.to_notify:
         task_end.notify_relatives(table)
@@ -96,16 +97,13 @@ def _start(table: Table, sequence: int) -> None:
     task = table.tasks.get(sequence)
     if task.extras is None and task.durable is None:
         table.put_ready(task, at_front=False)
-        table.tasks.started(sequence)
+        table.tasks.write_state(task)
     else:
         readiness.place(table, task)
 
 
 def _free_limits(table: Table) -> None:
-    """Wake the tasks and queues that waited for a rate token, and release expired unique keys."""
-    while (key := table.limit_keys.wakes.pop_due(table.wall_now_ms)) is not None:
-        table.unpark(table.limit_keys.unpark(key, table.wall_now_ms))
-        table.may_pause()
+    """Wake the queues that waited for a rate token, and release expired unique keys."""
     while (name := table.queue_timers.pop_due(table.wall_now_ms)) is not None:
         table.became_ready[name] = None
     for key in table.unique_keys.release_expired(table.wall_now_ms):

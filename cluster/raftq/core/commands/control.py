@@ -211,7 +211,7 @@ def _move(table: Table, task: TaskRecord, to_queue: str) -> bool:
     elif old_state is SCHEDULED:
         table.put_scheduled(task)
     else:
-        assert old_state is READY or blocked_by is Blocked.LIMIT_KEY
+        assert old_state in (READY, BLOCKED)  # A parked task is checked again in its new queue.
         table.put_ready(task, at_front=False)
     return True
 

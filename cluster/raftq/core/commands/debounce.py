@@ -5,7 +5,7 @@ stays, and is replaced instead of retried if it fails. A task that has recorded 
 middle of its run even while it waits, so it is not replaced unless it dies.
 
 A *line* holds the ready tasks of one queue, priority and fair key. A task that reaches its front
-while its limit key has no capacity is *parked* outside the line.
+while a limit has no capacity is *parked* in a lane.
 
 A call that is due at once takes over the position of the call that it replaces, so that steady
 calls cannot keep a key at the back of its line. A dead call stays dead when newer calls arrive, but
@@ -17,6 +17,8 @@ from typing import NamedTuple
 from msgspec import structs
 
 from raftq.core.commands import readiness, task_end
+from raftq.core.limiting.lanes import Lane
+from raftq.core.limiting.limiter import Limiter
 from raftq.core.state.state_hash import fold_new_object
 from raftq.core.state.table import Table
 from raftq.core.tasks.task import (
@@ -42,6 +44,10 @@ class LinePosition(NamedTuple):
     ready_at_ms: int
     is_in_line: bool
     """Whether the number is still in the new call's line. If not, the call goes to the front."""
+    is_parked: bool
+    """Whether the replaced call was parked with the same queue, priority and fair key."""
+    lane: Lane | None = None
+    """The lane in which the number still has its place."""
 
 
 def supersede(
@@ -70,8 +76,9 @@ def supersede(
         is_overdue = any(each <= now_ms for each in deadlines)
         if sequence == sequences[-1] and (is_overdue or wanted_ms <= now_ms):
             position = _position_for(table, queue, new, task, is_overdue=is_overdue)
-        if position is not None and position.is_in_line:
-            table.unpark_next(task)  # The new call may have another limit key.
+        if position is not None and (position.is_in_line or position.is_parked):
+            position = position._replace(lane=table.limiter.hand_over(task))
+            _extras_of(task).blocked_by = None
         else:
             table.take_out(task)
         _replace(table, task, new.id)
@@ -88,7 +95,7 @@ def _position_for(
 ) -> LinePosition | None:
     """Return the position that `new`, which is due at once, inherits from `older`, or None.
 
-    In the same line, `new` takes the place of `older`, or the front if `older` has been parked.
+    In the same line, `new` takes the place of `older`, or the front if it has other limits.
     Another line has no equivalent place. There only an overdue call goes to the front, because
     calls that alternate between lines would otherwise never run.
     """
@@ -103,7 +110,8 @@ def _position_for(
     if not (is_same_line or is_overdue):
         return None
     is_in_line = is_same_line and older.state is READY
-    return LinePosition(line_number_of(older), ready_since_ms(older), is_in_line)
+    is_parked = is_same_line and not is_in_line
+    return LinePosition(line_number_of(older), ready_since_ms(older), is_in_line, is_parked)
 
 
 def take_position(table: Table, task: TaskRecord, position: LinePosition) -> None:
@@ -112,13 +120,18 @@ def take_position(table: Table, task: TaskRecord, position: LinePosition) -> Non
     table.hash = fold_new_object(table.hash, task, extras.options)
     extras.line_number, task.ready_at_ms = position.line_number, position.ready_at_ms
     table.mix(position.line_number, position.ready_at_ms)
-    if not position.is_in_line:  # The replaced call was parked, or in another line.
+    limiter, lane = table.limiter, position.lane
+    is_in_lane = lane is not None and isinstance(limiter, Limiter) and limiter.take_over(task, lane)
+    if not (position.is_in_line or is_in_lane):
         readiness.place(table, task, at_front=True)
         return
-    # The inherited number is still in the line, so the task becomes ready without being added.
+    # The inherited number still has its place, so only the state changes.
     table.order_keys.enter(_key_of(task), task.sequence)
-    table.change(task, READY)
-    table.became_ready[task.queue] = None
+    if position.is_in_line:
+        table.change(task, READY)
+        table.became_ready[task.queue] = None
+    else:
+        table.put_blocked(task, Blocked.LIMIT_KEY)
     table.set_wait_timer(task)
 
 

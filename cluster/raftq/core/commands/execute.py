@@ -20,6 +20,7 @@ from raftq.core.commands import (
     settle,
     steps,
     task_end,
+    task_limits,
     topics,
     values,
     waits,
@@ -76,6 +77,7 @@ from raftq.protocol.groups import JoinGroup, PreferLeader, PutGroup, RetireGroup
 from raftq.protocol.history import Erase, MarkSecrets, ReportAttempts, RetryTask
 from raftq.protocol.replies import Done, Founded, Rejected, Settled, SettledTask
 from raftq.protocol.steps import Recorded, WaitEnded
+from raftq.protocol.task_limits import DeclareLimit, SetOverride, WithdrawLimit
 from raftq.protocol.topics import Bind, Publish, Unbind
 from raftq.protocol.values import AddToValue, DeleteValues, ReleaseResults, SetResult, SetValue
 from raftq.protocol.versions import Since
@@ -286,7 +288,13 @@ def execute(table: Table, command: Command) -> AppliedReply:
         case DeleteQueue():
             return settings.delete_queue(table, command.queue)
         case SetLimit():
-            return settings.set_limit(table, command)
+            return task_limits.set_limit(table, command)
+        case DeclareLimit():
+            return task_limits.declare(table, command)
+        case WithdrawLimit():
+            return task_limits.withdraw(table, command)
+        case SetOverride():
+            return task_limits.set_override(table, command)
         case SetQuota(quota=quota):
             return settings.set_quota(table, quota)
         case SetSchedule():

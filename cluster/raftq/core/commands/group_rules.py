@@ -37,10 +37,21 @@ from raftq.protocol.groups import NEEDS_ALL_GROUPS, OTHER_GROUP, TAKES_NO_TASKS,
 from raftq.protocol.history import Erase, RetryTask
 from raftq.protocol.placement import home_option, spread_group
 from raftq.protocol.replies import Rejected
+from raftq.protocol.task_limits import DeclareLimit, SetOverride, WithdrawLimit
 from raftq.protocol.topics import Bind, Publish
 from raftq.protocol.values import AddToValue, SetValue
 
-_HOME_ONLY: Final = (SetSchedule, SetLimit, Bind, Publish, SetValue, AddToValue)
+_HOME_ONLY: Final = (
+    SetSchedule,
+    SetLimit,
+    DeclareLimit,
+    WithdrawLimit,
+    SetOverride,
+    Bind,
+    Publish,
+    SetValue,
+    AddToValue,
+)
 
 
 def rejection_of(table: Table, command: Command) -> Rejected | None:

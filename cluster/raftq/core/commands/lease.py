@@ -6,11 +6,13 @@ and state hash as leasing them one by one.
 
 from collections.abc import Iterable, Iterator
 from functools import partial
+from itertools import takewhile
 
 from google_crc32c import value as crc32c
 from msgspec.structs import force_setattr
 
 from raftq.core.commands import debounce, task_end
+from raftq.core.limiting.limiter import Limiter
 from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.state.effects import Granted, GrantedTask
 from raftq.core.state.state_hash import fold_leases
@@ -25,9 +27,6 @@ from raftq.core.tasks.task import (
     TaskRecord,
     has_progressed,
     is_parked,
-    is_resuming,
-    limit_key_of,
-    line_number_of,
     resuming_number,
     round_payload,
 )
@@ -75,9 +74,9 @@ def _ready_among(table: Table, queue: str, sequences: list[int]) -> Iterator[Tas
 
 
 def may_be_chosen(table: Table, task: TaskRecord) -> bool:
-    """Return whether a task is ready, or is parked under a limit key that admits a task now."""
-    if is_parked(task) and table.entry_version >= Since.CHOSEN_PARKED_TASKS:
-        return table.limit_keys.admits(limit_key_of(task) or "", table.wall_now_ms)
+    """Return whether a task is ready, or is parked under limits that admit it now."""
+    if is_parked(task) and isinstance(table.limiter, Limiter):
+        return table.limiter.admits(task)
     return task.state is READY
 
 
@@ -93,7 +92,11 @@ def _lease_from(
     A task that cannot be prefetched ends the whole command. If the worker prefetched from a later
     queue instead, it would never have a free slot, and the task would starve.
     """
-    count = len(granted) + min(leasable_count(table, queue), command.count - len(granted))
+    limiter, wanted = table.limiter, command.count - len(granted)
+    # Each delegate that is leased may make the next parked task ready.
+    may_unpark = isinstance(limiter, Limiter) and queue.name in limiter.lanes.by_queue
+    count = len(granted) + min(_within_queue_limits(table, queue, may_unpark * wanted), wanted)
+    limits_names = limiter.limits_names_in(queue.name)
     is_worker = isinstance(command, WorkerLease)
     prefetch = command.prefetch if isinstance(command, WorkerLease) else 0
     start_count = max(command.count - prefetch, 0)
@@ -101,14 +104,15 @@ def _lease_from(
     if count > max(start_count, len(granted)) and not queue_allows_prefetch(queue):
         count, may_continue = start_count, False
     payload_bytes = sum([len(each.round_payload) or each.payload_bytes for each in granted])
-    passed_over = 0
+    passed_over = parked_in_a_row = delegate = 0
     has_pending_notifications = bool(table.to_notify)
     is_rated = queue.settings.rate is not None
     task: TaskRecord | None = None
     while len(granted) < count and queue.ready:
         left = count - len(granted)
-        # If the previous task's options kept it out of a batch, the next task's probably do too.
-        if left > 1 and not is_rated and chosen is None and not (task and task.extras):
+        # If rules kept the previous task out of a batch, they probably apply to the next one too.
+        had_rules = task is not None and (task.extras or (limits_names and limiter.counts(task)))
+        if left > 1 and not is_rated and chosen is None and not had_rules:
             bytes_left = limits.LEASE_REPLY_BYTES_MAX - payload_bytes
             if tasks := _take_unconstrained(table, queue, left, bytes_left):
                 granted += grant(table, queue, tasks, command)
@@ -120,6 +124,8 @@ def _lease_from(
                 task = table.tasks.objects[queue.resuming.first() & SEQUENCE_MAX]
         elif chosen is not None:
             task = next(chosen, None)
+        elif delegate:
+            task, delegate = table.task_in_line(delegate), 0
         else:
             task, is_front = table.task_in_line(queue.first()), True
         if task is None:
@@ -130,9 +136,14 @@ def _lease_from(
             break
         has_state = task.durable is not None or task.sequence in table.feeds.by_sequence
         is_skipped = has_state and _pass_over(table, task, command)
-        if is_skipped or (
-            task.extras is not None and (_expire(table, task) or _park(table, queue, task))
-        ):
+        is_skipped = is_skipped or (task.extras is not None and _expire(table, task))
+        may_be_limited = limits_names or task.extras is not None
+        if not is_skipped and may_be_limited and limiter.must_wait(task, is_front=is_front):
+            _park(table, queue, task, is_front)
+            is_skipped, parked_in_a_row = True, parked_in_a_row + 1
+            if not parked_in_a_row % limits.PARKED_PER_TURN:  # Parking must not leave slots idle.
+                delegate = limiter.delegate_ahead_of(task)
+        if is_skipped:
             passed_over += 1
             if passed_over >= limits.PARKED_PER_COMMAND_MAX:
                 table.became_ready[queue.name] = None  # Prompts another lease attempt.
@@ -146,6 +157,7 @@ def _lease_from(
         if granted and payload_bytes > limits.LEASE_REPLY_BYTES_MAX:
             break
         granted += _grant_one(table, queue, task, command, is_front)
+        parked_in_a_row = 0
         if is_suspect:
             may_continue = False
             break
@@ -185,18 +197,18 @@ def queue_allows_prefetch(queue: ReadyQueue) -> bool:
 
 
 def task_allows_prefetch(table: Table, task: TaskRecord) -> bool:
-    """Return the same for a task's own options.
+    """Return the same for a task's own options and limits.
 
     A lease also ends the task's expiry, and the retry of a failed parent cannot block it any more.
     """
     if task.extras is None:
-        return True
+        return not (table.limiter.limits_names_in(task.queue) and table.limiter.is_limited(task))
     if task.extras.parents and task_end.may_wait_again(table, task):
         return False
     options = task.extras.options
     if options.expires_at_ms or options.expires_after_ms or options.crashes_max:
         return False
-    return options.limit_key is None or not table.limit_keys.is_set(options.limit_key)
+    return not table.limiter.is_limited(task)
 
 
 def previous_attempt_crashed(task: TaskRecord) -> bool:
@@ -214,7 +226,7 @@ def add_worker_hints(table: Table, leases: Iterable[LeasedTask], *, isolates: bo
     keeps_failures = table.entry_version >= Since.STEP_FAILURES
     keeps_feeds, feeds = table.entry_version >= Since.FEEDS, table.feeds.by_sequence
     queue: ReadyQueue | None = None
-    allows_prefetch = False
+    allows_prefetch = limits_names = False
     for each in leases:
         force_setattr(each, "keeps_failures", keeps_failures)
         force_setattr(each, "keeps_feeds", keeps_feeds)
@@ -230,7 +242,9 @@ def add_worker_hints(table: Table, leases: Iterable[LeasedTask], *, isolates: bo
         if queue is None or queue.name != task.queue:
             queue = table.queues[task.queue]
             allows_prefetch = queue_allows_prefetch(queue)
-        if allows_prefetch and (task.extras is None or task_allows_prefetch(table, task)):
+            limits_names = table.limiter.limits_names_in(queue.name)
+        is_plain = task.extras is None and not limits_names
+        if allows_prefetch and (is_plain or task_allows_prefetch(table, task)):
             force_setattr(each, "must_begin", False)
             if not task.crashes:
                 continue
@@ -244,6 +258,11 @@ def add_worker_hints(table: Table, leases: Iterable[LeasedTask], *, isolates: bo
 
 def leasable_count(table: Table, queue: ReadyQueue, coming: int = 0) -> int:
     """Return how many tasks of a queue may be leased now, if `coming` more were ready."""
+    coming += table.limiter.leasable_after_delegates(queue.name)
+    return _within_queue_limits(table, queue, coming)
+
+
+def _within_queue_limits(table: Table, queue: ReadyQueue, coming: int) -> int:
     settings = queue.settings
     if settings.paused:
         return 0
@@ -305,20 +324,13 @@ def _expire(table: Table, task: TaskRecord) -> bool:
     return True
 
 
-def _park(table: Table, queue: ReadyQueue, task: TaskRecord) -> bool:
-    """Park the next task if its limit key does not admit it, and return whether it was parked."""
-    extras = task.extras
-    if extras is None or extras.home.queue is not None:
-        return False
-    key = extras.options.limit_key
-    needs_token = not is_resuming(task)
-    if key is None or table.limit_keys.admits(key, table.wall_now_ms, needs_token=needs_token):
-        return False
-    line_number = line_number_of(task)
-    table.leave_line(task)
+def _park(table: Table, queue: ReadyQueue, task: TaskRecord, is_front: bool) -> None:
+    if is_front and table.limiter.parking_costs_turn(task):
+        queue.pop()
+    else:
+        table.leave_line(task)
     table.put_blocked(task, Blocked.LIMIT_KEY)
-    table.limit_keys.park(key, queue.name, task.priority, line_number, table.wall_now_ms)
-    return True
+    table.limiter.park(task)
 
 
 def grant(
@@ -370,8 +382,12 @@ def _grant_one(
         task.durable.escaped_wait = None  # It describes how the previous attempt ended.
         task.durable.is_resuming = False
     granted = grant(table, queue, [task], command)
+    if task.extras is not None or table.limiter.limits_names_in(queue.name):
+        table.limiter.take(task, needs_token=needs_rate_token)
     if task.extras is not None:
-        _stop_waiting(table, task, needs_token=needs_rate_token)
+        if task.extras.home.queue is None:
+            task.extras.expires_at_ms = 0
+        table.set_wait_timer(task)
         if task.extras.debounce is not None:
             debounce.outdate_dead_calls(table, task)
     if queue.settings.rate is not None and queue.bucket is not None and needs_rate_token:
@@ -379,33 +395,24 @@ def _grant_one(
     return granted
 
 
-def _stop_waiting(table: Table, task: TaskRecord, *, needs_token: bool) -> None:
-    """Cancel the expiry of a task that was just leased, and charge its limit key."""
-    extras = task.extras
-    assert extras is not None
-    if extras.home.queue is None:
-        extras.expires_at_ms = 0
-        if (key := extras.options.limit_key) is not None:
-            table.limit_keys.take(key, table.wall_now_ms, needs_token=needs_token)
-            table.unpark_next(task)
-    table.set_wait_timer(task)
-
-
 def _take_unconstrained(
     table: Table, queue: ReadyQueue, count_max: int, bytes_left: int
 ) -> list[TaskRecord]:
     """Remove and return the next ready tasks that can be leased without individual checks.
 
-    This stops at `count_max` tasks, at `bytes_left` of payload, or before a task that
-    `_unconstrained_object` excludes. The queue must have no rate limit.
+    This stops at `count_max` tasks, at `bytes_left` of payload, or before a task that has a limit
+    or that `_unconstrained_object` excludes. The queue must have no rate limit.
     """
     taken: list[TaskRecord] = []
     read_object = partial(_unconstrained_object, table)
+    limits_names = table.limiter.limits_names_in(queue.name)
     while queue.ready and len(taken) < count_max:
         # A run is a range of ready tasks with consecutive sequence numbers.
         first_sequence, run_length = queue.run()
         wanted_count = min(run_length, count_max - len(taken))
         tasks = table.tasks.rows.read_run(first_sequence, wanted_count, read_object)
+        if limits_names:
+            tasks = list(takewhile(lambda task: not table.limiter.counts(task), tasks))
         for position, task in enumerate(tasks):
             bytes_left -= task.payload_bytes
             if bytes_left < 0:  # It stays negative, so the next iteration takes nothing.

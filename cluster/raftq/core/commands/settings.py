@@ -1,14 +1,13 @@
-"""Commands that change queue settings, key limits and the cluster's quota."""
+"""Commands that change queue settings and the cluster's quota."""
 
 from google_crc32c import value as crc32c
 from msgspec import UNSET, structs
 
-from raftq.core.commands import deleted_queues, task_end
+from raftq.core.commands import deleted_queues, task_end, task_limits
 from raftq.core.queues.token_bucket import bucket_of
-from raftq.core.state.limit_keys import NO_LIMIT
 from raftq.core.state.table import Table
 from raftq.protocol import limits
-from raftq.protocol.commands import GroupSetQueue, SetLimit, SetQueue
+from raftq.protocol.commands import GroupSetQueue, SetQueue
 from raftq.protocol.errors import Conflict, InvalidRequest
 from raftq.protocol.fields import TERMINAL_STATES
 from raftq.protocol.options import QueueSettings, Quota
@@ -104,6 +103,7 @@ def delete_queue(table: Table, name: str) -> Done | Rejected:
         table.may_pause()
     if table.entry_version >= Since.RESUMABLE_WORKFLOWS:
         task_end.notify_relatives(table)
+    task_limits.remove_overrides(table, name)
     queue.set(QueueSettings())
     queue.bucket = queue.enqueue_bucket = None
     queue.is_deleted = True
@@ -125,19 +125,6 @@ def delete_queue(table: Table, name: str) -> Done | Rejected:
         if is_scan_due and table.entry_version < Since.QUEUE_INDEX:
             deleted_queues.evict_by_scan(table)
     return Done(True, table.index)
-
-
-def set_limit(table: Table, command: SetLimit) -> Done | Rejected:
-    limit_keys = table.limit_keys
-    is_more = command.limit != NO_LIMIT and not limit_keys.is_set(command.key)
-    if is_more and limit_keys.is_full:
-        return Rejected(InvalidRequest.code, f"there are {limits.LIMITS_MAX} key limits already")
-    is_changed = limit_keys.set(command.key, command.limit, table.wall_now_ms)
-    if is_changed:
-        table.mix_string(command.key)
-        table.mix(crc32c(codec.encode(command.limit)))
-        table.unpark(limit_keys.unpark_free(command.key, table.wall_now_ms))
-    return Done(is_changed, table.index)
 
 
 def set_quota(table: Table, quota: Quota) -> Done:

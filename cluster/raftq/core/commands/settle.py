@@ -121,17 +121,23 @@ def _finish_run(table: Table, items: Sequence[AckItem], begin: int) -> int:
     """Ack a batch of items from position `begin`, with the effect of `_ack`, and return how many.
 
     The batch ends after `SETTLED_AT_ONCE` items, and at a task that is not leased, is in another
-    queue, or affects other tasks: by steps, relatives, follow-ups, an order key or a limit key.
+    queue, or affects other tasks: by steps, relatives, follow-ups, an order key or a limit.
     """
     by_token, now_ms, finished = table.by_token, table.wall_now_ms, table.finished
     tasks: list[TaskRecord] = []
-    queue_name, slotless = "", table.slotless_tokens
+    queue_name, slotless, limits_names = "", table.slotless_tokens, False
     for at in range(begin, min(begin + limits.SETTLED_AT_ONCE, len(items))):
         item = items[at]
         task = by_token.get(item.token)
         if task is None or task.state is not LEASED or task.children or item.token in slotless:
             break
-        if item.follow_ups or task.durable is not None or (task.queue != queue_name and tasks):
+        if task.queue != queue_name:
+            if tasks:
+                break
+            limits_names = table.limiter.limits_names_in(task.queue)
+        if item.follow_ups or task.durable is not None:
+            break
+        if limits_names and table.limiter.counts(task):
             break
         if (extras := task.extras) is not None:
             options = extras.options
@@ -338,5 +344,5 @@ def _offer_slots(table: Table, task: TaskRecord) -> None:
     """Make the concurrency slots of a lease available to other tasks."""
     if table.queues[task.queue].settings.concurrency is not None:
         table.became_ready[task.queue] = None
-    if (key := table.return_slots(task)) is not None:
-        table.unpark(table.limit_keys.unpark(key, table.wall_now_ms))
+    table.queues[task.queue].leased -= 1
+    table.limiter.release(task)

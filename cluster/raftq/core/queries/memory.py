@@ -3,6 +3,7 @@
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
+from raftq.core.limiting.limiter import Limiter
 from raftq.core.state.table import Table
 from raftq.core.state.values import RESULT_OVERHEAD_BYTES
 from raftq.core.tasks.task import DEAD
@@ -14,6 +15,12 @@ _UNPACKED_BYTES: Final = 700
 TASK_BYTES: Final = _ROW_BYTES + _UNPACKED_BYTES
 _TOKEN_BYTES: Final = 100
 _TOMBSTONE_BYTES: Final = 60
+_GATE_BYTES: Final = 600
+_LANE_BYTES: Final = 2_000
+_SHARE_BYTES: Final = 350
+_TENANT_BYTES: Final = 450
+"""The meter of a fair key, with its timer."""
+_PARKED_BYTES: Final = 40
 
 
 class MemoryHolder(Enum):
@@ -46,6 +53,7 @@ def held_bytes(table: Table) -> int:
         + _step_bytes(table)
         + _result_bytes(table)
         + _value_bytes(table)
+        + _limiter_bytes(table)
     )
 
 
@@ -75,6 +83,18 @@ def holdings(table: Table) -> dict[MemoryHolder, Holding]:
 def _tombstone_bytes(table: Table) -> int:
     tombstones = table.tasks.tombstones
     return _TOMBSTONE_BYTES * len(tombstones) - tombstones.spilled_bytes
+
+
+def _limiter_bytes(table: Table) -> int:
+    if not isinstance(limiter := table.limiter, Limiter):
+        return 0
+    return (
+        _GATE_BYTES * len(limiter.gates)
+        + _TENANT_BYTES * limiter.tenant_count
+        + _LANE_BYTES * limiter.lanes.lane_count
+        + _SHARE_BYTES * limiter.lanes.share_count
+        + _PARKED_BYTES * limiter.lanes.task_count
+    )
 
 
 def _step_bytes(table: Table) -> int:

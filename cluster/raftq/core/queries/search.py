@@ -5,7 +5,7 @@ from typing import Final, TypeAlias
 
 from raftq.core.state.refined_states import is_retrying, is_waiting, needed_code
 from raftq.core.state.table import Table
-from raftq.core.tasks.task import READY, SCHEDULED, TaskRecord
+from raftq.core.tasks.task import BLOCKED, READY, SCHEDULED, TaskRecord
 from raftq.protocol import limits
 from raftq.protocol.fields import ShownState
 from raftq.protocol.options import TaskFilter
@@ -16,7 +16,7 @@ from raftq.protocol.versions import ENTRY_VERSION, Since
 TaskTest: TypeAlias = Callable[[TaskRecord], bool]
 """Evaluates the `text` and the `error_group` of a filter, which the state machine cannot do."""
 
-_ROW_STATES: Final = frozenset({READY, SCHEDULED})
+_ROW_STATES: Final = frozenset({READY, SCHEDULED, BLOCKED})
 _GAPS_PER_WORK: Final = 4
 _BLOCK_WORK: Final = 250
 """The unused sequence numbers skipped per microsecond, and the maximum cost of one gap."""

@@ -3,6 +3,7 @@
 from msgspec import structs
 
 from raftq.core.queries.search import NewestSearch, Search
+from raftq.core.queries.task_limits import parked_in
 from raftq.core.queries.why import cause_of
 from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.state.refined_states import wait_of
@@ -14,6 +15,7 @@ from raftq.protocol import limits
 from raftq.protocol.commands import OpenWait
 from raftq.protocol.replies import HeldTask, QueueStatus, TaskPage, TaskStatus
 from raftq.protocol.steps import ChildOutcome, PendingWait, StepList, Wait
+from raftq.protocol.task_limits import without_unlimited_key
 
 _REPLACEMENTS_FOLLOWED_MAX = 1_000
 
@@ -45,7 +47,7 @@ def task_status(table: Table, task: TaskRecord, *, with_cause: bool = False) -> 
         history=history,
         progress=task.progress,
         worker=None if task.lease is None else task.lease.worker,
-        options=None if extras is None else extras.options,
+        options=None if extras is None else without_unlimited_key(extras.options),
         sequence=task.sequence,
         cause=cause_of(table, task) if task.state is CANCELLED and with_cause else None,
         name=task.label.name,
@@ -122,6 +124,7 @@ def queue_status(table: Table, queue: ReadyQueue) -> QueueStatus:
         table.retrying.by_queue.get(queue.name, 0),
         table.history_ms.get(queue.name),
         table.waiting.by_queue.get(queue.name, 0),
+        *parked_in(table, queue.name),
     )
 
 

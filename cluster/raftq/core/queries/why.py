@@ -3,6 +3,7 @@
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
 
+from raftq.core.queries.task_limits import limit_reasons
 from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Durable
@@ -16,6 +17,7 @@ from raftq.core.tasks.task import (
     Blocked,
     TaskExtras,
     TaskRecord,
+    is_parked,
     is_predecessor,
     is_resumable,
     is_resuming,
@@ -77,6 +79,8 @@ def _state_reasons(table: Table, task: TaskRecord) -> list[Reason]:
         text = f"worker {worker} is running it (attempt {task.failures + task.crashes + 1})"
         left_ms = task.lease.deadline_ms - table.lease_now_ms
         return [Reason("leased", text, {"worker": worker, "lease_left_ms": max(left_ms, 0)})]
+    if is_parked(task):
+        return limit_reasons(table, task)
     if task.state is BLOCKED and task.extras is not None:
         return [_blocked(table, task, task.extras)]
     if task.state is READY:
@@ -172,14 +176,12 @@ def _blocked(table: Table, task: TaskRecord, extras: TaskExtras) -> Reason:
             return Reason("unconfirmed", text, {"confirm_by_ms": extras.confirm_by_ms})
         case Blocked.PARENTS:
             return _parents(table, extras)
-        case Blocked.ORDER_KEY:
+        case _:
             key = extras.options.order_key or ""
             holder = _task_uuid(table, table.order_keys.holder(key))
             ahead = table.order_keys.before(key, task.sequence)
             text = f"order key {key!r} is held by task {holder}; {ahead} tasks are ahead of it"
             return Reason("order_key", text, {"key": key, "held_by": holder, "before": ahead})
-        case _:
-            return _limit(table, extras.options.limit_key or "")
 
 
 def first_blocker(table: Table, sequence: int) -> int:
@@ -209,16 +211,6 @@ def _parents(table: Table, extras: TaskExtras) -> Reason:
 
 def _task_uuid(table: Table, sequence: int) -> str:
     return str(UUID(bytes=table.tasks.get(sequence).id))
-
-
-def _limit(table: Table, key: str) -> Reason:
-    status = table.limit_keys.status(key)
-    limit = status.limit
-    cap = "unlimited" if limit.concurrency is None else str(limit.concurrency)
-    text = f"limit key {key!r} is at its limit: {status.leased} of {cap} slots are in use"
-    if limit.rate is not None:
-        text += f", and at most {limit.rate.count} tasks may start per {limit.rate.per_ms} ms"
-    return Reason("limit_key", text, {"key": key, "leased": status.leased})
 
 
 def _ready(table: Table, task: TaskRecord) -> list[Reason]:

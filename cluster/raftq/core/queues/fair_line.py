@@ -20,7 +20,7 @@ from typing import Final
 from raftq.core.queues.line import ReadyLine
 from raftq.core.queues.number_heap import OBSOLETE_SLACK
 
-_STEP: Final = 1_000_000
+STEP: Final = 1_000_000
 """The step of a key with weight 1. It is a multiple of most common weights."""
 
 
@@ -95,7 +95,7 @@ class FairLine:
         self.present, key = self._heap[0]
         share = self._shares[key]
         sequence = share.line.pop()
-        share.virtual += _STEP // self._weights().get(key, 1)
+        share.virtual += STEP // self._weights().get(key, 1)
         heapreplace(self._heap, (share.virtual, key))
         if not share.line.first():
             self._leave(key, share)
@@ -133,6 +133,9 @@ class FairLine:
         if len(times) > 2 * len(absent) + OBSOLETE_SLACK:
             self._absent_heap = sorted((virtual, key) for key, virtual in absent.items())
 
+    def fair_keys(self) -> list[str]:
+        return list(self._shares)
+
     def part(self, key: str) -> ReadyLine | None:
         share = self._shares.get(key)
         return None if share is None else share.line
@@ -146,7 +149,7 @@ class FairLine:
             virtual, key = heap[0]
             if sequence := next(parts[key], 0):
                 yield sequence
-                heapreplace(heap, (virtual + _STEP // weights.get(key, 1), key))
+                heapreplace(heap, (virtual + STEP // weights.get(key, 1), key))
             else:
                 heappop(heap)
 

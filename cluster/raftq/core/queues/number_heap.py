@@ -20,10 +20,11 @@ class NumberHeap:
     def __init__(self) -> None:
         self._heap: list[int] = []
         """The first element is never a removed one."""
-        self._removed: set[int] = set()
+        self._removed: set[int] | None = None
+        """It is created on demand, because an empty set is larger than a small heap."""
 
     def __len__(self) -> int:
-        return len(self._heap) - len(self._removed)
+        return len(self._heap) - len(self._removed or ())
 
     def push(self, number: int) -> None:
         if self._removed and number in self._removed:
@@ -38,7 +39,7 @@ class NumberHeap:
     def pop(self) -> int:
         number = heappop(self._heap)
         if self._removed:
-            self._clean()
+            self._clean(self._removed)
         return number
 
     def remove(self, number: int) -> None:
@@ -46,19 +47,27 @@ class NumberHeap:
         if number == self._heap[0]:
             self.pop()
             return
-        assert number not in self._removed, "a number is removed twice"
-        self._removed.add(number)
-        self._clean()
+        removed = self._removed = self._removed or set()
+        assert number not in removed, "a number is removed twice"
+        removed.add(number)
+        self._clean(removed)
 
-    def _clean(self) -> None:
-        heap, removed = self._heap, self._removed
+    def _clean(self, removed: set[int]) -> None:
+        heap = self._heap
         while heap and heap[0] in removed:
             removed.remove(heappop(heap))
         if len(removed) > len(self) + OBSOLETE_SLACK:
             self._heap = [number for number in heap if number not in removed]
             heapify(self._heap)
-            self._removed = set()
+            self._removed = None
 
     def __iter__(self) -> Iterator[int]:
-        removed = self._removed
+        removed = self._removed or ()
         return (number for number in self._heap if number not in removed)
+
+    def ascending(self) -> Iterator[int]:
+        """Yield the present numbers in order, without a long first step. The heap may change."""
+        heap, removed = self._heap.copy(), set(self._removed or ())
+        while heap:
+            if (number := heappop(heap)) not in removed:
+                yield number

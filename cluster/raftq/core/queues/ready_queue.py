@@ -216,6 +216,14 @@ class ReadyQueue:
     def has_fair_keys(self) -> bool:
         return any(isinstance(line, FairLine) and line.first() for line in self._lines)
 
+    def ready_by_fair_key(self) -> Iterator[tuple[str, int]]:
+        """Yield the number of tasks of each priority and fair key. They may change meanwhile."""
+        for line in self._lines:
+            if isinstance(line, FairLine):
+                yield from ((key, len(line.part(key) or ())) for key in line.fair_keys())
+            elif line is not None:
+                yield "", len(line)
+
     def __iter__(self) -> Iterator[int]:
         """Yield all ready tasks in the order in which they would be leased."""
         lines = [(priority, line) for priority, line in enumerate(self._lines) if line is not None]

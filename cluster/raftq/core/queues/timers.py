@@ -17,6 +17,7 @@ from raftq.core.tasks.id_table import SEQUENCE_BITS, SEQUENCE_MAX
 from raftq.core.tasks.task import TaskRecord
 
 Item = TypeVar("Item")
+Key = TypeVar("Key", bound=str | tuple[object, ...])
 
 
 def _in_order(heap: Sequence[Item]) -> Iterator[Item]:
@@ -98,18 +99,18 @@ class Timers(Generic[Item]):
         return self._due_of(entry[3]) == entry[:2]
 
 
-class KeyedTimers:
+class KeyedTimers(Generic[Key]):
     """At most one timer for each key, such as a queue's name. Ties are ordered by key."""
 
     def __init__(self) -> None:
-        self._at_ms: dict[str, int] = {}
-        self.heap: list[tuple[int, str]] = []
+        self._at_ms: dict[Key, int] = {}
+        self.heap: list[tuple[int, Key]] = []
         """May hold obsolete entries, but never at the front."""
 
-    def get(self, key: str) -> int | None:
+    def get(self, key: Key) -> int | None:
         return self._at_ms.get(key)
 
-    def set(self, key: str, at_ms: int | None) -> None:
+    def set(self, key: Key, at_ms: int | None) -> None:
         """Set or move the timer of a key. None cancels it."""
         if at_ms == self._at_ms.get(key):
             return
@@ -119,28 +120,42 @@ class KeyedTimers:
             self._at_ms[key] = at_ms
             heappush(self.heap, (at_ms, key))
         if len(self.heap) > 2 * len(self._at_ms):  # Most entries are obsolete.
-            self.heap = sorted((due_ms, name) for name, due_ms in self._at_ms.items())
+            self._rebuild()
+        dropped = 0
         while self.heap and self._at_ms.get(self.heap[0][1]) != self.heap[0][0]:
             heappop(self.heap)
+            dropped += 1
+            if dropped > OBSOLETE_SLACK + len(self.heap) // 8:  # A rebuild is faster by now.
+                self._rebuild()
 
-    def arm(self, key: str, at_ms: int) -> None:
+    def _rebuild(self) -> None:
+        if not self._at_ms:
+            self._at_ms = {}  # A dictionary does not shrink when its items are deleted.
+        self.heap = [(due_ms, key) for key, due_ms in self._at_ms.items()]
+        heapify(self.heap)
+
+    def set_back(self, by_ms: int) -> None:
+        self._at_ms = {key: max(at_ms - by_ms, 1) for key, at_ms in self._at_ms.items()}
+        self._rebuild()
+
+    def arm(self, key: Key, at_ms: int) -> None:
         """Set the timer of a key, unless it already has an earlier one."""
         self.set(key, min(at_ms, self._at_ms.get(key, at_ms)))
 
-    def disarm(self, key: str) -> None:
+    def disarm(self, key: Key) -> None:
         self.set(key, None)
 
     def next_ms(self) -> int | None:
         return self.heap[0][0] if self.heap else None
 
-    def pop_due(self, now_ms: int) -> str | None:
+    def pop_due(self, now_ms: int) -> Key | None:
         if not self.heap or self.heap[0][0] > now_ms:
             return None
         _, key = self.heap[0]
         self.disarm(key)
         return key
 
-    def rows(self) -> list[tuple[str, int]]:
+    def rows(self) -> list[tuple[Key, int]]:
         return sorted(self._at_ms.items())
 
 

@@ -30,6 +30,15 @@ class Bucket(Struct, array_like=True, gc=False, eq=False, forbid_unknown_fields=
     def full(cls, rate: Rate, now_ms: int) -> "Bucket":
         return cls(rate.burst * rate.per_ms, now_ms)
 
+    @classmethod
+    def at_capacity(cls, rate: Rate, now_ms: int) -> "Bucket":
+        """Return a bucket that behaves like one that has been idle for a long time."""
+        return cls(_capacity(rate), now_ms)
+
+    def at_capacity_ms(self, rate: Rate) -> int:
+        """Return the time from which the level no longer rises."""
+        return self.at_ms - (self.level - _capacity(rate)) // rate.count
+
     def _level_at(self, rate: Rate, now_ms: int) -> int:
         level = self.level + max(0, now_ms - self.at_ms) * rate.count
         return min(level, _capacity(rate))

@@ -12,12 +12,13 @@ from typing import Annotated, Final, TypeAlias
 import msgspec
 from msgspec import Meta, Struct
 
+from raftq.core.limiting.limit_keys import LimitRow
 from raftq.core.queues.ready_queue import LinePart
 from raftq.core.queues.token_bucket import Bucket
+from raftq.core.snapshots.limit_rows import LimiterRow
 from raftq.core.snapshots.task_rows import DumpTimestamp, DurableRow, TaskRow, TaskSequence
 from raftq.core.state.feeds import Feed
 from raftq.core.state.groups import Groups
-from raftq.core.state.limit_keys import LimitRow
 from raftq.core.state.schedules import ScheduleRow
 from raftq.core.state.stored_responses import NEVER_MS, ResponseRow, UsedKeysRow
 from raftq.core.tasks.durable import Durable
@@ -115,7 +116,13 @@ class UniqueKeysChunk(Struct, array_like=True, frozen=True, tag=11):
 
 
 class LimitKeysChunk(Struct, array_like=True, frozen=True, tag=12):
+    """The limit keys before entry version 12."""
+
     rows: list[LimitRow]
+
+
+class LimiterChunk(Struct, array_like=True, frozen=True, tag=76):
+    rows: list[LimiterRow]
 
 
 class SchedulesChunk(Struct, array_like=True, frozen=True, tag=13):
@@ -343,6 +350,7 @@ Chunk: TypeAlias = (
     | OrderKeyChunk
     | UniqueKeysChunk
     | LimitKeysChunk
+    | LimiterChunk
     | SchedulesChunk
     | EvictedIdsChunk
     | QueueTimersChunk

@@ -9,7 +9,9 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final, TypeVar
 
+from raftq.core.limiting.limiter import Limiter
 from raftq.core.snapshots import chunks
+from raftq.core.snapshots.limit_rows import rows_of, size_of_row
 from raftq.core.snapshots.task_rows import as_stored, durable_row, row_of, size_of
 from raftq.core.state.groups import Groups
 from raftq.core.state.table import Table
@@ -134,7 +136,10 @@ def _dump_optional(table: Table) -> Iterator[chunks.Chunk]:
         for key, each in table.unique_keys
     )
     yield from map(chunks.UniqueKeysChunk, _parts(holders))
-    yield from map(chunks.LimitKeysChunk, _parts(table.limit_keys.rows()))
+    if isinstance(table.limiter, Limiter):
+        yield from map(chunks.LimiterChunk, _sized(rows_of(table.limiter), size_of_row))
+    else:
+        yield from map(chunks.LimitKeysChunk, _parts(table.limiter.keys.rows()))
     yield from map(chunks.SlotlessChunk, _parts(sorted(table.slotless_tokens)))
     schedules = _sized(table.schedules.rows(), lambda row: 500 + len(row.schedule.payload))
     yield from map(chunks.SchedulesChunk, schedules)

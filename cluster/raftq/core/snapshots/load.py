@@ -6,8 +6,11 @@ from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
+from raftq.core.limiting.limiter import Limiter
+from raftq.core.limiting.old_parking import OldParking
 from raftq.core.queues.ready_queue import LinePart
 from raftq.core.snapshots import chunks
+from raftq.core.snapshots.limit_rows import restore_row, size_of_row
 from raftq.core.snapshots.task_rows import TaskRow, durable_of
 from raftq.core.state.table import Table
 from raftq.core.state.unique_keys import Holder
@@ -28,6 +31,7 @@ from raftq.core.tasks.task import (
     TaskRecord,
     has_relatives_to_notify,
     is_final,
+    is_parked,
     resuming_number,
 )
 from raftq.protocol.errors import CorruptRecord
@@ -73,6 +77,10 @@ def load(table: Table, encoded: Iterable[bytes]) -> None:
         if isinstance(heads[0], chunks.VersionedHeadChunk) and heads[0].answers_kept != kept:
             raise ValueError(f"expected {heads[0].answers_kept} stored responses, found {kept}")
         _link_parents(table)
+        if isinstance(table.limiter, Limiter):
+            for task in table.slot_holders():
+                table.limiter.count_lease(task)
+                table.spend(3)
         _check_complete(table)
     except (*MALFORMED, LookupError, ValueError, AssertionError) as error:
         raise CorruptRecord(
@@ -89,8 +97,13 @@ def _check_complete(table: Table) -> None:
         SCHEDULED: len(table.start_timers),
         **{each: objects[each] for each in (BLOCKED, LEASED, DEAD)},
     }
+    if isinstance(table.limiter, Limiter):
+        lanes = table.limiter.lanes
+        delegates = sum([len(each.delegating) for each in lanes.by_queue.values()])
+        parked_objects = sum(map(is_parked, table.tasks.objects.values()))
+        found[BLOCKED] += lanes.task_count - delegates - parked_objects
     wrong = [each for each in found if found[each] != sum(queue.counts[each] for queue in queues)]
-    if len(table.tasks.rows) != sum(found[each] - objects[each] for each in (READY, SCHEDULED)):
+    if len(table.tasks.rows) != sum(found[x] - objects[x] for x in (READY, SCHEDULED, BLOCKED)):
         wrong.append(READY)
     to_notify = {task.sequence for task in table.to_notify}
     for task in table.tasks.objects.values():
@@ -197,14 +210,20 @@ def _load_chunk(table: Table, chunk: chunks.Chunk) -> None:
             for key, sequence, task_id, until_ms, final_state in chunk.rows:
                 _load_unique_key(table, key, Holder(sequence, task_id, until_ms, final_state))
         case chunks.LimitKeysChunk():
-            table.limit_keys.restore(chunk.rows)
+            assert isinstance(table.limiter, OldParking), "the limit keys have an older format"
+            table.limiter.keys.restore(chunk.rows)
+        case chunks.LimiterChunk():
+            assert isinstance(table.limiter, Limiter), "the limit keys have a newer format"
+            for row in chunk.rows:
+                restore_row(table.limiter, row)
+                table.spend(size_of_row(row) // 10)
         case chunks.SecretPlacesChunk():
             for sequence, places in chunk.rows:
                 table.secret_places.add(sequence, places)
         case chunks.SlotlessChunk():
             table.slotless_tokens.update(chunk.tokens)
             for token in chunk.tokens:
-                table.return_slots(table.by_token[token])
+                table.queues[table.by_token[token].queue].leased -= 1
         case chunks.SchedulesChunk():
             table.schedules.restore(chunk.rows)
         case chunks.DatedOutcomesChunk():
@@ -336,10 +355,10 @@ def _load_line_number(table: Table, task: TaskRecord, line_number: int) -> None:
     extras = _extras_of(task)
     extras.line_number = line_number
     table.debounced.update(task)
-    if extras.blocked_by is Blocked.LIMIT_KEY:  # It was parked under its sequence number.
-        key = extras.options.limit_key or ""
-        table.limit_keys.remove_parked(key, task.queue, task.priority, task.sequence)
-        table.limit_keys.park(key, task.queue, task.priority, line_number, table.wall_now_ms)
+    if is_parked(task) and isinstance(table.limiter, OldParking):
+        key = extras.options.limit_key or ""  # It was parked under its sequence number.
+        table.limiter.keys.remove_parked(key, task.queue, task.priority, task.sequence)
+        table.limiter.park(task)
 
 
 def _load_head(table: Table, head: chunks.HeadChunk) -> None:
@@ -355,6 +374,8 @@ def _load_head(table: Table, head: chunks.HeadChunk) -> None:
         table.entry_version = head.entry_version
         table.stored_responses.lost_until_ms = head.answers_lost_until_ms
         table.stored_responses.lost_token = head.lost_token
+    if table.entry_version >= Since.TENANT_LIMITS:
+        table.limiter = table.new_limiter()
 
 
 def _load_queue(table: Table, chunk: chunks.QueueChunk) -> None:
@@ -485,9 +506,9 @@ def _count_live(table: Table, task: TaskRecord) -> None:
 def _index_extras(table: Table, task: TaskRecord, extras: TaskExtras) -> None:
     table.set_wait_timer(task)
     key = extras.options.limit_key
-    if key is None:
+    if key is None or not isinstance(table.limiter, OldParking):
         return
     if task.state is BLOCKED and extras.blocked_by is Blocked.LIMIT_KEY:
-        table.limit_keys.park(key, task.queue, task.priority, task.sequence, table.wall_now_ms)
+        table.limiter.park(task)
     elif task.lease is not None and extras.home.queue is None:
-        table.limit_keys.count_leased(key)
+        table.limiter.keys.count_leased(key)

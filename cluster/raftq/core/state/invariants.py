@@ -3,6 +3,7 @@
 from collections import Counter
 from itertools import pairwise
 
+from raftq.core.limiting.invariants import check_limiter
 from raftq.core.state.debounced_calls import DebouncedCalls
 from raftq.core.state.refined_states import is_retrying, is_waiting, needed_code
 from raftq.core.state.table import Table
@@ -21,6 +22,7 @@ from raftq.core.tasks.task import (
     TaskRecord,
     blocks_resuming,
     is_final,
+    is_parked,
     is_resumable,
     is_resuming,
     is_suspended,
@@ -204,7 +206,7 @@ def _check_tokens(table: Table, tasks: list[TaskRecord]) -> None:
 def _check_blocked(table: Table, tasks: list[TaskRecord]) -> None:
     for task in tasks:
         by = None if task.extras is None else task.extras.blocked_by
-        assert (task.state is BLOCKED) == (by is not None), "blocked by nothing"
+        assert (task.state is BLOCKED) == (by is not None or is_parked(task)), "blocked by nothing"
         if task.extras is None:
             continue
         if by is Blocked.UNCONFIRMED:
@@ -235,22 +237,7 @@ def _check_limits(table: Table, tasks: list[TaskRecord]) -> None:
     live = {task.sequence for task in tasks if not is_final(task)}
     assert table.secret_places.by_sequence.keys() <= live, "a finished task has secret places"
     assert table.slotless_tokens <= {x.token for x in tasks if x.lease}, "a slotless lease ended"
-    leased: Counter[str] = Counter()
-    parked: Counter[str] = Counter()
-    for task in tasks:
-        extras = task.extras
-        if extras is None or (key := extras.options.limit_key) is None:
-            continue
-        if task.lease and extras.home.queue is None and task.token not in table.slotless_tokens:
-            leased[key] += 1
-        if extras.blocked_by is Blocked.LIMIT_KEY:
-            parked[key] += 1
-    statuses = {each.key: each for each in table.limit_keys.statuses()}
-    for key in leased.keys() | parked.keys():
-        assert key in statuses, f"limit key {key} is not known"
-    for key, status in statuses.items():
-        assert status.leased == leased[key], f"limit key {key} miscounts its leases"
-        assert status.parked == parked[key], f"limit key {key} miscounts its parked tasks"
+    check_limiter(table.limiter, tasks, table.slot_holders(), table.wall_now_ms)
 
 
 def _check_family(table: Table, tasks: list[TaskRecord]) -> None:

@@ -3,7 +3,7 @@
 Invariants:
 
 - A waiting task is in exactly one *place*: a ready line, the start timers, the queue of an order
-  key, parked at a limit key, or blocked on its parents or a confirmation. `take_out` removes it
+  key, parked in a lane, or blocked on its parents or a confirmation. `take_out` removes it
   from its place, and the `put_*` methods give it a new one.
 - `by_token` holds the newest token of each task that is an object, unless that lease expired, and
   no other token.
@@ -19,6 +19,8 @@ from heapq import heappop, heappush
 
 from google_crc32c import value as crc32c
 
+from raftq.core.limiting.limiter import Limiter
+from raftq.core.limiting.old_parking import OldParking
 from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.queues.timers import KeyedTimers, LeaseTimers, StartTimers, Timers
 from raftq.core.queues.token_bucket import Bucket
@@ -28,7 +30,6 @@ from raftq.core.state.effects import Event, Finished, HistoryEvent
 from raftq.core.state.feeds import Feeds
 from raftq.core.state.fixed_starts import FixedStarts
 from raftq.core.state.groups import Groups
-from raftq.core.state.limit_keys import LimitKeys
 from raftq.core.state.order_keys import OrderKeys
 from raftq.core.state.refined_states import QueueCounts, is_retrying, is_waiting, needed_code
 from raftq.core.state.schedules import Schedules
@@ -54,11 +55,13 @@ from raftq.core.tasks.task import (
     TaskRecord,
     cancellation_of,
     has_relatives_to_notify,
+    is_parked,
     is_resuming,
     line_number_of,
     ready_since_ms,
     resuming_number,
     shared_home,
+    tenant_of,
 )
 from raftq.core.tasks.task_store import TaskStore
 from raftq.protocol import limits
@@ -157,11 +160,11 @@ class Table:
     stored_responses: StoredResponses = field(default_factory=StoredResponses)
     unique_keys: UniqueKeys = field(default_factory=UniqueKeys)
     order_keys: OrderKeys = field(default_factory=OrderKeys)
-    limit_keys: LimitKeys = field(default_factory=LimitKeys)
+    limiter: Limiter | OldParking = field(init=False)
     schedules: Schedules = field(default_factory=Schedules)
     quota: Quota = field(default_factory=Quota)
     quota_bucket: Bucket | None = None
-    queue_timers: KeyedTimers = field(default_factory=KeyedTimers)
+    queue_timers: KeyedTimers[str] = field(default_factory=KeyedTimers[str])
     """The times at which rate-limited queues get their next token."""
     became_ready: dict[str, None] = field(default_factory=dict[str, None])
     """An ordered set of the queues from which the current entry made more tasks leasable."""
@@ -183,6 +186,25 @@ class Table:
         self.by_token = self.tasks.by_token
         self.lease_timers = LeaseTimers(self.by_token)
         self.outcomes = KeptOutcomes(self.tasks.packed_outcomes)
+        self.limiter = OldParking(now_ms=self._now_ms, unpark=self._unpark, spend=self.spend)
+
+    def new_limiter(self) -> Limiter:
+        return Limiter(
+            now_ms=self._now_ms,
+            task_at=self.task_in_line,
+            slot_holders=self.slot_holders,
+            weights=lambda queue: self.queues[queue].settings.fair_weights,
+            unpark=self._unpark,
+            notify=self.became_ready.setdefault,
+            spend=self.spend,
+        )
+
+    def _now_ms(self) -> int:
+        return self.wall_now_ms
+
+    def spend(self, work: int) -> None:
+        self.work += work
+        self.may_pause()
 
     def may_pause(self) -> None:
         """Call the pause callback if enough work has accumulated.
@@ -206,7 +228,7 @@ class Table:
             buckets += [queue.bucket, queue.enqueue_bucket]
         for bucket in filter(None, buckets):
             bucket.set_back(-by_ms)
-        self.limit_keys.set_back(-by_ms)
+        self.limiter.set_back(-by_ms)
 
     def shift_holds(self, by_ms: int) -> None:
         """Keep the remaining duration of each hold when wall time is stepped."""
@@ -335,15 +357,17 @@ class Table:
         self.start_timers.add(task.not_before_at_ms, task.sequence)
 
     def put_blocked(self, task: TaskRecord, by: Blocked) -> None:
-        assert task.extras is not None
         self.change(task, BLOCKED)
-        task.extras.blocked_by = by
+        if task.extras is None:
+            assert by is Blocked.LIMIT_KEY
+            self.tasks.write_state(task)
+        else:
+            task.extras.blocked_by = by
 
     def put_ready(self, task: TaskRecord, *, at_front: bool) -> None:
         queue = self.change(task, READY)
         push = queue.push_front if at_front else queue.push_back
-        fair_key = "" if task.extras is None else task.extras.options.fair_key or ""
-        push(line_number_of(task), task.priority, fair_key=fair_key)
+        push(line_number_of(task), task.priority, fair_key=tenant_of(task))
         if task.durable is not None and task.durable.is_resuming:
             queue.resuming.push(resuming_number(task))
         self.became_ready[queue.name] = None
@@ -351,8 +375,7 @@ class Table:
     def leave_line(self, task: TaskRecord) -> None:
         """Remove a ready task from any position in its line, without charging its fair key."""
         queue = self.queues[task.queue]
-        fair_key = "" if task.extras is None else task.extras.options.fair_key or ""
-        queue.remove(line_number_of(task), task.priority, fair_key)
+        queue.remove(line_number_of(task), task.priority, tenant_of(task))
         if is_resuming(task):
             queue.resuming.remove(resuming_number(task))
 
@@ -362,38 +385,29 @@ class Table:
         The task keeps its position in the queue of its order key.
         """
         self.tasks.own(task)
-        extras = task.extras
         if task.state is SCHEDULED:
             self.start_timers.remove(task.not_before_at_ms, task.sequence)
         elif task.state is READY:
             self.leave_line(task)
-            self.unpark_next(task)
-        elif task.state is BLOCKED and extras is not None:
-            if extras.blocked_by is Blocked.LIMIT_KEY:
-                key = extras.options.limit_key or ""
-                self.limit_keys.remove_parked(key, task.queue, task.priority, line_number_of(task))
-            extras.blocked_by = None
+            self.limiter.remove(task)
+        elif task.state is BLOCKED:
+            if is_parked(task):
+                self.limiter.remove(task)
+            if task.extras is not None:
+                task.extras.blocked_by = None
 
-    def return_slots(self, task: TaskRecord) -> str | None:
-        """Stop counting a lease towards concurrency limits, and return its limit key, if any."""
-        self.queues[task.queue].leased -= 1
-        extras = task.extras
-        if extras is None or extras.options.limit_key is None or extras.home.queue is not None:
-            return None
-        self.limit_keys.release(extras.options.limit_key)
-        return extras.options.limit_key
+    def slot_holders(self) -> list[TaskRecord]:
+        """Return the tasks whose leases count towards concurrency limits, in no fixed order."""
+        slotless = self.slotless_tokens
+        return [x for x in self.by_token.values() if x.lease and x.token not in slotless]
 
-    def unpark(self, line_numbers: Iterable[int]) -> None:
-        for line_number in line_numbers:
-            task = self.task_in_line(line_number)
-            assert task.extras is not None
+    def _unpark(self, line_number: int) -> None:
+        task = self.task_in_line(line_number)
+        self.put_ready(task, at_front=True)
+        if task.extras is None:
+            self.tasks.write_state(task)
+        else:
             task.extras.blocked_by = None
-            self.put_ready(task, at_front=True)
-
-    def unpark_next(self, task: TaskRecord) -> None:
-        """Replace a task that left its line with a parked one, so that none is stranded."""
-        if task.extras is not None and (key := task.extras.options.limit_key) is not None:
-            self.unpark(self.limit_keys.unpark_next(key, task.queue, self.wall_now_ms))
 
     def move(self, task: TaskRecord, to_queue: str) -> None:
         """Move a task that is dead or has no place to another queue."""
@@ -517,5 +531,6 @@ class Table:
             self._to_drop = []
 
     def _was_used(self) -> bool:
-        is_set = any(self.limit_keys.rows()) or self.quota != Quota()
+        has_limits = isinstance(self.limiter, OldParking) and any(self.limiter.keys.rows())
+        is_set = has_limits or self.quota != Quota()
         return bool(self.queues) or len(self.schedules) > 0 or is_set

@@ -13,7 +13,7 @@ from itertools import groupby
 from struct import Struct
 from typing import Final, NamedTuple, TypeAlias
 
-from raftq.core.tasks.task import READY, SCHEDULED, Label, TaskRecord
+from raftq.core.tasks.task import BLOCKED, READY, SCHEDULED, Label, TaskRecord
 from raftq.protocol import limits
 from raftq.protocol.options import NewTask
 
@@ -40,7 +40,8 @@ _unpack_from: Final = _ROW.unpack_from
 _FREE: Final = 0
 _READY: Final = 1
 _SCHEDULED: Final = 2
-_STATES: Final = (None, READY, SCHEDULED)
+_PARKED: Final = 3
+_STATES: Final = (None, READY, SCHEDULED, BLOCKED)
 
 ROWS_PER_CHUNK: Final = 1_024
 SPARSE_ROWS: Final = ROWS_PER_CHUNK // 16
@@ -53,7 +54,7 @@ value, and is outside the state because reads change it."""
 def pack(task: TaskRecord, queue_number: int, label_number: int) -> bytes:
     return _ROW.pack(
         task.id,
-        _SCHEDULED if task.state is SCHEDULED else _READY,
+        _STATES.index(task.state),
         task.priority,
         task.attempts_max,
         label_number << QUEUE_BITS | queue_number,
@@ -90,7 +91,7 @@ def columns_of(
     delay_ms_max = max(delays_and_lengths) >> LENGTH_BITS
     if max(priorities) > limits.PRIORITY_MAX or delay_ms_max > limits.DELAY_MS_MAX:
         return None
-    if states.count(_READY) + states.count(_SCHEDULED) != row_count:
+    if sum(map(states.count, (_READY, _SCHEDULED, _PARKED))) != row_count:
         return None
     distinct_pairs = dict.fromkeys(labels_and_queues)
     for pair in distinct_pairs:
@@ -222,9 +223,9 @@ class Rows:
         elif used <= self._sparse_rows:
             self.sparse_chunks.append(number)
 
-    def make_ready(self, sequence: int) -> None:
-        at = (sequence & self._mask) * ROW_BYTES + _STATE_AT
-        self._chunks[sequence >> self._shift][at] = _READY
+    def write_state(self, task: TaskRecord) -> None:
+        at = (task.sequence & self._mask) * ROW_BYTES + _STATE_AT
+        self._chunks[task.sequence >> self._shift][at] = _STATES.index(task.state)
 
     def write_times(self, task: TaskRecord) -> None:
         chunk = self._chunks[task.sequence >> self._shift]
@@ -284,7 +285,7 @@ class Rows:
         """Return the task in a dump's row. A malformed row raises `ValueError` or `KeyError`."""
         fields: _Fields = _ROW.unpack(row)
         _, state, priority, _, numbers, *_ = fields
-        if state not in (_READY, _SCHEDULED) or numbers & _QUEUE_MASK >= len(self._queue_names):
+        if not _FREE < state <= _PARKED or numbers & _QUEUE_MASK >= len(self._queue_names):
             raise ValueError(f"the packed row of task {sequence} has a wrong state or queue")
         if priority > limits.PRIORITY_MAX:
             raise ValueError(f"the packed row of task {sequence} has a wrong priority")

@@ -47,7 +47,7 @@ TRANSITIONS: Final[dict[TaskState | None, dict[TaskState, str]]] = {
     },
     READY: {
         SCHEDULED: "edit with a delay, or it has steps and the worker cannot run those",
-        BLOCKED: "its limit key has no free slot, or a failed parent came back",
+        BLOCKED: "it must wait for a limit, or a failed parent came back",
         READY: "edit, or move",
         LEASED: "lease",
         CANCELLED: "cancel",
@@ -282,8 +282,15 @@ def limit_key_of(task: TaskRecord) -> str | None:
 
 
 def is_parked(task: TaskRecord) -> bool:
-    """Return whether a task would be ready if its limit key had admitted it."""
-    return task.extras is not None and task.extras.blocked_by is Blocked.LIMIT_KEY
+    """Return whether a task waits for a limit. Nothing else can block a task without options."""
+    if task.extras is None:
+        return task.state is BLOCKED
+    return task.extras.blocked_by is Blocked.LIMIT_KEY
+
+
+def tenant_of(task: TaskRecord) -> str:
+    """Return the fair key of a task, or "" if it has none."""
+    return "" if task.extras is None else task.extras.options.fair_key or ""
 
 
 def is_suspended(task: TaskRecord) -> bool:
@@ -358,7 +365,7 @@ def has_relatives_to_notify(task: TaskRecord) -> bool:
 def is_untouched(task: TaskRecord) -> bool:
     """Return whether a packed row can represent the task without losing information."""
     return (
-        task.state in (READY, SCHEDULED)
+        task.state in (READY, SCHEDULED, BLOCKED)
         and not (task.token or task.failures or task.crashes or task.finished_at_ms)
         and task.history is None
         and task.released_by is None

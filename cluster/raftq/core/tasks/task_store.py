@@ -19,7 +19,7 @@ from raftq.core.tasks.queue_index import QueueIndex
 from raftq.core.tasks.runs import runs_of
 from raftq.core.tasks.shared_options import SharedOptions
 from raftq.core.tasks.spill import Spill, keep_in_memory
-from raftq.core.tasks.task import READY, TaskRecord, is_untouched
+from raftq.core.tasks.task import TaskRecord, is_untouched
 from raftq.core.tasks.tombstones import Tombstones
 from raftq.protocol.options import NewTask
 
@@ -269,12 +269,10 @@ class TaskStore:
         if self.rows.sparse_chunks:
             self._unpack_sparse()
 
-    def started(self, sequence: int) -> None:
-        task = self.objects.get(sequence)
-        if task is None:
-            self.rows.make_ready(sequence)
-        else:
-            task.state = READY
+    def write_state(self, task: TaskRecord) -> None:
+        """Store the changed state of a waiting task, which may be a copy of a row."""
+        if task.sequence not in self.objects:
+            self.rows.write_state(task)
 
     def _unpack_sparse(self) -> None:
         for task in self.rows.drain_sparse():

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from raftq.client.event_subscriptions import SubscriptionManager
 from raftq.core.commands import lease
 from raftq.core.commands import readiness as readiness_module
-from raftq.core.state.limit_keys import LimitKeys
+from raftq.core.limiting.limiter import Limiter
 from raftq.core.state.order_keys import OrderKeys
 from raftq.core.state.table import Table
 from raftq.core.tasks.task import Blocked
@@ -40,7 +40,7 @@ async def _event_resume(
 
 @mutation("limit-key", "limit keys admit every task", "task-model")
 def _limit_key() -> list[Patch]:
-    return returning(LimitKeys, "admits", True)
+    return returning(Limiter, "must_wait", False)
 
 
 @mutation(

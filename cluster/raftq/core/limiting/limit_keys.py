@@ -1,4 +1,4 @@
-"""Limit keys: concurrency and rate limits that tasks share across all queues.
+"""The limit keys of `OldParking`, which applies to log entries before version 12.
 
 A limit is checked only when a task is about to be leased. If its key has no free slot or token, the
 task is *parked*: it leaves its line, so that it does not block the tasks behind it, and waits here
@@ -17,7 +17,7 @@ ready:
 """
 
 from collections.abc import Iterable, Iterator
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from raftq.core.queues.number_heap import NumberHeap
 from raftq.core.queues.timers import KeyedTimers
@@ -26,8 +26,7 @@ from raftq.core.tasks.id_table import SEQUENCE_BITS, SEQUENCE_MAX
 from raftq.protocol import limits
 from raftq.protocol.options import KeyLimit
 from raftq.protocol.replies import LimitStatus
-
-NO_LIMIT: Final = KeyLimit()
+from raftq.protocol.task_limits import NO_LIMIT
 
 
 class LimitRow(NamedTuple):
@@ -80,7 +79,7 @@ class LimitKeys:
 
     def __init__(self) -> None:
         self._keys: dict[str, _KeyState] = {}
-        self.wakes = KeyedTimers()
+        self.wakes = KeyedTimers[str]()
         """When the keys whose parked tasks wait for a token get their next one. Call `unpark` for
         each key that is due."""
         self._limit_count = 0
@@ -211,6 +210,10 @@ class LimitKeys:
     @property
     def is_full(self) -> bool:
         return self._limit_count >= limits.LIMITS_MAX
+
+    @property
+    def has_parked_tasks(self) -> bool:
+        return any(state.parked for state in self._keys.values())
 
     def status(self, key: str) -> LimitStatus:
         state = self._keys.get(key) or _KeyState()

@@ -1,0 +1,114 @@
+"""Gates: the limits of a limit key or of an overridden task, and how much of them is in use.
+
+A *tenant* is a fair key. All tasks without one share the tenant "". All timestamps are wall time.
+"""
+
+from typing import Final, NamedTuple
+
+from msgspec import Struct
+
+from raftq.core.queues.token_bucket import Bucket, bucket_of
+from raftq.protocol import limits
+from raftq.protocol.options import KeyLimit
+from raftq.protocol.task_limits import NO_LIMIT
+
+PLENTY: Final = limits.PARKED_PER_COMMAND_MAX
+"""The capacity of a limit that is not set."""
+
+
+class GateId(NamedTuple):
+    queue: str
+    """Empty for a limit key, which applies across all queues."""
+    name: str
+    """The limit key, or the name of the task."""
+
+
+class Meter(Struct, gc=False, eq=False):
+    """The use of one limit. A missing bucket is full."""
+
+    leased: int = 0
+    bucket: Bucket | None = None
+
+    def free(self, limit: KeyLimit, now_ms: int, *, needs_token: bool = True) -> int:
+        """Return how many more tasks the limit admits now."""
+        free = PLENTY if limit.concurrency is None else max(limit.concurrency - self.leased, 0)
+        if free and needs_token and (rate := limit.rate) is not None:
+            return min(free, self.bucket.tokens(rate, now_ms) if self.bucket else rate.burst)
+        return free
+
+    def take_token(self, limit: KeyLimit, now_ms: int) -> None:
+        if limit.rate is not None:
+            self.bucket = self.bucket or Bucket.at_capacity(limit.rate, now_ms)
+            self.bucket.take(limit.rate, now_ms)
+
+    def token_at_ms(self, limit: KeyLimit, now_ms: int) -> int | None:
+        """Return when the next token comes, or None if one is available."""
+        if self.bucket is None or limit.rate is None:
+            return None
+        at_ms = self.bucket.next_ms(limit.rate, now_ms)
+        return at_ms if at_ms > now_ms else None
+
+    def change(self, old: KeyLimit, new: KeyLimit, now_ms: int) -> None:
+        self.bucket = self.bucket and bucket_of(self.bucket, old.rate, new.rate, now_ms)
+
+
+UNUSED: Final = Meter()
+"""Stands for a tenant without a meter. It must not be changed."""
+
+
+class Gate:
+    """A limit for all of its tasks together, and limits for each tenant.
+
+    A limit key has `per_tenant`, and an overridden task has `overrides`.
+    """
+
+    __slots__ = ("id", "limit", "meter", "overrides", "per_tenant", "tenants")
+
+    def __init__(self, gate_id: GateId) -> None:
+        self.id: Final = gate_id
+        self.limit = NO_LIMIT
+        self.meter: Final = Meter()
+        self.per_tenant = NO_LIMIT
+        self.overrides: Final[dict[str, KeyLimit]] = {}
+        self.tenants: dict[str, Meter] = {}
+        """The tenants that have a lease, or whose bucket is refilling."""
+
+    @property
+    def is_limited(self) -> bool:
+        return self.limit != NO_LIMIT or self.per_tenant != NO_LIMIT or bool(self.overrides)
+
+    def limit_of(self, tenant: str) -> KeyLimit:
+        return self.overrides.get(tenant, self.per_tenant)
+
+
+def tenant_limits(gates: tuple[Gate, ...], tenant: str) -> list[tuple[Gate, KeyLimit]]:
+    """Return the limits of a tenant at a task's gates, of which the limit key comes first.
+
+    Each field of an override replaces that of the declared limit.
+    """
+    last = gates[-1]
+    limit = last.limit_of(tenant)
+    if len(gates) == 1:
+        return [(last, limit)]
+    declared = gates[0].per_tenant
+    remaining = KeyLimit(
+        None if limit.concurrency else declared.concurrency, None if limit.rate else declared.rate
+    )
+    return [(gates[0], remaining), (last, limit)]
+
+
+def total_free(gates: tuple[Gate, ...], now_ms: int, *, needs_token: bool = True) -> int:
+    free = PLENTY
+    for gate in gates:
+        free = min(free, gate.meter.free(gate.limit, now_ms, needs_token=needs_token))
+    return free
+
+
+def tenant_free(
+    gates: tuple[Gate, ...], tenant: str, now_ms: int, *, needs_token: bool = True
+) -> int:
+    free = PLENTY
+    for gate, limit in tenant_limits(gates, tenant):
+        meter = gate.tenants.get(tenant, UNUSED)
+        free = min(free, meter.free(limit, now_ms, needs_token=needs_token))
+    return free

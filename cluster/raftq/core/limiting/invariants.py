@@ -1,0 +1,105 @@
+"""The invariants of the limits of tasks, checked by a full scan."""
+
+from collections import Counter
+
+from raftq.core.limiting.gates import GateId, tenant_free, total_free
+from raftq.core.limiting.lanes import Lane
+from raftq.core.limiting.limiter import Limiter
+from raftq.core.limiting.old_parking import OldParking
+from raftq.core.tasks.task import (
+    READY,
+    TaskRecord,
+    is_parked,
+    limit_key_of,
+    line_number_of,
+    tenant_of,
+)
+from raftq.protocol.task_limits import NO_LIMIT
+
+
+def check_limiter(
+    limiter: Limiter | OldParking, tasks: list[TaskRecord], holders: list[TaskRecord], now_ms: int
+) -> None:
+    """Check all `tasks`, of which `holders` have a lease that counts towards limits."""
+    if isinstance(limiter, OldParking):
+        _check_old_parking(limiter, tasks, holders)
+        return
+    _check_gates(limiter, holders)
+    lanes = [lane for queue in limiter.lanes.by_queue for lane in limiter.lanes.of_queue(queue)]
+    _check_places(limiter, lanes, tasks)
+    for lane in lanes:
+        _check_progress(limiter, lane, now_ms)
+
+
+def _check_old_parking(
+    limiter: OldParking, tasks: list[TaskRecord], holders: list[TaskRecord]
+) -> None:
+    leased = Counter(limit_key_of(x) for x in holders if x.extras and x.extras.home.queue is None)
+    parked = Counter(limit_key_of(task) for task in tasks if is_parked(task))
+    for status in limiter.keys.statuses():
+        key = status.key
+        assert status.leased == leased.pop(key, 0), f"limit key {key} miscounts its leases"
+        assert status.parked == parked.pop(key, 0), f"limit key {key} miscounts its parked tasks"
+    assert not parked and leased.keys() <= {None}, "a limit key is not known"
+
+
+def _check_gates(limiter: Limiter, holders: list[TaskRecord]) -> None:
+    leased = Counter((x, tenant_of(task)) for task in holders for x in limiter.names.gates_of(task))
+    for gate in limiter.gates.values():
+        total = 0
+        for tenant, meter in gate.tenants.items():
+            assert meter.leased == leased.pop((gate.id, tenant), 0), f"{gate.id} miscounts a tenant"
+            has_timer = limiter.tenant_timers.get((gate.id, tenant)) is not None
+            assert meter.leased or has_timer, f"a tenant of {gate.id} would never be evicted"
+            total += meter.leased
+        assert gate.meter.leased == total, f"{gate.id} miscounts its leases"
+        is_needed = gate.is_limited or gate.id in limiter.lanes.by_gate
+        assert is_needed or total, f"{gate.id} is unused"
+        assert is_needed or not limiter.names.leading_to(gate.id), f"{gate.id} keeps its names"
+    assert not leased, "a lease is not counted"
+    for (gate_id, tenant), _ in limiter.tenant_timers.rows():
+        assert tenant in limiter.gates[gate_id].tenants, "an evicted tenant has a timer"
+    assert all(GateId("", key) in limiter.gates for key in limiter.names.by_key), "a stale name"
+    gates = limiter.gates.values()
+    overrides = [len(x.overrides) + (x.limit != NO_LIMIT) for x in gates if x.id.queue]
+    assert limiter.override_count == sum(overrides), "overrides are miscounted"
+    assert limiter.limited_key_count == sum(x.is_limited for x in gates if not x.id.queue)
+    assert limiter.tenant_count == sum(len(x.tenants) for x in gates), "tenants are miscounted"
+
+
+def _check_places(limiter: Limiter, lanes: list[Lane], tasks: list[TaskRecord]) -> None:
+    """Each parked task and each delegate is in the share of its tenant, in its own lane."""
+    waiting = {line_number_of(x): x for x in tasks if x.state is READY or is_parked(x)}
+    for lane in lanes:
+        assert lane.size == sum(len(x.numbers) for x in lane.shares.values()) > 0
+        assert sorted(lane.fronts) == sorted(x.numbers.first() for x in lane.shares.values())
+        assert lane.open_count == sum(x.is_open for x in lane.shares.values())
+        assert all(limiter.gates.get(gate.id) is gate for gate in lane.gates), "a stale gate"
+        for tenant, share in lane.shares.items():
+            for number in share.numbers:
+                task = waiting.pop(number)
+                assert limiter.lane_of(task) is lane and tenant_of(task) == tenant, "a wrong lane"
+                assert (task.state is READY) == (number == lane.delegate), "a wrong delegate"
+        assert lane.delegate not in waiting, "a delegate has no place in its lane"
+    assert not any(map(is_parked, waiting.values())), "a parked task is in no lane"
+    counts = len(lanes), sum(len(x.shares) for x in lanes), sum(x.size for x in lanes)
+    assert counts == (limiter.lanes.lane_count, limiter.lanes.share_count, limiter.lanes.task_count)
+
+
+def _check_progress(limiter: Limiter, lane: Lane, now_ms: int) -> None:
+    """No task is stranded: it waits for a lease to end, for a timer or for a delegate."""
+    for tenant, share in lane.shares.items():
+        timers = [limiter.tenant_timers.get((gate.id, tenant)) for gate in lane.gates]
+        if any(at_ms is not None and at_ms <= now_ms for at_ms in timers):
+            continue  # The next entry updates the share.
+        assert share.is_open == (tenant_free(lane.gates, tenant, now_ms) > 0), "a stale share"
+        for gate, at_ms in zip(lane.gates, timers, strict=True):
+            meter = gate.tenants.get(tenant)
+            token_at_ms = meter and meter.token_at_ms(gate.limit_of(tenant), now_ms)
+            assert token_at_ms in (None, at_ms), "a tenant waits for a token without a timer"
+    for gate in lane.gates:
+        token_at_ms = gate.meter.token_at_ms(gate.limit, now_ms)
+        assert limiter.gate_timers.get(gate.id) == token_at_ms, f"{gate.id} has a wrong timer"
+    if lane.open_count and total_free(lane.gates, now_ms):
+        rotations = [limiter.lanes.by_gate[gate.id][lane.line] for gate in lane.gates]
+        assert any(x.delegating for x in rotations), f"the lane {lane.id} is stranded"

@@ -1,0 +1,231 @@
+"""Lanes: the parked tasks, and the order in which they start.
+
+A *lane* holds the parked tasks of one queue and priority that have the same gates. It has one
+*share* for each tenant, in which tasks are ordered by line number. A share is *open* while its
+tenant's limits admit a task. Open shares take turns by stride scheduling, as in a `FairLine`. In
+contrast to that, a closed share keeps its virtual time, and a new one joins one step after the
+present, so that no tenant without tasks has to be remembered.
+
+The *delegate* of a lane is a task that is ready in its queue, but keeps its place in the lane. The
+queue therefore still applies priorities, ageing and its own limits.
+"""
+
+from collections import OrderedDict
+from heapq import heapify, heappop, heappush
+from typing import Final, NamedTuple, TypeAlias
+
+from msgspec import Struct
+
+from raftq.core.limiting.gates import Gate, GateId
+from raftq.core.queues.number_heap import OBSOLETE_SLACK, NumberHeap
+
+Line: TypeAlias = tuple[str, int]
+"""A queue and a priority."""
+
+
+class LaneId(NamedTuple):
+    queue: str
+    priority: int
+    gate_ids: tuple[GateId, ...]
+
+
+class Share(Struct, gc=False, eq=False):
+    """One tenant's tasks and virtual time. A share is never empty."""
+
+    virtual: int
+    numbers: NumberHeap
+    is_open: bool = False
+
+
+class Lane:
+    __slots__ = (
+        "_heap",
+        "delegate",
+        "fronts",
+        "gates",
+        "id",
+        "line",
+        "open_count",
+        "present",
+        "shares",
+        "size",
+    )
+
+    def __init__(self, lane_id: LaneId, gates: tuple[Gate, ...]) -> None:
+        self.id: Final = lane_id
+        self.line: Final[Line] = (lane_id.queue, lane_id.priority)
+        self.gates: Final = gates
+        self.shares: Final[dict[str, Share]] = {}
+        self.fronts: Final = NumberHeap()
+        """The first number of each share, of which the lowest is the lane's oldest task."""
+        self.size = 0
+        """The number of tasks, including the delegate."""
+        self.delegate = 0
+        self.present = 0
+        self.open_count = 0
+        self._heap: list[tuple[int, str]] = []
+        """(virtual time, tenant) of every open share. Obsolete entries are never at the front."""
+
+    @property
+    def parked(self) -> int:
+        return self.size - bool(self.delegate)
+
+    def first(self) -> int:
+        """Return the next task. There must be an open share."""
+        return self.shares[self._heap[0][1]].numbers.first()
+
+    def set_open(self, tenant: str, share: Share, is_open: bool) -> None:
+        if share.is_open == is_open:
+            return
+        share.is_open = is_open
+        if is_open:
+            self.open_count += 1
+            share.virtual = max(share.virtual, self.present)  # Closed time earns no credit.
+            heappush(self._heap, (share.virtual, tenant))
+        else:
+            self.open_count -= 1
+            self._clean()
+
+    def charge(self, tenant: str, step: int) -> None:
+        """Count a turn of a tenant."""
+        share = self.shares[tenant]
+        self.present = max(self.present, share.virtual)
+        share.virtual += step
+        if share.is_open:
+            heappush(self._heap, (share.virtual, tenant))
+            self._clean()
+
+    def restore_open(self, tenant: str, share: Share) -> None:
+        """Open a share of a dump, whose virtual time may be before the present."""
+        present, self.present = self.present, 0
+        self.set_open(tenant, share, True)
+        self.present = present
+
+    def _clean(self) -> None:
+        if len(self._heap) > 2 * self.open_count + OBSOLETE_SLACK:
+            self._heap = list(dict.fromkeys(filter(self._is_current, self._heap)))
+            heapify(self._heap)
+        while self._heap and not self._is_current(self._heap[0]):
+            heappop(self._heap)
+
+    def _is_current(self, entry: tuple[int, str]) -> bool:
+        share = self.shares.get(entry[1])
+        return share is not None and share.is_open and share.virtual == entry[0]
+
+
+class Rotation:
+    """Some lanes, of which the one that had a turn longest ago comes first."""
+
+    __slots__ = ("delegating", "lanes")
+
+    def __init__(self) -> None:
+        self.lanes: Final = OrderedDict[LaneId, Lane]()
+        self.delegating: Final[dict[LaneId, Lane]] = {}
+        """Those that have a delegate."""
+
+
+class Lanes:
+    """All lanes, by queue and by gate. None of the indexes has an empty value."""
+
+    def __init__(self) -> None:
+        self.by_queue: dict[str, Rotation] = {}
+        self.by_gate: dict[GateId, dict[Line, Rotation]] = {}
+        self.lane_count = self.share_count = self.task_count = 0
+
+    def get(self, lane_id: LaneId) -> Lane | None:
+        rotation = self.by_queue.get(lane_id.queue)
+        return None if rotation is None else rotation.lanes.get(lane_id)
+
+    def of_queue(self, queue: str) -> list[Lane]:
+        rotation = self.by_queue.get(queue)
+        return [] if rotation is None else list(rotation.lanes.values())
+
+    def of_gate(self, gate: Gate) -> list[Lane]:
+        """Return a gate's lanes by queue, priority and turn."""
+        lines = self.by_gate.get(gate.id)
+        if lines is None:
+            return []
+        return [lane for line in sorted(lines) for lane in lines[line].lanes.values()]
+
+    def rotation(self, gate: Gate, line: Line) -> Rotation | None:
+        lines = self.by_gate.get(gate.id)
+        return None if lines is None else lines.get(line)
+
+    def _rotations(self, lane: Lane) -> list[Rotation]:
+        return [self.by_queue[lane.id.queue], *[self.by_gate[x.id][lane.line] for x in lane.gates]]
+
+    def create(self, lane_id: LaneId, gates: tuple[Gate, ...]) -> Lane:
+        lane = Lane(lane_id, gates)
+        if lane_id.queue not in self.by_queue:
+            self.by_queue[lane_id.queue] = Rotation()
+        for gate in gates:
+            self.by_gate.setdefault(gate.id, {}).setdefault(lane.line, Rotation())
+        for rotation in self._rotations(lane):
+            rotation.lanes[lane_id] = lane
+        self.lane_count += 1
+        return lane
+
+    def _delete(self, lane: Lane) -> None:
+        for rotation in self._rotations(lane):
+            del rotation.lanes[lane.id]
+        if not self.by_queue[lane.id.queue].lanes:
+            del self.by_queue[lane.id.queue]
+        for gate in lane.gates:
+            lines = self.by_gate[gate.id]
+            if not lines[lane.line].lanes:
+                del lines[lane.line]
+            if not lines:
+                del self.by_gate[gate.id]
+        self.lane_count -= 1
+
+    def add_share(self, lane: Lane, tenant: str, virtual: int) -> Share:
+        """Add a closed share, to which the caller must add a task."""
+        share = lane.shares[tenant] = Share(virtual, NumberHeap())
+        self.share_count += 1
+        return share
+
+    def add(self, lane: Lane, share: Share, number: int) -> None:
+        front = share.numbers.first()
+        if not front or number < front:
+            if front:
+                lane.fronts.remove(front)
+            lane.fronts.push(number)
+        share.numbers.push(number)
+        lane.size += 1
+        self.task_count += 1
+
+    def remove(self, lane: Lane, tenant: str, number: int) -> None:
+        """Remove a parked task or the delegate, and its share and lane if they become empty."""
+        share = lane.shares[tenant]
+        was_front = share.numbers.first() == number
+        share.numbers.remove(number)
+        lane.size -= 1
+        self.task_count -= 1
+        if lane.delegate == number:
+            self.set_delegate(lane, 0)
+        if not was_front:
+            return
+        lane.fronts.remove(number)
+        if front := share.numbers.first():
+            lane.fronts.push(front)
+            return
+        lane.set_open(tenant, share, False)
+        del lane.shares[tenant]
+        self.share_count -= 1
+        if not lane.size:
+            self._delete(lane)
+
+    def set_delegate(self, lane: Lane, number: int) -> None:
+        lane.delegate = number
+        for rotation in self._rotations(lane):
+            if number:
+                rotation.delegating[lane.id] = lane
+            else:
+                del rotation.delegating[lane.id]
+
+    def charge(self, lane: Lane, tenant: str, step: int) -> None:
+        """Count a turn of a lane and of one of its tenants."""
+        lane.charge(tenant, step)
+        if len(self.by_queue[lane.id.queue].lanes) > 1:
+            for rotation in self._rotations(lane):
+                rotation.lanes.move_to_end(lane.id)

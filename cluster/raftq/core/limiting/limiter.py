@@ -1,0 +1,434 @@
+"""Decides which tasks must wait for a limit, and when they may start.
+
+Limits are checked only when a task is about to be leased. A task that must wait is *parked*: it
+leaves its line, so that it does not block the tasks behind it, and enters a lane. It must wait if
+one of its gates admits no task, or if it would overtake parked tasks. Only a lease is charged to
+the gates, to their meters for the tenant and to the lane's turn, all at once.
+
+No parked task is stranded, because of two invariants:
+
+- If a lane has an open share and all its gates admit a task, then one of its gates has a delegate
+  in the lane's queue and priority. Whenever a delegate leaves, its gates choose the next one.
+- A gate or a share that waits for a rate token has a timer.
+"""
+
+from collections.abc import Callable, Collection, Generator, Iterable, Mapping
+from contextlib import contextmanager
+from typing import Final
+
+from raftq.core.limiting.gates import (
+    Gate,
+    GateId,
+    Meter,
+    tenant_free,
+    tenant_limits,
+    total_free,
+)
+from raftq.core.limiting.lanes import Lane, LaneId, Lanes, Line
+from raftq.core.limiting.task_names import TaskNames
+from raftq.core.queues.fair_line import STEP
+from raftq.core.queues.timers import KeyedTimers
+from raftq.core.tasks.task import TaskRecord, is_parked, is_resuming, line_number_of, tenant_of
+from raftq.protocol import limits
+from raftq.protocol.task_limits import NO_LIMIT
+
+_EVICTION_INTERVAL_MS: Final = 1_000
+"""Idle tenants are evicted at multiples of this, so that they need few log entries."""
+
+
+class Limiter:
+    """The limits of tasks from entry version 12 on. `core.commands.task_limits` changes them.
+
+    Args:
+        now_ms: Returns the wall time.
+        task_at: Returns the task with a line number.
+        slot_holders: Returns the tasks whose leases count towards limits.
+        weights: Returns the weights of the fair keys of a queue.
+        unpark: Makes the parked task with a line number ready.
+        notify: Reports that more tasks of a queue can be leased.
+        spend: Counts microseconds of work, and may pause.
+    """
+
+    def __init__(
+        self,
+        *,
+        now_ms: Callable[[], int],
+        task_at: Callable[[int], TaskRecord],
+        slot_holders: Callable[[], Iterable[TaskRecord]],
+        weights: Callable[[str], Mapping[str, int]],
+        unpark: Callable[[int], None],
+        notify: Callable[[str], None],
+        spend: Callable[[int], None],
+    ) -> None:
+        self._now_ms = now_ms
+        self._task_at = task_at
+        self._slot_holders = slot_holders
+        self._weights = weights
+        self._unpark = unpark
+        self._notify = notify
+        self._spend = spend
+        self.gates: dict[GateId, Gate] = {}
+        """The gates that have a limit, a lease or a lane."""
+        self.names = TaskNames()
+        self.lanes = Lanes()
+        self.gate_timers = KeyedTimers[GateId]()
+        self.tenant_timers = KeyedTimers[tuple[GateId, str]]()
+        """When a waiting tenant gets its next token, or else when an idle one is evicted."""
+        self.limited_key_count = self.override_count = self.tenant_count = 0
+
+    # Questions about a task
+
+    def limits_names_in(self, queue: str) -> bool:
+        return self.names.has_any(queue)
+
+    def counts(self, task: TaskRecord) -> bool:
+        """Return whether a task's lease is counted at a gate."""
+        return bool(self.names.gates_of(task))
+
+    def gates_of(self, task: TaskRecord) -> tuple[Gate, ...]:
+        """Return those gates of a task that exist. A missing one would admit it."""
+        return tuple(filter(None, map(self.gates.get, self.names.gates_of(task))))
+
+    def is_limited(self, task: TaskRecord) -> bool:
+        return any([gate.is_limited for gate in self.gates_of(task)])
+
+    def has_concurrency_limit(self, task: TaskRecord) -> bool:
+        tenant = tenant_of(task)
+        return any(
+            x.limit.concurrency or x.limit_of(tenant).concurrency for x in self.gates_of(task)
+        )
+
+    def admits(self, task: TaskRecord, *, needs_token: bool = True) -> bool:
+        gates = self.gates_of(task)
+        return not gates or self._admit(gates, tenant_of(task), needs_token)
+
+    def _admit(self, gates: tuple[Gate, ...], tenant: str, needs_token: bool) -> bool:
+        now_ms = self._now_ms()
+        if not total_free(gates, now_ms, needs_token=needs_token):
+            return False
+        return tenant_free(gates, tenant, now_ms, needs_token=needs_token) > 0
+
+    def _lane_for(self, task: TaskRecord) -> Lane | None:
+        if task.queue not in self.lanes.by_queue:
+            return None
+        return self.lanes.get(LaneId(task.queue, task.priority, self.names.gates_of(task)))
+
+    def lane_of(self, task: TaskRecord) -> Lane | None:
+        """Return the lane in which a waiting task has a place, if any."""
+        lane = self._lane_for(task)
+        has_place = lane is not None and (is_parked(task) or lane.delegate == line_number_of(task))
+        return lane if has_place else None
+
+    def must_wait(self, task: TaskRecord, *, is_front: bool) -> bool:
+        """Return whether a task that is about to be leased must be parked instead.
+
+        A task that resumes after a wait, or that is not taken from the front, may overtake.
+        """
+        gates = self.gates_of(task)
+        if not any([gate.is_limited for gate in gates]):
+            return False
+        tenant, needs_token = tenant_of(task), not is_resuming(task)
+        if not self._admit(gates, tenant, needs_token):
+            return True
+        if not (is_front and needs_token) or task.queue not in self.lanes.by_queue:
+            return False
+        lane = self._lane_for(task)
+        if lane is not None and tenant in lane.shares:
+            return lane.delegate != line_number_of(task)
+        return self.delegate_ahead_of(task) != 0
+
+    def delegate_ahead_of(self, task: TaskRecord) -> int:
+        """Return the oldest delegate that shares a gate, queue and priority with a task, or 0."""
+        line = (task.queue, task.priority)
+        rotations = filter(None, [self.lanes.rotation(x, line) for x in self.gates_of(task)])
+        return min([lane.delegate for x in rotations for lane in x.delegating.values()], default=0)
+
+    def parking_costs_turn(self, task: TaskRecord) -> bool:
+        """Return whether parking a task from the front is charged to its fair key in the queue.
+
+        If it never were, one backlog would hide the other tenants until all of it is parked. If it
+        always were, it would hide the same tenant's unlimited tasks.
+        """
+        lane = self._lane_for(task)
+        if lane is None or lane.delegate == line_number_of(task) or is_resuming(task):
+            return False
+        share = lane.shares.get(tenant_of(task))
+        return share is not None and not len(share.numbers) % limits.PARKED_PER_TURN
+
+    def leasable_after_delegates(self, queue: str) -> int:
+        """Estimate how many parked tasks could follow the delegates of a queue at once."""
+        rotation, count = self.lanes.by_queue.get(queue), 0
+        if rotation is None or len(rotation.delegating) > limits.PARKED_PER_TURN:
+            return 0  # With so many ready tasks, a better estimate is not worth its time.
+        now_ms = self._now_ms()
+        for lane in rotation.delegating.values():
+            tenant = tenant_of(self._task_at(lane.delegate))
+            per_share = max(tenant_free(lane.gates, tenant, now_ms), 1)
+            free = min(total_free(lane.gates, now_ms), lane.open_count * per_share, lane.size)
+            count += max(free - 1, 0)
+        return count
+
+    # The events in the life of a task
+
+    def park(self, task: TaskRecord) -> None:
+        """Put a task that has just been blocked into its lane. A delegate keeps its place."""
+        lane, number = self._lane_for(task), line_number_of(task)
+        if lane is not None and lane.delegate == number:
+            self.lanes.set_delegate(lane, 0)
+            for gate in lane.gates:  # Visiting the gates' other lines too would be quadratic.
+                self._choose_delegate(gate, lane.line)
+        elif new_share_in := self.add_to_lane(task, lane):
+            self._update(new_share_in.gates, tenant_of(task))
+
+    def add_to_lane(self, task: TaskRecord, lane: Lane | None = None) -> Lane | None:
+        """Give a parked task its place, and return the lane if that needed a new share."""
+        if (lane := lane or self._lane_for(task)) is None:
+            gate_ids = self.names.gates_of(task)
+            lane_id = LaneId(task.queue, task.priority, gate_ids)
+            lane = self.lanes.create(lane_id, tuple(map(self.gate, gate_ids)))
+        tenant = tenant_of(task)
+        known = lane.shares.get(tenant)
+        share = known or self.lanes.add_share(lane, tenant, lane.present + self._step(lane, tenant))
+        self.lanes.add(lane, share, line_number_of(task))
+        return None if known else lane
+
+    def _step(self, lane: Lane, tenant: str) -> int:
+        return STEP // self._weights(lane.id.queue).get(tenant, 1)
+
+    def remove(self, task: TaskRecord) -> None:
+        """Remove a task that is parked or has left its line, other than for a lease."""
+        if (lane := self.lane_of(task)) is not None:
+            self._leave(lane, tenant_of(task), line_number_of(task))
+
+    def _leave(self, lane: Lane, tenant: str, number: int) -> None:
+        self.lanes.remove(lane, tenant, number)
+        self._update(lane.gates, tenant)
+
+    def hand_over(self, task: TaskRecord) -> Lane | None:
+        """Return the lane of a debounced call whose successor inherits its line number."""
+        return self.lane_of(task)
+
+    def take_over(self, task: TaskRecord, lane: Lane) -> bool:
+        """Return whether a call belongs in the lane of its predecessor, or else free the place."""
+        if self._lane_for(task) is lane:
+            return True
+        self._leave(lane, tenant_of(task), line_number_of(task))
+        return False
+
+    def take(self, task: TaskRecord, *, needs_token: bool) -> None:
+        """Charge the lease that a task has just been granted."""
+        if not (gates := self.count_lease(task)):
+            return
+        tenant = tenant_of(task)
+        if needs_token:
+            now_ms = self._now_ms()
+            for gate, limit in tenant_limits(gates, tenant):
+                gate.meter.take_token(gate.limit, now_ms)
+                gate.tenants[tenant].take_token(limit, now_ms)
+        lane = self._lane_for(task)
+        if lane is not None and lane.delegate == line_number_of(task):
+            self.lanes.charge(lane, tenant, self._step(lane, tenant))
+            self.lanes.remove(lane, tenant, lane.delegate)
+        self._update(gates, tenant)
+
+    def release(self, task: TaskRecord) -> None:
+        """Free the slots of a lease."""
+        if gates := self.gates_of(task):
+            self._count(gates, tenant_of(task), -1)
+            self._update(gates, tenant_of(task))
+
+    def count_lease(self, task: TaskRecord) -> tuple[Gate, ...]:
+        """Count a task's slots without taking a token, and return its gates."""
+        gates = tuple(map(self.gate, self.names.gates_of(task)))
+        self._count(gates, tenant_of(task), 1)
+        return gates
+
+    def _count(self, gates: Iterable[Gate], tenant: str, change: int) -> None:
+        for gate in gates:
+            gate.meter.leased += change
+            (gate.tenants.get(tenant) or self.add_tenant(gate, tenant)).leased += change
+
+    def gate(self, gate_id: GateId) -> Gate:
+        """Return a gate, and create it if necessary."""
+        gate = self.gates.get(gate_id)
+        if gate is None:
+            gate = self.gates[gate_id] = Gate(gate_id)
+        return gate
+
+    def add_tenant(self, gate: Gate, tenant: str) -> Meter:
+        meter = gate.tenants[tenant] = Meter()
+        self.tenant_count += 1
+        return meter
+
+    # Restoring the invariants
+
+    def _update(self, gates: tuple[Gate, ...], tenant: str) -> None:
+        for gate in gates:
+            self.update_tenant(gate, tenant)
+        for gate in gates:
+            self.update_gate(gate)
+
+    def update_tenant(self, gate: Gate, tenant: str) -> None:
+        """Open or close a tenant's shares, and set its timer. Call `update_gate` afterwards."""
+        now_ms, is_waiting = self._now_ms(), False
+        for lane in self.lanes.of_gate(gate):
+            if (share := lane.shares.get(tenant)) is not None:
+                lane.set_open(tenant, share, tenant_free(lane.gates, tenant, now_ms) > 0)
+                is_waiting = True
+        if (meter := gate.tenants.get(tenant)) is None:
+            return
+        limit = gate.limit_of(tenant)
+        due_ms = meter.token_at_ms(limit, now_ms) if is_waiting else None
+        if due_ms is None and not meter.leased:
+            rate, bucket = limit.rate, meter.bucket
+            if rate and bucket and (full_at_ms := bucket.at_capacity_ms(rate)) > now_ms:
+                due_ms = full_at_ms + -full_at_ms % _EVICTION_INTERVAL_MS
+            else:  # It equals a new meter.
+                self._evict_tenant(gate, tenant)
+        if due_ms or self.tenant_timers.heap:
+            self.tenant_timers.set((gate.id, tenant), due_ms)
+
+    def _evict_tenant(self, gate: Gate, tenant: str) -> None:
+        del gate.tenants[tenant]
+        self.tenant_count -= 1
+        if not gate.tenants:
+            gate.tenants.clear()  # A dictionary does not shrink when its items are deleted.
+
+    def update_gate(self, gate: Gate) -> None:
+        """Set a gate's timer and choose its missing delegates, or remove it if it is unused."""
+        lines = self.lanes.by_gate.get(gate.id)
+        if lines is None:
+            self.gate_timers.disarm(gate.id)
+            if not gate.is_limited:
+                self._retire(gate)
+            return
+        now_ms = self._now_ms()
+        self.gate_timers.set(gate.id, gate.meter.token_at_ms(gate.limit, now_ms))
+        if gate.meter.free(gate.limit, now_ms):
+            for line in sorted(lines):
+                self._choose_delegate(gate, line)
+
+    def _choose_delegate(self, gate: Gate, line: Line) -> None:
+        rotation, now_ms = self.lanes.by_gate[gate.id][line], self._now_ms()
+        if rotation.delegating:
+            self._notify(line[0])  # More tasks may be able to follow the delegate now.
+        elif gate.meter.free(gate.limit, now_ms):
+            for lane in rotation.lanes.values():
+                if lane.open_count and total_free(lane.gates, now_ms):
+                    self.lanes.set_delegate(lane, lane.first())
+                    self._unpark(lane.delegate)
+                    return
+
+    def _retire(self, gate: Gate) -> None:
+        """Detach the task names from a gate without limits and lanes, and remove it if unused."""
+        if names := self.names.leading_to(gate.id):
+            for task in self._holders_among(set(names)):
+                before = self.names.gates_of(task)
+                has_own_key = task.extras is not None and task.extras.options.limit_key is not None
+                if gate.id in before and (gate.id.queue or not has_own_key):
+                    self._count([gate], tenant_of(task), -1)
+                    self.update_tenant(gate, tenant_of(task))
+            self.names.remove(gate.id)
+        if not gate.meter.leased:
+            self.gates.pop(gate.id, None)
+
+    def _holders_among(self, names: Collection[tuple[str, str]]) -> list[TaskRecord]:
+        holders = [x for x in self._slot_holders() if (x.queue, x.label.name) in names]
+        return sorted(holders, key=line_number_of)
+
+    # Changes of the limits
+
+    @contextmanager
+    def regrouping(self, names: Collection[tuple[str, str]], lanes: list[Lane]) -> Generator[None]:
+        """Move leases and parked tasks after a change that gives some names other gates.
+
+        `lanes` must include all that have an affected task. No task may lose its last gate.
+        """
+        holders = [(task, self.gates_of(task)) for task in self._holders_among(names)]
+        yield
+        changed: dict[tuple[GateId, str], Gate] = {}
+        for task, before in holders:
+            self._count(before, tenant_of(task), -1)
+            for gate in (*before, *self.count_lease(task)):
+                changed[gate.id, tenant_of(task)] = gate
+        for lane in lanes:
+            for tenant in sorted(lane.shares):
+                for gate in self._regroup_share(lane, tenant):
+                    changed[gate.id, tenant] = gate
+        for (_, tenant), gate in changed.items():
+            self.update_tenant(gate, tenant)
+            self._spend(5)
+        for _, gate in sorted({gate.id: gate for gate in changed.values()}.items()):
+            self.update_gate(gate)
+            self._spend(5)
+
+    def _regroup_share(self, lane: Lane, tenant: str) -> list[Gate]:
+        """Move the tasks that have other gates now, and return the gates that need an update."""
+        gates: dict[GateId, Gate] = {}
+        for number in lane.shares[tenant].numbers.ascending():
+            task = self._task_at(number)
+            if self.names.gates_of(task) != lane.id.gate_ids:
+                new_share_in = None if lane.delegate == number else self.add_to_lane(task)
+                self.lanes.remove(lane, tenant, number)  # A delegate just stays ready.
+                for gate in (*lane.gates, *(new_share_in.gates if new_share_in else ())):
+                    gates[gate.id] = gate
+            self._spend(5)
+        return list(gates.values())
+
+    def after_change(self, gate: Gate) -> None:
+        """Apply a gate's new limits, and make some of the tasks that have none left ready."""
+        unparked: dict[str, int] = {}
+        for lane in self.lanes.of_gate(gate):
+            queue, is_free = lane.id.queue, not any([each.is_limited for each in lane.gates])
+            while is_free and lane.size and unparked.get(queue, 0) < limits.PARKED_PER_COMMAND_MAX:
+                unparked[queue] = unparked.get(queue, 0) + 1
+                self._dismiss_first(lane)
+                self._spend(10)
+            for other in lane.gates if is_free else ():
+                if other is not gate:
+                    self.update_gate(other)
+        self.update_gate(gate)
+
+    def _dismiss_first(self, lane: Lane) -> None:
+        number = lane.delegate or lane.first()
+        if not lane.delegate:
+            self._unpark(number)
+        tenant = tenant_of(self._task_at(number))
+        self.lanes.charge(lane, tenant, self._step(lane, tenant))
+        self.lanes.remove(lane, tenant, number)
+
+    def is_set(self, key: str) -> bool:
+        gate = self.gates.get(GateId("", key))
+        return gate is not None and (gate.limit != NO_LIMIT or gate.per_tenant != NO_LIMIT)
+
+    # Time
+
+    def next_ms(self) -> int | None:
+        due_times = (self.gate_timers.next_ms(), self.tenant_timers.next_ms())
+        return min([each for each in due_times if each is not None], default=None)
+
+    def advance(self) -> None:
+        """Process the timers that are due. Later entries continue if there are many tenants."""
+        if not (self.tenant_timers.heap or self.gate_timers.heap):
+            return
+        now_ms, updated = self._now_ms(), dict[GateId, Gate]()
+        for _ in range(limits.DUE_PER_ENTRY_MAX):
+            if (due := self.tenant_timers.pop_due(now_ms)) is None:
+                break
+            gate = updated[due[0]] = self.gates[due[0]]
+            self.update_tenant(gate, due[1])
+            self._spend(10)
+        while (gate_id := self.gate_timers.pop_due(now_ms)) is not None:
+            updated[gate_id] = self.gates[gate_id]
+        for gate in updated.values():
+            self.update_gate(gate)
+            self._spend(10)
+
+    def set_back(self, by_ms: int) -> None:
+        """Adjust to wall time being set back, keeping the time until each next token."""
+        for gate in self.gates.values():
+            for meter in (gate.meter, *gate.tenants.values()):
+                if meter.bucket is not None:
+                    meter.bucket.set_back(by_ms)
+        self.gate_timers.set_back(by_ms)
+        self.tenant_timers.set_back(by_ms)
