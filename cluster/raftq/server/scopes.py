@@ -23,10 +23,17 @@ from raftq.protocol.fields import Consistency
 from raftq.protocol.groups import GroupsCall, GroupTable, SpreadQueue
 from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.operations import OPERATIONS, TASK_ID_FIELD, Scoping
-from raftq.protocol.options import TaskOptions
-from raftq.protocol.replies import Reason, Reply, TaskStatus, WorkerStatus
+from raftq.protocol.options import KeyLimit, TaskOptions
+from raftq.protocol.replies import LimitStatus, Reason, Reply, TaskStatus, WorkerStatus
 from raftq.protocol.stacks import ReportStacks
 from raftq.protocol.steps import StepList
+from raftq.protocol.task_limits import (
+    NO_LIMIT,
+    DeclareLimit,
+    QueueLimitsCall,
+    SetOverride,
+    WithdrawLimit,
+)
 from raftq.server.history.lookups import NO_SUCH_TASK
 from raftq.server.service import Service
 
@@ -128,7 +135,9 @@ class _ScopeCheck:
                 narrowed: Call = structs.replace(call, scope=list(self._grant.queues))
                 return narrowed
             case commands.SetLimit():
-                self._set_limit(call)
+                self._set_limit(call.key, call.limit, NO_LIMIT if call.limit == NO_LIMIT else None)
+            case DeclareLimit() | WithdrawLimit():
+                return self._declaration(call)
             case _:
                 for queue in _queues_of(call):
                     self._grant.require_queue(queue)
@@ -213,14 +222,27 @@ class _ScopeCheck:
             )
         return structs.replace(call, schedule=structs.replace(call.schedule, options=options))
 
-    def _set_limit(self, call: commands.SetLimit) -> None:
+    def _declaration(self, call: DeclareLimit | WithdrawLimit) -> Call:
+        """Omit the tasks of other queues, because one App may have workers with several tokens."""
+        if isinstance(call, DeclareLimit):
+            self._set_limit(call.key, call.limit, call.per_fair_key)
+        return structs.replace(call, tasks=[x for x in call.tasks if self._grant.covers(x.queue)])
+
+    def _set_limit(self, key: str, limit: KeyLimit, per_fair_key: KeyLimit | None) -> None:
+        """Reject a change of a key outside the scope. None keeps the limit per fair key."""
         self.may_be_outdated = True
-        existing = ((status.key, status.limit) for status in self._machine.settings().limits)
-        if not self._grant.covers(call.key) and (call.key, call.limit) not in existing:
-            self.rejection = Forbidden(
-                f"the limit key {call.key!r} may affect other queues: name it after "
-                f"{self._grant.queues[0]}, or have an operator set this limit with `raftq limit`"
-            )
+        if self._grant.covers(key):
+            return
+        stored = next((row for row in self._machine.settings().limits if row.key == key), None)
+        if stored and stored.limit == limit and per_fair_key in (None, stored.per_fair_key):
+            return
+        advice = "have an operator set this limit with `raftq limit`"
+        if per_fair_key not in (None, stored.per_fair_key if stored else NO_LIMIT):
+            advice = "use a token for all queues to change its limit per fair key"
+        self.rejection = Forbidden(
+            f"the limit key {key!r} may affect other queues: name it after "
+            f"{self._grant.queues[0]}, or {advice}"
+        )
 
 
 def _queues_of(call: Call) -> Iterable[str | None]:
@@ -235,6 +257,8 @@ def _queues_of(call: Call) -> Iterable[str | None]:
         case history.ReportAttempts():  # The history ignores a report about another queue's task.
             return [item.queue for item in call.items]
         case calls.QueueCall() | commands.SetQueue() | commands.DeleteQueue():
+            return [call.queue]
+        case QueueLimitsCall() | SetOverride():
             return [call.queue]
         case calls.TasksCall() | calls.NewestTasksCall() | calls.ResumesCall():
             return [call.filter.queue]
@@ -294,6 +318,9 @@ def _visible_row(grant: Grant, row: object, name: str) -> object | None:
         if not tasks and not queues:
             return None
         return structs.replace(row, about=about, tasks=tasks, leased=len(tasks))
+    if isinstance(row, LimitStatus):
+        declared = [task for task in row.tasks if grant.covers(task.queue)]
+        return structs.replace(row, tasks=declared) if declared or grant.covers(row.key) else None
     queue = row.schedule.queue if isinstance(row, replies.ScheduleStatus) else getattr(row, name)
     return row if grant.covers(queue) else None
 

@@ -16,6 +16,7 @@ FIRST_FIELDS = {
     "Backoff": "base_ms kind max_ms jitter_percent",
     "GroupEntry": "number cluster_id addresses state http_addresses",
     "KeyLimit": "concurrency rate",
+    "LimitedTask": "queue name is_default_queue",
     "QueueSettings": "paused concurrency rate attempts_max crashes_max backoff result_ttl_ms "
     "ageing_ms tasks_max payload_bytes_max enqueue_rate fair_weights",
     "Quota": "tasks_max payload_bytes_max enqueue_rate",

@@ -115,6 +115,10 @@ report_stacks       wa    denied -         -      -         home      safe resen
 settings            vwoa  open   -         -      -         home      read list safe resend
 set_quota           oa    never  all       -      free      home      key
 set_limit           woa   denied all       -      free      home      key
+declare_limit       woa   denied all       12:fail free     home      key
+withdraw_limit      woa   hidden all       12:fail free     home      key
+set_override        oa    denied all       12:fail free     home      key
+queue_limits        voa   denied -         -      -         home      read list safe resend
 schedules           vwoa  open   -         -      -         home      read list safe resend
 set_schedule        woa   denied all       -      disk      home      key
 delete_schedule     oa    hidden all       -      free      home      key

@@ -27,6 +27,7 @@ from raftq.protocol.history import HistoryCall, RetryTask
 from raftq.protocol.operations import METHOD_OF, TASK_ID_FIELD
 from raftq.protocol.options import QueueChanges
 from raftq.protocol.replies import Change, ChangeList, Done, Reply, Swept
+from raftq.protocol.task_limits import DeclareLimit, WithdrawLimit
 from raftq.protocol.topics import Bind, Unbind
 from raftq.server.access.audit_entries import AuditEntries, AuditEntry
 from raftq.server.history.local import History
@@ -145,6 +146,8 @@ def _describe(call: Call) -> str:
         fields = {"queue": part.queue, "id": UUID(bytes=part.tasks[0].id), "name": call.name}
     elif isinstance(call, SetSchedule):
         fields = {"name": call.name, "schedule": structs.replace(call.schedule, payload=b"")}
+    elif isinstance(call, DeclareLimit | WithdrawLimit):
+        fields["tasks"] = [f"{task.name} in {task.queue}" for task in call.tasks]
     elif isinstance(call, Sweep):
         del fields["after"], fields["until"], fields["tasks_max"]
     if id_field := TASK_ID_FIELD.get(type(call)):

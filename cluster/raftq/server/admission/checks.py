@@ -54,6 +54,7 @@ from raftq.protocol.history import MarkSecrets
 from raftq.protocol.operations import LOGGED, OPEN_WAITS, Admission, VersionGate, calls_with
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.replies import Enqueued, EnqueuedTask
+from raftq.protocol.task_limits import DeclareLimit, SetOverride
 from raftq.protocol.topics import (
     Bind,
     Binding,
@@ -203,8 +204,10 @@ def _extensible_maps(command: ClientCommand) -> Sequence[Extensible | None]:
             return [schedule, schedule.options]
         case Bind():
             return [command.options]
-        case SetLimit():
+        case SetLimit() | SetOverride():
             return [command.limit]
+        case DeclareLimit():
+            return [command.limit, command.per_fair_key]
         case SetQuota():
             return [command.quota]
         case _:
@@ -227,7 +230,7 @@ def target_queues(command: ClientCommand) -> list[str | None]:
     """Return the queues that a command may create."""
     queues: list[str | None]
     match command:
-        case Enqueue() | SetQueue() | Bind():
+        case Enqueue() | SetQueue() | SetOverride() | Bind():
             queues = [command.queue]
         case Ack():
             queues = [part.queue for item in command.items for part in item.follow_ups]
