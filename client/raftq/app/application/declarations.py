@@ -213,6 +213,10 @@ class Declarations:
                 `async def` and "thread" for a `def`.
             concurrency: The maximum number of simultaneous attempts in the whole cluster.
             rate: The maximum rate of starts in the whole cluster, such as "10/s".
+            concurrency_per_key: Like `concurrency`, for the calls with one fair key. It needs
+                `fair_key`, which may be None if each call sets it. Calls without a fair key share
+                one such limit.
+            rate_per_key: Like `rate`, for the calls with one fair key. It needs `fair_key` too.
             unique_key: At most one unfinished task has this key.
             on_conflict: What to do if the unique key is taken: "reject" (default), "existing"
                 (return the other task's job) or "replace".
@@ -224,7 +228,7 @@ class Declarations:
                 to ten times `debounce`.
             order_key: Tasks with this key run one at a time, in order.
             limit_key: Tasks with this key share a limit. See `Client.set_limit`. Defaults to the
-                task's name if `concurrency` or `rate` is set.
+                task's name if the task has a concurrency or a rate. A call opts out with None.
             fair_key: Tasks of one priority are leased fairly by this key, for example by tenant.
             on_parent_failure: What to do if a parent does not succeed: "cancel" (default), "run" or
                 "wait".

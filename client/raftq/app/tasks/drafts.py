@@ -29,6 +29,7 @@ from raftq.protocol.commands import EnqueuePart
 from raftq.protocol.errors import Conflict, InvalidRequest
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.replies import EnqueuedTask
+from raftq.protocol.task_limits import without_unlimited_key
 from raftq.protocol.wire.envelope import UNREADABLE
 from raftq.protocol.wire.scheduled_calls import SCHEDULE_HEADER
 
@@ -94,6 +95,8 @@ class Draft(Generic[R_co]):
     """Whether it is a spread task that starts so late that it should wait in the home group."""
     _callback: "Draft[Any] | None" = None
     """For the internal task of `on_failure`, the call that it carries with a random id."""
+    _fixed_options: TaskOptions | None = None
+    """`Policy.fixed`. An outline distinguishes options with only default values from none."""
     _outline_call: Callable[[NewTask], Raw]
     """The method of that name of the task, with its options, that made this draft."""
 
@@ -230,7 +233,7 @@ class Draft(Generic[R_co]):
     def _outline(self) -> Raw:
         """Return the call's outline. Digests of it are stored, so its format must not change."""
         call = envelope.unpack((self._callback or self)._new_task.payload)
-        options = self._new_task.options
+        options = without_unlimited_key(self._new_task.options) or self._fixed_options
         arguments = [*enumerate(call.args), *sorted(call.kwargs.items())]
         return Raw(msgpack.encode((call.name, self.queue, options and keys_of(options), arguments)))
 

@@ -42,6 +42,7 @@ from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.fields import BINDING_PATTERN
 from raftq.protocol.options import KeyLimit
 from raftq.protocol.options import TaskOptions as WireOptions
+from raftq.protocol.task_limits import NO_LIMIT
 from raftq.protocol.vocabulary import PATTERN_WORDS
 
 KeyOption: TypeAlias = str | Callable[..., str | None] | None
@@ -112,6 +113,8 @@ class DeclarationOptions(PolicyOptions, total=False):
     execution: Execution
     concurrency: int
     rate: RateText
+    concurrency_per_key: int
+    rate_per_key: RateText
     retry_for: Exceptions
     fail_on: Exceptions
     serializer: Serializer
@@ -195,6 +198,11 @@ class Policy:
     @property
     def check_queue(self) -> str | None:
         return cast("str | None", self.forwarded.get("check_queue"))
+
+    @property
+    def limit_key(self) -> str | None:
+        """The limit key, if it does not depend on the arguments."""
+        return cast("str | None", self.forwarded.get("limit_key"))
 
     def with_options(self, options: Mapping[str, Any]) -> "Policy":
         """Return a copy with `options` applied, or raise InvalidRequest."""
@@ -292,19 +300,40 @@ _FORWARDED: Final = frozenset(TASK_KEYWORDS).difference(
 
 
 def limit_of(options: Mapping[str, Any]) -> KeyLimit | None:
-    """Return the limit that the options declare, or raise InvalidRequest."""
-    concurrency, rate = options.get("concurrency"), options.get("rate")
-    if concurrency is None and rate is None:
+    """Return the total limit that the options declare, or raise InvalidRequest.
+
+    It is empty if they only declare a limit per fair key, and None if they declare neither.
+    """
+    total = _key_limit(options, "concurrency", "rate")
+    if total == limit_per_key_of(options) == NO_LIMIT:
         return None
-    key = options.get("limit_key", "")
-    if not is_constant(key):
+    if not is_constant(options.get("limit_key", "")):
         raise InvalidRequest(
             "its limit_key depends on the arguments, so concurrency and rate cannot be set here: "
-            "`Client.set_limit` sets them for each key"
+            "`Client.set_limit` sets them for each key; to give all keys the same limit, use "
+            "fair_key with concurrency_per_key or rate_per_key"
         )
-    if concurrency is not None and (type(concurrency) is not int or concurrency < 1):
-        raise InvalidRequest(f"concurrency is {concurrency!r}; it must be a number from 1")
-    return KeyLimit(concurrency, None if rate is None else rate_of(rate))
+    return total
+
+
+def limit_per_key_of(options: Mapping[str, Any]) -> KeyLimit:
+    """Return the limit that the options declare for each fair key, or raise InvalidRequest."""
+    limit = _key_limit(options, "concurrency_per_key", "rate_per_key")
+    # A listener's fair key comes from its publisher.
+    if limit != NO_LIMIT and "fair_key" not in options and not options.get("on"):
+        option = "rate_per_key" if limit.concurrency is None else "concurrency_per_key"
+        raise InvalidRequest(
+            f"{option} limits each fair key, but there is no fair_key; add one, such as "
+            'fair_key="{tenant}", or pass fair_key=None if each call sets it with .options(…)'
+        )
+    return limit
+
+
+def _key_limit(options: Mapping[str, Any], count_option: str, rate_option: str) -> KeyLimit:
+    count, rate = options.get(count_option), options.get(rate_option)
+    if count is not None and (type(count) is not int or count < 1):
+        raise InvalidRequest(f"{count_option} is {count!r}; it must be a number from 1")
+    return KeyLimit(count, None if rate is None else read_option(rate_option, rate, rate_of))
 
 
 class Injection(msgspec.Struct, frozen=True):

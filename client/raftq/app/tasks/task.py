@@ -60,6 +60,7 @@ from raftq.app.tasks.options import (
     checked_options,
     injection_of,
     limit_of,
+    limit_per_key_of,
     patterns_of,
 )
 from raftq.app.tasks.patch_stages import NO_PATCHES
@@ -72,6 +73,7 @@ from raftq.client.arguments.task_options import read_option
 from raftq.common.interpreter import importable_name
 from raftq.protocol.errors import InvalidRequest, NoLeader
 from raftq.protocol.options import Backoff, NewTask, TaskOptions
+from raftq.protocol.task_limits import UNLIMITED_KEY, without_unlimited_key
 from raftq.protocol.wire.envelope import MSGPACK, PADDING, json_value
 from raftq.protocol.wire.scheduled_calls import tick_time
 
@@ -293,7 +295,7 @@ class Enqueueable(Generic[P, R]):
         call = CallArguments(args, kwargs, 0 if chained is None else chained.skipped)
         new = self._build(task_id, call, headers, chained)
         draft = Draft(app, policy.queue, new, task._decode_result, has_new_id=chosen is None)
-        draft._outline_call = self._outline_call
+        draft._outline_call, draft._fixed_options = self._outline_call, policy.fixed
         return draft
 
     def _build(
@@ -315,9 +317,22 @@ class Enqueueable(Generic[P, R]):
         options, delay = self._wire_options(call, chained), policy.delay_ms
         if policy.debouncing and options and options.debounce_key is not None:
             delay = policy.debouncing.times.delay_ms
+        if "limit_key" in overrides:
+            options = self._with_opt_out(options)
         return NewTask(
             id, payload, policy.priority, delay, policy.attempts_max, policy.not_before_ms, options
         )
+
+    def _with_opt_out(self, options: TaskOptions | None) -> TaskOptions | None:
+        """Mark a call that has removed its task's limit key, which the cluster would apply again.
+
+        A spread call cannot have a key, and needs none: no limit is declared for its queue.
+        """
+        has_key = options is not None and options.limit_key is not None
+        is_spread = self._task._declarer._owner._placement.covers(self._policy)
+        if has_key or is_spread or self._task._policy.limit_key is None:
+            return options
+        return structs.replace(options or TaskOptions(), limit_key=UNLIMITED_KEY)
 
     def _wire_options(self, call: CallArguments, chained: Chained | None) -> TaskOptions | None:
         """Return the protocol options of one call, or None if it needs none."""
@@ -345,7 +360,8 @@ class Enqueueable(Generic[P, R]):
         """Outline a call without defaults, which may change. Stored digests need this format."""
         task, overrides = self._task, self._overrides
         args, kwargs = task._decode_arguments(new.payload)
-        keys = {key: getattr(new.options, key, None) for key in KEYS if key in overrides}
+        options = without_unlimited_key(new.options)
+        keys = {key: getattr(options, key, None) for key in KEYS if key in overrides}
         places = [*enumerate(args), *sorted(kwargs.items())]  # Each is (position or name, value).
         given = [(at, without_defaults(value, task.serializer.encode)) for at, value in places]
         name = f"{task._module}.{task.name}"
@@ -435,7 +451,8 @@ class Task(Enqueueable[P, R]):
             self._module: Final = None if "name" in options else self._home
             """The module that payloads carry, or None if the task has an explicit name."""
             self._limit: Final = limit_of(options)
-            """The declared `concurrency` and `rate`, if any."""
+            """The declared `concurrency` and `rate`, or None if the task declares no limit."""
+            self._limit_per_key: Final = limit_per_key_of(options)
             if self._limit is not None:
                 options = {"limit_key": self.name, **options}
             super().__init__(self, Policy().with_options(options), {})

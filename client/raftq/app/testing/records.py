@@ -11,6 +11,7 @@ from raftq.app.tasks.arguments import CallArguments
 from raftq.app.tasks.task import Invocation, Task
 from raftq.protocol.fields import TaskState
 from raftq.protocol.options import NewTask, TaskOptions
+from raftq.protocol.task_limits import without_unlimited_key
 
 
 @released_names("of")
@@ -44,7 +45,7 @@ class EnqueuedCall:
             new.delay_ms,
             new.attempts_max,
             invocation.headers,
-            new.options,
+            without_unlimited_key(new.options),
             invocation.skipped,
         )
 

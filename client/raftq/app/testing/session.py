@@ -155,7 +155,8 @@ class Testing:
         """Do what a worker does before its first lease. This runs on the loop of async tasks."""
         hooks = open_in_worker(self._app.hooks, asyncio.get_running_loop())
         await self._lifespan.enter_async_context(hooks)
-        await sync_limits(await self._access.client(), declared_limits(self._app.tasks.values()))
+        limits = declared_limits(self._app.tasks.values(), spread=self._app.spread)
+        await sync_limits(await self._access.client(), limits)
         self._app.sync_schedules()
         self._app.sync_bindings()
 

@@ -214,9 +214,9 @@ def _declare(settings: WorkerSettings) -> int:
     from raftq.worker.supervision.process import declare_once, load_and_validate
 
     logs = LogRouting(settings.log_level, settings.log_style, "parent")
-    app, _ = load_and_validate(settings)
+    app, plan = load_and_validate(settings)
     logs.finish_startup()
-    return output.run(lambda: declare_once(app))
+    return output.run(lambda: declare_once(app, plan.queues))
 
 
 def _run(settings: WorkerSettings, processes: int, reload: bool) -> int:

@@ -38,6 +38,7 @@ from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.fields import MissedRuns, Overlap
 from raftq.protocol.options import KeyLimit, QueueChanges, Quota, Schedule
 from raftq.protocol.replies import Done
+from raftq.protocol.task_limits import DeclareLimit, LimitedTask, SetOverride, WithdrawLimit
 from raftq.protocol.vocabulary import one_of
 
 MissedName: TypeAlias = MissedRuns | Literal["skip", "one", "all"]
@@ -128,10 +129,64 @@ class SettingsMethods(QueryMethods):
         """Limit all tasks with a limit key, across queues, and return whether the limit changed.
 
         `concurrency` limits the tasks that are leased at a time, and `rate` how fast they are
-        leased. If both are omitted, the limit is removed.
+        leased. If both are omitted, the limit is removed, and so is the key's limit per fair key.
         """
         limit = KeyLimit(concurrency, None if rate is None else rate_of(rate))
         return (await self._call(SetLimit(key, limit), Done, timeout)).is_changed
+
+    async def _declare_limit(self, declaration: DeclareLimit) -> bool:
+        """Send a declaration with any number of tasks, and return whether anything changed."""
+        is_changed = False
+        for tasks in _in_calls(declaration.tasks):
+            call = msgspec.structs.replace(declaration, tasks=tasks)
+            is_changed |= (await self._call(call, Done, None)).is_changed
+        return is_changed
+
+    async def _withdraw_limit(self, tasks: list[LimitedTask]) -> None:
+        for some in _in_calls(tasks):
+            await self._call(WithdrawLimit(some), Done, None)
+
+    async def set_override(
+        self,
+        queue: str,
+        name: str,
+        *,
+        fair_key: str | None = None,
+        concurrency: int | None = None,
+        rate: RateText | None = None,
+        timeout: Duration | None = None,
+    ) -> bool:
+        """Set or remove an operator's limit for a task, and return whether it changed.
+
+        An override applies at once to every call of the task in the queue, including those that
+        wait and those that opt out of the task's limit. Deployments do not change it. Each call of
+        this method replaces the whole override, and one without `concurrency` and `rate` removes
+        it. `queue_limits` lists the overrides.
+
+        Example:
+            >>> client.set_override("exports", "export", rate="2/m")
+            True
+            >>> client.set_override("exports", "export", fair_key="acme", concurrency=10)
+            True
+            >>> client.set_override("exports", "export")
+            True
+
+        Args:
+            queue: The queue, which is created if necessary.
+            name: The name of the task.
+            fair_key: Limits only the calls with this fair key. `concurrency` then replaces the
+                task's `concurrency_per_key`, and `rate` its `rate_per_key`, so either may be
+                higher. By default, the override limits all calls together, in addition to the
+                task's own limits.
+            concurrency: The maximum number of calls that are leased at a time.
+            rate: The maximum rate at which calls are leased, such as "10/s".
+
+        Raises:
+            Conflict: The queue is spread, or some nodes run an older version.
+        """
+        limit = KeyLimit(concurrency, None if rate is None else rate_of(rate))
+        call = SetOverride(queue, name, limit, fair_key)
+        return (await self._call(call, Done, timeout)).is_changed
 
     async def set_quota(
         self,
@@ -251,6 +306,12 @@ class SettingsMethods(QueryMethods):
     async def delete_schedule(self, name: str, *, timeout: Duration | None = None) -> bool:
         """Delete a schedule and return whether it existed. The tasks that it enqueued remain."""
         return (await self._call(DeleteSchedule(name), Done, timeout)).is_changed
+
+
+def _in_calls(tasks: list[LimitedTask]) -> list[list[LimitedTask]]:
+    """Split tasks into the parts for one call each. There is at least one."""
+    size = limits.LIMITED_TASKS_PER_CALL_MAX
+    return [tasks[at : at + size] for at in range(0, len(tasks) or 1, size)]
 
 
 _PARSERS: Mapping[str, Any] = {

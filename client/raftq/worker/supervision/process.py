@@ -10,7 +10,7 @@ import signal
 import socket
 import sys
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from types import FrameType
@@ -23,7 +23,12 @@ from raftq.app.application.loading import load_app
 from raftq.app.application.schedules import left_over, sync_schedules
 from raftq.app.codecs.client import with_codecs
 from raftq.app.execution.logs import LogRouting
-from raftq.app.tasks.limits import declared_limits, sync_limits
+from raftq.app.tasks.limits import (
+    DeclaredLimits,
+    declare_after_upgrade,
+    declared_limits,
+    sync_limits,
+)
 from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.keeper.handle import LeaseKeeper
 from raftq.client.consuming.spread_queues import declare
@@ -57,6 +62,7 @@ class WorkerRuntime:
     _parent: socket.socket
     _logs: LogRouting
     _is_registered: bool
+    _has_pending_limits: bool = False
     _signals: int = 0
     _rejection: RequestError | None = None
     """The error with which the cluster rejected the App's declarations."""
@@ -87,11 +93,16 @@ class WorkerRuntime:
                 recycling.start()
                 writer.write(link.LOADED)
                 subscriptions = Subscriptions(client, self._app.tasks, self._plan.queues)
+                limits = _limits_of(self._app, self._plan.queues)
+                limits.awaits_upgrade = self._has_pending_limits
                 registering = asyncio.create_task(
-                    self._register(client, worker, writer, subscriptions)
+                    self._register(client, worker, writer, subscriptions, limits)
                 )
-                background.extend([registering, asyncio.create_task(subscriptions.maintain())])
-                await self._wait_for_limits(client, registering, worker)
+                completing = _complete_limits(client, limits, registering, writer)
+                background.extend([registering, asyncio.create_task(completing)])
+                background.append(asyncio.create_task(subscriptions.maintain()))
+                if limits:
+                    await self._wait_for_limits(client, registering, worker)
 
             try:
                 await app_worker.run(on_started)
@@ -112,13 +123,12 @@ class WorkerRuntime:
     async def _wait_for_limits(
         self, client: AsyncClient, registering: asyncio.Task[None], worker: Worker
     ) -> None:
-        """Wait until the cluster has the App's limits, if it has any, or the worker stops.
+        """Wait until the cluster has the App's limits, or the worker stops.
 
         Only the home group has tasks with limits, so the others need not wait while it is down.
         """
         directory = client._directory
-        limits = declared_limits(self._app.tasks.values())
-        while limits and not registering.done() and not worker.is_stopping:
+        while not registering.done() and not worker.is_stopping:
             if self._app.spread and directory.has_groups:
                 directory.keep_fresh(all_groups=False)
                 if directory.home.is_failing:
@@ -159,6 +169,7 @@ class WorkerRuntime:
         worker: Worker,
         writer: asyncio.StreamWriter,
         subscriptions: Subscriptions,
+        limits: DeclaredLimits,
     ) -> None:
         """Send the App's limits, schedules and bindings to the cluster, and then report readiness.
 
@@ -169,7 +180,7 @@ class WorkerRuntime:
             try:
                 cluster = await client.cluster(timeout=_PROBE_SECONDS)
                 changes = await _declare_app(
-                    client, self._app, subscriptions.try_to_bind, self._is_registered
+                    client, self._app, subscriptions.try_to_bind, self._is_registered, limits
                 )
             except RequestError as error:
                 self._rejection = error
@@ -181,7 +192,7 @@ class WorkerRuntime:
                 _log.warning("cluster_unreachable", extra={"error": str(error), "advice": advice})
                 await asyncio.sleep(_PROBE_SECONDS)
                 continue
-            writer.write(link.READY)
+            writer.write((link.LIMITS_PENDING if limits.awaits_upgrade else b"") + link.READY)
             fields = {
                 "app": self._settings.target,
                 "queues": list(self._plan.queues),
@@ -195,8 +206,29 @@ class WorkerRuntime:
             return
 
 
+def _limits_of(app: App, served: Collection[str] | None = None) -> DeclaredLimits:
+    return declared_limits(app.tasks.values(), served, app.spread)
+
+
+async def _complete_limits(
+    client: AsyncClient,
+    limits: DeclaredLimits,
+    registering: asyncio.Task[None],
+    writer: asyncio.StreamWriter,
+) -> None:
+    """If the cluster is too old for the App's limits, declare them after its upgrade."""
+    await asyncio.wait([registering])
+    if limits.awaits_upgrade:
+        await declare_after_upgrade(client, limits)
+        writer.write(link.LIMITS_DECLARED)
+
+
 async def _declare_app(
-    client: AsyncClient, app: App, bind: Callable[[], Awaitable[None]], is_registered: bool = False
+    client: AsyncClient,
+    app: App,
+    bind: Callable[[], Awaitable[None]],
+    is_registered: bool = False,
+    limits: DeclaredLimits | None = None,
 ) -> dict[str, object]:
     """Store the App's limits, schedules, bindings and spread queues, and return log fields.
 
@@ -204,7 +236,7 @@ async def _declare_app(
     keep later changes by operators and deployments, it stores no schedules and only missing limits.
     """
     client = with_codecs(client, app._codecs)  # Schedules contain arguments.
-    limits, schedules = declared_limits(app.tasks.values()), list(app.schedules.values())
+    limits, schedules = _limits_of(app) if limits is None else limits, list(app.schedules.values())
     limited = await sync_limits(client, limits, replaces=not is_registered)
     changed = [] if is_registered else await sync_schedules(client, schedules)
     await bind()
@@ -217,11 +249,12 @@ async def _declare_app(
     return {"schedules": len(schedules), "schedules_changed": changed, "limits_changed": limited}
 
 
-async def declare_once(app: App) -> int:
+async def declare_once(app: App, queues: Collection[str] | None = None) -> int:
     """Store what a starting worker would, without running a task, and return the exit status."""
     async with app.new_async_client("worker") as client:
         bind = Subscriptions(client, app.tasks, queues=()).bind
-        _log.info("app_declared", extra=await _declare_app(client, app, bind))
+        changes = await _declare_app(client, app, bind, limits=_limits_of(app, queues))
+        _log.info("app_declared", extra=changes)
     return link.EXIT_STOPPED
 
 
@@ -283,7 +316,7 @@ def load_and_validate(settings: WorkerSettings) -> tuple[App, QueuePlan]:
     plan = plan_queues(app, settings)
     for task in app.tasks.values():
         task._validate()
-    declared_limits(app.tasks.values())  # This raises if two tasks declare conflicting limits.
+    _limits_of(app, served=())  # This raises if two tasks declare conflicting limits.
     return app, plan
 
 
@@ -308,7 +341,9 @@ def main() -> None:
         _exit(_report_error(error))
     for warning in plan.warnings:
         _log.warning("queue_without_tasks", extra={"advice": warning})
-    runtime = WorkerRuntime(app, settings, plan, parent, logs, link.IS_REGISTERED in sys.argv[4:])
+    is_registered = link.IS_REGISTERED in sys.argv[4:]
+    has_pending_limits = link.HAS_PENDING_LIMITS in sys.argv[4:]
+    runtime = WorkerRuntime(app, settings, plan, parent, logs, is_registered, has_pending_limits)
     _exit(asyncio.run(runtime.run()))
 
 

@@ -308,6 +308,7 @@ class Supervisor:
             return
         successor = self._new_process(process.number, self._start_rest)
         successor.follows_retirement, successor.is_registered = True, process.is_registered
+        successor.has_pending_limits = process.has_pending_limits
         self._processes[self._processes.index(process)] = successor
         self._draining.append(process)
         self._backoffs[process.number] = _BACKOFF_SECONDS  # Reset it: a retirement is no crash.

@@ -50,6 +50,8 @@ class WorkerProcess:
     """Whether it was started in place of a retired process, and has not been ready yet."""
     is_registered: bool = False
     """Whether it, or a retired process that it follows, has stored the App's declarations."""
+    has_pending_limits: bool = False
+    """Whether those of its limits wait for an upgrade of the cluster."""
 
     @property
     def is_running(self) -> bool:
@@ -69,6 +71,9 @@ class WorkerProcess:
         self.is_registered &= self.follows_retirement
         if self.is_registered:
             arguments.append(link.IS_REGISTERED)
+        self.has_pending_limits &= self.is_registered
+        if self.has_pending_limits:
+            arguments.append(link.HAS_PENDING_LIMITS)
         descriptors = [theirs.fileno()]
         if (views_fd := shared_views.descriptor()) is not None:
             arguments.append(f"{link.VIEWS}{views_fd}")
@@ -138,6 +143,10 @@ class WorkerProcess:
         self.heartbeat_at = time.monotonic()
         if link.READY in received:
             self.is_ready, self.is_registered, self.follows_retirement = True, True, False
+        if link.LIMITS_PENDING in received:
+            self.has_pending_limits = True
+        if link.LIMITS_DECLARED in received:
+            self.has_pending_limits = False
         if link.LOADED in received:
             self._on_loaded()
         if link.RETIRED in received:
