@@ -19,8 +19,9 @@ from tests.support.examples import examples
 from tests.support.state_machine import command_strategies as some
 from tests.support.state_machine.comparison import TIGHT, Pair, lay_out, restore_layout
 from tests.support.state_machine.machines import effects_of, entry, task_id
-from tests.support.state_machine.model import feeds, steps, topics
-from tests.support.state_machine.samples import example_counts
+from tests.support.state_machine.model import feeds, queries, steps, topics
+from tests.support.state_machine.samples import example_counts, seeds
+from tests.support.state_machine.tenant_logs import TenantLog
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits
@@ -79,7 +80,9 @@ def loaded(machine: Machine, which: int) -> Machine:
     return copy
 
 
-set_first = some.weighted(some.key_limits, some.key_limits, some.queue_settings, some.settings)
+set_first = some.weighted(
+    some.key_limits, some.key_limits, some.task_limits, some.queue_settings, some.settings
+)
 
 
 class Comparison(RuleBasedStateMachine):
@@ -205,6 +208,9 @@ class Comparison(RuleBasedStateMachine):
         for queue in (*some.QUEUES, "check"):
             assert self.pair.queue_seen(queue) == model.queue_status(queue)
             assert machine.ready_count(queue) == model.ready_count(queue)
+            shown = machine.queue_limits(queue)
+            assert shown.overrides == queries.overrides(model.world, queue)
+            assert shown.backlogs == queries.backlogs(model.world, queue)
         assert machine.settings() == model.settings()
         assert machine.bindings.rows() == [x for _, x in sorted(model.world.bindings.items())]
         for key in "uvw":
@@ -240,6 +246,22 @@ def test_state_machine_matches_the_model(
         Comparison,
         settings=settings(max_examples=max_examples, stateful_step_count=40, deadline=None),
     )
+
+
+@pytest.mark.parametrize("seed", seeds(20, examples(120)))
+def test_backlogs_behind_limits_match_the_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "PARKED_PER_TURN", [2, 3, 100][seed % 3])
+    restore_layout(monkeypatch)
+    log, comparison = TenantLog(seed), Comparison()
+    pair = comparison.pair
+    pair.apply(log.first_commands(), 0, 0)
+    for number in range(50):
+        pair.apply(log.commands(pair.scene()), log.step_ms(), log.step_ms())
+        if number % 5 == 0:
+            comparison.snapshot(1)
+        comparison.replicas_are_equal()
+        comparison.queries_match_the_model()
+        comparison.what_is_due_next_is_known()
 
 
 def test_task_replaced_by_its_own_child_is_evicted_in_order(

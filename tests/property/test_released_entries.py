@@ -24,6 +24,7 @@ from tests.support.state_machine.command_strategies import (
     OF_LIFECYCLE,
     OF_OPEN_WAITS,
     OF_STEPS,
+    OF_TASK_LIMITS,
     OF_TOPICS,
 )
 from tests.support.state_machine.samples import sample_of
@@ -72,6 +73,7 @@ SINCE: Final = {
     FreeSlots: 12,
     MarkSecrets: 12,
     **dict.fromkeys(OF_FOLLOW_UPS, 12),
+    **dict.fromkeys(OF_TASK_LIMITS, 12),
 }
 """The entry version that introduced each command."""
 RECORDINGS: Final = sorted(FIXTURES.glob("entries_*.bin"))

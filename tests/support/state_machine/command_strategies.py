@@ -114,6 +114,13 @@ from raftq.protocol.options import (
 )
 from raftq.protocol.placement import in_group
 from raftq.protocol.steps import FailedStep
+from raftq.protocol.task_limits import (
+    UNLIMITED_KEY,
+    DeclareLimit,
+    LimitedTask,
+    SetOverride,
+    WithdrawLimit,
+)
 from raftq.protocol.topics import (
     OVERRIDABLE,
     Bind,
@@ -183,6 +190,7 @@ unique_keys = st.sampled_from(["u1", "u2"])
 order_keys = st.sampled_from(["o1", "o1", "o2"])
 limit_keys = st.sampled_from(["l1", "l1", "l2"])
 fair_keys = st.sampled_from(["f1", "f2", "f3"])
+_keys_or_unlimited = st.sampled_from(["l1", "l1", "l1", "l2", UNLIMITED_KEY])
 ttls_ms = st.sampled_from([1, 1_000, 10_000, limits.RESULT_RETENTION_MS])
 policies = st.sampled_from(list(OnParentFailure))
 conflicts = st.sampled_from(list(OnConflict))
@@ -209,7 +217,7 @@ _ONE_EACH: Final[dict[str, Strategy]] = {
     "backoff": backoffs,
     "crashes_max": st.integers(0, 2),
     "order_key": order_keys,
-    "limit_key": limit_keys,
+    "limit_key": _keys_or_unlimited,
     "fair_key": fair_keys,
     "result_ttl_ms": ttls_ms,
 }
@@ -387,11 +395,20 @@ queue_settings: st.SearchStrategy[Command] = st.builds(
     ),
 )
 queue_deletions: st.SearchStrategy[Command] = st.builds(DeleteQueue, queues)
-key_limits: st.SearchStrategy[Command] = st.builds(
-    SetLimit,
-    limit_keys,
-    st.builds(KeyLimit, st.sampled_from([None, 1, 1, 2]), st.one_of(st.none(), rates)),
+_limits = st.builds(KeyLimit, st.sampled_from([None, 1, 1, 2]), st.one_of(st.none(), rates))
+_limits_or_none = weighted(_limits, _limits, st.just(KeyLimit()))
+_limited_tasks = st.lists(
+    st.builds(LimitedTask, queues, names, st.sampled_from([True, True, False])), max_size=3
 )
+key_limits: st.SearchStrategy[Command] = st.builds(SetLimit, _keys_or_unlimited, _limits)
+OF_TASK_LIMITS: Final[Kinds] = {
+    DeclareLimit: st.builds(
+        DeclareLimit, _keys_or_unlimited, _limits_or_none, _limits_or_none, _limited_tasks
+    ),
+    WithdrawLimit: st.builds(WithdrawLimit, _limited_tasks),
+    SetOverride: st.builds(SetOverride, queues, names, _limits_or_none, st.none() | fair_keys),
+}
+task_limits = weighted(*[OF_TASK_LIMITS[DeclareLimit]] * 2, *OF_TASK_LIMITS.values())
 quotas: st.SearchStrategy[Command] = st.builds(
     SetQuota,
     st.builds(
@@ -438,7 +455,7 @@ settings: st.SearchStrategy[Command] = st.one_of(
     queue_settings, key_limits, quotas, schedule_settings, queue_deletions
 )
 _about_tasks = weighted(cancels, confirms, confirms, edits, sweeps)
-_setting = weighted(settings, settings, key_limits, fires)
+_setting = weighted(settings, settings, key_limits, task_limits, fires)
 
 
 def commands_about(tasks: st.SearchStrategy[NewTask]) -> st.SearchStrategy[Command]:
@@ -691,6 +708,12 @@ _early_evictions = st.builds(
     st.sampled_from([0, 0, START_AT_MS + 700]),
     st.sampled_from([0, START_AT_MS + 1_500]),
 )
+_NAMED: Final[dict[str, Strategy]] = {"name": names}
+_tenant_tasks = weighted(
+    *[some(TaskOptions, _NAMED | _FAIR)] * 2,
+    some(TaskOptions, _NAMED, limit_key=_keys_or_unlimited, **_FAIR, **_ORDER),
+    some(TaskOptions, _NAMED | _DEBOUNCE, limit_key=_keys_or_unlimited, **_FAIR),
+)
 DURABLE: Final[dict[str, st.SearchStrategy[Command]]] = {
     "steps": _durable_commands(
         st.one_of(*THEMES.values()), _step_leases, OF_STEPS[Suspend], *[*OF_STEPS.values()] * 2
@@ -719,6 +742,11 @@ DURABLE: Final[dict[str, st.SearchStrategy[Command]]] = {
     ),
     "evictions": _durable_commands(
         _dependent, reports, recalls, st.just(EvictOutcomes()), _early_evictions
+    ),
+    "tenants": _durable_commands(
+        _tenant_tasks,
+        *[task_limits, enqueues_of(tasks_with(_tenant_tasks)), _step_leases] * 2,
+        *(OF_TASK_LIMITS[SetOverride], OF_STEPS[Suspend], _chosen_leases, _freed_slots),
     ),
     "resuming": _durable_commands(_dependent, deaths, deaths, _retries),
     "debounce": _durable_commands(
@@ -779,6 +807,7 @@ KINDS: Final[Kinds] = {
     **OF_FOLLOW_UPS,
     **OF_TOPICS,
     **OF_HISTORY,
+    **OF_TASK_LIMITS,
     **_enqueues(new_tasks),
     **_reports_with(new_tasks),
     Lease: leases,

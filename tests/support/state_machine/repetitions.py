@@ -99,6 +99,7 @@ from raftq.protocol.options import (
 )
 from raftq.protocol.replies import CommandReply, Done
 from raftq.protocol.steps import FailedStep, Recorded, RecordedStep, StepKind
+from raftq.protocol.task_limits import DeclareLimit, LimitedTask, SetOverride, WithdrawLimit
 from raftq.protocol.topics import Bind, OverridingPublish, Publish, PublishFollowUp, Unbind
 from raftq.protocol.values import AddToValue, DeleteValues, ReleaseResults, SetResult, SetValue
 
@@ -146,6 +147,8 @@ _OPEN: Final = GroupEntry(1, "extra", ["127.0.0.1:1"], GroupState.OPEN)
 _DRAINING: Final = GroupEntry(1, "extra", ["127.0.0.1:1"], GroupState.DRAINING)
 _JOIN: Final = JoinGroup("home", 1)
 _SPREAD: Final = SpreadQueue(SpreadSettings("q", 0))
+_LIMITED: Final = [LimitedTask("q", "f")]
+_DECLARE: Final = DeclareLimit("k", KeyLimit(5), KeyLimit(1), _LIMITED)
 
 STORIES: Final[Mapping[type[Command], Story]] = {
     Enqueue: Story([], _TASK, [_lease("r"), Ack([AckItem(1)])]),
@@ -292,6 +295,11 @@ STORIES: Final[Mapping[type[Command], Story]] = {
     AddToValue: Story([], AddToValue("k", 1, 0)),
     DeleteValues: Story([SetValue("k", 0, b"1")], DeleteValues(["k"]), [SetValue("k", 0, b"2")]),
     SetLimit: Story([], SetLimit("k", KeyLimit(1)), [SetLimit("k", KeyLimit(2))]),
+    DeclareLimit: Story([], _DECLARE, [SetLimit("k", KeyLimit(2))]),
+    WithdrawLimit: Story([_DECLARE], WithdrawLimit(_LIMITED), [_DECLARE]),
+    SetOverride: Story(
+        [], SetOverride("q", "f", KeyLimit(1)), [SetOverride("q", "f", KeyLimit(2))]
+    ),
     SetQuota: Story([], SetQuota(Quota(tasks_max=5)), [SetQuota(Quota(tasks_max=6))]),
     SetSchedule: Story(
         [], SetSchedule("s", _HOURLY, TICK_MS), [SetSchedule("s", _EVERY_MINUTE, TICK_MS)]

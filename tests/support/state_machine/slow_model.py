@@ -13,9 +13,9 @@ from tests.support.state_machine.model import (
     control,
     enqueues,
     feeds,
+    lanes,
     leases,
     lifecycle,
-    limit_keys,
     queries,
     recall,
     records,
@@ -23,6 +23,7 @@ from tests.support.state_machine.model import (
     settle,
     steps,
     stored_responses,
+    task_limits,
     topics,
 )
 from tests.support.state_machine.model.moves import (
@@ -54,7 +55,6 @@ from raftq.protocol.commands import (
     FreeSlots,
     Lease,
     Requeue,
-    SetLimit,
     SetQueue,
     SetQuota,
     SetSchedule,
@@ -126,6 +126,7 @@ class SlowModel:
             | feeds.RULES
             | steps.RULES
             | lifecycle.RULES
+            | task_limits.RULES
         )
         if rule := rules.get(type(command)):
             return rule(world, command)
@@ -173,7 +174,6 @@ class SlowModel:
         | Sweep
         | SetQueue
         | DeleteQueue
-        | SetLimit
         | SetQuota
         | SetSchedule
         | DeleteSchedule
@@ -193,8 +193,6 @@ class SlowModel:
                 return control.set_queue(world, command)
             case DeleteQueue():
                 return control.delete_queue(world, command.queue)
-            case SetLimit():
-                return control.set_limit(world, command)
             case SetQuota():
                 return control.set_quota(world, command.quota)
             case SetSchedule():
@@ -220,7 +218,7 @@ class SlowModel:
 
     def ready_count(self, queue: str) -> int:
         """Return how many tasks of a queue could be leased now."""
-        return leases.leasable(self.world, queue)
+        return queries.ready_count(self.world, queue)
 
     def settings(self) -> Settings:
         return queries.settings(self.world)
@@ -242,7 +240,7 @@ class SlowModel:
             x.cancellation.by_ms for x in world.tasks if x.cancellation and x.cancellation.by_ms
         ]
         return min(
-            [*starts, *ends, *leases.tokens_at_ms(world), *limit_keys.tokens_at_ms(world)],
+            [*starts, *ends, *leases.tokens_at_ms(world), *lanes.tokens_at_ms(world)],
             default=None,
         )
 
@@ -263,7 +261,6 @@ class SlowModel:
                 ],
                 world.tokens,
                 world.steps,
-                [(each.key, each.limit) for each in world.limits],
                 world.uniques,
                 world.quota,
                 world.bindings,
@@ -278,7 +275,6 @@ class SlowModel:
 
 
 def _pass_time(world: World, lease_advance_ms: int, wall_at_ms: int) -> None:
-    before_ms = world.wall_now_ms
     world.lease_now_ms += lease_advance_ms
     world.wall_now_ms = max(world.wall_now_ms, wall_at_ms)
     held = world.where(lambda each: each.lease is not None)
@@ -292,7 +288,7 @@ def _pass_time(world: World, lease_advance_ms: int, wall_at_ms: int) -> None:
     for task in sorted(due, key=lambda each: (each.not_before_at_ms, each.number)):
         if task.state is SCHEDULED:
             pass_gates(world, task, 1, is_at_start=True)
-    limit_keys.tokens_came(world, before_ms)
+    lanes.pass_time(world)
     world.uniques = [each for each in world.uniques if not 0 < each.until_ms <= world.wall_now_ms]
     notify_children(world)
     recall.release_held(world)

@@ -16,6 +16,15 @@ class SlowBucket:
     """A negative level is a debt, from taking more tokens than were available."""
     at_ms: int = 0
 
+    @classmethod
+    def idle(cls, rate: Rate, now_ms: int) -> "SlowBucket":
+        """Return a bucket that has not been used for a long time."""
+        return cls(rate, _most(rate), now_ms)
+
+    def refill_ms(self, now_ms: int) -> int:
+        """Return the time until the bucket is like an idle one."""
+        return ceil((_most(self.rate) - self.level(now_ms)) * self.rate.per_ms / self.rate.count)
+
     def set_rate(self, rate: Rate | None, now_ms: int) -> None:
         """Switch rates, rounding the level down to the new rate's unit. A new bucket is full."""
         if rate is not None and rate != self.rate:

@@ -1,8 +1,7 @@
 """Cancel, confirm, edit, bulk actions and settings."""
 
 from msgspec import UNSET, structs
-from tests.support.state_machine.model import debounce, limit_keys, moves
-from tests.support.state_machine.model.buckets import SlowBucket
+from tests.support.state_machine.model import debounce, moves, task_limits
 from tests.support.state_machine.model.lines import change, to_back
 from tests.support.state_machine.model.moves import end, pass_gates, release, take_out
 from tests.support.state_machine.model.world import (
@@ -14,15 +13,14 @@ from tests.support.state_machine.model.world import (
     LEASED,
     READY,
     WAITING,
-    SlowLimit,
     SlowTask,
     World,
 )
 
 from raftq.protocol import limits
-from raftq.protocol.commands import ChosenSweep, Edit, SetLimit, SetQueue, Sweep
+from raftq.protocol.commands import ChosenSweep, Edit, SetQueue, Sweep
 from raftq.protocol.fields import SweepAction
-from raftq.protocol.options import KeyLimit, QueueChanges, QueueSettings, Quota, TaskFilter
+from raftq.protocol.options import QueueChanges, QueueSettings, Quota, TaskFilter
 from raftq.protocol.replies import Done, Rejected, Settled, SettledTask, Swept
 
 UNKNOWN = SettledTask(None, "unknown_task")
@@ -313,6 +311,7 @@ def delete_queue(world: World, name: str) -> Done | Rejected:
     for task in world.where(lambda each: each.queue == name and each.is_resumable):
         moves.cancel(world, task)
     moves.notify_children(world)
+    task_limits.remove_overrides(world, name)
     set_queue(world, SetQueue(name, QueueChanges(**structs.asdict(QueueSettings()))))
     queue.is_deleted = True
     if not queue.is_recorded:
@@ -320,24 +319,6 @@ def delete_queue(world: World, name: str) -> Done | Rejected:
     queue.expires_unused_ms = queue.history_ms = None
     world.bindings = {key: each for key, each in world.bindings.items() if each.queue != name}
     world.step()
-    return Done(True, world.index)
-
-
-def set_limit(world: World, command: SetLimit) -> Done | Rejected:
-    found = world.limit(command.key)
-    if (found.limit if found else KeyLimit()) == command.limit:
-        return Done(False, world.index)
-    if found is None and len(world.limits) >= limits.LIMITS_MAX:
-        return Rejected("invalid_request", "")
-    world.step()
-    if found is None:
-        found = SlowLimit(command.key, command.limit, SlowBucket())
-        world.limits.append(found)
-    found.limit = command.limit
-    found.starts.set_rate(command.limit.rate, world.wall_now_ms)
-    if command.limit == KeyLimit():
-        world.limits.remove(found)
-    limit_keys.is_changed(world, command.key)
     return Done(True, world.index)
 
 

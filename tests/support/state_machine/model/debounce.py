@@ -1,9 +1,11 @@
 """Debouncing: the newest call of a key stands for the calls that have not started."""
 
 from msgspec import structs
-from tests.support.state_machine.model import limit_keys
+from tests.support.state_machine.model import lanes
+from tests.support.state_machine.model.lines import change
 from tests.support.state_machine.model.moves import end, has_order_key, pass_gates, take_out
 from tests.support.state_machine.model.world import (
+    BLOCKED,
     CANCELLED,
     DEAD,
     FINISHED_STATES,
@@ -62,17 +64,21 @@ def _inherits_position(world: World, task: SlowTask, older: SlowTask) -> bool:
 def _take_position(world: World, task: SlowTask, older: SlowTask) -> None:
     task.inherited_number, task.became_ready_at_ms = older.seniority, older.ready_at_ms
     world.tasks.append(task)
-    if older.state is not READY or _line(task) != _line(older):
+    was_ready, is_same_line = older.state is READY, _line(task) == _line(older)
+    if not is_same_line:
         take_out(world, older)
-        end(world, older, CANCELLED)
-        pass_gates(world, task, 3, is_back=True)
-        return
-    task.state, task.place = READY, older.place
-    if older.limit_key is not None:
-        limit_keys.is_gone(world, older.limit_key, older.queue)
+    elif was_ready:
+        task.state, task.place = READY, older.place
     end(world, older, CANCELLED)
-    has_order_key(world, task)
-    world.events.append((READY, task.queue, task.new.id))
+    is_in_lane = is_same_line and lanes.inherit(world, task, older)
+    if is_same_line and was_ready:
+        has_order_key(world, task)
+        world.events.append((READY, task.queue, task.new.id))
+    elif is_in_lane:
+        has_order_key(world, task)
+        change(world, task, BLOCKED, "limit_key")
+    else:
+        pass_gates(world, task, 3, is_back=True)
 
 
 def outdate_dead(world: World, started: SlowTask) -> None:

@@ -1,13 +1,7 @@
 """Selects the next tasks, applies the limits, and grants leases."""
 
+from tests.support.state_machine.model import gates, lanes
 from tests.support.state_machine.model.debounce import outdate_dead
-from tests.support.state_machine.model.limit_keys import (
-    has_slot,
-    is_free,
-    is_gone,
-    is_released,
-    park,
-)
 from tests.support.state_machine.model.lines import change, charge, first_of_line, to_front
 from tests.support.state_machine.model.moves import end, notify_children, take_out
 from tests.support.state_machine.model.world import (
@@ -68,11 +62,11 @@ def _has_no_token(world: World, queue: str) -> bool:
     return found is not None and found.starts.whole(world.wall_now_ms) == 0
 
 
-def leasable(world: World, queue: str) -> int:
-    """Return how many tasks of a queue could be leased now, but for limit keys."""
-    ready = world.where(lambda each: (each.state, each.queue) == (READY, queue))
+def leasable(world: World, queue: str, coming: int) -> int:
+    """Return how many tasks of a queue could be leased if more were ready, but for task limits."""
+    count = len(world.where(lambda each: (each.state, each.queue) == (READY, queue))) + coming
     its_room = room(world, queue)
-    return len(ready) if its_room is None else min(len(ready), its_room)
+    return count if its_room is None else min(count, its_room)
 
 
 def tokens_at_ms(world: World) -> list[int]:
@@ -108,47 +102,71 @@ def lease(world: World, command: Lease, chosen: list[int] | None = None) -> Leas
 
 def _lease_from(world: World, queue: str, command: Lease, granted: list[SlowTask], chosen) -> bool:
     """Grant tasks of one queue, and return whether later queues may be tried."""
-    parked, numbers = 0, iter(chosen or ())
-    while len(granted) < command.count and parked < limits.PARKED_PER_COMMAND_MAX:
-        task = first_ready(world, queue)
-        if task is None or room(world, queue) == 0:
+    wanted = command.count - len(granted)
+    if first_ready(world, queue) is None or not wanted:
+        return True
+    has_lanes = any(lane.line[0] == queue for lane in world.lanes)
+    count = len(granted) + min(wanted, leasable(world, queue, wanted if has_lanes else 0))
+    start_count = command.count - (command.prefetch if isinstance(command, WorkerLease) else 0)
+    if count > max(start_count, len(granted)) and _queue_forbids_prefetch(world, queue):
+        _lease_up_to(world, queue, command, granted, chosen, start_count)
+        return False
+    return _lease_up_to(world, queue, command, granted, chosen, count)
+
+
+def _lease_up_to(world, queue, command, granted, chosen, count) -> bool:
+    passed_over = parked_in_a_row = 0
+    numbers, delegate = iter(chosen or ()), None
+    while len(granted) < count and passed_over < limits.PARKED_PER_COMMAND_MAX:
+        task, is_front = _next_task(world, queue, None if chosen is None else numbers, delegate)
+        if task is None:
             return True
-        if _has_no_token(world, queue):
-            task = min(_resuming(world, queue), key=lambda each: each.priority)
+        delegate = None
+        if _passes_over(world, task, command):
+            passed_over += 1
+            continue
+        if lanes.must_wait(world, task, is_front=is_front):
+            lanes.park(world, task, is_front=is_front)
+            passed_over, parked_in_a_row = passed_over + 1, parked_in_a_row + 1
+            if parked_in_a_row % limits.PARKED_PER_TURN == 0:
+                delegate = lanes.delegate_ahead_of(world, task)
+            continue
         is_worker = isinstance(command, WorkerLease)
         is_prefetch = is_worker and len(granted) >= command.count - command.prefetch
-        if is_prefetch and _queue_forbids_prefetch(world, queue):
-            return False
-        if chosen is not None and not _has_no_token(world, queue):
-            ready = {
-                x.number: x for x in world.tasks if x.queue == queue and _may_be_chosen(world, x)
-            }
-            if (task := next(filter(None, map(ready.get, numbers)), None)) is None:
-                return True
-            if task.state is not READY:
-                to_front(world, task)
-        if _passes_over(world, task, command):
-            parked += 1
-            continue
         crashed = task.crashes > 0 and task.history[-1].end in ("crashed", "lease ran out")
         if is_prefetch and (crashed or _task_forbids_prefetch(world, task)):
             return False
         payload_bytes = sum(len(each.leased_payload) for each in [*granted, task])
         if granted and payload_bytes > limits.LEASE_REPLY_BYTES_MAX:
             return True
-        if chosen is None and not _has_no_token(world, queue):
+        if is_front:
             charge(world, task)
         _grant(world, task, command)
         granted.append(task)
+        parked_in_a_row = 0
         if is_worker and crashed:
             return False
     return True
 
 
+def _next_task(world, queue, numbers, delegate) -> tuple[SlowTask | None, bool]:
+    """Return the next task to consider, and whether it is taken from the front of the queue."""
+    if (front := first_ready(world, queue)) is None:
+        return None, False
+    if _has_no_token(world, queue):
+        return min(_resuming(world, queue), key=lambda each: each.priority, default=None), False
+    if numbers is None:
+        return (delegate, False) if delegate else (front, True)
+    ready = {x.number: x for x in world.tasks if x.queue == queue and _may_be_chosen(world, x)}
+    task = next(filter(None, map(ready.get, numbers)), None)
+    if task and task.state is not READY:
+        take_out(world, task)
+        to_front(world, task)
+    return task, False
+
+
 def _may_be_chosen(world: World, task: SlowTask) -> bool:
-    return task.state is READY or (
-        task.blocked_by == "limit_key" and is_free(world, task.limit_key)
-    )
+    return task.state is READY or (task.blocked_by == "limit_key" and gates.admits(world, task))
 
 
 def _passes_over(world: World, task: SlowTask, command: Lease) -> bool:
@@ -163,8 +181,6 @@ def _passes_over(world: World, task: SlowTask, command: Lease) -> bool:
     elif 0 < task.expires_at_ms <= world.wall_now_ms:  # It has resumed too late.
         take_out(world, task)
         end(world, task, EXPIRED)
-    elif not (has_slot if task.is_resuming else is_free)(world, task.limit_key):
-        park(world, task)
     else:
         return False
     return True
@@ -182,7 +198,7 @@ def _task_forbids_prefetch(world: World, task: SlowTask) -> bool:
     parents = world.where(lambda each: each.new.id in task.parents)
     if options.on_parent_failure == "run" and not all(each.is_final for each in parents):
         return True
-    return bool(has_deadline or options.crashes_max or world.limit(options.limit_key))
+    return bool(has_deadline or options.crashes_max or gates.is_limited(world, task))
 
 
 def _grant(world: World, task: SlowTask, command: Lease) -> None:
@@ -196,11 +212,7 @@ def _grant(world: World, task: SlowTask, command: Lease) -> None:
     task.lease = SlowLease(command.worker, deadline_ms, world.wall_now_ms)
     if task.home_queue is None:  # Otherwise the lease is only for its check.
         task.expires_at_ms = 0
-        limit = world.limit(task.limit_key)
-        if limit is not None:
-            limit.starts.take(tokens, world.wall_now_ms)
-        if task.limit_key is not None:
-            is_gone(world, task.limit_key, task.queue)
+    lanes.start(world, task, needs_token=tokens > 0)
     world.queue_made(task.queue).starts.take(tokens, world.wall_now_ms)
 
 
@@ -209,7 +221,7 @@ def free_slots(world: World, tokens: list[int]) -> bool:
     for task in [holder(world, token) for token in tokens]:
         if task and task.lease.has_slot:
             task.lease.has_slot, is_changed = False, True
-            is_released(world, task.limit_key)
+            lanes.release(world, task)
     return is_changed
 
 

@@ -1,7 +1,7 @@
 """The gates that a waiting task passes, and the ways in which it finishes."""
 
 from google_crc32c import value as crc32c
-from tests.support.state_machine.model import limit_keys
+from tests.support.state_machine.model import lanes
 from tests.support.state_machine.model.lines import change, hide, to_back, to_front
 from tests.support.state_machine.model.world import (
     BLOCKED,
@@ -308,17 +308,14 @@ def finish(world: World, task: SlowTask, result: bytes | None) -> None:
 def release(world: World, task: SlowTask, by: str) -> None:
     """End the lease of a task, and free its slots."""
     had_slot, task.lease, task.ended_by = task.lease.has_slot, None, by
-    if had_slot and task.limit_key is not None:
-        limit_keys.is_released(world, task.limit_key)
+    if had_slot:
+        lanes.release(world, task)
 
 
 def take_out(world: World, task: SlowTask) -> None:
     """Take a waiting task from its place, to give it another."""
-    was_ready = task.state is READY
     hide(world, task)
-    key = task.options.limit_key
-    if was_ready and key is not None:
-        limit_keys.is_gone(world, key, task.queue)
+    lanes.leave(world, task)
 
 
 # ---------------------------------------------------------------- failures

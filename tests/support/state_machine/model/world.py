@@ -12,6 +12,7 @@ from raftq.protocol.fields import TaskState
 from raftq.protocol.options import KeyLimit, NewTask, QueueSettings, Quota, Schedule, TaskOptions
 from raftq.protocol.replies import Attempt, CommandReply, SettledTask
 from raftq.protocol.steps import ChildOutcome, FailedStep, RecordedStep, UnreadSignal, Wait
+from raftq.protocol.task_limits import NO_LIMIT
 
 SCHEDULED, BLOCKED, READY = TaskState.SCHEDULED, TaskState.BLOCKED, TaskState.READY
 LEASED, DONE, DEAD = TaskState.LEASED, TaskState.DONE, TaskState.DEAD
@@ -179,11 +180,6 @@ class SlowTask:
         return self.options.name or self.function
 
     @property
-    def limit_key(self) -> str | None:
-        """Return the limit key that it uses when it is leased: none while it is checked."""
-        return None if self.home_queue is not None else self.options.limit_key
-
-    @property
     def fair_key(self) -> str:
         """Return its fair key; a task without one has the empty one."""
         return self.options.fair_key or ""
@@ -250,13 +246,61 @@ class SlowLine:
     times: dict[str, int] = field(default_factory=dict[str, int])
 
 
+@dataclass(eq=False)
+class SlowGate:
+    """The limits of a limit key, or the overrides of a task name. A tenant is a fair key."""
+
+    id: tuple[str, str]
+    """A queue and a task name, or "" and a limit key."""
+    limit: KeyLimit = NO_LIMIT
+    per_tenant: KeyLimit = NO_LIMIT
+    overrides: dict[str, KeyLimit] = field(default_factory=dict)
+    starts: SlowBucket = field(default_factory=SlowBucket)
+    tenant_starts: dict[str, SlowBucket] = field(default_factory=dict)
+    review_at_ms: int | None = None
+    tenant_reviews_at_ms: dict[str, int | None] = field(default_factory=dict)
+
+    @property
+    def is_limited(self) -> bool:
+        return any(x != NO_LIMIT for x in (self.limit, self.per_tenant, *self.overrides.values()))
+
+    def limit_of(self, tenant: str) -> KeyLimit:
+        return self.overrides.get(tenant, self.per_tenant)
+
+
 @dataclass
-class SlowLimit:
-    """A limit key that has a limit."""
+class SlowDeclaration:
+    """The limit key of the calls that have none, from the number `first` to `last`."""
 
     key: str
-    limit: KeyLimit
-    starts: SlowBucket
+    is_default_queue: bool
+    first: int
+    last: int | None = None
+
+    def covers(self, number: int) -> bool:
+        return self.first <= number and (self.last is None or number <= self.last)
+
+
+@dataclass(eq=False)
+class SlowLane:
+    """The parked tasks that have the same queue, priority and gates."""
+
+    line: tuple[str, int]
+    gates: list[SlowGate]
+    tasks: list[SlowTask] = field(default_factory=list)
+    delegate: SlowTask | None = None
+    """The one of `tasks` that is ready."""
+    now: int = 0
+    times: dict[str, int] = field(default_factory=dict)
+    """The virtual time of each tenant that has tasks."""
+    open: set[str] = field(default_factory=set)
+    """The tenants whose limits admitted a task when they were last reviewed."""
+
+    def tasks_of(self, tenant: str) -> list[SlowTask]:
+        return [task for task in self.tasks if task.fair_key == tenant]
+
+    def parked(self) -> list[SlowTask]:
+        return [task for task in self.tasks if task is not self.delegate]
 
 
 @dataclass
@@ -315,7 +359,12 @@ class World:
     lines: list[SlowLine] = field(default_factory=list[SlowLine])
     order_lines: dict[str, list[int]] = field(default_factory=dict[str, list[int]])
     """The numbers of the tasks queued for each order key, starting with the holder."""
-    limits: list[SlowLimit] = field(default_factory=list[SlowLimit])
+    gates: dict[tuple[str, str], SlowGate] = field(default_factory=dict)
+    declarations: dict[tuple[str, str], SlowDeclaration] = field(default_factory=dict)
+    """By queue and task name."""
+    overridden: set[tuple[str, str]] = field(default_factory=set)
+    lanes: list[SlowLane] = field(default_factory=list)
+    """The one that had a turn longest ago comes first."""
     uniques: list[SlowUnique] = field(default_factory=list[SlowUnique])
     quota: Quota = field(default_factory=Quota)
     intake: SlowBucket = field(default_factory=SlowBucket)
@@ -389,9 +438,11 @@ class World:
         self.lines.append(SlowLine(queue, priority))
         return self.lines[-1]
 
-    def limit(self, key: str | None) -> SlowLimit | None:
-        """Return what is set for a limit key."""
-        return next((each for each in self.limits if each.key == key), None)
+    def gate(self, queue: str, name: str) -> SlowGate:
+        """Return a gate, which has no limits at first."""
+        if (queue, name) not in self.gates:
+            self.gates[queue, name] = SlowGate((queue, name))
+        return self.gates[queue, name]
 
     def step(self) -> int:
         """Return a number greater than all before."""

@@ -1,0 +1,231 @@
+"""Parked tasks: which task must wait, and which one becomes the delegate of its lane."""
+
+from tests.support.state_machine.model.gates import (
+    admits,
+    gates_of,
+    is_limited,
+    leased,
+    take_tokens,
+    tenant_free,
+    tenant_limit,
+    token_at_ms,
+    total_free,
+)
+from tests.support.state_machine.model.lines import STRIDE, change, charge, to_front
+from tests.support.state_machine.model.world import BLOCKED, SlowGate, SlowLane, SlowTask, World
+
+from raftq.protocol import limits
+
+_EVICTION_INTERVAL_MS = 1_000
+
+
+def lanes_of(world: World, gate: SlowGate) -> list[SlowLane]:
+    """Return the lanes of a gate by queue, priority and turn."""
+    return sorted([lane for lane in world.lanes if gate in lane.gates], key=lambda lane: lane.line)
+
+
+def lane_for(world: World, task: SlowTask) -> SlowLane | None:
+    """Return the lane in which a task would be parked, if it exists."""
+    wanted = (task.queue, task.priority), gates_of(world, task)
+    return next((lane for lane in world.lanes if (lane.line, lane.gates) == wanted), None)
+
+
+def lane_with(world: World, task: SlowTask) -> SlowLane | None:
+    """Return the lane in which a task is parked or is the delegate."""
+    return next((lane for lane in world.lanes if any(x is task for x in lane.tasks)), None)
+
+
+def delegate_ahead_of(world: World, task: SlowTask) -> SlowTask | None:
+    """Return the oldest delegate that shares a gate, the queue and the priority with a task."""
+    rivals = [lane for gate in gates_of(world, task) for lane in lanes_of(world, gate)]
+    delegates = [x.delegate for x in rivals if x.delegate and x.line == (task.queue, task.priority)]
+    return min(delegates, key=lambda each: each.seniority, default=None)
+
+
+def must_wait(world: World, task: SlowTask, *, is_front: bool) -> bool:
+    """Return whether a limit rejects a task, or the task would overtake parked ones."""
+    if not is_limited(world, task):
+        return False
+    if not admits(world, task, needs_token=not task.is_resuming):
+        return True
+    if task.is_resuming or not is_front or lane_with(world, task):
+        return False
+    lane = lane_for(world, task)
+    return bool((lane and lane.tasks_of(task.fair_key)) or delegate_ahead_of(world, task))
+
+
+def followers(world: World, queue: str) -> int:
+    """Return the estimate of how many parked tasks could be leased after a queue's delegates."""
+    lanes = [lane for lane in world.lanes if lane.line[0] == queue and lane.delegate]
+    count = 0
+    for lane in lanes if len(lanes) <= limits.PARKED_PER_TURN else ():
+        per_tenant = max(1, tenant_free(world, lane.gates, lane.delegate.fair_key))
+        most = min(total_free(world, lane.gates), len(lane.open) * per_tenant, len(lane.tasks))
+        count += max(0, most - 1)
+    return count
+
+
+def tokens_at_ms(world: World) -> list[int]:
+    """Return the times at which parked tasks get a token."""
+    buckets = []
+    for lane in world.lanes:
+        for gate in lane.gates:
+            rated = [x for x in lane.times if tenant_limit(gate, lane.gates, x).rate]
+            buckets += [gate.starts, *map(gate.tenant_starts.get, rated)]
+    return [at_ms for bucket in buckets if (at_ms := token_at_ms(world, bucket))]
+
+
+# ---------------------------------------------------------------- entering and leaving
+
+
+def park(world: World, task: SlowTask, *, is_front: bool) -> None:
+    """Park a task that was about to be leased."""
+    if (lane := lane_with(world, task)) is not None:
+        change(world, task, BLOCKED, "limit_key")
+        lane.delegate = None
+        for gate in lane.gates:
+            _choose_delegate(world, gate, lane.line)
+        return
+    lane = lane_for(world, task)
+    ahead = lane.tasks_of(task.fair_key) if lane else []
+    if is_front and not task.is_resuming and ahead and len(ahead) % limits.PARKED_PER_TURN == 0:
+        charge(world, task)
+    change(world, task, BLOCKED, "limit_key")
+    if enter(world, task):
+        review(world, gates_of(world, task), task.fair_key)
+
+
+def enter(world: World, task: SlowTask) -> bool:
+    """Add a task to its lane, and return whether it is the only one of its tenant there."""
+    if (lane := lane_for(world, task)) is None:
+        lane = SlowLane((task.queue, task.priority), gates_of(world, task))
+        world.lanes.append(lane)
+    lane.times.setdefault(task.fair_key, lane.now + _stride(world, task))
+    lane.tasks.append(task)
+    return len(lane.tasks_of(task.fair_key)) == 1
+
+
+def _stride(world: World, task: SlowTask) -> int:
+    return STRIDE // world.settings(task.queue).fair_weights.get(task.fair_key, 1)
+
+
+def drop(world: World, lane: SlowLane, task: SlowTask) -> None:
+    """Remove a task from its lane. Nothing is remembered of a tenant without tasks."""
+    lane.tasks = [each for each in lane.tasks if each is not task]
+    if lane.delegate is task:
+        lane.delegate = None
+    if not lane.tasks_of(task.fair_key):
+        del lane.times[task.fair_key]
+        lane.open.discard(task.fair_key)
+    if not lane.tasks:
+        world.lanes.remove(lane)
+
+
+def leave(world: World, task: SlowTask) -> None:
+    """Remove a task from its lane, if it has one, other than for a lease."""
+    if (lane := lane_with(world, task)) is not None:
+        drop(world, lane, task)
+        review(world, lane.gates, task.fair_key)
+
+
+def inherit(world: World, task: SlowTask, older: SlowTask) -> bool:
+    """Give a debounced call the place of an older one, and return whether they share a lane."""
+    lane = lane_with(world, older)
+    if lane is None or lane is not lane_for(world, task):
+        leave(world, older)
+        return False
+    lane.tasks = [task if each is older else each for each in lane.tasks]
+    if lane.delegate is older:
+        lane.delegate = task
+    return True
+
+
+def take_turn(world: World, lane: SlowLane, task: SlowTask) -> None:
+    """Remove a task from its lane, and count that for its tenant and for the lane."""
+    lane.now = max(lane.now, lane.times[task.fair_key])
+    lane.times[task.fair_key] += _stride(world, task)
+    world.lanes.remove(lane)
+    world.lanes.append(lane)
+    drop(world, lane, task)
+
+
+def start(world: World, task: SlowTask, *, needs_token: bool) -> None:
+    """Charge the limits and the lane of a task that has just been leased."""
+    if needs_token:
+        take_tokens(world, task)
+    if (lane := lane_with(world, task)) is not None:
+        take_turn(world, lane, task)
+    review(world, gates_of(world, task), task.fair_key)
+
+
+def release(world: World, task: SlowTask) -> None:
+    """Offer the slots that a task has just freed."""
+    review(world, gates_of(world, task), task.fair_key)
+
+
+# ---------------------------------------------------------------- choosing delegates
+
+
+def review(world: World, gates: list[SlowGate], tenant: str) -> None:
+    for gate in gates:
+        review_tenant(world, gate, tenant)
+    for gate in gates:
+        review_gate(world, gate)
+
+
+def review_tenant(world: World, gate: SlowGate, tenant: str) -> None:
+    """Decide whether a tenant competes in the lanes of a gate, and when to decide that again."""
+    waits_in = [lane for lane in lanes_of(world, gate) if lane.tasks_of(tenant)]
+    for lane in waits_in:
+        if not tenant_free(world, lane.gates, tenant):
+            lane.open.discard(tenant)
+        elif tenant not in lane.open:
+            lane.open.add(tenant)
+            lane.times[tenant] = max(lane.times[tenant], lane.now)
+    bucket = gate.tenant_starts.get(tenant)
+    at_ms = token_at_ms(world, bucket) if waits_in else None
+    if bucket and not at_ms and not leased(world, gate, tenant):
+        if refill_ms := bucket.refill_ms(world.wall_now_ms):
+            intervals = -(-(world.wall_now_ms + refill_ms) // _EVICTION_INTERVAL_MS)
+            at_ms = intervals * _EVICTION_INTERVAL_MS
+        else:
+            del gate.tenant_starts[tenant]
+    gate.tenant_reviews_at_ms[tenant] = at_ms
+
+
+def review_gate(world: World, gate: SlowGate) -> None:
+    """Choose the missing delegates of a gate. One without limits and lanes loses its names."""
+    lanes = lanes_of(world, gate)
+    gate.review_at_ms = token_at_ms(world, gate.starts) if lanes else None
+    for line in sorted({lane.line for lane in lanes}):
+        _choose_delegate(world, gate, line)
+    if not lanes and not gate.is_limited:
+        world.overridden.discard(gate.id)
+        declared = world.declarations.items()
+        world.declarations = {name: x for name, x in declared if ("", x.key) != gate.id}
+
+
+def _choose_delegate(world: World, gate: SlowGate, line: tuple[str, int]) -> None:
+    rivals = [lane for lane in lanes_of(world, gate) if lane.line == line]
+    admitted = [lane for lane in rivals if lane.open and total_free(world, lane.gates)]
+    if admitted and not any(lane.delegate for lane in rivals):
+        admitted[0].delegate = next_of(admitted[0])
+        to_front(world, admitted[0].delegate)
+
+
+def next_of(lane: SlowLane) -> SlowTask:
+    """Return the oldest task of the competing tenant that has the lowest virtual time."""
+    competing = [task for task in lane.tasks if task.fair_key in lane.open]
+    return min(competing, key=lambda x: (lane.times[x.fair_key], x.fair_key, x.seniority))
+
+
+def pass_time(world: World) -> None:
+    """Review the tenants and then the gates whose time has come, the earliest first."""
+    gates, now_ms = world.gates.values(), world.wall_now_ms
+    tenants = [(at, x.id, tenant) for x in gates for tenant, at in x.tenant_reviews_at_ms.items()]
+    tenants = sorted(each for each in tenants if each[0] and each[0] <= now_ms)
+    totals = sorted((x.review_at_ms, x.id) for x in gates if 0 < (x.review_at_ms or 0) <= now_ms)
+    for _, gate_id, tenant in tenants:
+        review_tenant(world, world.gates[gate_id], tenant)
+    for gate_id in dict.fromkeys(each[1] for each in [*tenants, *totals]):
+        review_gate(world, world.gates[gate_id])
