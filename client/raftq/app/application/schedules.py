@@ -32,6 +32,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.protocol.errors import Conflict, Forbidden, InvalidRequest, UnknownSchedule
 from raftq.protocol.options import Schedule
 from raftq.protocol.replies import ScheduleStatus
+from raftq.protocol.task_limits import without_opt_out
 from raftq.protocol.wire.envelope import call_of
 from raftq.protocol.wire.scheduled_calls import (
     UNDECLARED,
@@ -147,7 +148,7 @@ class ScheduleDecorator:
 
         async def store(client: AsyncClient) -> bool:
             saved = await read_saved(client, self._app, name)
-            existing = saved.status.schedule if saved else None
+            existing = saved._stored if saved else None
             was_paused = saved is not None and saved.paused
             paused = was_paused if self._paused is None else self._paused
             wanted = structs.replace(definition, paused=paused)
@@ -174,7 +175,8 @@ class SavedSchedule:
         self.paused: Final = stored.paused
         self.next_at: Final = datetime.fromtimestamp(next_ms / 1_000, UTC) if next_ms else None
         """The next tick, or None while the schedule is paused."""
-        self.status: Final = status
+        self._stored: Final = stored
+        self.status: Final = structs.replace(status, schedule=without_opt_out(stored))
         """The remaining options and the counts of ticks, as `Client.schedule` returns them."""
 
     def __repr__(self) -> str:

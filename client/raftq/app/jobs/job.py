@@ -36,6 +36,7 @@ from raftq.protocol.fields import FINISHED_STATES, TaskState
 from raftq.protocol.idempotency import key_from_caller
 from raftq.protocol.replies import TaskStatus, Why
 from raftq.protocol.steps import ChildOutcome, StepList
+from raftq.protocol.task_limits import without_unlimited_key
 from raftq.protocol.upgrades import needs_newer_nodes
 from raftq.protocol.wire.encoded import PREFIX
 
@@ -151,7 +152,7 @@ class Job(JobFeed, Generic[R_co]):
         return await self._status(await self._access.client())
 
     async def _status(self, client: AsyncClient) -> TaskStatus:
-        status = await client.task(self.id)
+        status = _without_opt_out(await client.task(self.id))
         is_settled = status.state in FINISHED_STATES and not status.is_resumable
         self._finished = status if is_settled and status.replaced_by is None else None
         return status
@@ -507,7 +508,8 @@ class Jobs(list[Job[R]]):
         return await self._statuses(await self[0]._access.client()) if self else []
 
     async def _statuses(self, client: AsyncClient) -> list[TaskStatus]:
-        return await gather_in_batches(client.task(job.id) for job in self)
+        statuses = await gather_in_batches(client.task(job.id) for job in self)
+        return [*map(_without_opt_out, statuses)]
 
     def cancel(self, *, grace: Duration | None = None) -> None:
         """Cancel all unfinished jobs, each with its workflow. See `Job.cancel` for `grace`."""
@@ -634,3 +636,9 @@ def with_key(
         return await send(client, None)  # Older nodes do not support keys on signals.
 
     return send_with_derived_key
+
+
+def _without_opt_out(status: TaskStatus) -> TaskStatus:
+    """Hide `UNLIMITED_KEY`, which older nodes report like any other key."""
+    options = without_unlimited_key(status.options)
+    return status if options is status.options else structs.replace(status, options=options)

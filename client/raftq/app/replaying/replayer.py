@@ -83,6 +83,10 @@ _NOTICES: Final = {
         "@app.durable(patches=[…]) keeps the tasks of future patches from older code"
     ),
     "unknown_field": "unless you have removed it on purpose, check that they can run without it",
+    "outdated_options": (
+        "a schedule keeps the options that it was saved with; unless they differ on purpose, save "
+        "it again from the new code with app.schedule(…, name=…).save(…) or `raftq call --app`"
+    ),
     "other_app": "replay that App too, or pass --serves QUEUE if the queue is this App's",
 }
 _diverting: Final = threading.RLock()

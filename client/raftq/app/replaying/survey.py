@@ -13,11 +13,13 @@ from raftq.app.errors import CodecError, UnreadablePayload
 from raftq.app.replaying import patch_checks
 from raftq.app.replaying.records import TaskRecords, decoded, fetch_records
 from raftq.app.replaying.replayer import Replayer, ReplayReport, read_call
+from raftq.app.replaying.schedule_options import check_options
 from raftq.app.serialization.envelope import Envelope
 from raftq.app.testing.memory_access import AppUnderTest
 from raftq.client import AsyncClient, FilterKeywords
 from raftq.protocol.errors import UnknownTask
 from raftq.protocol.fields import TaskState
+from raftq.protocol.options import Schedule
 from raftq.protocol.replies import TaskStatus
 from raftq.protocol.wire.envelope import call_of
 from raftq.protocol.wire.scheduled_calls import declared_name
@@ -148,16 +150,18 @@ class DeploymentSurvey:
                 continue  # A new worker overwrites the schedule with the App's declaration.
             report = self._other_app_report(schedule.queue, call)
             if report is None:
-                report = await self._check_scheduled_call(schedule.queue, call)
+                report = await self._check_scheduled_call(schedule, call)
             self._add(report, "schedule", entry.name)
 
-    async def _check_scheduled_call(self, queue: str, call: Envelope) -> ReplayReport:
-        """Report whether the App can read a call and, if it can, any problem with the queue."""
-        report = ReplayReport(call.name)
+    async def _check_scheduled_call(self, schedule: Schedule, call: Envelope) -> ReplayReport:
+        """Report whether the App can read a call and, if it can, check its queue and options."""
+        report, queue = ReplayReport(call.name), schedule.queue
         try:
             decoded_call = await decoded(self._app._codecs, call)
-            if read_call(self._app, decoded_call, queue, report):
+            if invocation := read_call(self._app, decoded_call, queue, report):
                 self._check_queue(queue, report)
+                if not report.has_problem:
+                    check_options(schedule, invocation, report)
         except CodecError as error:
             report.add("unchecked", f"cannot be read: {error}")
         return report
