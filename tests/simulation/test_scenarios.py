@@ -35,7 +35,7 @@ RUNS: Final = [
 
 WITH_ALL_COMMANDS: Final = (
     *("task-model", "topics", "schedules", "durable-steps", "administration"),
-    "open-waits",
+    *("open-waits", "tenants"),
     *("feeds", "rounds", "graceful-cancel", "recalls", "corrected-clocks", "time-reset"),
     *("group-mixed", "group-retires", "group-deletion", "held-backlog", "full-memory"),
 )

@@ -18,6 +18,7 @@ from raftq.protocol.errors import StorageError
 from raftq.protocol.versions import Since
 from raftq.selftest.checks import Bounds, Violation, check_all
 from raftq.selftest.checks.events import ReceivedEvents, check_events
+from raftq.selftest.checks.task_limits import LimitedCall, check_limits
 from raftq.selftest.checks.task_model import check_moves
 from raftq.selftest.history import History
 from raftq.selftest.observations import AppliedEntry
@@ -106,6 +107,7 @@ class SimCluster:
         self.history = History(lambda: self.world.now_ms)
         self.observer = Observer(self.world, plan.wall_error_ms)
         self.model = TaskOptionClients()
+        self.limited_calls: dict[bytes, LimitedCall] = {}
         self.other_queues: set[str] = set()
         """The queues of the clients whose calls are not in the history."""
         self.received_events: list[ReceivedEvents] = []
@@ -244,7 +246,8 @@ class SimCluster:
         )
         self.violations += self.observer.violations
         self.violations += self.observer.denials.check(self.observer.observations.events)
-        moves = self.observer.moves_in_order()
+        moves, entries = list(self.observer.moves_in_order()), self.observer.entries
+        self.violations += islice(check_limits(moves, entries, self.limited_calls), 3)
         self.violations += islice(check_moves(moves, self.model.tasks), 3)
         self.violations += islice(check_events(self.received_events, self.observer.moves), 3)
         try:

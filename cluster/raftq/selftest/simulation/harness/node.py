@@ -13,7 +13,6 @@ from raftq.consensus.peers.tcp_links import TcpLinks
 from raftq.consensus.replica.config import Disk, Environment, ReplicaConfig
 from raftq.consensus.replica.raft_replica import RaftReplica
 from raftq.core.state.effects import Applied
-from raftq.core.state.effects import Event as MovedTasks
 from raftq.node.listeners import Server
 from raftq.node.resource_watch import DiskWatch
 from raftq.node.status import cluster_status
@@ -77,7 +76,7 @@ class ReplicaWatcher(Protocol):
 
     def after_tick(self) -> None: ...
     def notice_snapshot(self) -> None: ...
-    def after_entry(self, index: int, entry: bytes, moves: list[MovedTasks]) -> None: ...
+    def after_entry(self, index: int, entry: bytes, applied: Applied) -> None: ...
 
 
 class ObservedReplica(RaftReplica):
@@ -99,7 +98,7 @@ class ObservedReplica(RaftReplica):
             return super().on_entry(index, entry)
         watcher.notice_snapshot()
         applied = super().on_entry(index, entry)
-        watcher.after_entry(index, entry, applied.events)
+        watcher.after_entry(index, entry, applied)
         return applied
 
 

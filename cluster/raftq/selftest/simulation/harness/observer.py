@@ -17,13 +17,15 @@ from raftq.consensus.syncobj.engine import Engine
 from raftq.core.commands import execute as execute_module
 from raftq.core.commands import settle as settle_module
 from raftq.core.machine import Machine
-from raftq.core.state.effects import Event as MovedTasks
+from raftq.core.state.effects import Applied
 from raftq.core.state.table import Table
 from raftq.core.tasks.task import TaskRecord
 from raftq.protocol.commands import SetTimeBack
 from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.fields import TaskState
+from raftq.protocol.replies import Done
 from raftq.selftest.checks import Violation
+from raftq.selftest.checks.task_limits import LimitCommand, LogEntry
 from raftq.selftest.checks.task_model import Move
 from raftq.selftest.observations import (
     AppliedEntry,
@@ -75,6 +77,7 @@ class Observer:
         self.denials = DenialTracker()
         self.moves: dict[int, list[tuple[TaskState, str, list[bytes]]]] = {}
         """Task state changes by log index, which are the same on every node."""
+        self.entries: dict[int, LogEntry] = {}
         self.transfers: Counter[str] = Counter()
         """How many snapshot transfers have been started to each node."""
         self.time_reset_index = 0
@@ -87,6 +90,18 @@ class Observer:
         for index, moved in sorted(self.moves.items()):
             for state, queue, ids in moved:
                 yield from (Move(index, state, queue, task_id) for task_id in ids)
+
+    def on_applied(self, index: int, applied: Applied, wall_now_ms: int) -> None:
+        """Record the effects of an entry, when the first node has applied it."""
+        if index in self.moves:
+            return
+        self.moves[index] = [event[:3] for event in applied.events]
+        changes = [
+            command
+            for command, reply in zip(applied.commands, applied.replies, strict=True)
+            if isinstance(command, LimitCommand) and reply == Done(True, index)
+        ]
+        self.entries[index] = LogEntry(wall_now_ms, changes)
 
     def on_started(self, node: SimNode) -> None:
         assert node.replica is not None
@@ -396,8 +411,8 @@ class NodeWatch:
             clock: Inside = self.replica.clock
             self._observer.on_clocks(self._node, 1 + len(clock._readings), clock._majority())
 
-    def after_entry(self, index: int, entry: bytes, moves: list[MovedTasks]) -> None:
-        self._observer.moves.setdefault(index, [move[:3] for move in moves])
+    def after_entry(self, index: int, entry: bytes, applied: Applied) -> None:
+        self._observer.on_applied(index, applied, self.replica.machine.wall_now_ms)
         if self._applied < self._observer.time_reset_index <= index:
             self._times = (self._times[0], 0)
         self._applied = index

@@ -42,6 +42,7 @@ from raftq.selftest.simulation.scenarios import (
     resuming,
     schedules,
     stale_acks,
+    tenants,
     topics,
     workloads,
 )
@@ -65,6 +66,7 @@ _RESTARTS: Final = SimPlan(
     settings=replace(_BUSY_LOG, has_history=True),
     load=Load(producers=1, workers=0, runners=0, readers=0, pause=0.2),
 )
+_NO_LOAD: Final = Load(producers=0, workers=0, runners=0, readers=0)
 _IDLE: Final = replace(_PLAN, load=Load(producers=1, workers=0, runners=0, pause=0.5))
 _SPARSE: Final = replace(_PLAN, load=Load(producers=1, workers=1, pause=0.3))
 _SILENCED: Final = replace(
@@ -362,6 +364,11 @@ SCENARIOS: Final[dict[str, Scenario | groups.GroupScenario]] = {
         SimPlan(seconds=8.0, settings=replace(_BUSY_LOG, snapshot_entries=120)),
     ),
     "task-model": Scenario("tasks with every option, while leaders die", workloads.task_model),
+    "tenants": Scenario(
+        "limits by name, limits per fair key and overrides change, while nodes die",
+        tenants.tenants,
+        replace(_RESTARTS, load=_NO_LOAD, limits=tenants.LIMITS),
+    ),
     "topics": Scenario(
         "topics, values and queues that expire, while nodes die", topics.topics, _CALM_COMPACTING
     ),

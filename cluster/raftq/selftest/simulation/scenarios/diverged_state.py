@@ -9,7 +9,7 @@ from typing import Final
 
 from raftq.consensus.health.divergence import DISPUTE_GRACE_SECONDS
 from raftq.consensus.replica.raft_replica import RaftReplica
-from raftq.core.state.effects import Event
+from raftq.core.state.effects import Applied
 from raftq.protocol.errors import CommitTimeout
 from raftq.selftest.patching import Inside
 from raftq.selftest.simulation.environment.goals import Goal
@@ -131,9 +131,9 @@ class _RebuildWatch:
         if _is_rebuilt(self._node):
             self._watch.notice_snapshot()
 
-    def after_entry(self, index: int, entry: bytes, moves: list[Event]) -> None:
+    def after_entry(self, index: int, entry: bytes, applied: Applied) -> None:
         if _is_rebuilt(self._node):
-            self._watch.after_entry(index, entry, moves)
+            self._watch.after_entry(index, entry, applied)
 
 
 def _watch_rebuild(cluster: SimCluster, node: SimNode) -> None:
