@@ -113,7 +113,7 @@ SEEDS: dict[str, tuple[str, int, int]] = {
     "limit-rate": ("tenants", 3, 0),
     "limit-name": ("tenants", 3, 0),
     "limit-override": ("tenants", 3, 0),
-    "limit-timer": ("tenants", 3, 1),
+    "limit-timer": ("tenants", 3, 0),
     "limit-delegate": ("tenants", 3, 0),
     "parents-gate": ("task-model", 3, 0),
     "confirm-gate": ("task-model", 3, 0),
