@@ -23,12 +23,13 @@ from raftq.core.commands.lease import (
     set_queue_timer,
 )
 from raftq.core.limiting.limiter import Limiter
+from raftq.core.limiting.task_names import Declaration
 from raftq.core.queries.memory import Holding, MemoryHolder, held_bytes, holdings
 from raftq.core.queries.ready_times import batch_due_at_ms, oldest_ready_at_ms
 from raftq.core.queries.resumes import count_resumable, resumed_by
 from raftq.core.queries.search import NewestSearch, Search, TaskTest
 from raftq.core.queries.statuses import held_tasks, queue_status, step_list, task_page, task_status
-from raftq.core.queries.task_limits import limit_statuses, queue_limits
+from raftq.core.queries.task_limits import limit_statuses, parked_by_limit, queue_limits
 from raftq.core.queries.why import cause_of, first_blocker, reasons
 from raftq.core.snapshots.dump import dump
 from raftq.core.snapshots.load import load
@@ -51,6 +52,8 @@ from raftq.core.tasks.payloads import Payloads, PayloadsInMemory
 from raftq.core.tasks.spill import Spill, keep_in_memory
 from raftq.core.tasks.task import (
     CANCELLED,
+    READY,
+    SCHEDULED,
     TaskRecord,
     is_final,
     round_payload,
@@ -608,11 +611,29 @@ class Machine:
     def queue_limits(self, name: QueueName) -> QueueLimits:
         return queue_limits(self._table, name)
 
-    def declared_limit_keys(self, queue: QueueName) -> dict[str, str]:
-        """Return the limit keys that are or were declared for the task names of a queue."""
+    def parked_by_limit(self) -> dict[tuple[str, str], int]:
+        return parked_by_limit(self._table)
+
+    def admitted_parked_count(self, name: QueueName) -> int:
+        """Estimate how many parked tasks their limits admit now. They wait only for a worker."""
+        return self._table.limiter.leasable_after_delegates(name)
+
+    @property
+    def may_have_declarations(self) -> bool:
+        """Whether some key has a limit, and the entry version allows declaring it for tasks."""
         limiter = self._table.limiter
-        declared = limiter.names.declared.get(queue, {}) if isinstance(limiter, Limiter) else {}
-        return {name: each.key for name, each in declared.items() if limiter.is_set(each.key)}
+        return isinstance(limiter, Limiter) and limiter.limited_key_count > 0
+
+    def declared_limit(self, queue: QueueName, name: str) -> Declaration | None:
+        """Return the declaration of a task name, even a withdrawn one, if its key has a limit."""
+        limiter = self._table.limiter
+        found = limiter.names.declaration(queue, name) if isinstance(limiter, Limiter) else None
+        return found if found is not None and limiter.is_set(found.key) else None
+
+    def unblocked_count(self, queue: QueueName) -> int:
+        """Return the number of a queue's ready and scheduled tasks."""
+        found = self._table.queues.get(queue)
+        return 0 if found is None else found.counts[READY] + found.counts[SCHEDULED]
 
     def has_limit(self, key: str) -> bool:
         return self._table.limiter.is_set(key)

@@ -55,9 +55,15 @@ CLIENT_NAME_SUFFIX: Final = f" fields/{len(ADDED_FIELDS)}"
 """Ends the name in a hello. Released nodes accept any name, but would reject another parameter."""
 _COUNT_WITHOUT_SUFFIX: Final = 3
 """The rows that raftq 0.3.0 knows. This must never change."""
+_SUFFIX: Final = re.compile(r" fields/([0-9]{1,9})\Z")
+
+
+def is_released_client(client_name: str) -> bool:
+    """Return whether a hello comes from raftq 0.3.0 or earlier, or from a client like those."""
+    return _SUFFIX.search(client_name) is None
 
 
 def known_field_count(client_name: str) -> int:
     """Return how many rows of `ADDED_FIELDS` a client knows."""
-    stated = re.search(r" fields/([0-9]{1,9})\Z", client_name)
+    stated = _SUFFIX.search(client_name)
     return _COUNT_WITHOUT_SUFFIX if stated is None else min(int(stated[1]), len(ADDED_FIELDS))

@@ -1,18 +1,20 @@
 """The messages of limits by task name, limits for each fair key, and overrides."""
 
-from typing import Annotated, Final
+from typing import Annotated, Final, TypeVar
 
 from msgspec import Meta, Struct, structs
 
 from raftq.protocol import limits
 from raftq.protocol.fields import Consistency, Key, QueueName, TaskName
-from raftq.protocol.options import KeyLimit, TaskOptions
+from raftq.protocol.options import KeyLimit, Schedule, TaskOptions
+from raftq.protocol.topics import Binding
 
 NO_LIMIT: Final = KeyLimit()
 UNLIMITED_KEY: Final = "raftq:unlimited"
 """The limit key of a call that opts out of its task's declared limit. Replies do not show it.
 
 It is a key instead of an option, because older nodes accept any key but reject a new option."""
+_SavedCall = TypeVar("_SavedCall", Schedule, Binding)
 
 
 def without_unlimited_key(options: TaskOptions | None) -> TaskOptions | None:
@@ -21,6 +23,12 @@ def without_unlimited_key(options: TaskOptions | None) -> TaskOptions | None:
         return options
     options = structs.replace(options, limit_key=None)
     return None if options == TaskOptions() else options
+
+
+def without_opt_out(saved: _SavedCall) -> _SavedCall:
+    """Return a schedule or a binding as it is shown. Current clients receive it with the key."""
+    options = without_unlimited_key(saved.options)
+    return saved if options is saved.options else structs.replace(saved, options=options)
 
 
 class LimitedTask(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):

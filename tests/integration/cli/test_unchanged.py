@@ -38,6 +38,8 @@ REPEATED = [
     ("task cancel {id}", "queue delete {q}", 3),
     ("ready", "limit set {q} --concurrency 2", 0),
     ("limit set {q} --concurrency 2", "limit remove {q}", 3),
+    ("ready", "limit override send -q {q} --concurrency 2", 0),
+    ("limit override send -q {q} --rate 1/s", "limit override send -q {q} --remove", 3),
     ("ready", "quota set --max-tasks 9999", 0),
     ("ready", SCHEDULE, 0),
     (SCHEDULE, "schedule pause {q}", 0),

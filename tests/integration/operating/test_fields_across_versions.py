@@ -91,7 +91,8 @@ def test_an_older_client_neither_receives_nor_erases_a_new_field(cluster, commit
     with release.start(PROGRAM, node.native, commit) as program:
         assert program.wait(60) == 0
     assert stored_schedule(node, commit) == {"queue": commit, "paused": True, **SCHEDULE}
-    assert [commit, {"concurrency": 2, "extra": 1}, 0, 0] in call(node, "settings")[2]
+    limits = [row[:4] for row in call(node, "settings")[2]]
+    assert [commit, {"concurrency": 2, "extra": 1}, 0, 0] in limits
 
 
 def test_this_client_ignores_a_field_that_it_receives(cluster, monkeypatch):

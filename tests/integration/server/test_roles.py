@@ -30,6 +30,13 @@ from raftq.protocol.options import (
     WorkerDescription,
 )
 from raftq.protocol.stacks import ReportStacks, SampledAttempt, SharedStack
+from raftq.protocol.task_limits import (
+    DeclareLimit,
+    LimitedTask,
+    QueueLimitsCall,
+    SetOverride,
+    WithdrawLimit,
+)
 
 EARLY_EVICTION = """
 from raftq.protocol import limits
@@ -115,6 +122,10 @@ TABLE = [
     (values.ValuesCall(["k"]), "vpwoa!"),
     (commands.SetQuota(Quota()), "oa!"),
     (commands.SetLimit("pay", KeyLimit()), "woa!"),
+    (DeclareLimit("pay", KeyLimit(), KeyLimit(), []), "woa!"),
+    (WithdrawLimit([LimitedTask("pay", "none")]), "woa"),
+    (SetOverride("pay", "none", KeyLimit()), "oa!"),
+    (QueueLimitsCall("pay"), "voa!"),
     (commands.SetSchedule("s", Schedule("pay", b"", every_ms=10**7)), "woa!"),
     (commands.DeleteSchedule("s"), "oa"),
     (calls.ClusterCall(), "vpwoa"),
@@ -213,7 +224,14 @@ def test_http_and_the_dashboard_enforce_the_same_roles(node):
     }
     lines |= {"GET /v1/backup": "a", "POST /page/mend": "oa"}
     lines |= dict.fromkeys(
-        ["GET /metrics", "POST /page/tasks", "POST /page/dead", "GET /page/curves"], "voa"
+        [
+            "GET /metrics",
+            "POST /page/tasks",
+            "POST /page/dead",
+            "POST /page/schedules",
+            "GET /page/curves",
+        ],
+        "voa",
     )
     lines |= dict.fromkeys(["GET /page/statistics", "GET /page/histograms"], "voa")
     for line, who in lines.items():
@@ -265,6 +283,46 @@ def test_a_task_of_another_queue_is_answered_like_one_that_does_not_exist(node, 
     ]
     reported = repr([ask(node, "mail", each) for each in lists])
     assert "mail.a" in reported and "'pay" not in reported and foreign.id.hex() not in reported
+
+
+def test_a_token_declares_and_withdraws_limits_only_in_its_queues(node, admin):
+    own, foreign = LimitedTask("mail.limited", "send"), LimitedTask("pay.limited", "charge")
+
+    def declared(token):
+        rows = ask(node, token, calls.SettingsCall()).limits
+        return next(row.tasks for row in rows if row.key == "mail.shared")
+
+    declaration = DeclareLimit("mail.shared", KeyLimit(1), KeyLimit(), [own, foreign])
+    assert ask(node, "mailer", declaration).is_changed
+    assert declared("admin") == [own]
+    ask(node, "work", declaration)
+    assert (declared("admin"), declared("mailer")) == ([own, foreign], [own])
+    assert "pay" not in repr(ask(node, "mail", QueueLimitsCall(own.queue)))
+    assert ask(node, "mailer", WithdrawLimit([own, foreign])).is_changed
+    assert declared("admin") == [foreign]
+    assert ask(node, "mail", SetOverride(own.queue, own.name, KeyLimit(1))).is_changed
+
+
+def test_a_token_repeats_the_limits_of_another_key_but_cannot_change_them(node, admin):
+    tasks, none, one = [LimitedTask("mail.repeated", "send")], KeyLimit(), KeyLimit(1)
+    admin.set_limit("smtp", concurrency=1)
+    ask(node, "work", DeclareLimit("tenants", none, one, []))
+    ask(node, "work", DeclareLimit("both", one, one, []))
+    before = {row.key: (row.limit, row.per_fair_key) for row in admin.limits()}
+    for asked, is_allowed in [
+        (DeclareLimit("smtp", KeyLimit(2), none, tasks), False),
+        (DeclareLimit("smtp", one, one, tasks), False),
+        (DeclareLimit("both", one, none, tasks), False),
+        (DeclareLimit("unset", one, none, tasks), False),
+        (commands.SetLimit("tenants", none), False),
+        (commands.SetLimit("both", one), True),
+        (DeclareLimit("both", one, one, tasks), True),
+        (DeclareLimit("smtp", one, none, tasks), True),
+    ]:
+        assert isinstance(ask(node, "mailer", asked), Forbidden) != is_allowed, asked
+    assert {row.key: (row.limit, row.per_fair_key) for row in admin.limits()} == before
+    visible = {row.key for row in ask(node, "mailer", calls.SettingsCall()).limits}
+    assert visible & {"smtp", "tenants", "both"} == {"smtp"}
 
 
 def test_an_evicted_task_of_another_queue_stays_unknown(cluster, tmp_path):

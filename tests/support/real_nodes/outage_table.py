@@ -278,6 +278,7 @@ COMMANDS = {
     "topic unbind": home("{queue} {queue}", answer="no such binding"),
     "topic publish": work("news"),
     "limit set": home("{queue} --concurrency 1"),
+    "limit override": home("none --queue {queue} --remove", answer="has no override"),
     "limit remove": home("{queue}", answer="no limit is set"),
     "quota show": chosen("--group {group}"),
     "quota set": chosen("--max-tasks 1000000 --group {group}"),

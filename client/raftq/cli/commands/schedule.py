@@ -25,6 +25,7 @@ from raftq.client.arguments.error_messages import did_you_mean
 from raftq.protocol import limits
 from raftq.protocol.cron_syntax import portable_cron, step_warning
 from raftq.protocol.errors import UnknownSchedule
+from raftq.protocol.task_limits import without_opt_out
 
 Name = Annotated[str, typer.Argument(help="The schedule.")]
 Names = Annotated[list[str], typer.Argument(help="The schedules.")]
@@ -271,7 +272,7 @@ async def delete(client: AsyncClient, common: CommonOptions, names: Names) -> No
 def _json(stored: ScheduleStatus) -> dict[str, Any]:
     status = output.json_of(stored)
     del status["schedule"]
-    fields = output.json_of(stored.schedule) | call_json(stored.schedule.payload)
+    fields = output.json_of(without_opt_out(stored.schedule)) | call_json(stored.schedule.payload)
     if fields["payload_base64"] is None:  # The payload contains secrets.
         fields["payload"] = None
     return {"schedule": status.pop("name"), **fields, **status}
@@ -285,7 +286,7 @@ def when(schedule: Schedule) -> str:
 
 def schedule_fields(status: ScheduleStatus) -> dict[str, object]:
     """Return the fields that `raftq schedule show` prints."""
-    schedule, now = status.schedule, times.now_ms()
+    schedule, now = without_opt_out(status.schedule), times.now_ms()
     fields: dict[str, object] = {
         "schedule": status.name,
         "queue": schedule.queue,

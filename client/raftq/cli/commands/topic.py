@@ -10,6 +10,7 @@ from raftq.cli.call_arguments import json_or_text
 from raftq.cli.commands.enqueue import retry_advice
 from raftq.cli.options import Commands, CommonOptions, given_bytes, option
 from raftq.client import AsyncClient, Copy
+from raftq.protocol.task_limits import without_opt_out
 from raftq.protocol.topics import matches
 from raftq.protocol.wire.envelope import call_payload
 
@@ -31,7 +32,7 @@ async def list_all(
     ] = None,
 ) -> None:
     """List the bindings between patterns and queues."""
-    bindings = await client.bindings()
+    bindings = [without_opt_out(binding) for binding in await client.bindings()]
     bindings = [binding for binding in bindings if topic is None or matches(binding.pattern, topic)]
     if common.as_json:
         output.print_json({"bindings": [output.json_of(binding) for binding in bindings]})

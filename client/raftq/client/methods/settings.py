@@ -23,6 +23,7 @@ from raftq.client.arguments.task_options import (
 )
 from raftq.client.arguments.times import Duration, milliseconds
 from raftq.client.arguments.user_warnings import warn_caller
+from raftq.client.methods.base import needing_new_nodes
 from raftq.client.methods.queries import QueryMethods
 from raftq.protocol import limits
 from raftq.protocol.commands import (
@@ -186,7 +187,8 @@ class SettingsMethods(QueryMethods):
         """
         limit = KeyLimit(concurrency, None if rate is None else rate_of(rate))
         call = SetOverride(queue, name, limit, fair_key)
-        return (await self._call(call, Done, timeout)).is_changed
+        with needing_new_nodes("an override"):
+            return (await self._call(call, Done, timeout)).is_changed
 
     async def set_quota(
         self,

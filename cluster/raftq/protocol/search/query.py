@@ -12,6 +12,7 @@ from unicodedata import normalize
 from raftq.protocol.history import TaskSummary, id_in
 from raftq.protocol.options import TaskOptions
 from raftq.protocol.search.criteria import keys_of
+from raftq.protocol.task_limits import without_unlimited_key
 from raftq.protocol.wire.envelope import ARGUMENT_CHARACTERS_MAX
 
 FOLDED_TO_ASCII: Final = "ßİŉſẚẞ\u212aﬀﬁﬂﬃﬄﬅﬆ"
@@ -41,7 +42,7 @@ def fold(text: str) -> str:
 
 def keys_text(options: TaskOptions | None) -> str:
     """Return the keys of a task that a search covers."""
-    if options is None:
+    if (options := without_unlimited_key(options)) is None:
         return ""
     return " ".join(filter(None, keys_of(options))).replace(NAMES_SEPARATOR, " ")
 

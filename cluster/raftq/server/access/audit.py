@@ -27,7 +27,7 @@ from raftq.protocol.history import HistoryCall, RetryTask
 from raftq.protocol.operations import METHOD_OF, TASK_ID_FIELD
 from raftq.protocol.options import QueueChanges
 from raftq.protocol.replies import Change, ChangeList, Done, Reply, Swept
-from raftq.protocol.task_limits import DeclareLimit, WithdrawLimit
+from raftq.protocol.task_limits import DeclareLimit, WithdrawLimit, without_opt_out
 from raftq.protocol.topics import Bind, Unbind
 from raftq.server.access.audit_entries import AuditEntries, AuditEntry
 from raftq.server.history.local import History
@@ -145,7 +145,10 @@ def _describe(call: Call) -> str:
         part = call.parts[0]
         fields = {"queue": part.queue, "id": UUID(bytes=part.tasks[0].id), "name": call.name}
     elif isinstance(call, SetSchedule):
-        fields = {"name": call.name, "schedule": structs.replace(call.schedule, payload=b"")}
+        schedule = structs.replace(without_opt_out(call.schedule), payload=b"")
+        fields = {"name": call.name, "schedule": schedule}
+    elif isinstance(call, Bind):
+        fields = structs.asdict(without_opt_out(call))
     elif isinstance(call, DeclareLimit | WithdrawLimit):
         fields["tasks"] = [f"{task.name} in {task.queue}" for task in call.tasks]
     elif isinstance(call, Sweep):

@@ -33,6 +33,7 @@ from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.feeds import Emitted
 from raftq.protocol.history import Erase, ReportAttempts
 from raftq.protocol.steps import SECRET_VALUE_PREFIX, FailedStep, RecordedStep
+from raftq.protocol.task_limits import without_unlimited_key
 from raftq.protocol.timeline import ChildrenStarted, TimelineEvent
 from raftq.protocol.wire.envelope import with_secrets
 from raftq.server.history.link import HistoryLink
@@ -265,7 +266,7 @@ class _EntryReader:
             if settings is None:
                 continue
             label, extras = task.label, task.extras
-            options = None if extras is None else extras.options
+            options = None if extras is None else without_unlimited_key(extras.options)
             call: bytes | CallSummary
             try:
                 if not label.name or not 0 < payload_bytes <= _PAYLOAD_BYTES_MAX:

@@ -42,6 +42,7 @@ from raftq.server.backups import Backups
 from raftq.server.http import problems
 from raftq.server.http.parameters import decode_body, in_words, whole_number
 from raftq.server.monitoring.metrics import Metrics
+from raftq.server.opt_outs import ABOUT_SAVED_CALLS, execute_hiding_opt_outs
 from raftq.server.scopes import execute_as
 from raftq.server.service import Service, wait_seconds
 
@@ -220,7 +221,8 @@ class Handler(RequestHandler):
         except RateLimited as rejection:
             has_key = IDEMPOTENCY_KEY in self.request.headers
             raise truthful(rejection, may_have_happened=has_key) from None
-        answer: Awaitable[Reply] = execute_as(grant, service, call, deadline, idempotency_key)
+        execute = execute_hiding_opt_outs if type(call) in ABOUT_SAVED_CALLS else execute_as
+        answer: Awaitable[Reply] = execute(grant, service, call, deadline, idempotency_key)
         if name in grant.audited:
             answer = asyncio.ensure_future(answer)
             answer.add_done_callback(partial(service.audit.on_answer, grant.name, self.host, call))

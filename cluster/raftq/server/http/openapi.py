@@ -52,6 +52,7 @@ _OPERATION_IDS: Final[Mapping[str, str]] = {
     "GET /v1/quota": "getQuota",
     "GET /v1/limits": "listLimits",
     "DELETE /v1/limits/{key}": "deleteLimit",
+    "DELETE /v1/queues/{queue}/overrides/{task_name}": "deleteOverride",
     "GET /v1/schedules": "listSchedules",
     "GET /v1/schedules/{name}": "getSchedule",
     "GET /v1/cluster/members/{member}/changes": "listChanges",

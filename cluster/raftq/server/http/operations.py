@@ -499,7 +499,7 @@ class QueueEndpoint(Endpoint):
         call, timeout_ms = self.call(handler, values)
         deadline = deadline_in(timeout_ms)
         status = await handler.ask(call, QueueStatus, timeout_ms)
-        age_ms = 0
+        age_ms = admitted = 0
         if status.counts["ready"]:
             # The leader's reply has only the age of the next task, which may be of a higher
             # priority and much younger. This node therefore reads the age from its own state.
@@ -507,8 +507,10 @@ class QueueEndpoint(Endpoint):
                 await handler.context.service.catch_up(deadline)
             await handler.context.replica.between_entries()
             age_ms = oldest_ready_age_ms(handler.context.replica, status.queue)
+            admitted = handler.context.replica.machine.admitted_parked_count(status.queue)
         fields = structs.asdict(to_json(status))
-        return _QUEUE_DEMAND_ANSWER(**fields, demand=demand(status), oldest_ready_age_ms=age_ms)
+        needed = demand(status, min(admitted, status.parked))
+        return _QUEUE_DEMAND_ANSWER(**fields, demand=needed, oldest_ready_age_ms=age_ms)
 
 
 class _PublishedFields(Struct):
@@ -526,6 +528,15 @@ class PublishEndpoint(Endpoint):
         task = msgspec.json.decode(handler.request.body, type=_PublishedFields).task
         options = msgspec.json.decode(task["options"]) if "options" in task else None
         return with_overrides(call, {*task, *(options or ())}), timeout_ms
+
+
+class OverrideEndpoint(Endpoint):
+    """Takes the fair key from the query string, so that the body is only the limit."""
+
+    def call(self, handler: Handler, values: list[Any]) -> tuple[Call, int]:
+        call, timeout_ms = super().call(handler, values)
+        given = parameters.task_filter(handler.get_query_arguments, ["fair_key"])
+        return structs.replace(call, fair_key=given.fair_key), timeout_ms
 
 
 class HistoryEndpoint(Endpoint):
@@ -554,6 +565,7 @@ _KINDS: Final[Mapping[str, type[Endpoint]]] = {
     "retry_task": RetryEndpoint,
     "publish": PublishEndpoint,
     "lease": LeaseEndpoint,
+    "set_override": OverrideEndpoint,
     "sweep": BulkActionEndpoint,
 }
 _KINDS_BY_ROUTE: Final[Mapping[str, type[Endpoint]]] = {

@@ -16,6 +16,7 @@ from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.events import PositionText
 from raftq.protocol.fields import (
     NAME_PATTERN,
+    TASK_NAME_PATTERN,
     TOPIC_PATTERN,
     Consistency,
     Index,
@@ -24,6 +25,7 @@ from raftq.protocol.fields import (
     QueueName,
     ScheduleName,
     TaskId,
+    TaskName,
     TimeoutMs,
     Token,
     Topic,
@@ -56,6 +58,7 @@ PATH_KINDS: Final[Mapping[str, Any]] = {
     "topic": Topic,
     "key": Key,
     "name": ScheduleName,
+    "task_name": TaskName,
 }
 QUERY_KINDS: Final[Mapping[str, Any]] = {
     **{name: _FILTER_KINDS[field] for name, field in FILTER.items()},
@@ -163,6 +166,7 @@ def reader_of(name: str, kind: Any) -> Callable[[str], Any]:
 _EXPECTED: Final[Mapping[Any, str]] = {
     QueueName: f"have {PATTERN_WORDS[NAME_PATTERN]}",
     Key: f"have 1 to {limits.KEY_CHARACTERS_MAX} characters",
+    TaskName: f"have {PATTERN_WORDS[TASK_NAME_PATTERN]}",
     Topic: f"have {PATTERN_WORDS[TOPIC_PATTERN]}",
 }
 

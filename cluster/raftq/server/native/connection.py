@@ -20,7 +20,7 @@ from tornado.iostream import StreamClosedError
 
 from raftq.consensus.peers.network import Stream, read_while, write_out
 from raftq.protocol import limits
-from raftq.protocol.added_fields import known_field_count
+from raftq.protocol.added_fields import is_released_client, known_field_count
 from raftq.protocol.auth.grants import ANYBODY
 from raftq.protocol.calls import GIVE_UP, Call, GiveUp
 from raftq.protocol.errors import (
@@ -50,6 +50,7 @@ from raftq.server.monitoring.metrics import Metrics
 from raftq.server.native.hidden_fields import HiddenFields, hidden_fields
 from raftq.server.native.subscriptions import METHODS as EVENT_METHODS
 from raftq.server.native.subscriptions import NativeSubscriptions
+from raftq.server.opt_outs import ABOUT_SAVED_CALLS, add_opt_outs, execute_hiding_opt_outs
 from raftq.server.retries import RETRYABLE_ERRORS
 from raftq.server.scopes import execute_as
 from raftq.server.service import Service, wait_seconds
@@ -163,6 +164,7 @@ class NativeConnection:
         self._may_read.set()
         self._has_handshake = False
         self._hidden: HiddenFields | None = None
+        self._is_released = False
         self.grant = ANYBODY
         self._rejected_hello_id: int | None = None
         self.running: dict[int, asyncio.Future[Reply]] = {}
@@ -324,6 +326,7 @@ class NativeConnection:
         self.send(codec.encode([_RESPONSE, call_id, None, self._context.greet()]))
         if not self._has_handshake:
             self._hidden = hidden_fields(known_field_count(client_name))
+            self._is_released = is_released_client(client_name)
         self._has_handshake = True
         if self._service.is_shutting_down:
             self.notify("shutting_down", [])
@@ -355,7 +358,10 @@ class NativeConnection:
         try:
             self.grant.require_call(name, call)
             size_bytes = self._memory.start_call(call, len(request.params))
-            needs_task = self.grant.queues or (self._hidden and self._hidden.may_be_erased_by(call))
+            if self._is_released:
+                call = add_opt_outs(call, self._service.machine)
+            is_older = self._is_released or self._hidden
+            needs_task = self.grant.queues or (is_older and self._needs_translation(call))
             answer = None if needs_task else self._service.begin(call, deadline, idempotency_key)
         except (NotLeader, NoLeader):
             answer = None
@@ -378,8 +384,8 @@ class NativeConnection:
     def _execute(self, running: _RunningCall, *, may_have_happened: bool = False) -> None:
         """Execute a call with retries, which requires an asyncio task."""
         call, deadline, key = running.call, running.deadline, running.idempotency_key
-        if self._hidden and self._hidden.may_be_erased_by(call):
-            execution = self._execute_keeping(self._hidden, running)
+        if self._needs_translation(call):
+            execution = self._execute_translated(running)
         elif self.grant.queues:
             execution = execute_as(self.grant, self._service, call, deadline, key)
         else:
@@ -394,12 +400,23 @@ class NativeConnection:
         self.running[running.call_id] = answer
         answer.add_done_callback(partial(self._on_answer, running, True))
 
-    async def _execute_keeping(self, hidden: HiddenFields, running: _RunningCall) -> Reply:
-        """Replace a stored value, except for the fields that the client does not know."""
-        service, deadline = self._service, running.deadline
-        await service.catch_up(deadline)
-        call = hidden.restore(running.call, service.machine)
-        return await execute_as(self.grant, service, call, deadline, running.idempotency_key)
+    def _needs_translation(self, call: Call) -> bool:
+        if self._is_released and type(call) in ABOUT_SAVED_CALLS:
+            return True
+        return self._hidden is not None and self._hidden.may_be_erased_by(call)
+
+    async def _execute_translated(self, running: _RunningCall) -> Reply:
+        """Read or replace a stored value, except for the parts that the client does not know."""
+        service, deadline, key = self._service, running.deadline, running.idempotency_key
+        call = running.call
+        if self._hidden is not None and self._hidden.may_be_erased_by(call):
+            await service.catch_up(deadline)
+            call = self._hidden.restore(call, service.machine)
+        if self._is_released:
+            return await execute_hiding_opt_outs(
+                self.grant, service, call, deadline, key, is_released=True
+            )
+        return await execute_as(self.grant, service, call, deadline, key)
 
     def _on_answer(
         self, running: _RunningCall, is_final: bool, answer: "asyncio.Future[Reply]"
