@@ -185,7 +185,9 @@ def _option(name: str, value: object) -> object:
 
 def reason_text(reason: Reason) -> str:
     """Format a reason from `why`, with hyphenated ids and readable times."""
-    text = _HEX_ID.sub(lambda match: str(UUID(match[0])), safe(reason.text))
+    text = safe(reason.text)
+    if "fair_key" not in reason.facts:  # A tenant's id may look like that of a task.
+        text = _HEX_ID.sub(lambda match: str(UUID(match[0])), text)
     now = times.now_ms()
     for name, word in _REASON_TIMES.items():
         at_ms = reason.facts.get(name)

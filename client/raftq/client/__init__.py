@@ -74,12 +74,14 @@ from raftq.protocol.replies import (
     Why,
     WorkerStatus,
 )
+from raftq.protocol.task_limits import Backlog, LimitUse, Override, QueueLimits
 from raftq.protocol.topics import Binding, Copy
 
 __all__ = [
     "AckItem",
     "AsyncClient",
     "Attempt",
+    "Backlog",
     "Backoff",
     "BackoffKind",
     "Binding",
@@ -108,6 +110,7 @@ __all__ = [
     "LeaseLost",
     "LeasedTask",
     "LimitStatus",
+    "LimitUse",
     "MissedRuns",
     "Moment",
     "NameStatus",
@@ -117,12 +120,14 @@ __all__ = [
     "OnParentFailure",
     "OutcomeUnknown",
     "Overlap",
+    "Override",
     "Parts",
     "PayloadTooLarge",
     "Position",
     "PreparedKeywords",
     "QueueFull",
     "QueueKeywords",
+    "QueueLimits",
     "QueueSettings",
     "QueueStatus",
     "Quota",

@@ -208,6 +208,7 @@ class Server:
         loop = asyncio.get_running_loop()
         now = loop.time()
         self._dashboard.charts.sample(time.time())
+        self.service.problems.backlogs.sample()
         if self.native.connections:
             self.native.notify_new_members(self._replica)
         self.metrics.loop_lag.set(max(now - due, 0.0))

@@ -599,7 +599,7 @@ class TaskFinding(Struct, array_like=True, frozen=True):
 
     code: str
     """`hanging_task`, `failing_task`, `slow_task`, `failing_schedule`, `no_worker` or `needs_code`,
-    or `long_task` or `skipping_schedule` for a note."""
+    or `long_task`, `skipping_schedule` or `growing_backlog` for a note."""
     subject: str
     """The name of the task, the schedule or the queue."""
     queue: QueueName
@@ -617,7 +617,7 @@ class TaskFindings(Struct, array_like=True, frozen=True, tag=87):
     checks_slowdowns: bool = False
     """False if the leader runs a version that does not look for slow tasks."""
     notes: list[TaskFinding] = []
-    """Tasks that have run for long and schedules that keep skipping, which may be intended."""
+    """Long tasks, schedules that keep skipping and growing backlogs, which may be intended."""
 
 
 class HistoryContent(Struct, array_like=True, frozen=True, tag=88):

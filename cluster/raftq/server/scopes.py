@@ -287,6 +287,8 @@ _ABOUT_OWN_STEPS: Final = frozenset(
     {"sleep", "backoff", "needs_code", "signal", "diverged", "cancel_requested"}
 )
 """The reasons that quote only what the task itself has recorded, where any UUID may occur."""
+_ABOUT_OWN_LIMITS: Final = frozenset({"limit_key", "fair_key_limit", "override"})
+"""The reasons that quote only the task's own name and keys, which may be UUIDs too."""
 
 
 async def _visible_page(grant: Grant, call: Call, ask: Callable[[Call], Awaitable[Reply]]) -> Reply:
@@ -357,7 +359,7 @@ def _visible_reply(
 
 
 def _reason(grant: Grant, machine: Machine, reason: Reason) -> Reason:
-    if reason.rule in _ABOUT_OWN_STEPS:
+    if reason.rule in _ABOUT_OWN_STEPS or reason.rule in _ABOUT_OWN_LIMITS:
         return reason
     named = re.findall(r"\b[0-9a-f]{32}\b", f"{reason.text} {reason.facts}".replace("-", ""))
     if all(grant.covers(machine.queue_of_task(bytes.fromhex(text)) or "") for text in named):

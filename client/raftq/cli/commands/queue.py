@@ -1,5 +1,6 @@
 """`raftq queue`: list and configure queues, and run bulk actions on their tasks."""
 
+from contextlib import suppress
 from typing import Annotated, Final, cast
 
 import typer
@@ -8,11 +9,19 @@ from raftq.cli import output, settings_text, times
 from raftq.cli.confirm_bulk import BulkOptions, Effect, change_many, print_total
 from raftq.cli.filters import InQueueFilters
 from raftq.cli.options import Commands, CommonOptions, GroupOptions, option
+from raftq.cli.queue_limits_text import print_limits
 from raftq.cli.settings_text import Concurrency, LeaseRate, TasksMax, settings_fields
 from raftq.cli.suggestions import home_queues, no_queue, require_queue
 from raftq.cli.terminal import Toned
 from raftq.cli.typer_internals import PlainGroup
-from raftq.client import AsyncClient, QueueKeywords, QueueSettings, QueueStatus
+from raftq.client import (
+    AsyncClient,
+    QueueKeywords,
+    QueueLimits,
+    QueueSettings,
+    QueueStatus,
+    RequestError,
+)
 from raftq.client.arguments.rates import backoff_of
 from raftq.client.methods.control import purge_filter
 from raftq.protocol import limits
@@ -23,6 +32,7 @@ Name = Annotated[str, typer.Argument(help="The queue.")]
 Names = Annotated[list[str], typer.Argument(help="The queues.")]
 Create = Annotated[bool, typer.Option("--create", help="Create the queue if it does not exist.")]
 _STATES: Final = ("ready", "leased", "waiting", "scheduled", "blocked", "dead", "done")
+_LIMIT_FIELDS: Final = ("limits", "limit_count", "overrides", "backlogs", "backlog_count")
 _NONE: Final = ", or 'none'."
 
 
@@ -47,11 +57,11 @@ app = Commands(help="List, configure, pause and purge queues.", cls=_ShowByDefau
 
 @app.command("list")
 async def list_all(client: AsyncClient, common: GroupOptions) -> None:
-    """List all queues with their task counts and the age of the oldest ready task.
+    """List all queues with their task counts and the age of the oldest ready or parked task.
 
     `waiting` counts the tasks that wait for a signal, other tasks or a sleep. In the JSON output
     they also count as scheduled. `retrying` counts the ready, scheduled and blocked tasks that have
-    had a failed attempt.
+    had a failed attempt. Parked tasks are the blocked ones that wait for a limit.
     """
     queues = await client.queues()
     if common.as_json:
@@ -69,11 +79,13 @@ async def list_all(client: AsyncClient, common: GroupOptions) -> None:
 def _row(queue: QueueStatus) -> tuple[object, ...]:
     counts = {state: queue.shown_counts.get(state, 0) for state in _STATES}
     shown = [Toned(n, "bad" if n and state == "dead" else "plain") for state, n in counts.items()]
-    paused = Toned("paused", "warning") if queue.settings.paused else ""
+    remark: Toned | str = f"{queue.parked} parked" if queue.parked else ""
+    if queue.settings.paused:
+        remark = Toned("paused", "warning")
     retrying = Toned(queue.retrying, "warning" if queue.retrying else "plain")
-    ready_at_ms = queue.oldest_ready_at_ms
-    oldest = "" if ready_at_ms is None else times.span(times.now_ms() - ready_at_ms)
-    return queue.queue, *shown, retrying, oldest, paused
+    due_at_ms = min(filter(None, [queue.oldest_ready_at_ms, queue.oldest_parked_at_ms]), default=0)
+    oldest = times.span(times.now_ms() - due_at_ms) if due_at_ms else ""
+    return queue.queue, *shown, retrying, oldest, remark
 
 
 def _settings(queue: QueueStatus) -> dict[str, object]:
@@ -85,22 +97,42 @@ def _settings(queue: QueueStatus) -> dict[str, object]:
     return words
 
 
+async def _limits_of(client: AsyncClient, name: str) -> QueueLimits | None:
+    """Return None for older nodes, and for a spread queue, whose backlogs would be incomplete."""
+    home = client.group(HOME)
+    with suppress(RequestError):
+        if not (client._directory.has_groups and (await home.groups()).spread(name)):
+            return await home.queue_limits(name)
+    return None
+
+
 @app.command()
 async def show(client: AsyncClient, common: GroupOptions, name: Name) -> None:
-    """Show a queue's task counts and settings."""
+    """Show a queue's task counts and settings, its limits, and its largest backlogs by fair key.
+
+    Parked tasks are the blocked ones that wait for a limit. The leases of a limit key include those
+    in other queues. For a spread queue or older nodes, the JSON fields from `limits` on are null.
+    """
     names = [queue.queue for queue in await home_queues(client)]
     if name not in names:
         no_queue(name, [*names, "list", "set", "pause", "resume"])
     status = await client.queue(name)
+    held = await _limits_of(client, name)
     if common.as_json:
-        output.print_json(output.json_of(status))
+        held_fields = {} if held is None else output.json_of(held)
+        added = {field: held_fields.get(field) for field in _LIMIT_FIELDS}
+        output.print_json(output.json_of(status) | added)
         return
     fields: dict[str, object] = {"queue": name, "enqueued": status.enqueued, **status.shown_counts}
     fields["retrying"] = status.retrying
     fields["payloads"] = settings_text.rough_size(status.payload_bytes)
     if status.oldest_ready_at_ms is not None:
         fields["oldest ready"] = times.timestamp(status.oldest_ready_at_ms, times.now_ms())
+    if status.oldest_parked_at_ms is not None:
+        fields["parked"] = f"{status.parked} of the blocked tasks wait for a limit"
+        fields["oldest parked"] = times.timestamp(status.oldest_parked_at_ms, times.now_ms())
     output.print_fields(fields)
+    print_limits(status, held)
     print("\nsettings (`raftq queue set`)")
     settings = _settings(status)
     output.print_fields({f"  {key}": value for key, value in settings.items()})

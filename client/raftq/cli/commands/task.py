@@ -101,7 +101,10 @@ async def why(
         output.print_json(output.json_of(answer))
         return
     print(answer.state)
-    reasons = {reason.rule: reason_text(reason) for reason in answer.reasons}
+    reasons: dict[str, str] = {}
+    for reason in answer.reasons:  # A fair key may be at its declared limit and at its override.
+        earlier = f"{reasons[reason.rule]}; " if reason.rule in reasons else ""
+        reasons[reason.rule] = earlier + reason_text(reason)
     output.print_fields(reasons | stack_fields(answer.stack))
 
 

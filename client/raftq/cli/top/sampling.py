@@ -128,6 +128,8 @@ class QueueView:
     """How long the next task to be leased has been ready."""
     retrying: int = 0
     waiting: int = 0
+    oldest_parked_ms: int = 0
+    """How long the oldest task that waits for a limit has been due."""
 
     @property
     def depth(self) -> int:
@@ -194,6 +196,7 @@ def _queue(queue: QueueStatus, before: QueueStatus | None, seconds: float, at_ms
         None if oldest is None else max(at_ms - oldest, 0),
         queue.retrying,
         queue.waiting,
+        max(at_ms - (queue.oldest_parked_at_ms or at_ms), 0),
     )
 
 
@@ -270,6 +273,7 @@ def _total(parts: Sequence[QueueView]) -> QueueView:
         oldest_ready_ms=max(ages, default=None),
         retrying=sum(part.retrying for part in parts),
         waiting=sum(part.waiting for part in parts),
+        oldest_parked_ms=max((part.oldest_parked_ms for part in parts), default=0),
     )
 
 

@@ -147,7 +147,8 @@ def _cells(column: str, view: TopView, shown: list[QueueView]) -> list[str]:
     if column == "done/s":
         return [rate(row.done_per_second) for row in rows]
     if column == "oldest":
-        return [times.span(row.oldest_ready_ms) if row.oldest_ready_ms else "" for row in rows]
+        ages_ms = [max(row.oldest_ready_ms or 0, row.oldest_parked_ms) for row in rows]
+        return [times.span(age_ms) if age_ms else "" for age_ms in ages_ms]
     return [number(row.count(_STATES.get(column, column))) for row in rows]
 
 

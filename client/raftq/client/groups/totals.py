@@ -57,8 +57,11 @@ def _queue_total(rows: Sequence[QueueStatus]) -> QueueStatus:
     """Add up a queue. Its settings are those of the first row, which is the home group's."""
     counts = {state: sum(row.counts.get(state, 0) for row in rows) for state in rows[0].counts}
     oldest = min((row.oldest_ready_at_ms for row in rows if row.oldest_ready_at_ms), default=None)
-    sums = ("enqueued", "payload_bytes", "retrying", "waiting")
-    return added(rows, *sums, counts=counts, oldest_ready_at_ms=oldest)
+    parked_ms = min(filter(None, [row.oldest_parked_at_ms for row in rows]), default=None)
+    sums = ("enqueued", "payload_bytes", "retrying", "waiting", "parked")
+    return added(
+        rows, *sums, counts=counts, oldest_ready_at_ms=oldest, oldest_parked_at_ms=parked_ms
+    )
 
 
 async def _queue(directory: Directory, call: QueueCall, timeout: float) -> object:

@@ -14,7 +14,7 @@ from raftq.client.arguments.filters import (
 )
 from raftq.client.arguments.ids import AnyId, task_id
 from raftq.client.arguments.times import Duration, seconds
-from raftq.client.methods.base import ClientBase, loop_time
+from raftq.client.methods.base import ClientBase, loop_time, needing_new_nodes
 from raftq.protocol import limits
 from raftq.protocol.calls import (
     Call,
@@ -52,6 +52,7 @@ from raftq.protocol.replies import (
     WorkerList,
     WorkerStatus,
 )
+from raftq.protocol.task_limits import QueueLimits, QueueLimitsCall
 from raftq.protocol.topics import BindingList
 
 P = TypeVar("P", QueueList, Settings, ScheduleList, WorkerList, BindingList)
@@ -213,6 +214,29 @@ class QueryMethods(ClientBase):
             1
         """
         return await self._call(QueueCall(name, consistency), QueueStatus, timeout)
+
+    async def queue_limits(
+        self,
+        queue: str,
+        *,
+        consistency: Consistency = Consistency.LINEARIZABLE,
+        timeout: Duration | None = None,
+    ) -> QueueLimits:
+        """Return the limit keys and overrides of a queue's tasks, and its largest backlogs.
+
+        The queue's own limits are in its settings. A spread queue has no such limits, and its
+        backlogs cover only the home group.
+
+        Example:
+            >>> _ = client.enqueue("exports", b"report", fair_key="acme")
+            >>> client.queue_limits("exports").backlogs
+            [Backlog(fair_key='acme', ready=1, parked=0)]
+
+        Raises:
+            Conflict: The nodes are too old for this call.
+        """
+        with needing_new_nodes("reading the limits of a queue"):
+            return await self._call(QueueLimitsCall(queue, consistency), QueueLimits, timeout)
 
     async def queues(
         self,

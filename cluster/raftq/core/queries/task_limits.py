@@ -52,6 +52,17 @@ def parked_in(table: Table, queue: str) -> tuple[int, int | None]:
     return _parked(table, _lanes_of(table, queue))
 
 
+def parked_by_limit(table: Table) -> dict[tuple[str, str], int]:
+    """Count the parked tasks by their queue and by a description of their limits."""
+    counts = Counter[tuple[str, str]]()
+    for queue in table.limiter.lanes.by_queue if isinstance(table.limiter, Limiter) else ():
+        for lane in _lanes_of(table, queue):
+            limited = [_describe(gate.id) for gate in lane.gates if gate.is_limited]
+            if limited and lane.parked:
+                counts[queue, " and ".join(limited)] += lane.parked
+    return counts
+
+
 def _parked(table: Table, lanes: Iterable[Lane]) -> tuple[int, int | None]:
     if not (lanes := [lane for lane in lanes if lane.parked]):
         return 0, None

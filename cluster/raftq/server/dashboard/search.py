@@ -16,7 +16,7 @@ from raftq.core.state.refined_states import is_waiting
 from raftq.core.tasks.task import TaskRecord
 from raftq.presentation.error_groups import error_group
 from raftq.protocol.auth.grants import Grant
-from raftq.protocol.fields import TaskState, Timestamp
+from raftq.protocol.fields import Key, TaskState, Timestamp
 from raftq.protocol.history import ErrorGroupKey, SearchCall, SearchText, ShownState, search_fields
 from raftq.protocol.options import TaskFilter
 from raftq.protocol.steps import SignalName
@@ -48,6 +48,8 @@ class ShownFilter(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     error_group: ErrorGroupKey | None = None
     signal: SignalName | None = None
     is_waiting: bool | None = None
+    fair_key: Key | None = None
+    limit_key: Key | None = None
     is_unnamed: bool = False
     """Selects only tasks without a name, whose errors form groups of their own."""
 

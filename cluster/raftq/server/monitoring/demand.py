@@ -10,12 +10,13 @@ from raftq.presentation.timeline_layout import paced
 from raftq.protocol.replies import QueueStatus
 
 
-def demand(status: QueueStatus) -> int:
+def demand(status: QueueStatus, admitted_parked: int) -> int:
     """Return the number of tasks that need a worker now: the ready and the leased ones.
 
+    Parked tasks become ready one at a time, so those that their limits admit count as ready too.
     The ready tasks of a paused queue do not count, because no worker could lease them.
     """
-    ready = 0 if status.settings.paused else status.counts["ready"]
+    ready = 0 if status.settings.paused else status.counts["ready"] + admitted_parked
     return ready + status.counts["leased"]
 
 
@@ -23,6 +24,11 @@ def oldest_ready_age_ms(replica: Replica, queue: str) -> int:
     """Return how long the oldest ready task of any priority has been due, or 0 without one."""
     due_at_ms = replica.machine.oldest_due_at_ms(queue)
     return 0 if due_at_ms is None else max(replica.wall_ms - due_at_ms, 0)
+
+
+def oldest_parked_age_ms(status: QueueStatus, now_ms: int) -> int:
+    """Return how long the oldest task that a limit blocks has been due, or 0 without one."""
+    return max(now_ms - (status.oldest_parked_at_ms or now_ms), 0)
 
 
 def stalled_since_ms(machine: Machine, queues: Iterable[str]) -> dict[str, int]:
@@ -48,4 +54,4 @@ def stalled_since_ms(machine: Machine, queues: Iterable[str]) -> dict[str, int]:
 
 def _is_at_limit(status: QueueStatus) -> bool:
     limit = status.settings.concurrency
-    return limit is not None and limit <= status.counts["leased"] < demand(status)
+    return limit is not None and limit <= status.counts["leased"] < demand(status, 0)

@@ -29,6 +29,7 @@ from raftq.server.history.answers import live_run
 from raftq.server.history.in_memory import is_in_scope
 from raftq.server.history.link import HistoryUnavailable
 from raftq.server.history.local import History, describe_gap
+from raftq.server.monitoring.growing_backlogs import GROWING_BACKLOG, GrowingBacklogs
 from raftq.server.monitoring.skipping_schedules import SKIPPING_SCHEDULE, skipping_schedules
 from raftq.server.presence.workers import ReportedStacks
 
@@ -44,7 +45,7 @@ _REUSE_PER_READ_SECOND: Final = 20
 """A search for slowdowns that takes 0.1 s is reused for 2 s."""
 _SLOWDOWNS_SECONDS: Final = 3.0
 _FAILED: Final = (ShownState.DEAD, ShownState.FAILED, ShownState.EXPIRED)
-_NOTES: Final = ("long_task", SKIPPING_SCHEDULE)
+_NOTES: Final = ("long_task", SKIPPING_SCHEDULE, GROWING_BACKLOG)
 """The codes of the findings that may be intended."""
 _Failures = tuple[list[tuple[str, str, int, int]], list[list[ScheduleRun]]]
 _Slowdowns = list[tuple[str, str, Slowdown]]
@@ -60,6 +61,7 @@ class TaskProblems:
     stacks: ReportedStacks
 
     def __post_init__(self) -> None:
+        self.backlogs = GrowingBacklogs(self.replica)
         self._reads: LongReads[list[TaskFinding]] = LongReads(self.replica)
         self._last_search: tuple[_Slowdowns, str] = [], ""
         self._fresh_until = 0.0
@@ -86,6 +88,7 @@ class TaskProblems:
                 _slow_tasks(slowdowns, now_ms),
                 _failing_schedules(machine, latest_runs),
                 skipping_schedules(machine, latest_runs),
+                paced(self.backlogs.notes(), pause, step=10),
                 _unserved_queues(machine, self.served(), now_ms),
                 _tasks_needing_code(machine),
             )

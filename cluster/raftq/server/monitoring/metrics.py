@@ -21,7 +21,12 @@ from raftq.protocol.history import TaskFinding
 from raftq.protocol.replies import NameStatus
 from raftq.protocol.values import BACKUP_DEADLINE_KEY
 from raftq.server.history.local import History
-from raftq.server.monitoring.demand import demand, oldest_ready_age_ms, stalled_since_ms
+from raftq.server.monitoring.demand import (
+    demand,
+    oldest_parked_age_ms,
+    oldest_ready_age_ms,
+    stalled_since_ms,
+)
 from raftq.server.monitoring.findings import TaskProblems, are_results_cut
 from raftq.server.monitoring.ranking import STATES, QueueCensus, interleave, largest
 from raftq.server.presence.workers import Workers
@@ -261,16 +266,23 @@ def _backlogs(replica: Replica, queues: Sequence[str], stalls: dict[str, int]) -
         "raftq_queue_oldest_ready_age_seconds",
         "How long the oldest ready task has been due.",
     )
+    parked = gauge("raftq_queue_parked_tasks", "The blocked tasks that wait for a limit.")
+    parked_ages = gauge(
+        "raftq_queue_oldest_parked_age_seconds",
+        "How long the oldest task that waits for a limit has been due.",
+    )
     text = "How long busy workers have started no task although one is ready."
     stalled = gauge("raftq_queue_stalled_seconds", text)
     now_ms = replica.wall_ms
     for queue in dict.fromkeys(queues):
         status = replica.machine.queue(queue)
         waiting.add_metric([queue], status.waiting)
-        demands.add_metric([queue], demand(status))
+        demands.add_metric([queue], demand(status, replica.machine.admitted_parked_count(queue)))
         ages.add_metric([queue], oldest_ready_age_ms(replica, queue) / 1_000)
+        parked.add_metric([queue], status.parked)
+        parked_ages.add_metric([queue], oldest_parked_age_ms(status, now_ms) / 1_000)
         stalled.add_metric([queue], max(now_ms - stalls.get(queue, now_ms), 0) / 1_000)
-    return waiting, demands, ages, stalled
+    return waiting, demands, ages, parked, parked_ages, stalled
 
 
 def _by_name(names: list[NameStatus]) -> Iterable[Metric]:
