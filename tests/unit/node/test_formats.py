@@ -13,14 +13,15 @@ from google_crc32c import value as crc32c
 from tests.support.compatibility.format_fixtures.writing import NODE, Fixture, payload, task_id
 from tests.support.compatibility.recorded_time import set_clock
 from tests.support.real_nodes.replicas import Group
-from tests.support.state_machine.machines import entry
+from tests.support.state_machine.machines import Driver, entry
 
 from raftq.consensus.state_machine.offline import replay_directory
 from raftq.consensus.state_machine.payload_store import dump_chunks
 from raftq.core.machine import Machine
+from raftq.core.tasks.task import is_parked
 from raftq.node import recover, restore, verify
 from raftq.node.verify import load_backup
-from raftq.protocol.commands import Command, Extend, ExtendItem, Lease
+from raftq.protocol.commands import Ack, AckItem, Command, Extend, ExtendItem, Lease
 from raftq.protocol.fields import TaskState
 from raftq.protocol.options import TaskFilter
 from raftq.protocol.replies import Leased, Settled
@@ -155,19 +156,43 @@ def test_node_continues_with_the_old_leases_and_payloads(
     asyncio.run(body())
 
 
+@pytest.mark.parametrize("source", ["directory", "backup"])
+def test_parked_tasks_run_within_their_limits_after_an_upgrade(old: Old, source: str) -> None:
+    if source == "backup":
+        machine = load_backup(FILES, old.backup)[1]
+    else:
+        machine = replay_directory(FILES, old.directory).machine
+    tasks = list(machine.search(TaskFilter()))
+    parked = {task.id for task in tasks if is_parked(task)}
+    queues = sorted({task.queue for task in tasks if task.id in parked})
+    tokens = [task.token for task in tasks if task.state is TaskState.LEASED]
+    assert task_id(24) in parked
+    driver = Driver(machine)
+    for hour in range(len(parked)):
+        driver.one(Ack([AckItem(token) for token in tokens or [1]]))
+        driver.pass_wall_ms(HOUR_MS)
+        granted = driver.apply(Lease(queues, 100, HOUR_MS, "w", str(hour))).replies[0].leases
+        printing = [each for each in granted if each.task_id in map(task_id, (24, 25, 115))]
+        assert len(printing) <= 1
+        parked -= {each.task_id for each in granted}
+        tokens = [each.token for each in granted]
+    assert not parked
+
+
 def test_the_newest_fixture_has_a_task_in_every_state_and_place() -> None:
     machine = load_backup(FILES, FIXTURES / f"format_{max(FORMATS)}/state.backup")[1]
     counts = [machine.queue(name).counts for name in machine.queues()]
     assert all(any(each[state] for each in counts) for state in TaskState)
     reasons = {
         reason.rule
-        for status in machine.tasks_page(TaskFilter(), 0, 100).tasks
+        for status in machine.tasks_page(TaskFilter(), 0, 200).tasks
         if (why := machine.why(status.id)) is not None
         for reason in why.reasons
     }
     assert {"not_before", "parents", "order_key", "limit_key", "paused", "leased"} <= reasons
+    assert {"fair_key_limit", "override"} <= reasons
     assert machine.was_forgotten(task_id(51))
-    assert machine.settings().quota.tasks_max and len(machine.settings().limits) == 2
+    assert machine.settings().quota.tasks_max and len(machine.settings().limits) == 4
     assert len(machine.schedules.statuses()) == 2
 
 

@@ -85,6 +85,14 @@ from raftq.protocol.options import (
 )
 from raftq.protocol.replies import Done, Leased, Rejected
 from raftq.protocol.steps import FailedStep
+from raftq.protocol.task_limits import (
+    NO_LIMIT,
+    UNLIMITED_KEY,
+    DeclareLimit,
+    LimitedTask,
+    SetOverride,
+    WithdrawLimit,
+)
 from raftq.protocol.topics import Bind, OverridingPublish, Publish, PublishFollowUp
 from raftq.protocol.values import AddToValue, ReleaseResults, SetResult, SetValue
 
@@ -124,6 +132,7 @@ async def before_the_snapshot(propose: Propose) -> None:
     await _long_lived(propose, "rounds", 170)
     await _debounced(propose)
     await _recalled(propose)
+    await _tenants(propose, "tenants", 200)
     await _groups(propose)
     await _do(propose, Enqueue("marked", [_new(85)]))
     (marked,) = await _lease(propose, "marked", 1, "marked")
@@ -151,6 +160,7 @@ async def after_the_snapshot(propose: Propose) -> None:
     """Create the journal's contents: more tasks, and changes to the snapshot's tasks."""
     await _failures(propose, "later-failures", 135)
     await _long_lived(propose, "later-rounds", 175)
+    await _tenants(propose, "later-tenants", 220)
     await _do(propose, Enqueue("plain", _plain_tasks(range(10, 13))))
     ready, requeued = await _lease(propose, "plain", 2, "behind-the-snapshot")
     await _do(
@@ -372,6 +382,35 @@ async def _recalled(propose: Propose) -> None:
     # Only the evicted task's own sequence number is free, and the others are ignored.
     tasks = [RecalledTask(task_id(150), x, "recalled", TaskState.CANCELLED) for x in range(1, 200)]
     await _do(propose, RecallTasks([task_id(151)], tasks))
+
+
+async def _tenants(propose: Propose, queue: str, first: int) -> None:
+    """Declarations, overrides, tenants' buckets, and lanes with packed rows and a delegate."""
+    hourly = KeyLimit(concurrency=1, rate=Rate(1, HOUR_MS))
+    tasks = [LimitedTask(queue, "export"), LimitedTask(queue, "retired", is_default_queue=False)]
+    calls = [
+        *[TaskOptions(name="export")] * 3,  # These are packed rows, of which two are parked.
+        *[TaskOptions(name="export", fair_key=key) for key in ("a", "a", "vip", "vip", "vip")],
+        *[TaskOptions(name="throttled")] * 3,
+        *[TaskOptions(name="slow")] * 2,
+        TaskOptions(name="export", limit_key=UNLIMITED_KEY),
+    ]
+    await _do(
+        propose,
+        Enqueue(queue, [_new(number, options) for number, options in enumerate(calls, first)]),
+        DeclareLimit(queue, KeyLimit(10, Rate(100, HOUR_MS, 10)), hourly, tasks),
+        WithdrawLimit(tasks[1:]),
+        SetOverride(queue, "export", KeyLimit(2, Rate(2, HOUR_MS, 2)), fair_key="vip"),
+        SetOverride(queue, "throttled", KeyLimit(concurrency=1)),
+        SetOverride(queue, "slow", hourly),
+        SetOverride(queue, "removed", hourly),
+        SetOverride(queue, "removed", NO_LIMIT),
+    )
+    reply = await propose(Lease([queue], len(calls), LEASE_MS, "worker@host", queue))
+    tokens = {lease.task_id: lease.token for lease in reply.leases}
+    assert len(tokens) == 7, reply
+    # Tenant "a" then has only its empty bucket, and the next throttled call is a delegate.
+    await _do(propose, Ack([AckItem(tokens[task_id(first + at)]) for at in (3, 8)]))
 
 
 async def _groups(propose: Propose) -> None:
