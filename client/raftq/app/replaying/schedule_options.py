@@ -39,4 +39,4 @@ def check_options(schedule: Schedule, invocation: Invocation, report: ReplayRepo
     if stored.limit_key == UNLIMITED_KEY:  # It has opted out on purpose.
         del pairs["limit_key"]
     if names := [documented_name(_keyword(x)) for x, (old, new) in pairs.items() if old != new]:
-        report.add("outdated_options", f"would not get the declared {', '.join(names)}")
+        report.add("outdated_options", f"would keep outdated options: {', '.join(names)}")
