@@ -16,6 +16,7 @@ DOCUMENTS = sorted(
 EXCERPTS = {
     "integrations/fastapi-flask.md": "mailing",
     "recipes/pydantic-ai.md": "assistant",
+    "recipes/tenants.md": "tenants",
     **{f"recipes/{name}.md": name for name in ("checkout", "agent", "indexer", "subscription")},
 }
 """The pages whose code is quoted from a directory of docs/examples, which `make lint` checks."""
