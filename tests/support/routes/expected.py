@@ -65,23 +65,16 @@ RULES = [
     unavailable("^call (?!delay|id|timeout$)", "raftq topic publish"),
     unavailable("^call queue", HTTP_PUBLISH),
     unavailable("two queues", "raftq call, --app --jsonl", by.PUBLISH_BY_NAME),
-    unavailable("^call .*(function|(timeout|fair_key) reset)", *WITHOUT_APP),
+    unavailable("^call .*(function|(timeout|fair_key|limit_key) reset)", *WITHOUT_APP),
     unavailable("^call (timeout|spread|debounce)$", *HTTP),
     # These are rejected before any exception applies.
     rejected("debounce", by.SCHEDULE, by.SCHEDULE_WITH_APP, *TOPICS),
     rejected("^call debounce", by.SCHEDULE_BY_NAME),
     # Exceptions.
     exception(
-        "The declared `concurrency` and `rate`",
-        "^task (concurrency|rate)",
-        *BY_NAME,
-        why="A limit applies to the calls that have its key. Send `limit_key`, which is the "
-        "task's name by default.",
-    ),
-    exception(
         "The declared priority, delay, expiry, keys, debouncing, `max_crashes`, `result_ttl`, "
         "`on_parent_failure` and two-phase options",
-        r"^task (priority|delay|expires|\w+_key(?!.*two orders)|unique_for|on_conflict|debounce"
+        r"^task (priority|delay|expires|[a-z]+_key(?!.*two orders)|unique_for|on_conflict|debounce"
         "|max_crashes|result_ttl|on_parent_failure|confirm_within|check_queue)",
         *BY_NAME,
         why="The node does not know the declaration. Send them with the call, like the queue.",
@@ -147,7 +140,7 @@ RULES = [
     ),
     exception(
         "None in place of a declared key",
-        "^call fair_key reset",
+        "^call (fair|limit)_key reset",
         by.PUBLISH,
         why="For a publisher, None means that the option is omitted, so the listener's applies.",
     ),

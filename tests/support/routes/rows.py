@@ -59,6 +59,10 @@ def has_key(option, expected):
     return holds
 
 
+def counts_against(*keys):
+    return lambda trial: trial.first.limits == list(keys)
+
+
 def ran(*notes):
     return lambda trial: trial.notes == list(notes)
 
@@ -190,8 +194,8 @@ for option, value, holds in [
 for option, value, holds, fields in [
     ("name", "renamed", lambda trial: trial.first.status.name == "renamed", {}),
     ("on", "orders.*", ran("first"), {}),
-    ("concurrency", 1, has_key("limit_key", "target"), {}),
-    ("rate", "100/s burst 10", has_key("limit_key", "target"), {}),
+    ("concurrency", 1, counts_against("target"), {}),
+    ("rate", "100/s burst 10", counts_against("target"), {}),
     ("retry_for", ValueError, tried(1), {"fails": True}),
     ("fail_on", KeyError, tried(1), {"fails": True}),
     ("serializer", ReversedJson(), is_hidden, {}),
@@ -199,6 +203,8 @@ for option, value, holds, fields in [
     ("consumed", ["previous"], ran("first"), {"decorator": with_consumed_argument}),
 ]:
     row(f"task {option}", holds, declared={option: value}, **fields)
+for option, value in {"concurrency_per_key": 1, "rate_per_key": "100/s burst 10"}.items():
+    row(f"task {option}", counts_against("target"), declared={option: value, "fair_key": "acme"})
 row(
     "task check_queue",
     stored("check_queue", "checks"),
@@ -241,6 +247,7 @@ for option, declared, default, holds in [
     ("on_conflict", "replace", "reject", lambda trial: not stored("on_conflict", "replace")(trial)),
 ]:
     row(f"call {option} reset", holds, declared={option: declared}, given={option: default})
+row("call limit_key reset", counts_against(), declared={"rate": "9/s"}, given={"limit_key": None})
 overriding = partial(row, declared={"max_attempts": 2, "backoff": "1s"}, fails=True)
 overriding("call max_attempts above the task's", tried(3), given={"max_attempts": 3})
 overriding("call backoff above the task's", paused(PAUSE), given={"backoff": BACKOFF})

@@ -84,6 +84,8 @@ class Attempt(NamedTuple):
     headers: Mapping[str, str]
     waited: timedelta
     timeout_hours: int | None
+    limits: Sequence[str]
+    """The limit keys against which it counts."""
 
 
 @dataclass(frozen=True)
@@ -136,6 +138,10 @@ class Trial(ExitStack):
     @property
     def notes(self):
         return [attempt.note for attempt in self.attempts]
+
+    @property
+    def is_limited(self):
+        return self.task._limit is not None
 
     def helper(self, function):
         """Declare a task that runs before the one under test."""
@@ -206,7 +212,8 @@ class Trial(ExitStack):
             stored = self.memory.task(run.task_id), self.memory.payload(run.task_id)
             waited = self.testing.clock.now - self.sent_at
             hours = run.deadline and round((run.deadline - time.monotonic()) / 3_600)
-            self.attempts.append(Attempt(order, note, *stored, run.headers, waited, hours))
+            keys = [x.key for x in self.memory.limits() if x.leased] if self.is_limited else []
+            self.attempts.append(Attempt(order, note, *stored, run.headers, waited, hours, keys))
             if self.row.fails:
                 raise KeyError(order)
             return None
