@@ -136,6 +136,16 @@ def test_a_paused_queue_needs_workers_only_for_its_leased_tasks(cluster):
         assert read(cluster, "demand", queue) == scraped(cluster, DEMAND, queue) == {expected}
 
 
+def test_parked_tasks_need_workers_as_far_as_their_limit_admits_them(cluster):
+    queue = new_queue()
+    http(cluster.nodes[0], "PUT", f"/v1/limits/{queue}", {"concurrency": 1})
+    enqueue(cluster, queue, *[{"options": {"limit_key": queue}}] * 10)
+    lease(cluster, queue, 10)
+    for limit in (1, 6):
+        http(cluster.nodes[0], "PUT", f"/v1/limits/{queue}", {"concurrency": limit})
+        assert read(cluster, "demand", queue) == scraped(cluster, DEMAND, queue) == {limit}
+
+
 def test_the_age_is_that_of_the_oldest_task_and_not_of_the_next_one(cluster):
     queue = new_queue()
     http(cluster.nodes[0], "PATCH", f"/v1/queues/{queue}/settings", {"ageing_ms": 0})

@@ -4,11 +4,13 @@ import json
 import shlex
 
 import pytest
+from tests.integration.operating.test_fields_across_versions import cluster_of
+from tests.support.compatibility.released import FIFTH_COMMIT, unpack
 from tests.support.real_nodes.clusters import raftq_inside
 from tests.support.real_nodes.nodes import wait_until
 from tests.support.real_nodes.parked_tasks import HEX_TENANT, park_tasks
 
-from raftq.client import Backlog, Client, KeyLimit
+from raftq.client import Backlog, Client, Conflict, KeyLimit
 from raftq.local_cluster import LocalCluster
 
 QUICK_SAMPLES = """
@@ -79,6 +81,17 @@ def test_queue_without_limits_or_fair_keys_has_no_further_sections(client, run):
     client.enqueue("plain", b"")
     shown = run("queue", "show", "plain")
     assert shown.count("\n\n") == 1 and "parked" not in shown
+
+
+def test_queue_of_an_older_cluster_is_shown_without_the_limits_of_its_tasks(tmp_path):
+    with cluster_of(tmp_path, [unpack(FIFTH_COMMIT)]) as old, Client(old.addresses) as client:
+        client.set_queue("crm", concurrency=70)
+        shown = raftq_inside("queue", "show", "crm", "-a", old.addresses)
+        assert (shown.code, shown.err) == (0, "") and "0 of 70" in shown.out
+        shown = raftq_inside("queue", "show", "crm", "--json", "-a", old.addresses)
+        assert json.loads(shown.out)["limits"] is None
+        with pytest.raises(Conflict):
+            client.queue_limits("crm")
 
 
 @pytest.mark.parametrize("words", [("queue", "list"), ("top", "--once", "--interval", "200ms")])

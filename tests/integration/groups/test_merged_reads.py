@@ -52,6 +52,14 @@ def test_a_queue_is_the_sum_of_its_groups(site, client):
     assert status.oldest_ready_at_ms == client.task(site.mail[2]).enqueued_at_ms
 
 
+def test_backlogs_of_the_home_group_are_not_shown_as_those_of_a_spread_queue(site):
+    def backlogs(queue):
+        shown = raftq_inside("queue", "show", queue, "--json", **site.variables)
+        return json.loads(shown.out)["backlogs"]
+
+    assert backlogs("mail") is None and backlogs("local") == []
+
+
 def test_each_queue_is_listed_once(client):
     listed = [(each.queue, each.enqueued) for each in client.queues()]
     assert listed == [("mail", 9), ("jobs", 6), ("local", 1)]

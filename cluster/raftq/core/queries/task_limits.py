@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Iterable
 from heapq import nsmallest
+from typing import Final
 
 from raftq.core.commands.task_limits import overrides_of
 from raftq.core.limiting.gates import UNUSED, Gate, GateId, Meter, tenant_limits
@@ -23,6 +24,8 @@ from raftq.protocol.task_limits import (
     QueueLimits,
     SetOverride,
 )
+
+_UNITS: Final = ((limits.HOUR_MS, "h"), (limits.MINUTE_MS, "min"), (1_000, "s"), (1, "ms"))
 
 
 def limit_statuses(table: Table) -> list[LimitStatus]:
@@ -94,13 +97,14 @@ def _limit_uses(table: Table, queue: str, lanes: list[Lane]) -> tuple[list[Limit
         is_relevant = declaration.is_default_queue or declaration.key in lanes_by_key
         if is_relevant and not declaration.is_withdrawn and limiter.is_set(declaration.key):
             names.setdefault(declaration.key, []).append(name)
+    keys = {**names, **lanes_by_key}
+    ranked = [(-sum([lane.parked for lane in lanes_by_key.get(key, ())]), key) for key in keys]
     uses: list[LimitUse] = []
-    for key in {**names, **lanes_by_key}:
+    for _, key in nsmallest(limits.QUEUE_LIMITS_SHOWN_MAX, ranked):
         gate, parked = limiter.gates[GateId("", key)], _parked(table, lanes_by_key.get(key, ()))
         declared_by, leased = names.get(key, []), gate.meter.leased
         uses.append(LimitUse(key, gate.limit, gate.per_tenant, declared_by, leased, *parked))
-    shown = nsmallest(limits.QUEUE_LIMITS_SHOWN_MAX, uses, key=lambda use: (-use.parked, use.key))
-    return shown, len(uses)
+    return uses, len(keys)
 
 
 def _override(table: Table, override: SetOverride) -> Override:
@@ -179,11 +183,12 @@ def _details(gate_id: GateId) -> dict[str, int | str | list[str]]:
 
 
 def _use(limit: KeyLimit, leased: int) -> str:
-    cap = "unlimited" if limit.concurrency is None else str(limit.concurrency)
-    text = f"{leased} of {cap} slots are in use"
-    if limit.rate is not None:
-        text += f", and at most {limit.rate.count} tasks may start per {limit.rate.per_ms} ms"
-    return text
+    parts = [f"{leased} of {limit.concurrency} slots are in use"] if limit.concurrency else []
+    if (rate := limit.rate) is not None:
+        tasks = "1 task" if rate.count == 1 else f"{rate.count} tasks"
+        unit_ms, unit = next(each for each in _UNITS if not rate.per_ms % each[0])
+        parts.append(f"at most {tasks} may start per {rate.per_ms // unit_ms} {unit}")
+    return ", and ".join(parts) or f"{leased} of unlimited slots are in use"
 
 
 def _total_reason(gate_id: GateId, limit: KeyLimit, leased: int) -> Reason:
