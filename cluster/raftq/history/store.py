@@ -194,12 +194,14 @@ class Store:
 
     def add_note(self, note: AddNote) -> None:
         with self._transaction():
-            self.db.executemany(
+            replaced = self.db.executemany(
                 "DELETE FROM notes WHERE rowid = "
                 "(SELECT rowid FROM notes WHERE topic = ? AND content = ? ORDER BY rowid LIMIT 1)",
                 [(note.topic, content) for content in note.replaces],
             )
             self.db.execute("INSERT INTO notes VALUES (?, ?)", (note.topic, note.content))
+            if replaced.rowcount > 0:
+                return  # The topic has not grown, and counting its notes is slow.
             self.db.execute(
                 "DELETE FROM notes WHERE topic = ? AND rowid <= "
                 "(SELECT rowid FROM notes WHERE topic = ? ORDER BY rowid DESC LIMIT 1 OFFSET ?)",

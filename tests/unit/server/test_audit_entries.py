@@ -48,6 +48,15 @@ def test_stored_entries_precede_those_that_were_added_before_they_were_read():
     assert listed(entries) == ["old6 earlier_omitted=6", "a", "b"]
 
 
+def test_entries_that_were_evicted_while_the_stored_ones_were_read_count_once():
+    entries = AuditEntries(2)
+    old = AuditEntry(-1, 0, "app", "host", "bind", "old", "ok", 10)
+    own = entries.add(Change(next(NUMBERS), 0, "app", "host", "bind", "a", "ok"))
+    add(entries, "app", "bind", *"bcde")
+    entries.restore([old, own])
+    assert listed(entries) == ["d earlier_omitted=14", "e"]
+
+
 def test_stored_entries_are_compatible_with_those_of_released_versions():
     change = Change(1, 0, "app", "host", "bind", "a", "ok")
     entry = msgspec.msgpack.decode(msgspec.msgpack.encode(change), type=AuditEntry)

@@ -42,6 +42,7 @@ class AuditEntries:
         self._is_one_series = is_one_series
         self._series: dict[tuple[str, str], _Series] = {}
         self._count = 0
+        self._added_numbers = range(0)
         self._evicted: list[AuditEntry] = []
 
     def add(self, change: Change) -> AuditEntry:
@@ -49,15 +50,23 @@ class AuditEntries:
         earlier = series.omitted + len(series.entries) if series else 0
         entry = AuditEntry(**structs.asdict(change), earlier=earlier)
         self._append(entry)
+        first = self._added_numbers.start if self._added_numbers else change.number
+        self._added_numbers = range(first, change.number + 1)
         return entry
 
     def restore(self, stored: Iterable[AuditEntry]) -> None:
         """Merge the entries from before this start with those that have been added since."""
-        added = [entry for series in self._series.values() for entry in series.entries]
-        by_number = {entry.number: entry for entry in (*stored, *added)}
-        self._series, self._count = {}, 0
-        for number in sorted(by_number):
-            self._append(by_number[number])
+        added, self._series, self._count = self._series, {}, 0
+        for entry in stored:
+            if entry.number not in self._added_numbers:
+                self._append(entry)
+        for key, series in added.items():
+            merged = self._series.setdefault(key, _Series(omitted=0))
+            merged.omitted += series.omitted
+            merged.entries += series.entries
+            self._count += len(series.entries)
+        while self._count > self.count_max:
+            self._evict()
 
     def take_evicted(self) -> list[AuditEntry]:
         """Return the entries that have been evicted since the last call."""
