@@ -29,6 +29,7 @@ from raftq.core.tasks.task import (
     is_parked,
     resuming_number,
     round_payload,
+    tenant_of,
 )
 from raftq.protocol import limits
 from raftq.protocol.commands import Lease, ReplayLease, WorkerLease
@@ -329,6 +330,8 @@ def _park(table: Table, queue: ReadyQueue, task: TaskRecord, is_front: bool) -> 
         queue.pop()
     else:
         table.leave_line(task)
+        if is_front and isinstance(table.limiter, Limiter):
+            queue.skip_turn_if_overtaken(task.priority, tenant_of(task))
     table.put_blocked(task, Blocked.LIMIT_KEY)
     table.limiter.park(task)
 

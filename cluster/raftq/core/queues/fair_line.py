@@ -102,6 +102,14 @@ class FairLine:
         self._clean()
         return sequence
 
+    def skip_turn(self) -> None:
+        """Charge the first key without taking its task."""
+        self.present, key = self._heap[0]
+        share = self._shares[key]
+        share.virtual += STEP // self._weights().get(key, 1)
+        heapreplace(self._heap, (share.virtual, key))
+        self._clean()
+
     def remove(self, sequence: int, key: str = "") -> None:
         """Remove a task from any position without charging its key."""
         share = self._shares[key]

@@ -141,6 +141,17 @@ class ReadyQueue:
             line.remove(sequence)
         self.ready -= 1
 
+    def skip_turn_if_overtaken(self, priority: int, fair_key: str) -> None:
+        """Charge the key whose task was removed from the front, if another priority is first now.
+
+        Otherwise the key's newer tasks could stay at the front of the line and determine its rank,
+        so that the older tasks of other keys would not age.
+        """
+        line = self._lines[priority]
+        has_more = isinstance(line, FairLine) and line.part(fair_key) is not None
+        if has_more and self.first() and self._front is not line:
+            self._fair_line(priority).skip_turn()
+
     def first(self) -> int:
         """Return the next task to lease, or 0, and cache its line. Queries must use `peek`."""
         if self._front is not None and (sequence := self._front.first()):
