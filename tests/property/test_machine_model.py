@@ -203,7 +203,8 @@ class Comparison(RuleBasedStateMachine):
                 expected = (feeds.latest(task.feed), task.feed_notes) if task.feed else None
                 assert (feed and (feed.latest, feed.notes)) == expected
             was_forgotten = machine.was_forgotten(task_id(number))
-            assert was_forgotten == (task_id(number) in model.world.forgotten_ids)
+            evicted = model.world.forgotten_ids + [each.new.id for each in model.world.tombstones]
+            assert was_forgotten == (task_id(number) in evicted)
         assert machine.queues() == [each.name for each in model.world.queues if not each.is_deleted]
         for queue in (*some.QUEUES, "check"):
             assert self.pair.queue_seen(queue) == model.queue_status(queue)
@@ -215,7 +216,10 @@ class Comparison(RuleBasedStateMachine):
         assert machine.bindings.rows() == [x for _, x in sorted(model.world.bindings.items())]
         for key in "uvw":
             kept = machine.values.get(key, machine.wall_now_ms)
-            assert (kept and kept.value) == topics.value_of(model.world, key)
+            value = topics.value_of(model.world, key)
+            # Conditional writes still see a released result, but only the history has its value.
+            assert (kept and kept.value) == (value if key in model.world.values else None)
+            assert machine.values.exists(key, machine.wall_now_ms) == (value is not None)
         assert machine.schedules.statuses() == model.schedule_list().schedules
 
     @invariant()

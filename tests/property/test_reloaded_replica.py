@@ -12,9 +12,11 @@ import pytest
 from tests.support.examples import examples
 from tests.support.state_machine.comparison import lay_out, restore_layout
 from tests.support.state_machine.generated_logs import GeneratedLog
-from tests.support.state_machine.machines import effects_of
+from tests.support.state_machine.machines import START_AT_MS, effects_of
+from tests.support.state_machine.play import Play
 from tests.support.state_machine.samples import seeds
 from tests.support.state_machine.state_fields import DERIVED, StateComparison
+from tests.support.state_machine.tenant_logs import TenantLog
 
 from raftq.core.machine import Machine
 from raftq.core.tasks import tombstones
@@ -22,12 +24,13 @@ from raftq.protocol import limits
 from raftq.protocol.commands import Command
 from raftq.protocol.operations import LOGGED
 from raftq.protocol.replies import Done, Leased, Rejected, Settled, Swept
-from raftq.protocol.versions import ENTRY_VERSION
-from raftq.protocol.wire.entries import decode_entry
+from raftq.protocol.versions import ENTRY_VERSION, Since
+from raftq.protocol.wire.entries import decode_entry, encode_entry
 from raftq.selftest.memory_spill import SpilledInMemory
 
 ENTRIES = 150
 USUAL_SEEDS = range(50)
+TENANT_SEEDS = range(20)
 EMPTY_BETWEEN_ENTRIES = {
     "Feeds.emitted",
     "Table.became_ready",
@@ -106,6 +109,42 @@ def run_log(seed):
 run_log_once = cache(run_log)
 
 
+@cache
+def run_tenant_log(seed):
+    """Return how many tasks were parked at the upgrade, and some values of each field."""
+    with pytest.MonkeyPatch.context() as patch:
+        restore_layout(patch)
+        for name in ("PARKED_PER_TURN", "PARKED_PER_COMMAND_MAX", "DUE_PER_ENTRY_MAX"):
+            patch.setattr(limits, name, [2, getattr(limits, name)][seed % 2])
+        log, replicas = TenantLog(seed), Replicas(seed)
+        machine = replicas.running
+
+        def apply(version, commands, reload_chance):
+            wall_at_ms = (machine.wall_now_ms or START_AT_MS) + log.step_ms()
+            replicas.apply(
+                encode_entry(version, log.step_ms(), wall_at_ms, commands), reload_chance
+            )
+
+        for _ in range(25):
+            apply(Since.TENANT_LIMITS - 1, log.released_commands(Play(machine).scene()), 0.2)
+        parked = sum(status.parked for status in machine.settings().limits)
+        apply(ENTRY_VERSION, [], 1)
+        apply(ENTRY_VERSION, log.first_commands(), 1)
+        for _ in range(50):
+            apply(ENTRY_VERSION, log.commands(Play(machine).scene()), 0.3)
+    return parked, replicas.comparison.values
+
+
+@pytest.mark.parametrize("seed", seeds(6, max(len(TENANT_SEEDS), examples(20)), pytest.mark.slow))
+def test_reloaded_replica_equals_the_running_one_with_backlogs_behind_limits(seed):
+    run_tenant_log(seed)
+
+
+@pytest.mark.slow
+def test_many_logs_with_backlogs_are_upgraded_with_parked_tasks():
+    assert sum(run_tenant_log(seed)[0] > 0 for seed in TENANT_SEEDS) >= len(TENANT_SEEDS) // 3
+
+
 @pytest.mark.parametrize("seed", seeds(10, max(len(USUAL_SEEDS), examples(50)), pytest.mark.slow))
 def test_reloaded_replica_equals_the_running_one(seed):
     (run_log_once if seed in USUAL_SEEDS else run_log)(seed)
@@ -121,6 +160,7 @@ def test_every_command_succeeds_in_some_log():
 def test_every_field_is_restored_or_declared_as_derived():
     """A field that has one value in all logs would compare equal even if a snapshot omitted it."""
     logs = [run_log_once(seed)[1] for seed in USUAL_SEEDS]
+    logs += [run_tenant_log(seed)[1] for seed in TENANT_SEEDS]
     fields = set().union(*logs)
     assert not DERIVED.keys() - fields, "these declarations are obsolete"
     compared = {field for field in fields if not isinstance(DERIVED.get(field), str)}

@@ -28,6 +28,7 @@ from raftq.protocol.commands import (
     EndRuns,
     EndWait,
     Enqueue,
+    FireSchedule,
     Lease,
     OpenWait,
     RecalledTask,
@@ -54,7 +55,7 @@ from raftq.protocol.options import KeyLimit, NewTask, Rate, TaskFilter, TaskOpti
 from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL, REPAIR_SIGNAL
 from raftq.protocol.topics import Bind, Unbind
 from raftq.protocol.values import ReleaseResults, SetResult
-from raftq.protocol.versions import ENTRY_VERSION
+from raftq.protocol.versions import ENTRY_VERSION, Since
 from raftq.protocol.wire.entries import EntryIdempotencyKey, encode_entry
 
 SHORT_RETENTION = {
@@ -136,6 +137,11 @@ _deployments = [
     _tokens.map(lambda x: StartWaits([WaitItem(x, f"{NEEDS_PREFIX}code", 900, is_backoff=True)])),
 ]
 _schedules = st.builds(SetSchedule, some.schedule_names, some.schedules, st.just(START_AT_MS))
+_due_ticks = st.builds(
+    lambda name, task: FireSchedule(name, 0, 0, START_AT_MS + 1_000, task),
+    some.schedule_names,
+    some.plain_tasks,
+)
 _HOME_GROUP, _EXTRA_GROUP = ([some.in_groups] for _ in range(2))
 _MIXES = [
     _HOME_GROUP,
@@ -157,7 +163,7 @@ _MIXES = [
         some.KINDS[MarkSecrets],
     ],
     [
-        _schedules,
+        *[_schedules, _due_ticks] * 2,
         some.fires,
         some.settings,
         _leases,
@@ -240,6 +246,8 @@ class GeneratedLog:
                 self._history[task.sequence] = RecalledTask.of(machine.task(task.id))
         pools = rng.choices([self._usual, self._rare], [6, 1], k=rng.randint(1, 5))
         drawn, self._first = self._first or [*map(rng.choice, pools)], None
+        if self.version < Since.TENANT_LIMITS:
+            drawn = [command for command in drawn if type(command) not in some.OF_TASK_LIMITS]
         commands = [self._adapted(scene.command(command), machine) for command in drawn]
         commands = [x for command in commands for x in _prepared(command, machine)]
         keys = [

@@ -397,4 +397,4 @@ def _drop_tombstones(world: World) -> None:
         is_one_too_many = len(world.tombstones) > limits.TOMBSTONES_KEPT_MAX
         if age_ms < (limits.TOMBSTONE_MS_MIN if is_one_too_many else limits.TOMBSTONE_MS):
             return
-        del world.tombstones[0]
+        world.forgotten_ids.append(world.tombstones.pop(0).new.id)

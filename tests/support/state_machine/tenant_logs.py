@@ -51,6 +51,12 @@ class TenantLog:
         self._rates = rng.choice([[None], [None, None, *_RATES]])
         self._calls = 0
 
+    def released_commands(self, scene):
+        """Return commands that an entry of version 11 can have, with a limit for each key."""
+        totals = [SetLimit(key, KeyLimit(1, self._rng.choice(self._rates))) for key in ("l1", "l2")]
+        newer = DeclareLimit | WithdrawLimit | SetOverride | FreeSlots
+        return totals + [each for each in self.commands(scene) if not isinstance(each, newer)]
+
     def first_commands(self):
         return [self._declaration(), self._override(), self._settings()]
 

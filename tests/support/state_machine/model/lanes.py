@@ -11,7 +11,14 @@ from tests.support.state_machine.model.gates import (
     token_at_ms,
     total_free,
 )
-from tests.support.state_machine.model.lines import STRIDE, change, charge, to_front
+from tests.support.state_machine.model.lines import (
+    STRIDE,
+    change,
+    charge,
+    first_of_line,
+    first_ready,
+    to_front,
+)
 from tests.support.state_machine.model.world import BLOCKED, SlowGate, SlowLane, SlowTask, World
 
 from raftq.protocol import limits
@@ -48,8 +55,11 @@ def must_wait(world: World, task: SlowTask, *, is_front: bool) -> bool:
         return False
     if not admits(world, task, needs_token=not task.is_resuming):
         return True
-    if task.is_resuming or not is_front or lane_with(world, task):
+    if not is_front or lane_with(world, task):
         return False
+    if task.is_resuming:
+        is_last_slot = total_free(world, gates_of(world, task), needs_token=False) == 1
+        return is_last_slot and delegate_ahead_of(world, task) is not None
     lane = lane_for(world, task)
     return bool((lane and lane.tasks_of(task.fair_key)) or delegate_ahead_of(world, task))
 
@@ -80,19 +90,29 @@ def tokens_at_ms(world: World) -> list[int]:
 
 def park(world: World, task: SlowTask, *, is_front: bool) -> None:
     """Park a task that was about to be leased."""
-    if (lane := lane_with(world, task)) is not None:
-        change(world, task, BLOCKED, "limit_key")
+    lane, is_delegate = lane_for(world, task), lane_with(world, task) is not None
+    ahead = lane.tasks_of(task.fair_key) if lane and not (is_delegate or task.is_resuming) else []
+    costs_turn = is_front and ahead and len(ahead) % limits.PARKED_PER_TURN == 0
+    if costs_turn:
+        charge(world, task)
+    change(world, task, BLOCKED, "limit_key")
+    if is_front and not costs_turn and _has_lost_the_front(world, task):
+        charge(world, task)
+    if is_delegate:
         lane.delegate = None
         for gate in lane.gates:
             _choose_delegate(world, gate, lane.line)
-        return
-    lane = lane_for(world, task)
-    ahead = lane.tasks_of(task.fair_key) if lane else []
-    if is_front and not task.is_resuming and ahead and len(ahead) % limits.PARKED_PER_TURN == 0:
-        charge(world, task)
-    change(world, task, BLOCKED, "limit_key")
-    if enter(world, task):
+    elif enter(world, task):
+        review_tenant(world, gates_of(world, task)[0], task.fair_key)
         review(world, gates_of(world, task), task.fair_key)
+
+
+def _has_lost_the_front(world: World, parked: SlowTask) -> bool:
+    """Return whether a tenant has another task at the front of its line, but not of the queue."""
+    successor = first_of_line(world, parked.queue, parked.priority)
+    if successor is None or successor.fair_key != parked.fair_key:
+        return False
+    return successor is not first_ready(world, parked.queue)
 
 
 def enter(world: World, task: SlowTask) -> bool:
@@ -168,7 +188,8 @@ def release(world: World, task: SlowTask) -> None:
 
 def review(world: World, gates: list[SlowGate], tenant: str) -> None:
     for gate in gates:
-        review_tenant(world, gate, tenant)
+        if gate.limits_tenants:
+            review_tenant(world, gate, tenant)
     for gate in gates:
         review_gate(world, gate)
 
@@ -206,11 +227,24 @@ def review_gate(world: World, gate: SlowGate) -> None:
 
 
 def _choose_delegate(world: World, gate: SlowGate, line: tuple[str, int]) -> None:
+    """Appoint the next lane of a gate. One with two gates yields to the other gate's next lane."""
     rivals = [lane for lane in lanes_of(world, gate) if lane.line == line]
-    admitted = [lane for lane in rivals if lane.open and total_free(world, lane.gates)]
-    if admitted and not any(lane.delegate for lane in rivals):
-        admitted[0].delegate = next_of(admitted[0])
-        to_front(world, admitted[0].delegate)
+    if any(lane.delegate for lane in rivals):
+        return
+    for lane in [each for each in rivals if _could_start(world, each)]:
+        first = lane
+        for other in [each for each in lane.gates if each is not gate]:
+            in_line = [each for each in lanes_of(world, other) if each.line == line]
+            first = next(each for each in in_line if each.delegate or _could_start(world, each))
+        if first.delegate is None:
+            first.delegate = next_of(first)
+            to_front(world, first.delegate)
+        if first is lane:
+            return
+
+
+def _could_start(world: World, lane: SlowLane) -> bool:
+    return bool(lane.open) and total_free(world, lane.gates) > 0
 
 
 def next_of(lane: SlowLane) -> SlowTask:

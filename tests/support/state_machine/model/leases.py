@@ -2,7 +2,7 @@
 
 from tests.support.state_machine.model import gates, lanes
 from tests.support.state_machine.model.debounce import outdate_dead
-from tests.support.state_machine.model.lines import change, charge, first_of_line, to_front
+from tests.support.state_machine.model.lines import change, charge, first_ready, to_front
 from tests.support.state_machine.model.moves import end, notify_children, take_out
 from tests.support.state_machine.model.world import (
     EXPIRED,
@@ -18,23 +18,6 @@ from tests.support.state_machine.model.world import (
 from raftq.protocol import limits
 from raftq.protocol.commands import Lease, ReplayLease, WorkerLease
 from raftq.protocol.replies import Leased, LeasedTask
-
-
-def first_ready(world: World, queue: str) -> SlowTask | None:
-    """Return the next task of a queue, ignoring limits."""
-    heads = [
-        head
-        for priority in range(limits.PRIORITY_MAX + 1)
-        if (head := first_of_line(world, queue, priority))
-    ]
-    ageing_ms = world.settings(queue).ageing_ms
-    if not ageing_ms:
-        return min(heads, key=lambda head: head.priority, default=None)
-    return min(
-        heads,
-        key=lambda head: (head.ready_at_ms + head.priority * ageing_ms, head.priority),
-        default=None,
-    )
 
 
 def room(world: World, queue: str) -> int | None:

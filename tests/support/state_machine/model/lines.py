@@ -2,6 +2,7 @@
 
 from tests.support.state_machine.model.world import READY, SCHEDULED, SlowLine, SlowTask, World
 
+from raftq.protocol import limits
 from raftq.protocol.fields import TaskState
 
 STRIDE = 1_000_000
@@ -68,6 +69,23 @@ def first_of_line(world: World, queue: str, priority: int) -> SlowTask | None:
     return min(
         _ready(world, queue, priority),
         key=lambda each: (times.get(each.fair_key, 0), each.fair_key, each.place),
+        default=None,
+    )
+
+
+def first_ready(world: World, queue: str) -> SlowTask | None:
+    """Return the next task of a queue, ignoring limits."""
+    heads = [
+        head
+        for priority in range(limits.PRIORITY_MAX + 1)
+        if (head := first_of_line(world, queue, priority))
+    ]
+    ageing_ms = world.settings(queue).ageing_ms
+    if not ageing_ms:
+        return min(heads, key=lambda head: head.priority, default=None)
+    return min(
+        heads,
+        key=lambda head: (head.ready_at_ms + head.priority * ageing_ms, head.priority),
         default=None,
     )
 

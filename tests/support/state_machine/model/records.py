@@ -23,7 +23,6 @@ def evict(world: World, task: SlowTask) -> None:
     assert task.state is not None
     if not task.is_recalled:
         queue.forgotten.append(task.state)
-    world.forgotten_ids.append(task.new.id)
     task.home_queue = None  # A tombstone keeps only the first and the last queue.
     world.tombstones.append(task)
 

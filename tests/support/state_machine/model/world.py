@@ -261,8 +261,12 @@ class SlowGate:
     tenant_reviews_at_ms: dict[str, int | None] = field(default_factory=dict)
 
     @property
+    def limits_tenants(self) -> bool:
+        return any(limit != NO_LIMIT for limit in (self.per_tenant, *self.overrides.values()))
+
+    @property
     def is_limited(self) -> bool:
-        return any(x != NO_LIMIT for x in (self.limit, self.per_tenant, *self.overrides.values()))
+        return self.limit != NO_LIMIT or self.limits_tenants
 
     def limit_of(self, tenant: str) -> KeyLimit:
         return self.overrides.get(tenant, self.per_tenant)
@@ -354,6 +358,7 @@ class World:
     """The wall time until which a recall keeps each task."""
     last_number: int = 0
     forgotten_ids: list[bytes] = field(default_factory=list[bytes])
+    """The ids of the tombstones that were dropped."""
     requests: list[SlowRequest] = field(default_factory=list[SlowRequest])
     queues: list[SlowQueue] = field(default_factory=list[SlowQueue])
     lines: list[SlowLine] = field(default_factory=list[SlowLine])
