@@ -190,6 +190,9 @@ bench-overload: setup ## Count the successes, rejections and timeouts of an over
 bench-drain: setup ## Compare the rate at which a full node drains with its usual rate; ARGS=--help lists the options.
 	$(BIN)/python -m tests.support.benchmarks.full_drain $(ARGS)
 
+bench-tenants: setup ## Measure the limits of tasks and tenants, next to the previous release; ARGS=--help lists the options.
+	$(BIN)/python -m tests.support.benchmarks.tenant_limits $(ARGS)
+
 bench-clients: setup ## Measure the memory that slow readers, unfinished requests and waiting calls take in a node.
 	$(BIN)/python -m tests.support.benchmarks.slow_clients $(ARGS)
 

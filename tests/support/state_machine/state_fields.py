@@ -151,10 +151,14 @@ DERIVED = {
     "TaskNames.overridden": _nested_unordered,
     "Lanes.by_queue": _unordered,
     "Lanes.by_gate": lambda _, by_gate: {
-        gate_id: {line: (list(x.lanes), sorted(x.delegating)) for line, x in sorted(lines.items())}
+        gate_id: {
+            line: (list(x.lanes), sorted(y.id for y in x.delegating))
+            for line, x in sorted(lines.items())
+        }
         for gate_id, lines in sorted(by_gate.items())
     },
-    "Rotation.delegating": lambda _, lanes: sorted(lanes),
+    "Rotation.delegating": lambda _, lanes: sorted(lane.id for lane in lanes),
+    "Lane.rotations": "They are the same objects as in `Lanes.by_queue` and `Lanes.by_gate`.",
     "Lane.gates": lambda _, gates: [gate.id for gate in gates],
     "Lane.shares": _unordered,
     "Lane._heap": lambda lane, heap: set(filter(lane._is_current, heap)),

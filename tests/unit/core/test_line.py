@@ -207,6 +207,6 @@ def test_cancelled_start_timer_is_freed_before_it_is_due() -> None:
     for sequence in range(20_000, 1, -1):
         starts.remove(1_000 + sequence, sequence)
         heap = starts._heap  # pyright: ignore[reportPrivateUsage]
-        held = len(heap._heap) + len(heap._removed)  # pyright: ignore[reportPrivateUsage]
+        held = len(heap._heap) + len(heap._removed or ())
         assert held <= 3 * len(starts) + 3_000
     assert list(starts) == [1]

@@ -11,7 +11,7 @@ from raftq.core.limiting.old_parking import OldParking
 from raftq.core.limiting.task_names import Declaration
 from raftq.core.queues.token_bucket import Bucket, bucket_of
 from raftq.core.state.table import Table
-from raftq.core.tasks.task import is_parked, tenant_of
+from raftq.core.tasks.task import is_parked
 from raftq.protocol import limits
 from raftq.protocol.commands import SetLimit
 from raftq.protocol.errors import Conflict, InvalidRequest
@@ -67,8 +67,8 @@ def _set_key_limits(
     if (gate.limit, gate.per_tenant) == (limit, per_tenant):
         return False
     limiter.limited_key_count -= gate.is_limited
-    _set_total(table, gate, limit)
-    old, gate.per_tenant = gate.per_tenant, per_tenant
+    old = gate.per_tenant
+    _set_limits(table, gate, limit, per_tenant)
     limiter.limited_key_count += gate.is_limited
     if old != per_tenant:
         tenants = dict.fromkeys(gate.tenants)
@@ -78,9 +78,9 @@ def _set_key_limits(
     return True
 
 
-def _set_total(table: Table, gate: Gate, limit: KeyLimit) -> None:
+def _set_limits(table: Table, gate: Gate, limit: KeyLimit, per_tenant: KeyLimit) -> None:
     gate.meter.bucket = bucket_of(gate.meter.bucket, gate.limit.rate, limit.rate, table.wall_now_ms)
-    gate.limit = limit
+    gate.set(limit, per_tenant)
 
 
 def _update_tenants(
@@ -184,14 +184,13 @@ def set_override(table: Table, command: SetOverride) -> Done | Rejected:
     is_new, gate = gate is None, limiter.gate(gate_id)
     limiter.override_count += (command.limit != NO_LIMIT) - (old != NO_LIMIT)
     if tenant is None:
-        _set_total(table, gate, command.limit)
+        _set_limits(table, gate, command.limit, NO_LIMIT)
     else:
-        gate.overrides[tenant] = command.limit
-        if command.limit == NO_LIMIT:
-            del gate.overrides[tenant]
+        gate.override(tenant, command.limit)
         _update_tenants(table, limiter, gate, [tenant], old)
     if is_new:
-        with limiter.regrouping({gate_id}, limiter.lanes.of_queue(command.queue)):
+        names = {(command.queue, command.name)}
+        with limiter.regrouping(names, limiter.lanes.of_queue(command.queue)):
             limiter.names.add_override(gate_id)
     limiter.after_change(gate)
     return Done(True, table.index)
@@ -237,15 +236,15 @@ def move_to_lanes(table: Table) -> None:
     limiter = table.new_limiter()
     for row in old.keys.rows():
         gate = limiter.gate(GateId("", row.key))
-        gate.limit = row.limit
+        gate.set(row.limit, NO_LIMIT)
         gate.meter.bucket = Bucket(row.level, row.level_at_ms) if row.limit.rate else None
         limiter.limited_key_count += 1
     for task in table.slot_holders():
         limiter.count_lease(task)
     # Reads use the old state during these pauses. Nothing is unparked until the end.
     for task in table.tasks.all_objects() if old.keys.has_parked_tasks else ():
-        if is_parked(task) and (lane := limiter.add_to_lane(task)):
-            limiter.update_tenant(lane.gates[0], tenant_of(task))
+        if is_parked(task):
+            limiter.add_to_lane(task)
         table.spend(5)
     table.limiter = limiter
     for gate_id in sorted(limiter.lanes.by_gate):

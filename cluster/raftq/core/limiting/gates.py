@@ -3,7 +3,7 @@
 A *tenant* is a fair key. All tasks without one share the tenant "". All timestamps are wall time.
 """
 
-from typing import Final, NamedTuple
+from typing import Final
 
 from msgspec import Struct
 
@@ -16,7 +16,7 @@ PLENTY: Final = limits.PARKED_PER_COMMAND_MAX
 """The capacity of a limit that is not set."""
 
 
-class GateId(NamedTuple):
+class GateId(Struct, array_like=True, frozen=True, order=True, gc=False):
     queue: str
     """Empty for a limit key, which applies across all queues."""
     name: str
@@ -31,8 +31,10 @@ class Meter(Struct, gc=False, eq=False):
 
     def free(self, limit: KeyLimit, now_ms: int, *, needs_token: bool = True) -> int:
         """Return how many more tasks the limit admits now."""
-        free = PLENTY if limit.concurrency is None else max(limit.concurrency - self.leased, 0)
-        if free and needs_token and (rate := limit.rate) is not None:
+        free = PLENTY if limit.concurrency is None else limit.concurrency - self.leased
+        if free <= 0:
+            return 0
+        if needs_token and (rate := limit.rate) is not None:
             return min(free, self.bucket.tokens(rate, now_ms) if self.bucket else rate.burst)
         return free
 
@@ -62,20 +64,37 @@ class Gate:
     A limit key has `per_tenant`, and an overridden task has `overrides`.
     """
 
-    __slots__ = ("id", "limit", "meter", "overrides", "per_tenant", "tenants")
+    __slots__ = (
+        "id",
+        "is_limited",
+        "limit",
+        "limits_tenants",
+        "meter",
+        "overrides",
+        "per_tenant",
+        "tenants",
+    )
 
     def __init__(self, gate_id: GateId) -> None:
         self.id: Final = gate_id
-        self.limit = NO_LIMIT
         self.meter: Final = Meter()
-        self.per_tenant = NO_LIMIT
-        self.overrides: Final[dict[str, KeyLimit]] = {}
-        self.tenants: dict[str, Meter] = {}
+        self.tenants: Final[dict[str, Meter]] = {}
         """The tenants that have a lease, or whose bucket is refilling."""
+        self.limit = self.per_tenant = NO_LIMIT
+        self.overrides: Final[dict[str, KeyLimit]] = {}
+        self.is_limited = self.limits_tenants = False
+        """Change these five only through `set` and `override`."""
 
-    @property
-    def is_limited(self) -> bool:
-        return self.limit != NO_LIMIT or self.per_tenant != NO_LIMIT or bool(self.overrides)
+    def set(self, limit: KeyLimit, per_tenant: KeyLimit) -> None:
+        self.limit, self.per_tenant = limit, per_tenant
+        self.limits_tenants = per_tenant != NO_LIMIT or bool(self.overrides)
+        self.is_limited = self.limits_tenants or limit != NO_LIMIT
+
+    def override(self, tenant: str, limit: KeyLimit) -> None:
+        self.overrides[tenant] = limit
+        if limit == NO_LIMIT:
+            del self.overrides[tenant]
+        self.set(self.limit, self.per_tenant)
 
     def limit_of(self, tenant: str) -> KeyLimit:
         return self.overrides.get(tenant, self.per_tenant)
@@ -89,7 +108,7 @@ def tenant_limits(gates: tuple[Gate, ...], tenant: str) -> list[tuple[Gate, KeyL
     last = gates[-1]
     limit = last.limit_of(tenant)
     if len(gates) == 1:
-        return [(last, limit)]
+        return [(last, limit)] if last.limits_tenants else []
     declared = gates[0].per_tenant
     remaining = KeyLimit(
         None if limit.concurrency else declared.concurrency, None if limit.rate else declared.rate
@@ -98,9 +117,10 @@ def tenant_limits(gates: tuple[Gate, ...], tenant: str) -> list[tuple[Gate, KeyL
 
 
 def total_free(gates: tuple[Gate, ...], now_ms: int, *, needs_token: bool = True) -> int:
-    free = PLENTY
-    for gate in gates:
-        free = min(free, gate.meter.free(gate.limit, now_ms, needs_token=needs_token))
+    first = gates[0]
+    free = first.meter.free(first.limit, now_ms, needs_token=needs_token)
+    if free and len(gates) > 1:
+        return min(free, total_free(gates[1:], now_ms, needs_token=needs_token))
     return free
 
 

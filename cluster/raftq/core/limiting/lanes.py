@@ -12,7 +12,7 @@ queue therefore still applies priorities, ageing and its own limits.
 
 from collections import OrderedDict
 from heapq import heapify, heappop, heappush
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, TypeAlias
 
 from msgspec import Struct
 
@@ -23,7 +23,7 @@ Line: TypeAlias = tuple[str, int]
 """A queue and a priority."""
 
 
-class LaneId(NamedTuple):
+class LaneId(Struct, array_like=True, frozen=True, order=True, gc=False):
     queue: str
     priority: int
     gate_ids: tuple[GateId, ...]
@@ -47,14 +47,19 @@ class Lane:
         "line",
         "open_count",
         "present",
+        "rotations",
         "shares",
         "size",
     )
 
-    def __init__(self, lane_id: LaneId, gates: tuple[Gate, ...]) -> None:
+    def __init__(
+        self, lane_id: LaneId, gates: tuple[Gate, ...], rotations: "list[Rotation]"
+    ) -> None:
         self.id: Final = lane_id
         self.line: Final[Line] = (lane_id.queue, lane_id.priority)
         self.gates: Final = gates
+        self.rotations: Final = rotations
+        """That of its queue, and then that of each gate in its line."""
         self.shares: Final[dict[str, Share]] = {}
         self.fronts: Final = NumberHeap()
         """The first number of each share, of which the lowest is the lane's oldest task."""
@@ -120,7 +125,7 @@ class Rotation:
 
     def __init__(self) -> None:
         self.lanes: Final = OrderedDict[LaneId, Lane]()
-        self.delegating: Final[dict[LaneId, Lane]] = {}
+        self.delegating: Final[dict[Lane, None]] = {}
         """Those that have a delegate."""
 
 
@@ -151,22 +156,18 @@ class Lanes:
         lines = self.by_gate.get(gate.id)
         return None if lines is None else lines.get(line)
 
-    def _rotations(self, lane: Lane) -> list[Rotation]:
-        return [self.by_queue[lane.id.queue], *[self.by_gate[x.id][lane.line] for x in lane.gates]]
-
     def create(self, lane_id: LaneId, gates: tuple[Gate, ...]) -> Lane:
-        lane = Lane(lane_id, gates)
-        if lane_id.queue not in self.by_queue:
-            self.by_queue[lane_id.queue] = Rotation()
-        for gate in gates:
-            self.by_gate.setdefault(gate.id, {}).setdefault(lane.line, Rotation())
-        for rotation in self._rotations(lane):
+        line = (lane_id.queue, lane_id.priority)
+        rotations = [self.by_queue.setdefault(lane_id.queue, Rotation())]
+        rotations += [self.by_gate.setdefault(x.id, {}).setdefault(line, Rotation()) for x in gates]
+        lane = Lane(lane_id, gates, rotations)
+        for rotation in rotations:
             rotation.lanes[lane_id] = lane
         self.lane_count += 1
         return lane
 
     def _delete(self, lane: Lane) -> None:
-        for rotation in self._rotations(lane):
+        for rotation in lane.rotations:
             del rotation.lanes[lane.id]
         if not self.by_queue[lane.id.queue].lanes:
             del self.by_queue[lane.id.queue]
@@ -217,15 +218,15 @@ class Lanes:
 
     def set_delegate(self, lane: Lane, number: int) -> None:
         lane.delegate = number
-        for rotation in self._rotations(lane):
+        for rotation in lane.rotations:
             if number:
-                rotation.delegating[lane.id] = lane
+                rotation.delegating[lane] = None
             else:
-                del rotation.delegating[lane.id]
+                del rotation.delegating[lane]
 
     def charge(self, lane: Lane, tenant: str, step: int) -> None:
         """Count a turn of a lane and of one of its tenants."""
         lane.charge(tenant, step)
-        if len(self.by_queue[lane.id.queue].lanes) > 1:
-            for rotation in self._rotations(lane):
+        if len(lane.rotations[0].lanes) > 1:
+            for rotation in lane.rotations:
                 rotation.lanes.move_to_end(lane.id)

@@ -24,16 +24,19 @@ from raftq.core.limiting.gates import (
     tenant_limits,
     total_free,
 )
-from raftq.core.limiting.lanes import Lane, LaneId, Lanes, Line
+from raftq.core.limiting.lanes import Lane, LaneId, Lanes, Line, Rotation
 from raftq.core.limiting.task_names import TaskNames
 from raftq.core.queues.fair_line import STEP
 from raftq.core.queues.timers import KeyedTimers
 from raftq.core.tasks.task import TaskRecord, is_parked, is_resuming, line_number_of, tenant_of
 from raftq.protocol import limits
-from raftq.protocol.task_limits import NO_LIMIT
 
 _EVICTION_INTERVAL_MS: Final = 1_000
 """Idle tenants are evicted at multiples of this, so that they need few log entries."""
+
+
+def _is_any_limited(gates: tuple[Gate, ...]) -> bool:
+    return bool(gates) and (gates[0].is_limited or gates[-1].is_limited)  # There are at most two.
 
 
 class Limiter:
@@ -87,10 +90,16 @@ class Limiter:
 
     def gates_of(self, task: TaskRecord) -> tuple[Gate, ...]:
         """Return those gates of a task that exist. A missing one would admit it."""
-        return tuple(filter(None, map(self.gates.get, self.names.gates_of(task))))
+        return self._existing(self.names.gates_of(task))
+
+    def _existing(self, gate_ids: tuple[GateId, ...]) -> tuple[Gate, ...]:
+        if len(gate_ids) == 1:
+            gate = self.gates.get(gate_ids[0])
+            return () if gate is None else (gate,)
+        return tuple(filter(None, map(self.gates.get, gate_ids)))
 
     def is_limited(self, task: TaskRecord) -> bool:
-        return any([gate.is_limited for gate in self.gates_of(task)])
+        return _is_any_limited(self.gates_of(task))
 
     def has_concurrency_limit(self, task: TaskRecord) -> bool:
         tenant = tenant_of(task)
@@ -108,10 +117,11 @@ class Limiter:
             return False
         return tenant_free(gates, tenant, now_ms, needs_token=needs_token) > 0
 
-    def _lane_for(self, task: TaskRecord) -> Lane | None:
-        if task.queue not in self.lanes.by_queue:
+    def _lane_for(self, task: TaskRecord, gate_ids: tuple[GateId, ...] = ()) -> Lane | None:
+        if (rotation := self.lanes.by_queue.get(task.queue)) is None:
             return None
-        return self.lanes.get(LaneId(task.queue, task.priority, self.names.gates_of(task)))
+        gate_ids = gate_ids or self.names.gates_of(task)
+        return rotation.lanes.get(LaneId(task.queue, task.priority, gate_ids))
 
     def lane_of(self, task: TaskRecord) -> Lane | None:
         """Return the lane in which a waiting task has a place, if any."""
@@ -122,26 +132,31 @@ class Limiter:
     def must_wait(self, task: TaskRecord, *, is_front: bool) -> bool:
         """Return whether a task that is about to be leased must be parked instead.
 
-        A task that resumes after a wait, or that is not taken from the front, may overtake.
+        A task that is not taken from the front may overtake. So may one that resumes after a wait,
+        because it needs no token, unless it would take the last slot from a delegate.
         """
-        gates = self.gates_of(task)
-        if not any([gate.is_limited for gate in gates]):
+        gate_ids = self.names.gates_of(task)
+        if not _is_any_limited(gates := self._existing(gate_ids)):
             return False
         tenant, needs_token = tenant_of(task), not is_resuming(task)
         if not self._admit(gates, tenant, needs_token):
             return True
-        if not (is_front and needs_token) or task.queue not in self.lanes.by_queue:
+        if not is_front or task.queue not in self.lanes.by_queue:
             return False
-        lane = self._lane_for(task)
-        if lane is not None and tenant in lane.shares:
-            return lane.delegate != line_number_of(task)
+        if not needs_token and total_free(gates, self._now_ms(), needs_token=False) > 1:
+            return False
+        lane = self._lane_for(task, gate_ids)
+        if lane is not None and lane.delegate == line_number_of(task):
+            return False
+        if needs_token and lane is not None and tenant in lane.shares:
+            return True
         return self.delegate_ahead_of(task) != 0
 
     def delegate_ahead_of(self, task: TaskRecord) -> int:
         """Return the oldest delegate that shares a gate, queue and priority with a task, or 0."""
         line = (task.queue, task.priority)
         rotations = filter(None, [self.lanes.rotation(x, line) for x in self.gates_of(task)])
-        return min([lane.delegate for x in rotations for lane in x.delegating.values()], default=0)
+        return min([lane.delegate for x in rotations for lane in x.delegating], default=0)
 
     def parking_costs_turn(self, task: TaskRecord) -> bool:
         """Return whether parking a task from the front is charged to its fair key in the queue.
@@ -161,7 +176,7 @@ class Limiter:
         if rotation is None or len(rotation.delegating) > limits.PARKED_PER_TURN:
             return 0  # With so many ready tasks, a better estimate is not worth its time.
         now_ms = self._now_ms()
-        for lane in rotation.delegating.values():
+        for lane in rotation.delegating:
             tenant = tenant_of(self._task_at(lane.delegate))
             per_share = max(tenant_free(lane.gates, tenant, now_ms), 1)
             free = min(total_free(lane.gates, now_ms), lane.open_count * per_share, lane.size)
@@ -175,8 +190,10 @@ class Limiter:
         lane, number = self._lane_for(task), line_number_of(task)
         if lane is not None and lane.delegate == number:
             self.lanes.set_delegate(lane, 0)
-            for gate in lane.gates:  # Visiting the gates' other lines too would be quadratic.
-                self._choose_delegate(gate, lane.line)
+            now_ms = self._now_ms()
+            for gate, rotation in zip(lane.gates, lane.rotations[1:], strict=True):
+                if gate.meter.free(gate.limit, now_ms):  # Visiting its other lines is quadratic.
+                    self._choose_delegate(rotation, lane.line, now_ms)
         elif new_share_in := self.add_to_lane(task, lane):
             self._update(new_share_in.gates, tenant_of(task))
 
@@ -187,10 +204,13 @@ class Limiter:
             lane_id = LaneId(task.queue, task.priority, gate_ids)
             lane = self.lanes.create(lane_id, tuple(map(self.gate, gate_ids)))
         tenant = tenant_of(task)
-        known = lane.shares.get(tenant)
-        share = known or self.lanes.add_share(lane, tenant, lane.present + self._step(lane, tenant))
+        if (share := lane.shares.get(tenant)) is not None:
+            self.lanes.add(lane, share, line_number_of(task))
+            return None
+        share = self.lanes.add_share(lane, tenant, lane.present + self._step(lane, tenant))
         self.lanes.add(lane, share, line_number_of(task))
-        return None if known else lane
+        lane.set_open(tenant, share, tenant_free(lane.gates, tenant, self._now_ms()) > 0)
+        return lane
 
     def _step(self, lane: Lane, tenant: str) -> int:
         return STEP // self._weights(lane.id.queue).get(tenant, 1)
@@ -217,15 +237,17 @@ class Limiter:
 
     def take(self, task: TaskRecord, *, needs_token: bool) -> None:
         """Charge the lease that a task has just been granted."""
-        if not (gates := self.count_lease(task)):
+        if not (gate_ids := self.names.gates_of(task)):
             return
-        tenant = tenant_of(task)
+        gates, tenant = tuple(map(self.gate, gate_ids)), tenant_of(task)
+        self._count(gates, tenant, 1)
         if needs_token:
             now_ms = self._now_ms()
-            for gate, limit in tenant_limits(gates, tenant):
+            for gate in gates:
                 gate.meter.take_token(gate.limit, now_ms)
+            for gate, limit in tenant_limits(gates, tenant):
                 gate.tenants[tenant].take_token(limit, now_ms)
-        lane = self._lane_for(task)
+        lane = self._lane_for(task, gate_ids)
         if lane is not None and lane.delegate == line_number_of(task):
             self.lanes.charge(lane, tenant, self._step(lane, tenant))
             self.lanes.remove(lane, tenant, lane.delegate)
@@ -234,8 +256,8 @@ class Limiter:
     def release(self, task: TaskRecord) -> None:
         """Free the slots of a lease."""
         if gates := self.gates_of(task):
-            self._count(gates, tenant_of(task), -1)
-            self._update(gates, tenant_of(task))
+            self._count(gates, tenant := tenant_of(task), -1)
+            self._update(gates, tenant)
 
     def count_lease(self, task: TaskRecord) -> tuple[Gate, ...]:
         """Count a task's slots without taking a token, and return its gates."""
@@ -246,7 +268,10 @@ class Limiter:
     def _count(self, gates: Iterable[Gate], tenant: str, change: int) -> None:
         for gate in gates:
             gate.meter.leased += change
-            (gate.tenants.get(tenant) or self.add_tenant(gate, tenant)).leased += change
+            meter = gate.tenants.get(tenant) or self.add_tenant(gate, tenant)
+            meter.leased += change
+            if not meter.leased and meter.bucket is None:
+                self._evict_tenant(gate, tenant)
 
     def gate(self, gate_id: GateId) -> Gate:
         """Return a gate, and create it if necessary."""
@@ -264,7 +289,8 @@ class Limiter:
 
     def _update(self, gates: tuple[Gate, ...], tenant: str) -> None:
         for gate in gates:
-            self.update_tenant(gate, tenant)
+            if gate.limits_tenants:
+                self.update_tenant(gate, tenant)
         for gate in gates:
             self.update_gate(gate)
 
@@ -303,21 +329,37 @@ class Limiter:
                 self._retire(gate)
             return
         now_ms = self._now_ms()
-        self.gate_timers.set(gate.id, gate.meter.token_at_ms(gate.limit, now_ms))
+        if gate.limit.rate is not None or self.gate_timers.heap:
+            self.gate_timers.set(gate.id, gate.meter.token_at_ms(gate.limit, now_ms))
         if gate.meter.free(gate.limit, now_ms):
-            for line in sorted(lines):
-                self._choose_delegate(gate, line)
+            for line in sorted(lines) if len(lines) > 1 else lines:
+                self._choose_delegate(lines[line], line, now_ms)
 
-    def _choose_delegate(self, gate: Gate, line: Line) -> None:
-        rotation, now_ms = self.lanes.by_gate[gate.id][line], self._now_ms()
+    def _choose_delegate(self, rotation: Rotation, line: Line, now_ms: int) -> None:
+        """Give a gate a delegate in a line, from the first lane in turn that could start a task.
+
+        A lane with two gates must be next at both. If it is not, the other gate's next lane gets a
+        delegate instead, because the two would compete in the queue, where one could always win.
+        """
         if rotation.delegating:
             self._notify(line[0])  # More tasks may be able to follow the delegate now.
-        elif gate.meter.free(gate.limit, now_ms):
-            for lane in rotation.lanes.values():
-                if lane.open_count and total_free(lane.gates, now_ms):
-                    self.lanes.set_delegate(lane, lane.first())
-                    self._unpark(lane.delegate)
-                    return
+            return
+        for lane in rotation.lanes.values():
+            if not (lane.open_count and total_free(lane.gates, now_ms)):
+                continue
+            first = lane
+            if len(lane.gates) > 1:
+                other = next(x for x in lane.rotations[1:] if x is not rotation)
+                first = next(
+                    x
+                    for x in other.lanes.values()
+                    if x.delegate or (x.open_count and total_free(x.gates, now_ms))
+                )
+            if not first.delegate:
+                self.lanes.set_delegate(first, first.first())
+                self._unpark(first.delegate)
+            if first is lane:
+                return
 
     def _retire(self, gate: Gate) -> None:
         """Detach the task names from a gate without limits and lanes, and remove it if unused."""
@@ -327,7 +369,6 @@ class Limiter:
                 has_own_key = task.extras is not None and task.extras.options.limit_key is not None
                 if gate.id in before and (gate.id.queue or not has_own_key):
                     self._count([gate], tenant_of(task), -1)
-                    self.update_tenant(gate, tenant_of(task))
             self.names.remove(gate.id)
         if not gate.meter.leased:
             self.gates.pop(gate.id, None)
@@ -379,7 +420,7 @@ class Limiter:
         """Apply a gate's new limits, and make some of the tasks that have none left ready."""
         unparked: dict[str, int] = {}
         for lane in self.lanes.of_gate(gate):
-            queue, is_free = lane.id.queue, not any([each.is_limited for each in lane.gates])
+            queue, is_free = lane.id.queue, not _is_any_limited(lane.gates)
             while is_free and lane.size and unparked.get(queue, 0) < limits.PARKED_PER_COMMAND_MAX:
                 unparked[queue] = unparked.get(queue, 0) + 1
                 self._dismiss_first(lane)
@@ -399,7 +440,7 @@ class Limiter:
 
     def is_set(self, key: str) -> bool:
         gate = self.gates.get(GateId("", key))
-        return gate is not None and (gate.limit != NO_LIMIT or gate.per_tenant != NO_LIMIT)
+        return gate is not None and gate.is_limited
 
     # Time
 

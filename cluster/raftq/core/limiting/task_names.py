@@ -53,8 +53,8 @@ class TaskNames:
             is_covered = declaration.after < task.sequence <= declaration.until
             key = declaration.key if is_covered else None
         gate_ids = _NO_GATES if key is None or key == UNLIMITED_KEY else (GateId("", key),)
-        if (overridden := self.overridden.get(task.queue)) and name in overridden:
-            return (*gate_ids, overridden[name])
+        if self.overridden and name in self.overridden.get(task.queue, ()):
+            return (*gate_ids, self.overridden[task.queue][name])
         return gate_ids
 
     def declaration(self, queue: str, name: str) -> Declaration | None:
@@ -84,7 +84,8 @@ class TaskNames:
         """Return the queues and names whose calls have a gate because of their name."""
         if not gate_id.queue:
             return sorted(self.by_key.get(gate_id.name, ()))
-        return [gate_id] if gate_id.name in self.overridden.get(gate_id.queue, ()) else []
+        is_overridden = gate_id.name in self.overridden.get(gate_id.queue, ())
+        return [(gate_id.queue, gate_id.name)] if is_overridden else []
 
     def remove(self, gate_id: GateId) -> None:
         """Stop leading calls to a gate by their name."""

@@ -93,7 +93,7 @@ def restore_row(limiter: Limiter, row: LimiterRow) -> None:
         case TenantRow():
             gate = limiter.gates[row.gate_id]
             if row.override is not None:
-                gate.overrides[row.tenant] = row.override
+                gate.override(row.tenant, row.override)
                 limiter.override_count += 1
             if row.bucket is not None:
                 limiter.add_tenant(gate, row.tenant).bucket = row.bucket
@@ -111,7 +111,8 @@ def restore_row(limiter: Limiter, row: LimiterRow) -> None:
 
 def _restore_gate(limiter: Limiter, row: GateRow) -> None:
     gate = limiter.gate(row.id)
-    gate.limit, gate.meter.bucket, gate.per_tenant = row.limit, row.bucket, row.per_tenant
+    gate.set(row.limit, row.per_tenant)
+    gate.meter.bucket = row.bucket
     limiter.gate_timers.set(gate.id, row.timer_ms)
     if row.id.queue:
         limiter.names.add_override(gate.id)
