@@ -4,8 +4,10 @@ import { nonEmpty } from "./format.js";
 import { withGroups } from "./groups.js";
 
 const SILENT_MS = 4000;
+const SILENT_MS_PER_QUEUE = 0.2; // Every update has all queues, which can take seconds.
+const FIRST_UPDATE_MS_MAX = 32000;
 const REFRESH_MS = 3000;
-const TIMEOUT_MS = 30000;
+export const TIMEOUT_MS = 30000;
 const DELAY_PER_WORK_TIME = 50; // A costly read that keeps the node busy for 0.1 s repeats after 5 s.
 const DELAY_MS_MAX = 60000;
 
@@ -114,8 +116,10 @@ export function useLive() {
   useEffect(() => {
     let source,
       timer,
+      silentMs = SILENT_MS,
       recent = [];
     const onTimeout = () => {
+      if (!recent.length) silentMs = Math.min(2 * silentMs, FIRST_UPDATE_MS_MAX);
       source.close();
       setLive((last) => last && { ...last, isSilent: true });
       failOver().then(listen);
@@ -128,13 +132,14 @@ export function useLive() {
       source?.close();
       clearTimeout(timer);
       if (document.hidden) return;
-      resetTimeout(SILENT_MS);
+      resetTimeout(silentMs);
       source = new EventSource("page/live");
       source.onerror = () => resetTimeout(500);
       source.onmessage = (event) => {
-        resetTimeout(SILENT_MS);
         recent = [...recent.slice(-5), JSON.parse(event.data)];
         const update = recent.at(-1);
+        silentMs = SILENT_MS + SILENT_MS_PER_QUEUE * update.queues.length;
+        resetTimeout(silentMs);
         const hadLeader = node.hasLeader;
         node.hasLeader = Boolean(update.cluster.leader);
         node.clockOffsetMs = update.now - performance.now();

@@ -7,6 +7,9 @@ const IDS_PER_URL = 100;
 const CHARACTERS_MAX = 100;
 let batch = null;
 
+export const shortCall = (text) =>
+  text?.length > CHARACTERS_MAX ? `${text.slice(0, CHARACTERS_MAX - 1)}…` : text;
+
 async function search(ids) {
   await new Promise((resolve) => setTimeout(resolve)); // Other rows add their ids meanwhile.
   batch = null;
@@ -28,5 +31,5 @@ export function useCall({ id, sequence, name, call }) {
   // An id can be used again, so the member of a workflow may not be its newest task.
   const same = tasks.filter((each) => each.id === id && each.call.endsWith(")"));
   const text = (same.find((each) => each.sequence === sequence) ?? same[0])?.call;
-  return call ?? (text?.length > CHARACTERS_MAX ? `${text.slice(0, CHARACTERS_MAX - 1)}…` : text);
+  return call ?? shortCall(text);
 }

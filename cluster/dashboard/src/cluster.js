@@ -4,8 +4,6 @@ import { Action, html, renderResult, State, Table } from "./components.js";
 import { link, timestamp, number, sum } from "./format.js";
 import { baseOf, GroupChoice, groupName } from "./groups.js";
 
-const CHANGES_SHOWN = 100;
-
 export function Nodes({ live: { cluster, members }, more = [] }) {
   const newest = Math.max(...Object.values(members).map((each) => each.commit_index));
   const fromMember = (cell) => (node) => (members[node.id] ? cell(members[node.id]) : "?");
@@ -62,10 +60,7 @@ function Changes({ base, members }) {
     const lists = await Promise.all(
       members.map((id) => get(`${base}v1/cluster/members/${id}/changes`)),
     );
-    return lists
-      .flatMap((each) => each.changes)
-      .sort((a, b) => b.number - a.number)
-      .slice(0, CHANGES_SHOWN);
+    return lists.flatMap((each) => each.changes).sort((a, b) => b.number - a.number);
   }, members.join());
   const columns = [
     ["Time", (each) => timestamp(each.at_ms), "nowrap"],

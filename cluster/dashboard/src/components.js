@@ -4,6 +4,7 @@ import { changed, may } from "./api.js";
 import { useCall } from "./calls.js";
 import { ago, link, number, timestamp } from "./format.js";
 import { html } from "./html.js";
+import { Paged } from "./paging.js";
 
 export { html };
 export const tone = (state) => (state === "lease ran out" ? "crashed" : (state ?? "unknown"));
@@ -42,8 +43,15 @@ export function SpanChoice({ view, query, labels }) {
 
 // A column is [heading, cell renderer, CSS classes]. Narrow screens hide the class "wide". If the
 // table `isStacked`, they show each row as a block, where the class "labelled" adds the heading.
-export function Table({ label, columns, rows, keyOf, empty, isStacked }) {
+// A table is paged and filtered by `textsOf`, unless it `isWhole` because its view bounds the rows.
+export function Table({ rows, empty, isWhole, textsOf, ...table }) {
   if (!rows.length) return html`<p class="card dim">${empty}</p>`;
+  const show = (shown) => html`<${Rows} ...${table} rows=${shown} />`;
+  if (isWhole) return show(rows);
+  return html`<${Paged} label=${table.label} rows=${rows} textsOf=${textsOf} show=${show} />`;
+}
+
+function Rows({ label, columns, rows, keyOf, isStacked }) {
   const cells = (row) =>
     columns.map(
       ([name, cell, kind]) => html`<td class=${kind} data-label=${name}>${cell(row)}</td>`,

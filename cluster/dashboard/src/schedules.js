@@ -1,6 +1,7 @@
 // The views of all schedules and of one: latest outcomes, upcoming ticks, manual runs and pausing.
 import { useEffect, useRef, useState } from "preact/hooks";
-import { call, get, getAll, getState, useRead } from "./api.js";
+import { call, get, TIMEOUT_MS, useRead } from "./api.js";
+import { shortCall } from "./calls.js";
 import {
   Action,
   Details,
@@ -13,15 +14,21 @@ import {
   tone,
 } from "./components.js";
 import { firstLine, timestamp, link, number, pluralize, span } from "./format.js";
+import { Pager } from "./paging.js";
 import { shownState } from "./waiting.js";
 
 const FAILURES = ["dead", "failed", "expired", "retrying"];
 const SYMBOLS = { done: "✓", dead: "✕", failed: "✕", expired: "✕", retrying: "!", cancelled: "–" };
+const TYPING_MS = 200;
+const readPage = (wanted) =>
+  call("POST", "page/schedules", wanted, { signal: AbortSignal.timeout(TIMEOUT_MS) });
 const pathOf = (name) => `v1/schedules/${encodeURIComponent(name)}`;
 const when = ({ cron, timezone, every_ms }) =>
   cron ? `${cron} (${timezone ?? "UTC"})` : `every ${span(every_ms)}`;
 
-async function runNow({ queue, payload, payload_base64, priority, attempts_max, options }) {
+async function runNow(name) {
+  const { schedule } = await get(pathOf(name));
+  const { queue, payload, payload_base64, priority, attempts_max, options } = schedule;
   const tasks = [{ payload, payload_base64, priority, attempts_max, options }];
   const enqueued = await call("POST", `v1/queues/${queue}/tasks`, { tasks });
   location.hash = link("task", { id: enqueued.tasks[0].id });
@@ -35,25 +42,25 @@ async function setPaused(name, paused) {
 
 function Next({ of, now }) {
   const [ticks, setTicks] = useState([]);
-  if (!of.next_at_ms) return html`<${State} of=${of.schedule.paused ? "paused" : "never"} />`;
+  if (!of.next_at_ms) return html`<${State} of=${of.paused ? "paused" : "never"} />`;
   return html`<details onToggle=${() => get("page/ticks", { name: of.name }).then(setTicks)}>
     <summary>in ${span(of.next_at_ms - now)}</summary>
     ${ticks.map((each) => html`<div>${timestamp(each)}</div>`)}
   </details>`;
 }
 
-const Actions = ({ of: { name, schedule } }) =>
+const Actions = ({ of: { name, paused } }) =>
   html`<div class="row">
     <${Action}
       needs="enqueue"
       label="Run now"
       ask=${() => html`<p>Enqueue the task of ${name} now?</p>`}
-      act=${() => runNow(schedule)}
+      act=${() => runNow(name)}
     />
     <${Action}
       needs="set_schedule"
-      label=${schedule.paused ? "Resume" : "Pause"}
-      act=${() => setPaused(name, !schedule.paused)}
+      label=${paused ? "Resume" : "Pause"}
+      act=${() => setPaused(name, !paused)}
     />
   </div>`;
 
@@ -98,18 +105,41 @@ function LatestOutcomes({ name, onCoverage }) {
   </a>`;
 }
 
-export function Schedules({ live }) {
-  const found = useRead(() => getAll("v1/schedules", "schedules", "after_name"));
+// The node filters and pages the schedules. The last page stays visible until the next has arrived.
+function useSchedulePage(query) {
+  const [chosen, setChosen] = useState({
+    text: query.text ?? "",
+    page: Math.max(parseInt(query.page) || 0, 0),
+  });
+  const [wanted, setWanted] = useState(chosen);
+  useEffect(() => {
+    const timer = setTimeout(setWanted, chosen.text === wanted.text ? 0 : TYPING_MS, chosen);
+    return () => clearTimeout(timer);
+  }, [chosen]);
+  // Following a link would reload the view, and lose the focus.
+  const choose = (choice) => {
+    history.replaceState(null, "", link("schedules", choice));
+    setChosen(choice);
+  };
+  const read = useRead(() => readPage(wanted), JSON.stringify(wanted), { isCostly: true });
+  const last = useRef({});
+  last.current = { ...last.current, ...read };
+  return { found: last.current, text: chosen.text, choose };
+}
+
+export function Schedules({ live, query }) {
+  const { found, text, choose } = useSchedulePage(query);
   const [coverage, setCoverage] = useState();
-  const title = ({ name, schedule }) =>
-    html`<a href=${link("schedule", { name })}>${name}</a>
-      <div class="dim">${when(schedule)}</div>`;
+  const title = (each) =>
+    html`<a href=${link("schedule", { name: each.name })}>${each.name}</a>
+      <div class="dim">${when(each)}</div>`;
   const lastRun = (each) =>
     each.last_task &&
     html`<a href=${link("task", { id: each.last_task })}>${timestamp(each.last_tick_at_ms)}</a>`;
   const columns = [
     ["Schedule", title, "text"],
-    ["Queue", (each) => each.schedule.queue, "wide"],
+    ["Call", (each) => shortCall(each.call), "text"],
+    ["Queue", (each) => each.queue, "wide"],
     [
       "Last 20 outcomes",
       ({ name }) => html`<${LatestOutcomes} name=${name} onCoverage=${setCoverage} />`,
@@ -121,15 +151,25 @@ export function Schedules({ live }) {
   ];
   return html`<h1>Schedules</h1>
     <${Notice} coverage=${coverage} />
-    ${renderResult(found, (rows) => html`<${Table} label="Schedules" isStacked columns=${columns} rows=${rows} keyOf=${(each) => each.name} empty="No schedules." />`)}`;
+    ${renderResult(
+      found,
+      ({ schedules, ...counts }) =>
+        html`<${Pager} label="Schedules" ...${counts} text=${text} onChange=${choose} />
+          ${(counts.matches > 0 || !counts.total) && html`<${Table} label="Schedules" isStacked isWhole columns=${columns} rows=${schedules} keyOf=${(each) => each.name} empty="No schedules." />`}`,
+    )}`;
 }
 
 export function Schedule({ live, query: { name } }) {
-  const status = useRead(() => getState(pathOf(name)));
+  const status = useRead(async () => {
+    const [schedule] = (await readPage({ name })).schedules;
+    if (!schedule) throw Error(`There is no schedule ${name}.`);
+    return schedule;
+  });
   const latest = useRead(() => get(`${pathOf(name)}/runs`));
   const details = (each) => ({
-    When: when(each.schedule),
-    Queue: html`<${QueueLink} queue=${each.schedule.queue} />`,
+    Call: each.call,
+    When: when(each),
+    Queue: html`<${QueueLink} queue=${each.queue} />`,
     "Next runs": html`<${Next} of=${each} now=${live.now} />`,
     Runs: number(each.runs),
     "Skipped ticks": each.skipped > 0 && number(each.skipped),
@@ -161,6 +201,7 @@ export function Schedule({ live, query: { name } }) {
         html`${runs.length > 0 && html`<${Outcomes} runs=${runs} />`}
           <${Table}
             label="Latest runs"
+            isWhole
             isStacked
             columns=${columns}
             rows=${runs}

@@ -1,6 +1,7 @@
 // The table of task names. The node sorts it, because it returns only the first 1,000 names.
 import { html } from "./components.js";
 import { link, nameOf, number, percent, span } from "./format.js";
+import { Paged } from "./paging.js";
 
 const DEFAULT_SORT = "failures";
 const CHANGE_MIN = 1.2; // Percentiles are accurate to 5%, so a smaller factor may be rounding.
@@ -82,6 +83,24 @@ export function NameTable({ found, query, onSort }) {
       ([sort, label]) =>
         html`<td class=${kind(sort)} data-label=${label}>${content(sort, row)}</td>`,
     );
+  const table = (rows) =>
+    html`<div class="table stacked" role="region" aria-label="Task names" tabindex="0">
+      <table>
+        <thead>
+          <tr>
+            ${columns.map(heading)}
+          </tr>
+        </thead>
+        <tbody>
+          ${rows.map(
+            (row) =>
+              html`<tr key=${row.name}>
+                ${cells(row)}
+              </tr>`,
+          )}
+        </tbody>
+      </table>
+    </div>`;
   // A narrow screen shows no headings, so it has controls for the order.
   return html`<div class="statistics">
     <div class="row order">
@@ -95,22 +114,11 @@ export function NameTable({ found, query, onSort }) {
       <button onClick=${() => onSort(sortedBy(current))}>Reverse</button>
       <span class="dim">${direction}</span>
     </div>
-    <div class="table stacked" role="region" aria-label="Task names" tabindex="0">
-      <table>
-        <thead>
-          <tr>
-            ${columns.map(heading)}
-          </tr>
-        </thead>
-        <tbody>
-          ${found.names.map(
-            (row) =>
-              html`<tr key=${row.name}>
-                ${cells(row)}
-              </tr>`,
-          )}
-        </tbody>
-      </table>
-    </div>
+    <${Paged}
+      label="Task names"
+      rows=${found.names}
+      order=${`${current} ${direction}`}
+      show=${table}
+    />
   </div>`;
 }

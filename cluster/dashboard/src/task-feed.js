@@ -144,6 +144,7 @@ function LiveFeed({ path, end, state }) {
     <div class="feed" ref=${box} onScrollCapture=${onScroll}>
       <${Table}
         label="Feed"
+        isWhole
         isStacked
         columns=${columns}
         rows=${rowsOf(items, isJoined)}

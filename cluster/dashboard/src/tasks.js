@@ -177,6 +177,7 @@ export function Tasks({ live, query }) {
       (found.rows.length > 0 || found.next === null) &&
       html`<${Table}
         label="Tasks"
+        isWhole
         isStacked
         columns=${columns}
         rows=${found.rows}

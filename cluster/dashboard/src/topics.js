@@ -43,5 +43,5 @@ function Bindings() {
         act=${(values) => change("bind", values)}
       />
     </div>
-    ${renderResult(found, (rows) => html`<${Table} label="Bindings" isStacked columns=${columns} rows=${rows} keyOf=${keyOf} empty="No bindings." />`)}`;
+    ${renderResult(found, (rows) => html`<${Table} label="Bindings" isStacked columns=${columns} rows=${rows} keyOf=${keyOf} textsOf=${(each) => [each.pattern, each.queue, each.options?.name]} empty="No bindings." />`)}`;
 }

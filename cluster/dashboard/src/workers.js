@@ -1,4 +1,5 @@
 // The Workers view: each worker and the tasks that it is running.
+import { useState } from "preact/hooks";
 import { getAll, getState, may, useRead } from "./api.js";
 import { html, renderResult, Table, TaskLink } from "./components.js";
 import { span } from "./format.js";
@@ -6,6 +7,14 @@ import { addRows, askGroups, coverageOf, groupsWith } from "./groups.js";
 
 const SLOW_FACTOR = 5;
 const LONG_MS_MIN = 5000;
+const TASKS_SHOWN = 10;
+const textsOf = ({ worker, about }) => [
+  worker,
+  about?.host,
+  about?.app,
+  about?.app_version,
+  ...(about?.queues ?? []),
+];
 
 async function read() {
   const { names } = may("task_names") ? await getState("v1/task-names") : { names: [] };
@@ -17,7 +26,7 @@ async function read() {
     ...a,
     about: a.about ?? b.about,
     leased: a.leased + b.leased,
-    tasks: [...a.tasks, ...b.tasks],
+    tasks: [...a.tasks, ...b.tasks].sort((x, y) => x.leased_at_ms - y.leased_at_ms),
   });
   const workers = addRows(
     found.values.map((each) => each.workers),
@@ -36,11 +45,20 @@ function Attempt({ task, ms, average }) {
   </div>`;
 }
 
+// The node lists a worker's oldest tasks first.
+function Running({ tasks, show }) {
+  const [isOpen, setOpen] = useState(false);
+  const more = tasks.length - TASKS_SHOWN;
+  return html`${(isOpen ? tasks : tasks.slice(0, TASKS_SHOWN)).map(show)}
+  ${more > 0 && html`<button aria-expanded=${isOpen} onClick=${() => setOpen(!isOpen)}>${isOpen ? "Show fewer" : `Show ${more} more`}</button>`}`;
+}
+
 export function Workers({ live }) {
   const found = useRead(read, "", { everyMs: 2000 });
   // A task may have finished since the list was read, so its run time is as of that read.
   const run = (task) =>
     html`<${Attempt}
+      key=${task.id}
       task=${task}
       ms=${found.at - task.leased_at_ms}
       average=${found.value.average.get(task.name)}
@@ -56,8 +74,12 @@ export function Workers({ live }) {
     ["Queues", ({ about }) => about?.queues?.join(", "), "wide"],
     ["Uptime", ({ about }) => about?.started_at_ms && span(live.now - about.started_at_ms), "wide"],
     ["Slots", ({ about, leased }) => `${leased}/${about?.slots ?? "?"}`, "labelled"],
-    ["Running", ({ tasks }) => (tasks.length ? tasks.map(run) : "idle"), "text"],
+    [
+      "Running",
+      ({ tasks }) => (tasks.length ? html`<${Running} tasks=${tasks} show=${run} />` : "idle"),
+      "text",
+    ],
   ];
   return html`<h1>Workers</h1>
-    ${renderResult(found, ({ workers }) => html`<${Table} label="Workers" isStacked columns=${columns} rows=${workers} empty="No workers are running. Start one with: raftq worker MODULE:APP" />`)}`;
+    ${renderResult(found, ({ workers }) => html`<${Table} label="Workers" isStacked columns=${columns} rows=${workers} keyOf=${(each) => each.worker} textsOf=${textsOf} empty="No workers are running. Start one with: raftq worker MODULE:APP" />`)}`;
 }

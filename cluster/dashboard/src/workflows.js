@@ -59,6 +59,7 @@ export function Workflows({ query: { before, group } }) {
     ({ workflows, next_before }) =>
       html`<${Table}
           label="Workflows"
+          isWhole
           isStacked
           columns=${columns}
           rows=${workflows}
@@ -122,6 +123,7 @@ function Group({ tasks, onClose }) {
     <${Counts} of=${countsOf(tasks)} />
     <${Table}
       label="Tasks of the group"
+      isWhole
       columns=${columns}
       rows=${rows}
       keyOf=${(each) => each.sequence}

@@ -19,6 +19,7 @@ WEBSOCKET = {
 }
 PROTECTED = (
     *(ENQUEUE, "POST /page/mend", "POST /page/tasks", "GET /page/live", "GET /page/session"),
+    "POST /page/schedules",
     *("GET /v1/queues", "GET /v1/backup", "GET /v1/events", "GET /v1/events/ws", "GET /metrics"),
 )
 REQUIRED = ("--node-id=n1", "--data-dir=data", "--cluster=n1=127.0.0.1:7621")

@@ -15,6 +15,7 @@ import msgspec
 from tornado.iostream import StreamClosedError
 
 from raftq.consensus.peers.network import wait_for_write
+from raftq.core.machine import Machine
 from raftq.presentation.group_statistics import (
     SILENT,
     TOO_OLD,
@@ -48,6 +49,7 @@ from raftq.server.dashboard.bulk_actions import (
     preview_bulk_action,
 )
 from raftq.server.dashboard.overview import Dashboard
+from raftq.server.dashboard.schedule_pages import ScheduleSearch, schedule_page
 from raftq.server.http.application import Route
 from raftq.server.http.handler import Handler, HttpContext, deadline_in
 from raftq.server.http.parameters import statistics_call
@@ -84,6 +86,7 @@ def routes(dashboard: Dashboard) -> list[Route]:
         "/page/curves": _ChartsHandler,
         "/page/statistics": _StatisticsHandler,
         "/page/histograms": _HistogramsHandler,
+        "/page/schedules": _SchedulesHandler,
         "/page/ticks": _TicksHandler,
         "/page/(tasks|dead)": _SearchHandler,
         "/page/mend": _BulkActionHandler,
@@ -114,6 +117,11 @@ class _DashboardHandler(Handler):
             return msgspec.json.decode(self.request.body, type=kind, strict=False)
         except MALFORMED as error:
             raise InvalidRequest(f"malformed body: {error}") from None
+
+    async def reply_with_search(self, read: Callable[[Machine], object]) -> None:
+        with suppress(UnavailableError):  # Without a leader, local state is still useful.
+            await self.context.service.catch_up(deadline_in(1_000))
+        self.reply(await self.dashboard.searches.run(read))
 
     async def relay(
         self, group: GroupEntry, method: str, path: str, body: bytes, seconds: float
@@ -341,6 +349,13 @@ class _HistogramsHandler(_DashboardHandler):
         self.reply(await self.execute(call, limits.TIMEOUT_MS_DEFAULT))
 
 
+class _SchedulesHandler(_DashboardHandler):
+    async def post(self) -> None:
+        self.grant.require("tasks")  # Only the roles that may list tasks see calls.
+        wanted = self.body(ScheduleSearch)
+        await self.reply_with_search(lambda machine: schedule_page(machine, self.grant, wanted))
+
+
 class _TicksHandler(_DashboardHandler):
     async def get(self) -> None:
         call = SchedulesCall(self.get_query_argument("name"))
@@ -354,11 +369,7 @@ class _SearchHandler(_DashboardHandler):
         self.grant.require("tasks")
         wanted = self.body(search.TaskSearch)
         read = search.page_of if what == "tasks" else search.dead_groups
-        with suppress(UnavailableError):  # Without a leader, local state is still useful.
-            await self.context.service.catch_up(deadline_in(1_000))
-        self.reply(
-            await self.dashboard.searches.run(lambda machine: read(machine, self.grant, wanted))
-        )
+        await self.reply_with_search(lambda machine: read(machine, self.grant, wanted))
 
 
 class _BulkActionHandler(_DashboardHandler):
