@@ -291,9 +291,10 @@ def test_a_limit_binds_the_backlog_and_calls_by_name_until_it_leaves_the_code():
         assert len(testing.run_pending()) == 2
 
 
-def test_a_namesake_in_another_service_keeps_its_limit():
+@pytest.mark.parametrize("queue", ["billing", "crm"])
+def test_a_namesake_or_a_stub_in_another_service_withdraws_nothing(queue):
     with running(deployed(queue="crm", rate="1/h")) as (testing, client):
-        start_worker(testing, deployed(queue="billing"))
+        start_worker(testing, deployed(queue=queue), ["billing"])
         assert [status.tasks for status in client.limits()] == [[LimitedTask("crm", "export")]]
 
 

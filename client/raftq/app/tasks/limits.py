@@ -30,10 +30,12 @@ class DeclaredLimits(Mapping[str, KeyLimit]):
     """What a worker declares for an App. It maps each limit key to its total limit."""
 
     def __init__(
-        self, declarations: Mapping[str, DeclareLimit], keys: Mapping[LimitedTask, str | None]
+        self,
+        declarations: Mapping[str, DeclareLimit],
+        served_keys: Mapping[LimitedTask, str | None],
     ) -> None:
         self.declarations: Final = declarations
-        self._keys = {(task.queue, task.name): key for task, key in keys.items()}
+        self._keys = {(task.queue, task.name): key for task, key in served_keys.items()}
         self.awaits_upgrade = False
         """Whether the cluster was too old for the declarations, and has only the total limits."""
 
@@ -47,7 +49,10 @@ class DeclaredLimits(Mapping[str, KeyLimit]):
         return len(self.declarations)
 
     def outdated(self, statuses: Iterable[LimitStatus]) -> list[LimitedTask]:
-        """Return the App's tasks that the cluster lists under a key which they no longer have."""
+        """Return the served tasks that the cluster lists under a key which they no longer have.
+
+        A task of another queue may be only a stub, with which the App calls another service.
+        """
         return [
             task
             for status in statuses
@@ -83,12 +88,13 @@ def declared_limits(
                 f"two tasks set different limits for the key {key!r}; set it on only one, or "
                 "give them a limit_key each"
             )
-    keys = _keys_by_name(tasks, {task.queue for task in tasks} if served is None else served)
+    queues = {task.queue for task in tasks} if served is None else set(served)
+    keys = _keys_by_name(tasks, queues)
     keys = {task: None if task.queue in spread else key for task, key in keys.items()}
     for limited in sorted(keys, key=lambda x: (not x.is_default_queue, x.queue, x.name)):
         if (listed := by_key.get(keys[limited] or "")) is not None:
             listed.tasks.append(limited)
-    return DeclaredLimits(by_key, keys)
+    return DeclaredLimits(by_key, {x: key for x, key in keys.items() if x.queue in queues})
 
 
 def _keys_by_name(
