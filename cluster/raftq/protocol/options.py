@@ -217,7 +217,7 @@ class Quota(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True)
 
 
 class KeyLimit(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """Limits on all tasks with one limit key, across all queues."""
+    """The limits of a limit key across all queues, of each of its fair keys, or of an override."""
 
     concurrency: Concurrency | None = None
     rate: Rate | None = None

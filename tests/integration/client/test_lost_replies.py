@@ -127,6 +127,7 @@ async def _settings(scenario: Scenario) -> None:
         lambda each: each.pause(queue),
         lambda each: each.resume(queue),
         lambda each: each.set_limit(name, concurrency=1),
+        lambda each: each.set_override(queue, name, concurrency=1),
         lambda each: each.set_quota(tasks_max=1_000_000),
         lambda each: each.set_schedule(name, queue, b"", every=HOUR),
         lambda each: each.delete_schedule(name),

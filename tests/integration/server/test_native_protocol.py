@@ -105,7 +105,7 @@ async def test_every_control_method_responds_as_documented() -> None:
         assert await answer("settings") == [
             114,
             {"tasks_max": 9},
-            [["k", {"concurrency": 1}, 0, 0]],
+            [["k", {"concurrency": 1}, 0, 0, {}, []]],
             None,
         ]
         schedules = await answer("schedules", "s")

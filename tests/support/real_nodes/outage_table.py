@@ -158,6 +158,8 @@ CLIENT = {
     **dict.fromkeys(["quota", "limits", "schedules", "groups"], home(plain)),
     "set_quota": home(lambda m, s: m(max_tasks=10**6)),
     "set_limit": home(lambda m, s: m(s.queue, concurrency=1)),
+    "set_override": home(lambda m, s: m(s.queue, "none")),
+    "queue_limits": home(lambda m, s: m(s.queue)),
     "set_schedule": home(lambda m, s: m(s.queue, s.queue, b"x", every="1d")),
     "put_schedule": home(lambda m, s: m(s.queue, Schedule(s.queue, b"x", every_ms=10**8))),
     "delete_schedule": home(by_name),

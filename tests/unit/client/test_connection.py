@@ -240,7 +240,8 @@ def test_a_malformed_answer_is_an_error_of_that_call_only(result: list[object]) 
 
 def test_reply_with_additional_fields_from_a_newer_server_is_accepted() -> None:
     async def body(node: FakeNode, connection: Connection) -> None:
-        node.fallback = [104, "q", 3, {"ready": 1}, {}, 0, None, None, 0, None, 0, "new", 7]
+        known = [104, "q", 3, {"ready": 1}, {}, 0, None, None, 0, None, 0, 0, None]
+        node.fallback = [*known, "new", 7]
         answer = await asked(connection)
         assert isinstance(answer, QueueStatus) and answer.enqueued == 3
 
