@@ -3,6 +3,7 @@ import { useState } from "preact/hooks";
 import { changed, nodeNow } from "./api.js";
 import { Field, html, submitted } from "./components.js";
 import { link, localTime, nonEmpty, timestamp, zone } from "./format.js";
+import { PAGE_ROWS } from "./paging.js";
 
 const STATES = [
   "ready",
@@ -36,7 +37,8 @@ const labelled = (values) => Object.fromEntries(values.map((each) => [each, each
 const inputTime = (text) => (Date.parse(text) ? localTime(Date.parse(text)).replace(" ", "T") : "");
 
 // Return the parameters of a search. Bulk actions and the export use the same ones.
-export function parametersOf({ text, name, queue, state, signal, error, last, from, until }) {
+export function parametersOf(query) {
+  const { text, name, queue, state, signal, fair_key, limit_key, error, last, from, until } = query;
   const since_ms = PERIODS[last] ? nodeNow() - PERIODS[last][0] * 60e3 : Date.parse(from);
   const states = state?.split(",");
   // In the API, `scheduled` includes the waiting tasks.
@@ -47,6 +49,8 @@ export function parametersOf({ text, name, queue, state, signal, error, last, fr
     queue,
     state: states,
     signal,
+    fair_key,
+    limit_key,
     error_group: error,
     since_ms,
     until_ms: Date.parse(until),
@@ -54,12 +58,15 @@ export function parametersOf({ text, name, queue, state, signal, error, last, fr
   return excludesWaiting ? { ...given, is_waiting: false } : given;
 }
 
-export function describe({ text, name, queue, state, signal, error_group, since_ms, until_ms }) {
+export function describe(shown) {
+  const { text, name, queue, state, signal, error_group, since_ms, until_ms } = shown;
   const parts = [
     name && `named ${name}`,
     queue ? `of the queue ${queue}` : "of any queue",
     state && `in the state ${state.join(" or ")}`,
     signal && `waiting for the signal ${signal}`,
+    shown.fair_key && `with the fair key ${shown.fair_key}`,
+    shown.limit_key && `with the limit key ${shown.limit_key}`,
     text && `with the words “${text}”`,
     error_group && `with the error ${error_group}`,
     since_ms && `from ${timestamp(since_ms)}`,
@@ -130,9 +137,11 @@ export function Filter({ query, queues }) {
   return html`<form class="row filter" role="search" onSubmit=${submitted(search)}>
     <label class="grow">Words<${SearchField} defaultValue=${query.text ?? ""} /></label>
     <${Field} label="Task name" name="name" value=${query.name} size="14" />
-    ${choice("Queue", "queue", { "": "any", ...labelled(queues.map((each) => each.queue)) })}
+    ${queues.length > PAGE_ROWS ? html`<${Field} label="Queue" name="queue" value=${query.queue} size="14" />` : choice("Queue", "queue", { "": "any", ...labelled(queues.map((each) => each.queue)) })}
     ${choice("State", "state", { "": "any", ...labelled(STATES), [PROBLEMS]: "any failure" })}
     ${(query.signal || chosen.state?.includes("waiting")) && html`<${Field} label="Signal" name="signal" value=${query.signal} size="8" />`}
+    ${query.fair_key && html`<${Field} label="Fair key" name="fair_key" value=${query.fair_key} size="10" />`}
+    ${query.limit_key && html`<${Field} label="Limit key" name="limit_key" value=${query.limit_key} size="10" />`}
     ${choice("Time", "last", { "": "any", ...periods, range: "range…" })}
     ${chosen.last === "range" && [time("From", "from"), time("Until", "until")]}
     ${choice("Sort by", "sort", ORDERS)}

@@ -3,6 +3,7 @@ import { get, useRead } from "./api.js";
 import { html, Notice, withCode } from "./components.js";
 import { link, number, pluralize, sum } from "./format.js";
 import { addRows, askGroups, coverageOf, groupsWith, hasGroups, named } from "./groups.js";
+import { Paged } from "./paging.js";
 import { isLate } from "./queues.js";
 
 const RECENT_MS = 15 * 60e3;
@@ -80,14 +81,17 @@ function findingsOf(reports) {
   return addRows(lists, keyOf, (first) => ({ ...first, group: null }));
 }
 
-// A long task or a skipping schedule may be intended, so a note does not rule out "Healthy".
+function noteLink({ code, subject, queue, task_id }) {
+  if (task_id) return to("View the task", "task", { id: task_id });
+  if (code === "skipping_schedule") return to("View the schedule", "schedule", { name: subject });
+  return to("View the queue", "queue", { queue });
+}
+
+// What a note reports may be intended, so it does not rule out "Healthy".
 const notesOf = ({ notes, group }) =>
-  (notes ?? []).slice(0, SHOWN).map(({ code, subject, text, task_id }) => ({
-    text: named(group, capitalized(text)),
-    advice:
-      code === "skipping_schedule" && !task_id
-        ? to("View the schedule", "schedule", { name: subject })
-        : to("View the task", "task", { id: task_id }),
+  (notes ?? []).slice(0, SHOWN).map((note) => ({
+    text: named(group, capitalized(note.text)),
+    advice: noteLink(note),
     isWarning: true,
   }));
 
@@ -142,7 +146,7 @@ export function Findings({ live }) {
       ofTasks.length > SHOWN &&
       html`<details>
         <summary>${pluralize(ofTasks.length - SHOWN, "more finding")}</summary>
-        ${render(ofTasks.slice(SHOWN))}
+        <${Paged} label="Findings" rows=${ofTasks.slice(SHOWN)} show=${render} />
       </details>`
     }
     ${render(last)}<${Notice} coverage=${coverage} />

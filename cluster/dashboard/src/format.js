@@ -10,6 +10,8 @@ export const number = (value) =>
   value.toLocaleString("en", { maximumFractionDigits: value < 10 ? 1 : 0 });
 export const pluralize = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
 export const sum = (values) => values.reduce((total, each) => total + each, 0);
+export const earliest = (...times) =>
+  times.some(Boolean) ? Math.min(...times.filter(Boolean)) : null;
 export const firstLine = (text) => text.split("\n")[0].slice(0, 300);
 // See protocol/wire/encoded.py.
 const CIPHERTEXT =

@@ -1,7 +1,7 @@
 // Several Raft groups: where a request goes, and how the groups' answers are added up. A node of
 // the home group relays requests to the others. With one group, everything passes through as it is.
 import { html } from "./html.js";
-import { link } from "./format.js";
+import { earliest, link } from "./format.js";
 
 const SPREAD_ID = /^0[0-3].{6}-.{4}-8a9d-([89ab].)/i; // See protocol/placement.py.
 
@@ -80,12 +80,12 @@ export function addRows(lists, keyOf, add) {
 function addQueues(a, b) {
   const added = (x, y, fields) =>
     Object.fromEntries(fields.map((f) => [f, (x[f] ?? 0) + (y[f] ?? 0)]));
-  const times = [a.oldest_ready_at_ms, b.oldest_ready_at_ms].filter(Boolean);
   return {
     ...a,
-    ...added(a, b, ["enqueued", "retrying", "waiting", "inRate", "outRate"]),
+    ...added(a, b, ["enqueued", "retrying", "waiting", "parked", "inRate", "outRate"]),
     counts: added(a.counts, b.counts, Object.keys(a.counts)),
-    oldest_ready_at_ms: times.length ? Math.min(...times) : null,
+    oldest_ready_at_ms: earliest(a.oldest_ready_at_ms, b.oldest_ready_at_ms),
+    oldest_parked_at_ms: earliest(a.oldest_parked_at_ms, b.oldest_parked_at_ms),
     isPartlyPaused: a.isPartlyPaused || !a.settings.paused !== !b.settings.paused,
   };
 }

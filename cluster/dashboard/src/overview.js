@@ -10,7 +10,8 @@ import { link } from "./format.js";
 const QUEUES_SHOWN = 10;
 
 export function Overview({ live, query }) {
-  const weight = ({ counts, retrying }) => counts.ready + counts.leased + counts.dead + retrying;
+  const weight = ({ counts, retrying, parked = 0 }) =>
+    counts.ready + counts.leased + counts.dead + retrying + parked;
   const waiting = ({ counts }) => counts.scheduled + counts.blocked;
   const byUrgency = (a, b) =>
     isLate(b, live.now) - isLate(a, live.now) ||

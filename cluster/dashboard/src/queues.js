@@ -2,12 +2,15 @@
 import { Charts } from "./charts.js";
 import { call, getAll, useRead } from "./api.js";
 import { Action, Details, Field, html, renderResult, State, Table } from "./components.js";
-import { pluralize, link, number, rate, span } from "./format.js";
+import { earliest, pluralize, link, number, rate, span } from "./format.js";
+import { perFairKey, QueueLimits, useQueueLimits } from "./queue-limits.js";
 import { shownCounts } from "./waiting.js";
 
 const MAY_BE_RETRYING = ["ready", "scheduled", "blocked"];
 const LATE_MS = 5 * 60e3;
 const waited = (queue, now) => now - (queue.oldest_ready_at_ms ?? now);
+// A limit may be meant to delay tasks, so parked ones count as the oldest, but never as late.
+const oldestAt = (queue) => earliest(queue.oldest_ready_at_ms, queue.oldest_parked_at_ms);
 export const isLate = (queue, now) => !queue.settings.paused && waited(queue, now) > LATE_MS;
 const set = ({ queue, isSpread }, changes) =>
   isSpread
@@ -33,12 +36,12 @@ export function QueueTable({ queues, now }) {
         >`
       : html`<span class="dim">${counted(each, 0)}</span>`;
   };
-  const name = ({ queue, settings, isSpread, isPartlyPaused }) =>
+  const name = ({ queue, settings, isSpread, isPartlyPaused, parked }) =>
     html`<a href=${link("queue", { queue })}>${queue}</a
-      >${isSpread && html`<${State} of="spread" />`}${(settings.paused || isPartlyPaused) && html`<${State} of=${isPartlyPaused ? "partly paused" : "paused"} />`}`;
+      >${isSpread && html`<${State} of="spread" />`}${(settings.paused || isPartlyPaused) && html`<${State} of=${isPartlyPaused ? "partly paused" : "paused"} />`}${parked > 0 && html`<${State} of="limited" />`}`;
   const oldest = (each) =>
-    each.oldest_ready_at_ms &&
-    html`<span class=${isLate(each, now) && "late"}>${span(waited(each, now))}</span>`;
+    oldestAt(each) &&
+    html`<span class=${isLate(each, now) && "late"}>${span(now - oldestAt(each))}</span>`;
   const columns = [
     ["Queue", name],
     ["Ready", tasks("ready"), "number"],
@@ -105,6 +108,7 @@ function Limits() {
     ["Key", (each) => each.key, "text"],
     ["Concurrency", (each) => `${each.leased} of ${each.limit.concurrency ?? "unlimited"}`],
     ["Rate", (each) => rate(each.limit.rate)],
+    ["Per fair key", (each) => perFairKey(each.per_fair_key), "wide"],
     ["Blocked", (each) => number(each.parked), "number wide"],
     ["Actions", (each) => edit("Edit", each), "number"],
   ];
@@ -143,16 +147,22 @@ export function Queues({ live }) {
 
 export function Queue({ live, query }) {
   const queue = live.queues.find((each) => each.queue === query.queue);
+  const limits = useQueueLimits(query.queue, queue);
   if (!queue) return html`<h1>There is no queue ${query.queue}</h1>`;
   const { settings } = queue;
+  const hasTaskLimits = queue.parked || limits.value?.limit_count || limits.value?.overrides.length;
+  const unlimited = hasTaskLimits ? "no limit for the whole queue" : "unlimited";
   const details = {
-    Concurrency: settings.concurrency ?? "unlimited",
-    Rate: rate(settings.rate),
+    Concurrency: settings.concurrency ?? unlimited,
+    Rate: settings.rate ? rate(settings.rate) : unlimited,
     Leased: counted(queue, queue.counts.leased),
     Waiting: counted(queue, countOf(queue, "waiting")),
     Scheduled: counted(queue, countOf(queue, "scheduled")),
     Blocked: counted(queue, queue.counts.blocked),
-    "Longest wait": queue.oldest_ready_at_ms && span(waited(queue, live.now)),
+    Parked:
+      queue.oldest_parked_at_ms &&
+      `${number(queue.parked)} blocked by a limit, the oldest for ${span(live.now - queue.oldest_parked_at_ms)}`,
+    "Longest wait": oldestAt(queue) && span(live.now - oldestAt(queue)),
     History: queue.history_ms === 0 ? "off" : queue.history_ms && span(queue.history_ms),
     "Total enqueued": counted(queue, queue.enqueued),
     ...(queue.expires_unused_ms && { "Deleted if unused for": span(queue.expires_unused_ms) }),
@@ -174,8 +184,7 @@ export function Queue({ live, query }) {
         act=${(fields) => set(queue, limitOf(fields))}
       />
     </div>
-    <${QueueTable} queues=${[queue]} now=${live.now} /><${Details} of=${details} /><${Charts}
-      view="queue"
-      query=${query}
-    />`;
+    <${QueueTable} queues=${[queue]} now=${live.now} /><${Details} of=${details} />
+    <${QueueLimits} queue=${queue} found=${limits} now=${live.now} />
+    <${Charts} view="queue" query=${query} />`;
 }
