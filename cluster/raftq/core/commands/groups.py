@@ -3,7 +3,7 @@
 from google_crc32c import value as crc32c
 from msgspec import structs
 
-from raftq.core.commands import settings, task_limits
+from raftq.core.commands import settings
 from raftq.core.state.table import Table
 from raftq.protocol import limits
 from raftq.protocol.commands import GroupCommand, SetQueue
@@ -131,7 +131,7 @@ def _spread_queue(table: Table, command: SpreadQueue) -> bool | Rejected:
             f"queue {new.queue} cannot be spread, because it has a concurrency, a rate or an "
             "expiry; remove that setting with `raftq queue set`"
         )
-    if task_limits.overrides_of(table, new.queue):
+    if table.limiter.overrides_in(new.queue):
         return _conflict(
             f"queue {new.queue} cannot be spread, because a task in it has an override; "
             "`raftq queue show` lists them"

@@ -211,21 +211,8 @@ def _rejection_of_override(table: Table, limiter: Limiter, queue: str) -> Reject
     return None
 
 
-def overrides_of(table: Table, queue: str) -> list[SetOverride]:
-    """Return the commands that would set the overrides of a queue, by name and fair key."""
-    if not isinstance(limiter := table.limiter, Limiter):
-        return []
-    overrides: list[SetOverride] = []
-    for name, gate_id in sorted(limiter.names.overridden.get(queue, {}).items()):
-        gate = limiter.gates[gate_id]
-        if gate.limit != NO_LIMIT:
-            overrides.append(SetOverride(queue, name, gate.limit))
-        overrides += [SetOverride(queue, name, x, key) for key, x in sorted(gate.overrides.items())]
-    return overrides
-
-
 def remove_overrides(table: Table, queue: str) -> None:
-    for override in overrides_of(table, queue):
+    for override in table.limiter.overrides_in(queue):
         set_override(table, structs.replace(override, limit=NO_LIMIT))
 
 

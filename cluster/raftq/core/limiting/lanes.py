@@ -11,7 +11,7 @@ queue therefore still applies priorities, ageing and its own limits.
 """
 
 from collections import OrderedDict
-from heapq import heapify, heappop, heappush
+from heapq import heapify, heappop, heappush, heapreplace
 from typing import Final, TypeAlias
 
 from msgspec import Struct
@@ -29,7 +29,7 @@ class LaneId(Struct, array_like=True, frozen=True, order=True, gc=False):
     gate_ids: tuple[GateId, ...]
 
 
-class Share(Struct, gc=False, eq=False):
+class TenantShare(Struct, gc=False, eq=False):
     """One tenant's tasks and virtual time. A share is never empty."""
 
     virtual: int
@@ -60,7 +60,7 @@ class Lane:
         self.gates: Final = gates
         self.rotations: Final = rotations
         """That of its queue, and then that of each gate in its line."""
-        self.shares: Final[dict[str, Share]] = {}
+        self.shares: Final[dict[str, TenantShare]] = {}
         self.fronts: Final = NumberHeap()
         """The first number of each share, of which the lowest is the lane's oldest task."""
         self.size = 0
@@ -79,7 +79,7 @@ class Lane:
         """Return the next task. There must be an open share."""
         return self.shares[self._heap[0][1]].numbers.first()
 
-    def set_open(self, tenant: str, share: Share, is_open: bool) -> None:
+    def set_open(self, tenant: str, share: TenantShare, is_open: bool) -> None:
         if share.is_open == is_open:
             return
         share.is_open = is_open
@@ -94,13 +94,16 @@ class Lane:
     def charge(self, tenant: str, step: int) -> None:
         """Count a turn of a tenant."""
         share = self.shares[tenant]
-        self.present = max(self.present, share.virtual)
+        if share.virtual > self.present:
+            self.present = share.virtual
         share.virtual += step
         if share.is_open:
-            heappush(self._heap, (share.virtual, tenant))
+            # The tenant's own entry is usually at the front, and is obsolete now.
+            add = heapreplace if self._heap[0][1] == tenant else heappush
+            add(self._heap, (share.virtual, tenant))
             self._clean()
 
-    def restore_open(self, tenant: str, share: Share) -> None:
+    def restore_open(self, tenant: str, share: TenantShare) -> None:
         """Open a share of a dump, whose virtual time may be before the present."""
         present, self.present = self.present, 0
         self.set_open(tenant, share, True)
@@ -179,13 +182,13 @@ class Lanes:
                 del self.by_gate[gate.id]
         self.lane_count -= 1
 
-    def add_share(self, lane: Lane, tenant: str, virtual: int) -> Share:
+    def add_share(self, lane: Lane, tenant: str, virtual: int) -> TenantShare:
         """Add a closed share, to which the caller must add a task."""
-        share = lane.shares[tenant] = Share(virtual, NumberHeap())
+        share = lane.shares[tenant] = TenantShare(virtual, NumberHeap())
         self.share_count += 1
         return share
 
-    def add(self, lane: Lane, share: Share, number: int) -> None:
+    def add(self, lane: Lane, share: TenantShare, number: int) -> None:
         front = share.numbers.first()
         if not front or number < front:
             if front:
@@ -198,8 +201,10 @@ class Lanes:
     def remove(self, lane: Lane, tenant: str, number: int) -> None:
         """Remove a parked task or the delegate, and its share and lane if they become empty."""
         share = lane.shares[tenant]
-        was_front = share.numbers.first() == number
-        share.numbers.remove(number)
+        if was_front := share.numbers.first() == number:
+            share.numbers.pop()
+        else:
+            share.numbers.remove(number)
         lane.size -= 1
         self.task_count -= 1
         if lane.delegate == number:

@@ -30,6 +30,7 @@ from raftq.core.queues.fair_line import STEP
 from raftq.core.queues.timers import KeyedTimers
 from raftq.core.tasks.task import TaskRecord, is_parked, is_resuming, line_number_of, tenant_of
 from raftq.protocol import limits
+from raftq.protocol.task_limits import NO_LIMIT, SetOverride
 
 _EVICTION_INTERVAL_MS: Final = 1_000
 """Idle tenants are evicted at multiples of this, so that they need few log entries."""
@@ -115,6 +116,8 @@ class Limiter:
         now_ms = self._now_ms()
         if not total_free(gates, now_ms, needs_token=needs_token):
             return False
+        if not (gates[0].limits_tenants or gates[-1].limits_tenants):
+            return True
         return tenant_free(gates, tenant, now_ms, needs_token=needs_token) > 0
 
     def _lane_for(self, task: TaskRecord, gate_ids: tuple[GateId, ...] = ()) -> Lane | None:
@@ -239,7 +242,8 @@ class Limiter:
         """Charge the lease that a task has just been granted."""
         if not (gate_ids := self.names.gates_of(task)):
             return
-        gates, tenant = tuple(map(self.gate, gate_ids)), tenant_of(task)
+        lane, tenant = self._lane_for(task, gate_ids), tenant_of(task)
+        gates = tuple(map(self.gate, gate_ids)) if lane is None else lane.gates
         self._count(gates, tenant, 1)
         if needs_token:
             now_ms = self._now_ms()
@@ -247,7 +251,6 @@ class Limiter:
                 gate.meter.take_token(gate.limit, now_ms)
             for gate, limit in tenant_limits(gates, tenant):
                 gate.tenants[tenant].take_token(limit, now_ms)
-        lane = self._lane_for(task, gate_ids)
         if lane is not None and lane.delegate == line_number_of(task):
             self.lanes.charge(lane, tenant, self._step(lane, tenant))
             self.lanes.remove(lane, tenant, lane.delegate)
@@ -441,6 +444,17 @@ class Limiter:
     def is_set(self, key: str) -> bool:
         gate = self.gates.get(GateId("", key))
         return gate is not None and gate.is_limited
+
+    def overrides_in(self, queue: str) -> list[SetOverride]:
+        """Return the commands that would set the overrides of a queue, by name and fair key."""
+        overrides: list[SetOverride] = []
+        for name, gate_id in sorted(self.names.overridden.get(queue, {}).items()):
+            gate = self.gates[gate_id]
+            if gate.limit != NO_LIMIT:
+                overrides.append(SetOverride(queue, name, gate.limit))
+            for tenant, limit in sorted(gate.overrides.items()):
+                overrides.append(SetOverride(queue, name, limit, tenant))
+        return overrides
 
     # Time
 

@@ -14,6 +14,7 @@ from raftq.core.tasks.task import (
     line_number_of,
 )
 from raftq.protocol.options import KeyLimit
+from raftq.protocol.task_limits import SetOverride
 
 
 def _counted_key(task: TaskRecord) -> str | None:
@@ -49,6 +50,9 @@ class OldParking:
 
     def is_set(self, key: str) -> bool:
         return self.keys.is_set(key)
+
+    def overrides_in(self, _queue: str, /) -> list[SetOverride]:
+        return []
 
     def is_limited(self, task: TaskRecord) -> bool:
         return self.keys.is_set(limit_key_of(task) or "")

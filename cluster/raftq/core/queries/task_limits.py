@@ -5,7 +5,6 @@ from collections.abc import Iterable
 from heapq import nsmallest
 from typing import Final
 
-from raftq.core.commands.task_limits import overrides_of
 from raftq.core.limiting.gates import UNUSED, Gate, GateId, Meter, tenant_limits
 from raftq.core.limiting.lanes import Lane
 from raftq.core.limiting.limiter import Limiter
@@ -78,7 +77,7 @@ def queue_limits(table: Table, queue: str) -> QueueLimits:
     lanes = _lanes_of(table, queue)
     parked, oldest_at_ms = _parked(table, lanes)
     uses, use_count = _limit_uses(table, queue, lanes)
-    overrides = [_override(table, override) for override in overrides_of(table, queue)]
+    overrides = [_override(table, override) for override in table.limiter.overrides_in(queue)]
     backlogs, backlog_count = _backlogs(table, queue, lanes)
     return QueueLimits(
         queue, parked, oldest_at_ms, uses, use_count, overrides, backlogs, backlog_count

@@ -109,7 +109,8 @@ class ReadyQueue:
         return line
 
     def _fair_line(self, priority: int) -> FairLine:
-        line = self._line(priority)
+        self._front = None
+        line = self._lines[priority]
         if isinstance(line, FairLine):
             return line
         fair = self._lines[priority] = FairLine(self._weights, line)
