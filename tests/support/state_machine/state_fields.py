@@ -116,6 +116,7 @@ DERIVED = {
     ),
     "FairLine._absent_heap": lambda line, heap: {x for x in heap if line._absent.get(x[1]) == x[0]},
     "NumberHeap._heap": lambda heap, _: sorted(heap),
+    "NumberHeap._tail": _PACKING,
     "NumberHeap._removed": "These are obsolete entries of the heap.",
     "Timers._heap": lambda timers, heap: {row[:2] for row in heap if timers._is_valid(row)},
     "Timers._entries": _NUMBERING,

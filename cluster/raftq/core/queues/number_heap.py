@@ -2,35 +2,71 @@
 
 Removal is lazy. An element is dropped when it reaches the front or when removed elements outnumber
 the rest, so memory stays proportional to the contents.
+
+An integer in a list takes 40 bytes, which is half of a packed task. A long heap therefore keeps the
+numbers that arrive in ascending order in a *tail*, where each takes eight.
 """
 
-from collections.abc import Iterator
-from heapq import heapify, heappop, heappush
+from array import array
+from collections import deque
+from collections.abc import Iterable, Iterator
+from heapq import heapify, heappop, heappush, merge
+from itertools import chain
 from typing import Final
 
 OBSOLETE_SLACK: Final = 1_000
 """This many obsolete entries never justify a rebuild."""
+_BLOCK: Final = 1_024
+_PACKED_MAX: Final = 2**64 - 1
+
+
+class _Tail:
+    """Ascending numbers, in blocks of which none is empty."""
+
+    __slots__ = ("blocks", "count")
+
+    def __init__(self) -> None:
+        self.blocks = deque["array[int]"]()
+        self.count = 0
+
+    def append(self, number: int) -> None:
+        if not self.blocks or len(self.blocks[-1]) >= _BLOCK:
+            self.blocks.append(array("Q"))
+        self.blocks[-1].append(number)
+        self.count += 1
 
 
 class NumberHeap:
     """Distinct positive integers, smallest first."""
 
-    __slots__ = ("_heap", "_removed")
+    __slots__ = ("_heap", "_removed", "_tail")
 
     def __init__(self) -> None:
         self._heap: list[int] = []
-        """The first element is never a removed one."""
+        """The first element is never a removed one, and is smaller than all of the tail."""
         self._removed: set[int] | None = None
         """It is created on demand, because an empty set is larger than a small heap."""
+        self._tail: _Tail | None = None
 
     def __len__(self) -> int:
-        return len(self._heap) - len(self._removed or ())
+        return len(self._heap) + (self._tail.count if self._tail else 0) - len(self._removed or ())
 
     def push(self, number: int) -> None:
+        heap, tail = self._heap, self._tail
         if self._removed and number in self._removed:
             self._removed.remove(number)
+        elif tail and tail.blocks[-1][-1] < number <= _PACKED_MAX:
+            tail.append(number)
+        elif not tail and len(heap) >= _BLOCK and heap[0] < number <= _PACKED_MAX:
+            self._set_tail([number])
         else:
-            heappush(self._heap, number)
+            heappush(heap, number)
+
+    def _set_tail(self, numbers: Iterable[int]) -> None:
+        tail = _Tail()
+        for number in numbers:
+            tail.append(number)
+        self._tail = tail if tail.count else None
 
     def first(self) -> int:
         """Return the smallest number, or 0."""
@@ -38,9 +74,21 @@ class NumberHeap:
 
     def pop(self) -> int:
         number = heappop(self._heap)
+        if self._tail:
+            self._refill(self._tail)
         if self._removed:
             self._clean(self._removed)
         return number
+
+    def _refill(self, tail: _Tail) -> None:
+        """Move the first block of the tail into the heap, if it has the smallest number."""
+        if self._heap and self._heap[0] < tail.blocks[0][0]:
+            return
+        for number in tail.blocks.popleft():
+            heappush(self._heap, number)
+            tail.count -= 1
+        if not tail.count:
+            self._tail = None
 
     def remove(self, number: int) -> None:
         assert self._heap, "nothing is left to remove"
@@ -56,18 +104,29 @@ class NumberHeap:
         heap = self._heap
         while heap and heap[0] in removed:
             removed.remove(heappop(heap))
+            if self._tail:
+                self._refill(self._tail)
         if len(removed) > len(self) + OBSOLETE_SLACK:
             self._heap = [number for number in heap if number not in removed]
             heapify(self._heap)
+            self._set_tail(number for number in self._in_tail() if number not in removed)
             self._removed = None
+
+    def _in_tail(self) -> Iterator[int]:
+        """Iterate over the tail as it is now. Only its last block can change."""
+        if self._tail is None:
+            return iter(())
+        *full, last = self._tail.blocks
+        return chain(*full, last[:])
 
     def __iter__(self) -> Iterator[int]:
         removed = self._removed or ()
-        return (number for number in self._heap if number not in removed)
+        return (number for number in chain(self._heap, self._in_tail()) if number not in removed)
 
     def ascending(self) -> Iterator[int]:
         """Yield the present numbers in order, without a long first step. The heap may change."""
         heap, removed = self._heap.copy(), set(self._removed or ())
-        while heap:
-            if (number := heappop(heap)) not in removed:
+        numbers = (heappop(heap) for _ in range(len(heap)))
+        for number in merge(numbers, self._in_tail()) if self._tail else numbers:
+            if number not in removed:
                 yield number

@@ -1,6 +1,7 @@
 """Dumps and loads the limits of tasks from entry version 12 on. Leases are counted on load."""
 
 from collections.abc import Iterator
+from itertools import islice
 from typing import Final, TypeAlias
 
 from msgspec import Struct
@@ -79,9 +80,8 @@ def rows_of(limiter: Limiter) -> Iterator[LimiterRow]:
             yield LaneRow(lane.id, lane.present, lane.delegate)
             for tenant in sorted(lane.shares):
                 share = lane.shares[tenant]
-                numbers = sorted(share.numbers)
-                for at in range(0, len(numbers), _NUMBERS_PER_ROW):
-                    part = numbers[at : at + _NUMBERS_PER_ROW]
+                numbers = share.numbers.ascending()
+                while part := list(islice(numbers, _NUMBERS_PER_ROW)):
                     yield ShareRow(lane.id, tenant, share.virtual, share.is_open, part)
 
 
