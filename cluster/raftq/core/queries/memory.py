@@ -15,12 +15,8 @@ _UNPACKED_BYTES: Final = 700
 TASK_BYTES: Final = _ROW_BYTES + _UNPACKED_BYTES
 _TOKEN_BYTES: Final = 100
 _TOMBSTONE_BYTES: Final = 60
-_GATE_BYTES: Final = 600
-_LANE_BYTES: Final = 2_000
-_SHARE_BYTES: Final = 350
-_TENANT_BYTES: Final = 450
-"""The meter of a fair key, with its timer."""
-_PARKED_BYTES: Final = 40
+_TENANT_BYTES: Final = 400
+"""The meter of a fair key with its timer, or a meter with the gate of a key that has no limit."""
 
 
 class MemoryHolder(Enum):
@@ -86,15 +82,12 @@ def _tombstone_bytes(table: Table) -> int:
 
 
 def _limiter_bytes(table: Table) -> int:
-    if not isinstance(limiter := table.limiter, Limiter):
-        return 0
-    return (
-        _GATE_BYTES * len(limiter.gates)
-        + _TENANT_BYTES * limiter.tenant_count
-        + _LANE_BYTES * limiter.lanes.lane_count
-        + _SHARE_BYTES * limiter.lanes.share_count
-        + _PARKED_BYTES * limiter.lanes.task_count
-    )
+    """Count what leases add. Lanes are omitted like the ready lines whose memory they take over.
+
+    Otherwise, parking a backlog would use up a full node's room, and none of it could start.
+    """
+    limiter = table.limiter
+    return _TENANT_BYTES * limiter.tenant_count if isinstance(limiter, Limiter) else 0
 
 
 def _step_bytes(table: Table) -> int:

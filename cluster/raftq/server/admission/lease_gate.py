@@ -355,7 +355,10 @@ class LeaseGate:
                     size_bytes = task.durable.size_bytes
                     mean_bytes = self._task_bytes.get(queue, size_bytes)
                     self._task_bytes[queue] = (15 * mean_bytes + size_bytes) // 16
-                if task.state is not READY or (kind := self._kind(task)) in ("fresh", "newest"):
+                # A parked task needs choosing too, because its lane's delegate may be held back.
+                if not self._replica.machine.may_be_chosen(task):
+                    continue
+                if (kind := self._kind(task)) in ("fresh", "newest"):
                     continue
                 has_place = task.sequence in self._windows[queue]
                 is_wanted = has_place or counts[queue, kind] < limits.LEASE_WINDOW_TASKS
