@@ -33,11 +33,13 @@ from raftq.protocol.commands import (
     EnqueueFollowUps,
     EnqueuePart,
     Lease,
+    RecalledTask,
+    RecallTasks,
 )
-from raftq.protocol.fields import OnConflict, OnParentFailure
+from raftq.protocol.fields import OnConflict, OnParentFailure, TaskState
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.topics import Bind, Publish
-from raftq.protocol.values import SetValue
+from raftq.protocol.values import ReleaseResults, SetResult, SetValue
 from raftq.protocol.wire.entries import EntryIdempotencyKey
 
 
@@ -266,6 +268,31 @@ def test_backlogs_behind_limits_match_the_model(seed: int, monkeypatch: pytest.M
         comparison.replicas_are_equal()
         comparison.queries_match_the_model()
         comparison.what_is_due_next_is_known()
+
+
+def test_released_result_matches_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    restore_layout(monkeypatch)
+    comparison = Comparison()
+    comparison.pair.apply([SetResult("u", 0, b""), ReleaseResults(0, 6)], 0, 0)
+    comparison.queries_match_the_model()
+
+
+def test_recalled_parent_of_a_cancelled_child_matches_the_model(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    restore_layout(monkeypatch)
+    comparison, parent = Comparison(), task_id(1)
+    pair = comparison.pair
+    pair.apply([Enqueue("a", [NewTask(parent, b"")]), Cancel([parent])], 0, 0)
+    recalled = RecalledTask(parent, 1, "a", TaskState.CANCELLED, None)
+    pair.apply([RecallTasks([], [recalled])], 0, limits.RESULT_RETENTION_MS)
+    assert not pair.replicas[0].was_forgotten(parent)
+    child = NewTask(task_id(2), b"", options=TaskOptions(depends_on=[parent]))
+    pair.apply([Enqueue("a", [child])], 0, 0)
+    comparison.queries_match_the_model()
+    pair.apply([], 0, limits.RECALL_MS)
+    assert pair.replicas[0].was_forgotten(parent)
+    comparison.queries_match_the_model()
 
 
 def test_task_replaced_by_its_own_child_is_evicted_in_order(

@@ -312,6 +312,7 @@ def _create(world: World, planned: Planned) -> SlowTask:
     task.waits_for = [x.new.id for x in parents if keeps_waiting(task, x) or cancels(task, x)]
     if failed:
         task.is_resumable = all(can_resume(task, each) for each in failed)
+        task.has_held_parents = task.is_resumable
         end(world, task, CANCELLED)
     elif 0 < task.expires_at_ms <= now_ms:
         end(world, task, EXPIRED)

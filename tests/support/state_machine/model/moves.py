@@ -189,7 +189,7 @@ def leave(world: World, task: SlowTask) -> None:
     if not task.is_final:
         return
     for parent in world.where(lambda each: each.new.id in task.parents):
-        if parent.is_gone and parent not in world.outcomes:
+        if task.has_held_parents and parent.is_gone and parent not in world.outcomes:
             keep_outcome(world, parent)
     keep_outcome(world, task)
 

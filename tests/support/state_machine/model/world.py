@@ -80,10 +80,12 @@ class SlowTask:
     """The started holders of its unique key, for which it waits like for a parent."""
     waits_for: list[bytes] = field(default_factory=list[bytes])
     """The parents that it still waits for."""
+    has_held_parents: bool = True
+    """False if a parent cancelled it at its creation, so that it renews no parent's retention."""
     keep_ms: int = 0
     """How long its outcome is kept."""
-    retained_since_ms: int = 0
-    """Lease time at which it became an outcome."""
+    retained_since_ms: int = field(default=0, repr=False)
+    """Lease time at which it became an outcome. The fingerprint omits it, like other clocks."""
     first_payload: bytes | None = None
     """The payload that named it, if it was retried with another one."""
     is_resumable: bool = False
