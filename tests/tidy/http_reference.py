@@ -95,6 +95,7 @@ amount: The number to add.
 app: The App, such as `mail:app`.
 app_version: The version of the App.
 args: The positional arguments.
+/v1/queues/{{queue}}/overrides/{{task_name}}.fair_key: Only for the calls with this fair key.
 RetryBody.args: All positional arguments. Omit it to keep them.
 RetryBody.kwargs: All keyword arguments. Omit it to keep them.
 RestartPoints.kept: For each possible `from_step`, the number of `steps` that the task keeps.
