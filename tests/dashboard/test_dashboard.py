@@ -155,7 +155,7 @@ def test_queues_schedules_and_nodes_can_be_managed(page, cluster, client):
     press(row(page, "year-end"), "Pause")
     expect_text(page, "paused")
     press(row(page, "year-end"), "Run now", "Confirm")
-    expect_text(page, "close_books()")
+    expect_text(page, "close_books()", "Timeline")
 
     open_view(page, "cluster")
     expect_text(page, "set_queue", "127.0.0.1")

@@ -125,6 +125,18 @@ def test_schedule_is_found_by_its_call_but_not_by_a_secret(page, client):
     assert b"s3cret" in leased.payload
 
 
+def test_run_now_does_not_open_its_task_after_the_user_has_left(page):
+    held = []
+    page.route("**/v1/queues/q001/tasks", lambda route: held.append(route))
+    open_view(page, "schedule?name=digest-001")
+    with page.expect_request("**/v1/queues/q001/tasks"):
+        press(page, "Run now", "Confirm")
+    open_view(page, "topics")
+    held[0].continue_()
+    expect_text(page, "Run now: done")
+    assert page.evaluate("location.hash") == "#/topics"
+
+
 def test_token_for_one_queue_sees_only_its_schedule_and_no_pager(browser, cluster):
     with signed_in(browser, cluster, "rq_viewer") as page:
         open_view(page, "schedules")

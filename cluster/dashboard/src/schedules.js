@@ -27,11 +27,12 @@ const when = ({ cron, timezone, every_ms }) =>
   cron ? `${cron} (${timezone ?? "UTC"})` : `every ${span(every_ms)}`;
 
 async function runNow(name) {
+  const startedOn = location.hash; // The user may have left by the time of the response.
   const { schedule } = await get(pathOf(name));
   const { queue, payload, payload_base64, priority, attempts_max, options } = schedule;
   const tasks = [{ payload, payload_base64, priority, attempts_max, options }];
   const enqueued = await call("POST", `v1/queues/${queue}/tasks`, { tasks });
-  location.hash = link("task", { id: enqueued.tasks[0].id });
+  if (location.hash === startedOn) location.hash = link("task", { id: enqueued.tasks[0].id });
   return { is_changed: enqueued.tasks[0].created };
 }
 
