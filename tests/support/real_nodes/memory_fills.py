@@ -43,7 +43,10 @@ from raftq.protocol.errors import CommitTimeout, InvalidRequest, QueueFull, Rate
 from raftq.protocol.feeds import FeedBatch, FeedEntry, pack_entries
 from raftq.protocol.history import AttemptReport
 from raftq.protocol.limits import DAY_MS, KIB, MIB, MINUTE_MS
+from raftq.protocol.options import KeyLimit, Rate
 from raftq.protocol.steps import FailedStep
+from raftq.protocol.task_limits import NO_LIMIT, DeclareLimit, LimitedTask
+from raftq.protocol.wire.envelope import call_payload
 
 QUEUES = ("q", "other", "first")
 KINDS = {}
@@ -351,6 +354,53 @@ async def key_limits(client, filler):
     await gather(
         client.set_limit(x, concurrency=1) for x in filler.new_names(500, client.set_limit)
     )
+
+
+async def declare_export(client, total, per_fair_key=NO_LIMIT):
+    await client._declare_limit(
+        DeclareLimit("k", total, per_fair_key, [LimitedTask("q", "export")])
+    )
+
+
+async def park_backlog(client, filler):
+    """Take the last slots. An idle worker's requests then park every task that is ready."""
+    while (await client.queue("q")).counts["ready"]:
+        leases = await client.lease("q", worker="w", count=200, lease=3_600, wait=1)
+        filler.tokens += [lease.token for lease in leases]
+
+
+@kind("declare_limit enqueue")
+async def parked_plain_tasks(client, filler):
+    """The limit is declared for a backlog that has already filled the node."""
+    try:
+        await client.enqueue_many("q", [call_payload("export", [], {})] * 10_000)
+    except (RateLimited, QueueFull):
+        await declare_export(client, KeyLimit(concurrency=200))
+        await park_backlog(client, filler)
+        raise
+
+
+@kind("declare_limit enqueue")
+async def tenants(client, filler):
+    """Each tenant has a parked task. Its bucket is still refilling after the drain."""
+    await declare_export(client, NO_LIMIT, KeyLimit(1, Rate(1, DAY_MS, burst=3)))
+    keys = 2 * filler.new_names(500)
+    await client.enqueue_many("q", [client.new_task(b"x", name="export", fair_key=x) for x in keys])
+    leases = await client.lease("q", worker="w", count=1_000, lease=3_600, wait=2)
+    filler.tokens += [lease.token for lease in leases]
+
+
+@kind("declare_limit withdraw_limit")
+async def declarations(client, filler):
+    tasks = [LimitedTask("q", x) for x in filler.new_names(2_000)]
+    await client._declare_limit(DeclareLimit("k", KeyLimit(concurrency=1), NO_LIMIT, tasks))
+    await client._withdraw_limit(tasks)
+
+
+@kind("set_override")
+async def overrides(client, filler):
+    names = filler.new_names(500, lambda name: client.set_override("q", name))
+    await gather(client.set_override("q", name, concurrency=1) for name in names)
 
 
 async def patiently(call):
