@@ -1,7 +1,7 @@
 """Prints the state machine's CPU time, in microseconds, to lease and ack one task of each kind.
 
-It reads one kind per line, and imports only raftq, so that a release can run it too. The time of a
-limited task includes parking it. See `tenant_limits`.
+It reads one kind per line, and imports only raftq, so that a release can run it too. A limited
+task is parked first, and the time for that is the second number. See `tenant_limits`.
 """
 
 import gc
@@ -52,11 +52,12 @@ def microseconds(kind):
     timed.seconds, done, leases = 0.0, 0, timed.lease()
     while kind != "plain" and timed.machine.ready_count("q"):
         leases += timed.lease()
+    parking_seconds, timed.seconds = timed.seconds, 0.0
     while done < TASKS:
         assert leases, "no task was admitted"
         timed.apply(Ack([AckItem(lease.token) for lease in leases]), after_ms=20)
         done, leases = done + len(leases), timed.lease()
-    return timed.seconds / TASKS * 1e6
+    return timed.seconds / TASKS * 1e6, parking_seconds / TASKS * 1e6
 
 
 def new_task(kind, number):
@@ -67,5 +68,5 @@ def new_task(kind, number):
 if __name__ == "__main__":
     gc.disable()
     for line in sys.stdin:
-        print(microseconds(line.strip()), flush=True)
+        print(*microseconds(line.strip()), flush=True)
         gc.collect()

@@ -46,14 +46,20 @@ def cpu(rounds):
 
         def measure(process, kind):
             print(kind, file=process.stdin, flush=True)
-            return float(process.stdout.readline())
+            return [float(word) for word in process.stdout.readline().split()]
 
         for kind, old_kind in (("plain", "plain"), ("task", "task"), ("tenants", "task")):
             count = rounds * (5 if kind == "plain" else 1)
-            pairs = [(measure(old, old_kind), measure(new, kind)) for _ in range(count)]
-            before, after = map(median, zip(*pairs, strict=True))
-            ratio = median([now / then for then, now in pairs])
-            print(f"{kind}: {after:.1f} µs, against {before:.1f} µs for {old_kind}: {ratio:.2f}")
+            runs = [(measure(old, old_kind), measure(new, kind)) for _ in range(count)]
+            compare(f"{kind}, lease and ack", [(then[0], now[0]) for then, now in runs])
+            if kind != "plain":
+                compare(f"{kind}, parking once", [(then[1], now[1]) for then, now in runs])
+
+
+def compare(title, pairs):
+    before, after = map(median, zip(*pairs, strict=True))
+    ratio = median([now / then for then, now in pairs])
+    print(f"{title}: {after:.1f} µs, against {before:.1f} µs: {ratio:.2f} times", flush=True)
 
 
 @asynccontextmanager

@@ -150,6 +150,7 @@ DERIVED = {
     "TaskNames.declared": _nested_unordered,
     "TaskNames.by_key": _nested_unordered,
     "TaskNames.overridden": _nested_unordered,
+    "Lanes.by_delegate": lambda _, lanes: {x: lanes[x].id for x in sorted(lanes)},
     "Lanes.by_queue": _unordered,
     "Lanes.by_gate": lambda _, by_gate: {
         gate_id: {

@@ -106,10 +106,9 @@ def tenant_limits(gates: tuple[Gate, ...], tenant: str) -> list[tuple[Gate, KeyL
     Each field of an override replaces that of the declared limit.
     """
     last = gates[-1]
-    limit = last.limit_of(tenant)
     if len(gates) == 1:
-        return [(last, limit)] if last.limits_tenants else []
-    declared = gates[0].per_tenant
+        return [(last, last.limit_of(tenant))] if last.limits_tenants else []
+    declared, limit = gates[0].per_tenant, last.limit_of(tenant)
     remaining = KeyLimit(
         None if limit.concurrency else declared.concurrency, None if limit.rate else declared.rate
     )

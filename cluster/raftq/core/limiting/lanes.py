@@ -138,6 +138,7 @@ class Lanes:
     def __init__(self) -> None:
         self.by_queue: dict[str, Rotation] = {}
         self.by_gate: dict[GateId, dict[Line, Rotation]] = {}
+        self.by_delegate: dict[int, Lane] = {}
         self.lane_count = self.share_count = self.task_count = 0
 
     def get(self, lane_id: LaneId) -> Lane | None:
@@ -208,7 +209,7 @@ class Lanes:
         lane.size -= 1
         self.task_count -= 1
         if lane.delegate == number:
-            self.set_delegate(lane, 0)
+            self.clear_delegate(lane)
         if not was_front:
             return
         lane.fronts.remove(number)
@@ -222,12 +223,17 @@ class Lanes:
             self._delete(lane)
 
     def set_delegate(self, lane: Lane, number: int) -> None:
+        """Give a lane that has no delegate one."""
         lane.delegate = number
+        self.by_delegate[number] = lane
         for rotation in lane.rotations:
-            if number:
-                rotation.delegating[lane] = None
-            else:
-                del rotation.delegating[lane]
+            rotation.delegating[lane] = None
+
+    def clear_delegate(self, lane: Lane) -> None:
+        del self.by_delegate[lane.delegate]
+        lane.delegate = 0
+        for rotation in lane.rotations:
+            del rotation.delegating[lane]
 
     def charge(self, lane: Lane, tenant: str, step: int) -> None:
         """Count a turn of a lane and of one of its tenants."""

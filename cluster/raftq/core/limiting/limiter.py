@@ -91,9 +91,7 @@ class Limiter:
 
     def gates_of(self, task: TaskRecord) -> tuple[Gate, ...]:
         """Return those gates of a task that exist. A missing one would admit it."""
-        return self._existing(self.names.gates_of(task))
-
-    def _existing(self, gate_ids: tuple[GateId, ...]) -> tuple[Gate, ...]:
+        gate_ids = self.names.gates_of(task)
         if len(gate_ids) == 1:
             gate = self.gates.get(gate_ids[0])
             return () if gate is None else (gate,)
@@ -120,17 +118,16 @@ class Limiter:
             return True
         return tenant_free(gates, tenant, now_ms, needs_token=needs_token) > 0
 
-    def _lane_for(self, task: TaskRecord, gate_ids: tuple[GateId, ...] = ()) -> Lane | None:
+    def _lane_for(self, task: TaskRecord) -> Lane | None:
         if (rotation := self.lanes.by_queue.get(task.queue)) is None:
             return None
-        gate_ids = gate_ids or self.names.gates_of(task)
-        return rotation.lanes.get(LaneId(task.queue, task.priority, gate_ids))
+        return rotation.lanes.get(LaneId(task.queue, task.priority, self.names.gates_of(task)))
 
     def lane_of(self, task: TaskRecord) -> Lane | None:
         """Return the lane in which a waiting task has a place, if any."""
-        lane = self._lane_for(task)
-        has_place = lane is not None and (is_parked(task) or lane.delegate == line_number_of(task))
-        return lane if has_place else None
+        if is_parked(task):
+            return self._lane_for(task)
+        return self.lanes.by_delegate.get(line_number_of(task))
 
     def must_wait(self, task: TaskRecord, *, is_front: bool) -> bool:
         """Return whether a task that is about to be leased must be parked instead.
@@ -138,22 +135,16 @@ class Limiter:
         A task that is not taken from the front may overtake. So may one that resumes after a wait,
         because it needs no token, unless it would take the last slot from a delegate.
         """
-        gate_ids = self.names.gates_of(task)
-        if not _is_any_limited(gates := self._existing(gate_ids)):
+        delegating = self.lanes.by_delegate.get(line_number_of(task))
+        if not _is_any_limited(gates := delegating.gates if delegating else self.gates_of(task)):
             return False
         tenant, needs_token = tenant_of(task), not is_resuming(task)
         if not self._admit(gates, tenant, needs_token):
             return True
-        if not is_front or task.queue not in self.lanes.by_queue:
+        if delegating or not (is_front and needs_token) or task.queue not in self.lanes.by_queue:
             return False
-        if not needs_token and total_free(gates, self._now_ms(), needs_token=False) > 1:
-            return False
-        lane = self._lane_for(task, gate_ids)
-        if lane is not None and lane.delegate == line_number_of(task):
-            return False
-        if needs_token and lane is not None and tenant in lane.shares:
-            return True
-        return self.delegate_ahead_of(task) != 0
+        lane = self._lane_for(task)
+        return (lane is not None and tenant in lane.shares) or self.delegate_ahead_of(task) != 0
 
     def delegate_ahead_of(self, task: TaskRecord) -> int:
         """Return the oldest delegate that shares a gate, queue and priority with a task, or 0."""
@@ -190,19 +181,18 @@ class Limiter:
 
     def park(self, task: TaskRecord) -> None:
         """Put a task that has just been blocked into its lane. A delegate keeps its place."""
-        lane, number = self._lane_for(task), line_number_of(task)
-        if lane is not None and lane.delegate == number:
-            self.lanes.set_delegate(lane, 0)
+        if (lane := self.lanes.by_delegate.get(line_number_of(task))) is not None:
+            self.lanes.clear_delegate(lane)
             now_ms = self._now_ms()
             for gate, rotation in zip(lane.gates, lane.rotations[1:], strict=True):
                 if gate.meter.free(gate.limit, now_ms):  # Visiting its other lines is quadratic.
                     self._choose_delegate(rotation, lane.line, now_ms)
-        elif new_share_in := self.add_to_lane(task, lane):
+        elif new_share_in := self.add_to_lane(task):
             self._update(new_share_in.gates, tenant_of(task))
 
-    def add_to_lane(self, task: TaskRecord, lane: Lane | None = None) -> Lane | None:
+    def add_to_lane(self, task: TaskRecord) -> Lane | None:
         """Give a parked task its place, and return the lane if that needed a new share."""
-        if (lane := lane or self._lane_for(task)) is None:
+        if (lane := self._lane_for(task)) is None:
             gate_ids = self.names.gates_of(task)
             lane_id = LaneId(task.queue, task.priority, gate_ids)
             lane = self.lanes.create(lane_id, tuple(map(self.gate, gate_ids)))
@@ -240,10 +230,9 @@ class Limiter:
 
     def take(self, task: TaskRecord, *, needs_token: bool) -> None:
         """Charge the lease that a task has just been granted."""
-        if not (gate_ids := self.names.gates_of(task)):
+        lane, tenant = self.lanes.by_delegate.get(line_number_of(task)), tenant_of(task)
+        if not (gates := lane.gates if lane else tuple(map(self.gate, self.names.gates_of(task)))):
             return
-        lane, tenant = self._lane_for(task, gate_ids), tenant_of(task)
-        gates = tuple(map(self.gate, gate_ids)) if lane is None else lane.gates
         self._count(gates, tenant, 1)
         if needs_token:
             now_ms = self._now_ms()
@@ -251,7 +240,7 @@ class Limiter:
                 gate.meter.take_token(gate.limit, now_ms)
             for gate, limit in tenant_limits(gates, tenant):
                 gate.tenants[tenant].take_token(limit, now_ms)
-        if lane is not None and lane.delegate == line_number_of(task):
+        if lane is not None:
             self.lanes.charge(lane, tenant, self._step(lane, tenant))
             self.lanes.remove(lane, tenant, lane.delegate)
         self._update(gates, tenant)

@@ -99,9 +99,8 @@ def _check_complete(table: Table) -> None:
     }
     if isinstance(table.limiter, Limiter):
         lanes = table.limiter.lanes
-        delegates = sum([len(each.delegating) for each in lanes.by_queue.values()])
         parked_objects = sum(map(is_parked, table.tasks.objects.values()))
-        found[BLOCKED] += lanes.task_count - delegates - parked_objects
+        found[BLOCKED] += lanes.task_count - len(lanes.by_delegate) - parked_objects
     wrong = [each for each in found if found[each] != sum(queue.counts[each] for queue in queues)]
     if len(table.tasks.rows) != sum(found[x] - objects[x] for x in (READY, SCHEDULED, BLOCKED)):
         wrong.append(READY)
