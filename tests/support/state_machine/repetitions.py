@@ -102,6 +102,7 @@ from raftq.protocol.steps import FailedStep, Recorded, RecordedStep, StepKind
 from raftq.protocol.task_limits import DeclareLimit, LimitedTask, SetOverride, WithdrawLimit
 from raftq.protocol.topics import Bind, OverridingPublish, Publish, PublishFollowUp, Unbind
 from raftq.protocol.values import AddToValue, DeleteValues, ReleaseResults, SetResult, SetValue
+from raftq.protocol.versions import Since
 
 TICK_MS: Final = 2_000_000_000_000
 """This is far in the future, so that nothing else fires it."""
@@ -120,6 +121,8 @@ class Story:
     wall_ms: int = 0
     hears: CommandReply | None = None
     """The expected response to the retry. None means the first response."""
+    version: int = 0
+    """The entry version that it needs, if older entries cannot have its command."""
 
     @property
     def is_marked(self) -> bool:
@@ -295,10 +298,15 @@ STORIES: Final[Mapping[type[Command], Story]] = {
     AddToValue: Story([], AddToValue("k", 1, 0)),
     DeleteValues: Story([SetValue("k", 0, b"1")], DeleteValues(["k"]), [SetValue("k", 0, b"2")]),
     SetLimit: Story([], SetLimit("k", KeyLimit(1)), [SetLimit("k", KeyLimit(2))]),
-    DeclareLimit: Story([], _DECLARE, [SetLimit("k", KeyLimit(2))]),
-    WithdrawLimit: Story([_DECLARE], WithdrawLimit(_LIMITED), [_DECLARE]),
+    DeclareLimit: Story([], _DECLARE, [SetLimit("k", KeyLimit(2))], version=Since.TENANT_LIMITS),
+    WithdrawLimit: Story(
+        [_DECLARE], WithdrawLimit(_LIMITED), [_DECLARE], version=Since.TENANT_LIMITS
+    ),
     SetOverride: Story(
-        [], SetOverride("q", "f", KeyLimit(1)), [SetOverride("q", "f", KeyLimit(2))]
+        [],
+        SetOverride("q", "f", KeyLimit(1)),
+        [SetOverride("q", "f", KeyLimit(2))],
+        version=Since.TENANT_LIMITS,
     ),
     SetQuota: Story([], SetQuota(Quota(tasks_max=5)), [SetQuota(Quota(tasks_max=6))]),
     SetSchedule: Story(

@@ -62,6 +62,7 @@ class StoryRunner:
 
     def until_the_retry(self, story: Story) -> CommandReply:
         """Apply everything except the retry, and return the first response, which was lost."""
+        self.version = max(self.version, story.version)
         self.execute(*story.before)
         (first,) = self.execute(story.command, mark=MARK if story.is_marked else None)
         self.wall_at_ms += story.wall_ms
