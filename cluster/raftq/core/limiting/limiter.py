@@ -141,8 +141,11 @@ class Limiter:
         tenant, needs_token = tenant_of(task), not is_resuming(task)
         if not self._admit(gates, tenant, needs_token):
             return True
-        if delegating or not (is_front and needs_token) or task.queue not in self.lanes.by_queue:
+        if delegating or not is_front or task.queue not in self.lanes.by_queue:
             return False
+        if not needs_token:
+            is_last_slot = total_free(gates, self._now_ms(), needs_token=False) == 1
+            return is_last_slot and self.delegate_ahead_of(task) != 0
         lane = self._lane_for(task)
         return (lane is not None and tenant in lane.shares) or self.delegate_ahead_of(task) != 0
 
