@@ -92,8 +92,10 @@ class Lane:
             self._clean()
 
     def charge(self, tenant: str, step: int) -> None:
-        """Count a turn of a tenant."""
+        """Count a turn of a tenant whose task is about to be removed."""
         share = self.shares[tenant]
+        if len(share.numbers) == 1:
+            self.set_open(tenant, share, False)
         if share.virtual > self.present:
             self.present = share.virtual
         share.virtual += step

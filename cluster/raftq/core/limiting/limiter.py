@@ -244,6 +244,9 @@ class Limiter:
             for gate, limit in tenant_limits(gates, tenant):
                 gate.tenants[tenant].take_token(limit, now_ms)
         if lane is not None:
+            if gates[0].limits_tenants or gates[-1].limits_tenants:
+                # Closing it at the front leaves no obsolete entry. `_update` may open it again.
+                lane.set_open(tenant, lane.shares[tenant], False)
             self.lanes.charge(lane, tenant, self._step(lane, tenant))
             self.lanes.remove(lane, tenant, lane.delegate)
         self._update(gates, tenant)
@@ -477,5 +480,6 @@ class Limiter:
             for meter in (gate.meter, *gate.tenants.values()):
                 if meter.bucket is not None:
                     meter.bucket.set_back(by_ms)
-        self.gate_timers.set_back(by_ms)
-        self.tenant_timers.set_back(by_ms)
+                self._spend(1)
+        self.gate_timers.set_back(by_ms, self._spend)
+        self.tenant_timers.set_back(by_ms, self._spend)

@@ -106,44 +106,48 @@ class KeyedTimers(Generic[Key]):
     """At most one timer for each key, such as a queue's name. Ties are ordered by key."""
 
     def __init__(self) -> None:
-        self._at_ms: dict[Key, int] = {}
+        self._entries: dict[Key, tuple[int, Key]] = {}
+        """The valid entries of the heap, so that a rebuild has to create none."""
         self.heap: list[tuple[int, Key]] = []
         """May hold obsolete entries, but never at the front."""
 
     def get(self, key: Key) -> int | None:
-        return self._at_ms.get(key)
+        entry = self._entries.get(key)
+        return None if entry is None else entry[0]
 
     def set(self, key: Key, at_ms: int | None) -> None:
         """Set or move the timer of a key. None cancels it."""
-        if at_ms == self._at_ms.get(key):
+        if at_ms == self.get(key):
             return
         if at_ms is None:
-            del self._at_ms[key]
+            del self._entries[key]
         else:
-            self._at_ms[key] = at_ms
-            heappush(self.heap, (at_ms, key))
-        if len(self.heap) > 2 * len(self._at_ms):  # Most entries are obsolete.
+            entry = self._entries[key] = (at_ms, key)
+            heappush(self.heap, entry)
+        if len(self.heap) > 2 * len(self._entries):  # Most entries are obsolete.
             self._rebuild()
         dropped = 0
-        while self.heap and self._at_ms.get(self.heap[0][1]) != self.heap[0][0]:
+        while self.heap and self._entries.get(self.heap[0][1]) is not self.heap[0]:
             heappop(self.heap)
             dropped += 1
-            if dropped > OBSOLETE_SLACK + len(self.heap) // 8:  # A rebuild is faster by now.
+            if dropped > OBSOLETE_SLACK + len(self.heap) // 16:  # A rebuild is faster by now.
                 self._rebuild()
 
     def _rebuild(self) -> None:
-        if not self._at_ms:
-            self._at_ms = {}  # A dictionary does not shrink when its items are deleted.
-        self.heap = [(due_ms, key) for key, due_ms in self._at_ms.items()]
+        if not self._entries:
+            self._entries = {}  # A dictionary does not shrink when its items are deleted.
+        self.heap = list(self._entries.values())
         heapify(self.heap)
 
-    def set_back(self, by_ms: int) -> None:
-        self._at_ms = {key: max(at_ms - by_ms, 1) for key, at_ms in self._at_ms.items()}
-        self._rebuild()
+    def set_back(self, by_ms: int, spend: Callable[[int], None]) -> None:
+        for at_ms, key in list(self._entries.values()):
+            self.set(key, max(at_ms - by_ms, 1))
+            spend(3)
 
     def arm(self, key: Key, at_ms: int) -> None:
         """Set the timer of a key, unless it already has an earlier one."""
-        self.set(key, min(at_ms, self._at_ms.get(key, at_ms)))
+        known_ms = self.get(key)
+        self.set(key, at_ms if known_ms is None else min(at_ms, known_ms))
 
     def disarm(self, key: Key) -> None:
         self.set(key, None)
@@ -159,7 +163,7 @@ class KeyedTimers(Generic[Key]):
         return key
 
     def rows(self) -> list[tuple[Key, int]]:
-        return sorted(self._at_ms.items())
+        return sorted([(key, at_ms) for at_ms, key in self._entries.values()])
 
 
 class LeaseTimers:
