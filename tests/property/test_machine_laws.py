@@ -211,7 +211,8 @@ def test_durable_work_continues_after_an_upgrade_and_a_restore(data: st.DataObje
     play = Play(check=check, version=5)
     workflows = some.commands_about(some.tasks_with(some.THEMES["workflows"]))
     for drawn in data.draw(st.lists(some.weighted(workflows, workflows, some.deaths), min_size=8)):
-        play.apply_drawn([drawn])
+        if type(drawn) not in some.OF_TASK_LIMITS:  # An entry of version 5 cannot have them.
+            play.apply_drawn([drawn])
     play.version = ENTRY_VERSION
     play_on(play, data, 12)
     steps = [play.machine.steps(each.id) for each in play.tasks()]
