@@ -135,27 +135,38 @@ def _started_before_the_end(run, later, earlier):
                 yield f"{later} started before {earlier} had ended"
 
 
+def _limited_tasks(run):
+    """Yield each set of tasks that shares limits, with those limits."""
+    geocodings = (x for x in run.notes["event"] + run.notes["started"] if x.name == "geocode")
+    yield {each.task for each in geocodings}, shop.GEOCODE_LIMITS
+    for tenant, accepted in _by("tenant", run.accepted_with("tenant")).items():
+        limits = shop.THROTTLED_LIMITS if tenant == shop.THROTTLED_TENANT else shop.TENANT_LIMITS
+        yield {each.task for each in accepted}, limits
+
+
 @promise("concurrency-limit")
-def _few_geocodings_run_at_once(run):
-    spans = [span for task, span in run.winners.items() if run.attempts[task][0].name == "geocode"]
-    running = 0
-    for at, change in sorted([(start, 1) for start, _ in spans] + [(end, -1) for _, end in spans]):
-        running += change
-        if running > shop.GEOCODE_CONCURRENCY:
-            yield f"{running} tasks ran at {at:.3f}"
+def _few_limited_tasks_run_at_once(run):
+    for tasks, limits in _limited_tasks(run):
+        spans = [run.winners[task] for task in tasks if task in run.winners]
+        running = 0
+        for at, change in sorted([(x, 1) for x, _ in spans] + [(x, -1) for _, x in spans]):
+            running += change
+            if running > limits.concurrency:
+                yield f"{running} tasks ran at {at:.3f}, with {limits}"
 
 
 @promise("rate-limit")
-def _geocodings_fit_the_token_bucket(run):
+def _limited_tasks_fit_their_token_buckets(run):
     """This uses the times of the leases, because a slow worker can start several at once."""
-    leases = (x for x in run.notes["event"] if x.name == "geocode" and x.state == "leased")
-    tokens, previous = shop.GEOCODE_BURST, 0.0
-    for at in sorted(each.wall for each in leases):
-        tokens = min(shop.GEOCODE_BURST, tokens + (at - previous) * shop.GEOCODE_RATE) - 1
-        previous = at
-        if tokens < -_CLOCK_ERROR_SECONDS * shop.GEOCODE_RATE:
-            yield f"the lease at {at:.3f} exceeded the rate"
-            tokens = 0
+    for tasks, limits in _limited_tasks(run):
+        events = [event for task in tasks for event in run.events.get(task, [])]
+        tokens, previous = limits.burst, 0.0
+        for at in sorted(event.wall for event in events if event.state == "leased"):
+            tokens = min(limits.burst, tokens + (at - previous) * limits.rate) - 1
+            previous = at
+            if tokens < -_CLOCK_ERROR_SECONDS * limits.rate:
+                yield f"the lease at {at:.3f} exceeded the rate of {limits}"
+                tokens = 0
 
 
 @promise("steps-are-recorded-once")

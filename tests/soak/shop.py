@@ -17,12 +17,27 @@ from tests.soak.ledger import PATH_VARIABLE, note
 from raftq import App, CancelRequested, DoNotRetry, FailedTask, Hook, Secret, current
 from raftq.sqlalchemy import transactional
 
+
+@dataclass(frozen=True)
+class Limits:
+    concurrency: int
+    rate: int
+    """Starts per second."""
+    burst: int
+
+    @property
+    def rate_option(self):
+        return f"{self.rate}/s burst {self.burst}"
+
+
 RESULT_TTL = "3m"
 LEASE_SECONDS = 10
 """The lease of the steady worker, which `export` outlasts."""
-GEOCODE_CONCURRENCY = 2
-GEOCODE_RATE = 5
-GEOCODE_BURST = 4
+GEOCODE_LIMITS = Limits(concurrency=2, rate=5, burst=4)
+TENANT_LIMITS = Limits(concurrency=2, rate=5, burst=3)
+THROTTLED_TENANT = "throttled"
+THROTTLED_LIMITS = Limits(concurrency=1, rate=3, burst=2)
+"""An operator's override for that tenant."""
 TICK_SECONDS = 2
 ANSWER_WORDS = 12
 GREETING = "Dear customer"
@@ -282,12 +297,23 @@ def pay(account: int, amount: int) -> Receipt:
 
 @task(
     queue="accounts",
-    concurrency=GEOCODE_CONCURRENCY,
-    rate=f"{GEOCODE_RATE}/s burst {GEOCODE_BURST}",
+    concurrency=GEOCODE_LIMITS.concurrency,
+    rate=GEOCODE_LIMITS.rate_option,
 )
 async def geocode(address: int) -> Receipt:
     await asyncio.sleep(0.1)
     return receipt(address)
+
+
+@task(
+    queue="accounts",
+    fair_key="{tenant}",
+    concurrency_per_key=TENANT_LIMITS.concurrency,
+    rate_per_key=TENANT_LIMITS.rate_option,
+)
+async def push_contact(tenant: str, contact: int) -> Receipt:
+    await asyncio.sleep(0.1)
+    return receipt(contact)
 
 
 @task(queue="accounts", unique_key="sync-{customer}", on_conflict="existing")

@@ -223,6 +223,21 @@ async def geocode_addresses(number, _client):
         await expect_result(job, number)
 
 
+@every(4)
+async def push_contacts(number, client):
+    """Two regular tenants, of which an operator has throttled one, and a new one each time."""
+    limits, throttled = shop.THROTTLED_LIMITS, shop.THROTTLED_TENANT
+    override = {"concurrency": limits.concurrency, "rate": limits.rate_option}
+    name = shop.push_contact.name
+    await persist(client.set_override, "accounts", name, fair_key=throttled, **override)
+    jobs = []
+    for tenant in (throttled, "regular", f"new-{number}"):
+        drafts = [shop.push_contact.draft(tenant, number) for _ in range(4)]
+        jobs += await enqueue_many(drafts, tenant=tenant)
+    for job in jobs:
+        await expect_result(job, number)
+
+
 @every(2)
 async def sync_once(number, _client):
     first = await enqueue(shop.sync_customer.options(delay="1h").draft(number))

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from tests.soak import ledger
 from tests.soak.promises import PROMISES, violations
-from tests.soak.shop import ANSWER_WORDS
+from tests.soak.shop import ANSWER_WORDS, THROTTLED_TENANT
 
 
 def note(kind, at=0.0, **fields):
@@ -41,6 +41,11 @@ def geocoding_leases(*times):
     ]
 
 
+def pushed(task, token, tenant, start, leased_at):
+    leased = event(task, "leased", leased_at)
+    return [leased, *finished(task, token, start, start + 1, tenant=tenant)]
+
+
 def feed(task, *, skipped=None, is_marked=True):
     """Return what a reader gets from an answer whose first attempt failed after one word."""
     words = [("word", f"b-{index}", "write") for index in range(ANSWER_WORDS)]
@@ -65,6 +70,11 @@ CORRECT = [
     note("never_runs", task="withdrawn"),
     event("withdrawn", "cancelled"),
     *geocoding_leases(50, 50, 50, 50, 50.2),
+    *pushed("usual1", 20, "usual", 1, 50),
+    *pushed("usual2", 21, "usual", 1, 50),
+    *pushed("usual3", 22, "usual", 3, 50),
+    *pushed("throttled1", 23, THROTTLED_TENANT, 1, 50),
+    *pushed("throttled2", 24, THROTTLED_TENANT, 3, 50),
     *(note("step", task="first", step="charge", value="a") for _ in range(2)),
     *(note("tick", task=f"tick{due}", due=due) for due in (10, 12, 12, 14)),
     feed("answer"),
@@ -128,6 +138,12 @@ def test_a_planted_violation_is_found(promise):
 )
 def test_the_other_side_of_a_promise_is_checked_too(promise, planted):
     assert promise in violated([*CORRECT, planted])
+
+
+@pytest.mark.parametrize("tenant", ["usual", THROTTLED_TENANT])
+def test_the_limits_of_a_tenant_are_checked(tenant):
+    assert violated(CORRECT + pushed("crowd", 25, tenant, 1, 60)) == {"concurrency-limit"}
+    assert violated(CORRECT + pushed("hasty", 25, tenant, 5, 50)) == {"rate-limit"}
 
 
 def test_a_failed_expectation_of_a_story_is_a_violation(tmp_path, monkeypatch):
