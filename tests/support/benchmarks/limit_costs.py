@@ -43,7 +43,7 @@ def microseconds(kind):
     if kind == "task":
         timed.apply(SetLimit("export", KeyLimit(BATCH)))
     elif kind == "tenants":
-        from raftq.protocol.task_limits import DeclareLimit, LimitedTask  # noqa: PLC0415
+        from raftq.protocol.task_limits import DeclareLimit, LimitedTask
 
         per_key = KeyLimit(2, Rate(10, burst=2))
         timed.apply(DeclareLimit("export", KeyLimit(BATCH), per_key, [LimitedTask("q", "export")]))

@@ -10,7 +10,6 @@ from raftq.protocol.limits import DAY_MS
 from raftq.protocol.options import KeyLimit, Rate, TaskOptions
 from raftq.protocol.task_limits import NO_LIMIT, DeclareLimit, LimitedTask
 
-
 pytestmark = pytest.mark.slow
 
 

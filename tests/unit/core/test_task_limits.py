@@ -222,6 +222,17 @@ def test_a_tenants_override_replaces_only_the_fields_that_it_sets(calls):
     assert calls.start() == [4, 5]
 
 
+def test_a_tenants_override_leaves_the_declared_slots_to_its_other_tasks(calls):
+    calls.declare(per_key=ONE, key="api", names=("export", "other"))
+    calls.one(SetOverride("q", "export", TWO, "acme"))
+    calls.call(3, fair_key="acme")
+    calls.call(2, "other", fair_key="acme")
+    assert calls.start() == [1, 2, 4]
+    calls.one(SetOverride("q", "export", NO_LIMIT, "acme"))
+    calls.finish(4)
+    assert calls.start() == []
+
+
 def test_limit_keys_take_turns_under_an_override(calls):
     calls.one(SetOverride("q", "export", ONE))
     calls.call(10, fair_key="a", limit_key="export-a")

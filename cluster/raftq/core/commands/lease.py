@@ -105,15 +105,15 @@ def _lease_from(
     if count > max(start_count, len(granted)) and not queue_allows_prefetch(queue):
         count, may_continue = start_count, False
     payload_bytes = sum([len(each.round_payload) or each.payload_bytes for each in granted])
-    passed_over = parked_in_a_row = delegate = 0
+    passed_over = parked_in_a_row = 0
+    delegate: int = 0
     has_pending_notifications = bool(table.to_notify)
     is_rated = queue.settings.rate is not None
     task: TaskRecord | None = None
     while len(granted) < count and queue.ready:
         left = count - len(granted)
         # If rules kept the previous task out of a batch, they probably apply to the next one too.
-        had_rules = task is not None and (task.extras or (limits_names and limiter.counts(task)))
-        if left > 1 and not is_rated and chosen is None and not had_rules:
+        if left > 1 and not is_rated and chosen is None and not (task and _has_rules(table, task)):
             bytes_left = limits.LEASE_REPLY_BYTES_MAX - payload_bytes
             if tasks := _take_unconstrained(table, queue, left, bytes_left):
                 granted += grant(table, queue, tasks, command)
@@ -167,6 +167,10 @@ def _lease_from(
     if table.to_notify:
         task_end.notify_relatives(table)
     return may_continue
+
+
+def _has_rules(table: Table, task: TaskRecord) -> bool:
+    return task.extras is not None or table.limiter.counts(task)
 
 
 def _granted(task: TaskRecord, lease_ms: int) -> GrantedTask:

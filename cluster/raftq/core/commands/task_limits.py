@@ -183,15 +183,14 @@ def set_override(table: Table, command: SetOverride) -> Done | Rejected:
     table.mix(crc32c(codec.encode(command)))
     is_new, gate = gate is None, limiter.gate(gate_id)
     limiter.override_count += (command.limit != NO_LIMIT) - (old != NO_LIMIT)
-    if tenant is None:
-        _set_limits(table, gate, command.limit, NO_LIMIT)
-    else:
-        gate.override(tenant, command.limit)
-        _update_tenants(table, limiter, gate, [tenant], old)
-    if is_new:
-        names = {(command.queue, command.name)}
-        with limiter.regrouping(names, limiter.lanes.of_queue(command.queue)):
-            limiter.names.add_override(gate_id)
+    lanes = limiter.lanes.of_queue(command.queue) if is_new else []
+    with limiter.regrouping({(command.queue, command.name)}, lanes):
+        limiter.names.add_override(gate_id)
+        if tenant is None:
+            _set_limits(table, gate, command.limit, NO_LIMIT)
+        else:
+            gate.override(tenant, command.limit)
+            _update_tenants(table, limiter, gate, [tenant], old)
     limiter.after_change(gate)
     return Done(True, table.index)
 

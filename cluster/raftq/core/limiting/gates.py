@@ -115,6 +115,14 @@ def tenant_limits(gates: tuple[Gate, ...], tenant: str) -> list[tuple[Gate, KeyL
     return [(gates[0], remaining), (last, limit)]
 
 
+def counts_tenant(gate: Gate, gates: tuple[Gate, ...], tenant: str) -> bool:
+    """Return whether a lease uses a slot of its tenant at a gate, or else that of an override.
+
+    If it used both, an override that raises one task's limit would starve the others of its key.
+    """
+    return gate is gates[-1] or gates[-1].limit_of(tenant).concurrency is None
+
+
 def total_free(gates: tuple[Gate, ...], now_ms: int, *, needs_token: bool = True) -> int:
     first = gates[0]
     free = first.meter.free(first.limit, now_ms, needs_token=needs_token)

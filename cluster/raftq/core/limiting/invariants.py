@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from raftq.core.limiting.gates import GateId, tenant_free, total_free
+from raftq.core.limiting.gates import GateId, counts_tenant, tenant_free, total_free
 from raftq.core.limiting.lanes import Lane
 from raftq.core.limiting.limiter import Limiter
 from raftq.core.limiting.old_parking import OldParking
@@ -44,27 +44,35 @@ def _check_old_parking(
 
 
 def _check_gates(limiter: Limiter, holders: list[TaskRecord]) -> None:
-    leased = Counter((x, tenant_of(task)) for task in holders for x in limiter.names.gates_of(task))
+    leased, totals = Counter[tuple[GateId, str]](), Counter[GateId]()
+    for task in holders:
+        gates, tenant = limiter.gates_of(task), tenant_of(task)
+        totals.update(limiter.names.gates_of(task))
+        leased.update((x.id, tenant) for x in gates if counts_tenant(x, gates, tenant))
     for gate in limiter.gates.values():
-        total = 0
         for tenant, meter in gate.tenants.items():
             assert meter.leased == leased.pop((gate.id, tenant), 0), f"{gate.id} miscounts a tenant"
             has_timer = limiter.tenant_timers.get((gate.id, tenant)) is not None
             assert meter.leased or has_timer, f"a tenant of {gate.id} would never be evicted"
-            total += meter.leased
+        total = totals.pop(gate.id, 0)
         assert gate.meter.leased == total, f"{gate.id} miscounts its leases"
         is_needed = gate.is_limited or gate.id in limiter.lanes.by_gate
         assert is_needed or total, f"{gate.id} is unused"
         assert is_needed or not limiter.names.leading_to(gate.id), f"{gate.id} keeps its names"
-    assert not leased, "a lease is not counted"
+    assert not leased and not totals, "a lease is not counted"
     for (gate_id, tenant), _ in limiter.tenant_timers.rows():
         assert tenant in limiter.gates[gate_id].tenants, "an evicted tenant has a timer"
     assert all(GateId("", key) in limiter.gates for key in limiter.names.by_key), "a stale name"
-    gates = limiter.gates.values()
-    overrides = [len(x.overrides) + (x.limit != NO_LIMIT) for x in gates if x.id.queue]
+    overrides = [
+        len(x.overrides) + (x.limit != NO_LIMIT) for x in limiter.gates.values() if x.id.queue
+    ]
     assert limiter.override_count == sum(overrides), "overrides are miscounted"
-    assert limiter.limited_key_count == sum(x.is_limited for x in gates if not x.id.queue)
-    assert limiter.tenant_count == sum(len(x.tenants) for x in gates), "tenants are miscounted"
+    assert limiter.limited_key_count == sum(
+        x.is_limited for x in limiter.gates.values() if not x.id.queue
+    )
+    assert limiter.tenant_count == sum(len(x.tenants) for x in limiter.gates.values()), (
+        "tenants are miscounted"
+    )
 
 
 def _check_places(limiter: Limiter, lanes: list[Lane], tasks: list[TaskRecord]) -> None:

@@ -20,6 +20,7 @@ from raftq.core.limiting.gates import (
     Gate,
     GateId,
     Meter,
+    counts_tenant,
     tenant_free,
     tenant_limits,
     total_free,
@@ -242,7 +243,8 @@ class Limiter:
             for gate in gates:
                 gate.meter.take_token(gate.limit, now_ms)
             for gate, limit in tenant_limits(gates, tenant):
-                gate.tenants[tenant].take_token(limit, now_ms)
+                if limit.rate is not None:
+                    self.meter(gate, tenant).take_token(limit, now_ms)
         if lane is not None:
             if gates[0].limits_tenants or gates[-1].limits_tenants:
                 # Closing it at the front leaves no obsolete entry. `_update` may open it again.
@@ -263,10 +265,14 @@ class Limiter:
         self._count(gates, tenant_of(task), 1)
         return gates
 
-    def _count(self, gates: Iterable[Gate], tenant: str, change: int) -> None:
+    def _count(self, gates: tuple[Gate, ...], tenant: str, change: int) -> None:
         for gate in gates:
-            gate.meter.leased += change
-            meter = gate.tenants.get(tenant) or self.add_tenant(gate, tenant)
+            self._count_at(gate, gates, tenant, change)
+
+    def _count_at(self, gate: Gate, gates: tuple[Gate, ...], tenant: str, change: int) -> None:
+        gate.meter.leased += change
+        if len(gates) == 1 or counts_tenant(gate, gates, tenant):
+            meter = gate.tenants.get(tenant) or self.meter(gate, tenant)
             meter.leased += change
             if not meter.leased and meter.bucket is None:
                 self._evict_tenant(gate, tenant)
@@ -278,9 +284,12 @@ class Limiter:
             gate = self.gates[gate_id] = Gate(gate_id)
         return gate
 
-    def add_tenant(self, gate: Gate, tenant: str) -> Meter:
-        meter = gate.tenants[tenant] = Meter()
-        self.tenant_count += 1
+    def meter(self, gate: Gate, tenant: str) -> Meter:
+        """Return the meter of a tenant, and create it if necessary."""
+        meter = gate.tenants.get(tenant)
+        if meter is None:
+            meter = gate.tenants[tenant] = Meter()
+            self.tenant_count += 1
         return meter
 
     # Restoring the invariants
@@ -363,10 +372,10 @@ class Limiter:
         """Detach the task names from a gate without limits and lanes, and remove it if unused."""
         if names := self.names.leading_to(gate.id):
             for task in self._holders_among(set(names)):
-                before = self.names.gates_of(task)
+                gates = self.gates_of(task)
                 has_own_key = task.extras is not None and task.extras.options.limit_key is not None
-                if gate.id in before and (gate.id.queue or not has_own_key):
-                    self._count([gate], tenant_of(task), -1)
+                if gate in gates and (gate.id.queue or not has_own_key):
+                    self._count_at(gate, gates, tenant_of(task), -1)
             self.names.remove(gate.id)
         if not gate.meter.leased:
             self.gates.pop(gate.id, None)
@@ -379,15 +388,16 @@ class Limiter:
 
     @contextmanager
     def regrouping(self, names: Collection[tuple[str, str]], lanes: list[Lane]) -> Generator[None]:
-        """Move leases and parked tasks after a change that gives some names other gates.
+        """Move leases and parked tasks after a change that gives some names other limits.
 
-        `lanes` must include all that have an affected task. No task may lose its last gate.
+        `lanes` must include all in which the gates of a task change. None may lose its last gate.
         """
         holders = [(task, self.gates_of(task)) for task in self._holders_among(names)]
+        for task, before in holders:
+            self._count(before, tenant_of(task), -1)
         yield
         changed: dict[tuple[GateId, str], Gate] = {}
         for task, before in holders:
-            self._count(before, tenant_of(task), -1)
             for gate in (*before, *self.count_lease(task)):
                 changed[gate.id, tenant_of(task)] = gate
         for lane in lanes:

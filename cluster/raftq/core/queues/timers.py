@@ -10,17 +10,14 @@ heap unchanged.
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from heapq import heapify, heappop, heappush, heapreplace
 from itertools import takewhile
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from raftq.core.queues.number_heap import OBSOLETE_SLACK, NumberHeap
 from raftq.core.tasks.id_table import SEQUENCE_BITS, SEQUENCE_MAX
 from raftq.core.tasks.task import TaskRecord
 
-if TYPE_CHECKING:
-    from _typeshed import SupportsRichComparison
-
 Item = TypeVar("Item")
-Key = TypeVar("Key", bound="SupportsRichComparison")
+Key = TypeVar("Key")
 
 
 def _in_order(heap: Sequence[Item]) -> Iterator[Item]:

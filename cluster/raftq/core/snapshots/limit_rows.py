@@ -96,7 +96,7 @@ def restore_row(limiter: Limiter, row: LimiterRow) -> None:
                 gate.override(row.tenant, row.override)
                 limiter.override_count += 1
             if row.bucket is not None:
-                limiter.add_tenant(gate, row.tenant).bucket = row.bucket
+                limiter.meter(gate, row.tenant).bucket = row.bucket
             limiter.tenant_timers.set((gate.id, row.tenant), row.timer_ms)
         case DeclarationRow():
             limiter.names.declare(row.queue, row.name, row.declaration)

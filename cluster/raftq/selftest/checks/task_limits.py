@@ -127,7 +127,7 @@ def check_limits(
             continue
         running = [rules.of(calls[task_id], created[task_id]) for task_id in leased]
         for subject, limit in running[-1].items():
-            count = sum(subject in limits for limits in running)
+            count = sum(each.get(subject, NO_LIMIT).concurrency is not None for each in running)
             if limit.concurrency is not None and count > limit.concurrency:
                 yield _violation("over-limit", move, subject, f"{count} run, with {limit}")
             if limit.rate is not None:

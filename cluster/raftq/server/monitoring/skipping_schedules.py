@@ -82,8 +82,8 @@ def _is_streak(row: ScheduleRow, since_ms: int) -> bool:
 def _blocked_note(row: ScheduleRow, task_id: bytes) -> TaskFinding:
     text = f"the schedule {row.name} keeps skipping ticks, because its last task has not finished"
     advice = (
-        f"see what holds that task with `raftq task why {UUID(bytes=task_id)}`; let it finish or "
-        "cancel it, or tick less often if it always takes this long"
+        f"see what holds that task with `raftq task why {UUID(bytes=task_id)}`; tick less often "
+        "if it always takes this long"
     )
     return TaskFinding(SKIPPING_SCHEDULE, row.name, row.schedule.queue, text, advice, task_id)
 

@@ -42,7 +42,7 @@ class UnusedQueues:
     def __init__(self) -> None:
         self._now_ms = 0
         self._active: dict[str, None] = {}
-        self._idle = KeyedTimers()
+        self._idle = KeyedTimers[str]()
         self.due: dict[str, int] = {}
         """The queues to expire, in order, each with the sequence after which cancelling resumes."""
 

@@ -40,7 +40,10 @@ def slot_holders(world: World) -> list[SlowTask]:
 def leased(world: World, gate: SlowGate, tenant: str | None = None) -> int:
     """Return how many slots of a gate are held, by one tenant or by all."""
     holders = [task for task in slot_holders(world) if gate in gates_of(world, task)]
-    return len([task for task in holders if tenant in (None, task.fair_key)])
+    if tenant is None:
+        return len(holders)
+    last_gates = [gates_of(world, task)[-1] for task in holders if task.fair_key == tenant]
+    return len([x for x in last_gates if x is gate or not x.limit_of(tenant).concurrency])
 
 
 def tenant_limit(gate: SlowGate, gates: list[SlowGate], tenant: str) -> KeyLimit:
