@@ -9,7 +9,7 @@ from raftq.selftest.patching import Inside, Patch, replaces, returning
 from raftq.selftest.simulation.mutations.mutation import mutation
 
 
-@mutation("tenant-limit", "the limits of fair keys admit every task", "tenants", rule="over-limit")
+@mutation("tenant-limit", "the limits of fair keys admit every task", "tenants")
 def _tenant_limit() -> list[Patch]:
     return [
         *returning(limiter_module, "tenant_free", PLENTY),
@@ -22,12 +22,12 @@ def _limit_rate() -> list[Patch]:
     return returning(Meter, "take_token", None)
 
 
-@mutation("limit-name", "a declaration does not bind keyless calls", "tenants", rule="over-limit")
+@mutation("limit-name", "a declaration does not bind keyless calls", "tenants")
 def _limit_name() -> list[Patch]:
     return returning(TaskNames, "declare", None)
 
 
-@mutation("limit-override", "an override binds no call", "tenants", rule="over-limit")
+@mutation("limit-override", "an override binds no call", "tenants")
 def _limit_override() -> list[Patch]:
     return returning(TaskNames, "add_override", None)
 
