@@ -31,6 +31,20 @@ def without_opt_out(saved: _SavedCall) -> _SavedCall:
     return saved if options is saved.options else structs.replace(saved, options=options)
 
 
+def not_raised(declared: KeyLimit, override: KeyLimit) -> KeyLimit:
+    """Return the values of a declared limit per fair key that apply together with an override.
+
+    A lower override must not replace them: other tasks with the limit key would get the capacity.
+    """
+    concurrency, rate = declared.concurrency, declared.rate
+    if concurrency and override.concurrency and override.concurrency > concurrency:
+        concurrency = None
+    if rate and (other := override.rate):
+        is_faster = other.count * rate.per_ms > rate.count * other.per_ms
+        rate = None if is_faster or other.burst > rate.burst else rate
+    return KeyLimit(concurrency, rate)
+
+
 class LimitedTask(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """The calls of one task in one queue."""
 
@@ -62,7 +76,7 @@ class SetOverride(Struct, array_like=True, frozen=True, tag=43, forbid_unknown_f
     """Limit all calls of a task in a queue, whatever their limit keys. An empty limit removes it.
 
     Without `fair_key`, it applies in addition to all other limits. With one, it applies to that
-    fair key's calls, and each field that it sets replaces that of the declared limit per fair key.
+    fair key's calls, and a value above the declared limit per fair key replaces that one.
     """
 
     queue: QueueName

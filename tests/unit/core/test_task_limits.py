@@ -9,6 +9,8 @@ from tests.support.state_machine.reloading import Cluster
 
 from raftq.protocol import limits
 from raftq.protocol.commands import (
+    Ack,
+    AckItem,
     Cancel,
     DeleteQueue,
     Enqueue,
@@ -231,6 +233,24 @@ def test_a_tenants_override_leaves_the_declared_slots_to_its_other_tasks(calls):
     calls.one(SetOverride("q", "export", NO_LIMIT, "acme"))
     calls.finish(4)
     assert calls.start() == []
+
+
+@pytest.mark.parametrize("limit", [TWO, KeyLimit(rate=Rate(1, 60_000, burst=2))])
+def test_an_override_that_raises_nothing_lets_no_more_tasks_start(calls, limit):
+    calls.declare(per_key=limit, key="api", names=("export", "other"))
+    calls.one(SetOverride("q", "export", limit, "acme"))
+    calls.call(2, fair_key="acme")
+    calls.call(2, "other", fair_key="acme")
+    assert calls.start() == [1, 2]
+
+
+def test_queues_that_share_a_key_are_offered_a_slot_oldest_first(calls):
+    calls.one(SetLimit("api", ONE))
+    calls.call(2, queue="r", limit_key="api")
+    calls.call(limit_key="api")
+    calls.call(queue="a", limit_key="api")
+    (lease,) = calls.request("all", 5, queues=("r", "q", "a")).leases
+    assert calls.apply(Ack([AckItem(lease.token)])).ready == ["r", "q", "a"]
 
 
 def test_limit_keys_take_turns_under_an_override(calls):

@@ -155,7 +155,7 @@ def _is_set(status: LimitStatus) -> bool:
 
 async def _store(client: AsyncClient, limits: DeclaredLimits, declaration: DeclareLimit) -> bool:
     """Send a declaration, or only its total if the cluster cannot take more."""
-    key, total = declaration.key, declaration.limit
+    key, total, rejection = declaration.key, declaration.limit, None
     try:
         return await client._declare_limit(declaration)
     except RequestError as error:
@@ -165,10 +165,13 @@ async def _store(client: AsyncClient, limits: DeclaredLimits, declaration: Decla
             limits.awaits_upgrade = True
         elif isinstance(error, InvalidRequest) and declaration.per_fair_key == NO_LIMIT:
             # For example, the cluster has too many declarations. Calls with the key stay limited.
-            _warn_not_declared(key, error)
+            rejection = error
         else:
             raise
-    return await client.set_limit(key, concurrency=total.concurrency, rate=total.rate)
+    is_changed = await client.set_limit(key, concurrency=total.concurrency, rate=total.rate)
+    if rejection is not None:
+        _warn_not_declared(key, rejection)
+    return is_changed
 
 
 def _is_too_old(error: RequestError) -> bool:

@@ -307,6 +307,8 @@ def limit_of(options: Mapping[str, Any]) -> KeyLimit | None:
     total = _key_limit(options, "concurrency", "rate")
     if total == limit_per_key_of(options) == NO_LIMIT:
         return None
+    if options.get("limit_key", "") is None:
+        raise InvalidRequest("limit_key=None means no limit: remove it, or remove the limits")
     if not is_constant(options.get("limit_key", "")):
         raise InvalidRequest(
             "its limit_key depends on the arguments, so concurrency and rate cannot be set here: "

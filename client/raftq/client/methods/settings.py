@@ -175,10 +175,9 @@ class SettingsMethods(QueryMethods):
         Args:
             queue: The queue, which is created if necessary.
             name: The name of the task.
-            fair_key: Limits only the calls with this fair key. `concurrency` then replaces the
-                task's `concurrency_per_key`, and `rate` its `rate_per_key`, so either may be
-                higher. By default, the override limits all calls together, in addition to the
-                task's own limits.
+            fair_key: Limits only the calls with this fair key. A higher `concurrency` or `rate`
+                then replaces the task's `concurrency_per_key` or `rate_per_key`. By default, the
+                override limits all calls together, in addition to the task's own limits.
             concurrency: The maximum number of calls that are leased at a time.
             rate: The maximum rate at which calls are leased, such as "10/s".
 

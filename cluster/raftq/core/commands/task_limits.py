@@ -68,7 +68,8 @@ def _set_key_limits(
         return False
     limiter.limited_key_count -= gate.is_limited
     old = gate.per_tenant
-    _set_limits(table, gate, limit, per_tenant)
+    with limiter.recounting(gate):
+        _set_limits(table, gate, limit, per_tenant)
     limiter.limited_key_count += gate.is_limited
     if old != per_tenant:
         tenants = dict.fromkeys(gate.tenants)

@@ -10,7 +10,7 @@ from msgspec import Struct
 from raftq.core.queues.token_bucket import Bucket, bucket_of
 from raftq.protocol import limits
 from raftq.protocol.options import KeyLimit
-from raftq.protocol.task_limits import NO_LIMIT
+from raftq.protocol.task_limits import NO_LIMIT, not_raised
 
 PLENTY: Final = limits.PARKED_PER_COMMAND_MAX
 """The capacity of a limit that is not set."""
@@ -101,26 +101,22 @@ class Gate:
 
 
 def tenant_limits(gates: tuple[Gate, ...], tenant: str) -> list[tuple[Gate, KeyLimit]]:
-    """Return the limits of a tenant at a task's gates, of which the limit key comes first.
-
-    Each field of an override replaces that of the declared limit.
-    """
+    """Return the limits of a tenant at a task's gates, of which the limit key comes first."""
     last = gates[-1]
     if len(gates) == 1:
         return [(last, last.limit_of(tenant))] if last.limits_tenants else []
-    declared, limit = gates[0].per_tenant, last.limit_of(tenant)
-    remaining = KeyLimit(
-        None if limit.concurrency else declared.concurrency, None if limit.rate else declared.rate
-    )
-    return [(gates[0], remaining), (last, limit)]
+    override = last.limit_of(tenant)
+    return [(gates[0], not_raised(gates[0].per_tenant, override)), (last, override)]
 
 
 def counts_tenant(gate: Gate, gates: tuple[Gate, ...], tenant: str) -> bool:
-    """Return whether a lease uses a slot of its tenant at a gate, or else that of an override.
+    """Return whether a lease uses a slot of its tenant at a gate.
 
-    If it used both, an override that raises one task's limit would starve the others of its key.
+    With a raised concurrency it uses none at its limit key, or it would starve the other tasks.
     """
-    return gate is gates[-1] or gates[-1].limit_of(tenant).concurrency is None
+    if gate is gates[-1] or gate.per_tenant.concurrency is None:
+        return True
+    return not_raised(gate.per_tenant, gates[-1].limit_of(tenant)).concurrency is not None
 
 
 def total_free(gates: tuple[Gate, ...], now_ms: int, *, needs_token: bool = True) -> int:

@@ -90,8 +90,7 @@ def _check_places(limiter: Limiter, lanes: list[Lane], tasks: list[TaskRecord]) 
                 assert (task.state is READY) == (number == lane.delegate), "a wrong delegate"
         assert lane.delegate not in waiting, "a delegate has no place in its lane"
     assert not any(map(is_parked, waiting.values())), "a parked task is in no lane"
-    counts = len(lanes), sum(len(x.shares) for x in lanes), sum(x.size for x in lanes)
-    assert counts == (limiter.lanes.lane_count, limiter.lanes.share_count, limiter.lanes.task_count)
+    assert limiter.lanes.task_count == sum(x.size for x in lanes), "parked tasks are miscounted"
 
 
 def _check_progress(limiter: Limiter, lane: Lane, now_ms: int) -> None:

@@ -41,6 +41,16 @@ def _is_any_limited(gates: tuple[Gate, ...]) -> bool:
     return bool(gates) and (gates[0].is_limited or gates[-1].is_limited)  # There are at most two.
 
 
+def _oldest_first(lines: dict[Line, Rotation]) -> list[Line]:
+    """Sort lines by the next task of their first lane."""
+
+    def rank(line: Line) -> tuple[int, Line]:
+        lane = next(iter(lines[line].lanes.values()))
+        return lane.first() if lane.open_count else 0, line
+
+    return sorted(lines, key=rank)
+
+
 class Limiter:
     """The limits of tasks from entry version 12 on. `core.commands.task_limits` changes them.
 
@@ -339,7 +349,8 @@ class Limiter:
         if gate.limit.rate is not None or self.gate_timers.heap:
             self.gate_timers.set(gate.id, gate.meter.token_at_ms(gate.limit, now_ms))
         if gate.meter.free(gate.limit, now_ms):
-            for line in sorted(lines) if len(lines) > 1 else lines:
+            # Waiting workers are served in this order, so no queue may always come first.
+            for line in _oldest_first(lines) if len(lines) > 1 else lines:
                 self._choose_delegate(lines[line], line, now_ms)
 
     def _choose_delegate(self, rotation: Rotation, line: Line, now_ms: int) -> None:
@@ -410,6 +421,17 @@ class Limiter:
         for _, gate in sorted({gate.id: gate for gate in changed.values()}.items()):
             self.update_gate(gate)
             self._spend(5)
+
+    @contextmanager
+    def recounting(self, gate: Gate) -> Generator[None]:
+        """Count the overridden leases of a limit key again after its limit per tenant changes."""
+        tasks = self._slot_holders() if self.override_count else ()
+        holders = [(x, tenant_of(task)) for task in tasks if gate in (x := self.gates_of(task))]
+        for gates, tenant in holders:
+            self._count_at(gate, gates, tenant, -1)
+        yield
+        for gates, tenant in holders:
+            self._count_at(gate, gates, tenant, 1)
 
     def _regroup_share(self, lane: Lane, tenant: str) -> list[Gate]:
         """Move the tasks that have other gates now, and return the gates that need an update."""

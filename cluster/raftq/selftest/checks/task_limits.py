@@ -13,7 +13,13 @@ from typing import NamedTuple, TypeAlias
 from raftq.protocol.commands import SetLimit
 from raftq.protocol.fields import TaskState
 from raftq.protocol.options import KeyLimit, Rate
-from raftq.protocol.task_limits import NO_LIMIT, DeclareLimit, SetOverride, WithdrawLimit
+from raftq.protocol.task_limits import (
+    NO_LIMIT,
+    DeclareLimit,
+    SetOverride,
+    WithdrawLimit,
+    not_raised,
+)
 from raftq.selftest.checks.task_model import Move
 from raftq.selftest.checks.violations import Violation
 
@@ -94,10 +100,7 @@ class _Rules:
         limits = {subject: self._limits.get(subject, NO_LIMIT) for subject in subjects}
         if key is not None:
             override, usual = limits[_Subject(name, tenant)], self._per_fair_key.get(key, NO_LIMIT)
-            limits[_Subject(key, tenant)] = KeyLimit(
-                None if override.concurrency else usual.concurrency,
-                None if override.rate else usual.rate,
-            )
+            limits[_Subject(key, tenant)] = not_raised(usual, override)
         return limits
 
 

@@ -4,7 +4,7 @@ from tests.support.state_machine.model.buckets import SlowBucket
 from tests.support.state_machine.model.world import SlowGate, SlowTask, World
 
 from raftq.protocol.options import KeyLimit
-from raftq.protocol.task_limits import UNLIMITED_KEY
+from raftq.protocol.task_limits import UNLIMITED_KEY, not_raised
 
 ANY_NUMBER = 1_000
 
@@ -42,20 +42,16 @@ def leased(world: World, gate: SlowGate, tenant: str | None = None) -> int:
     holders = [task for task in slot_holders(world) if gate in gates_of(world, task)]
     if tenant is None:
         return len(holders)
-    last_gates = [gates_of(world, task)[-1] for task in holders if task.fair_key == tenant]
-    return len([x for x in last_gates if x is gate or not x.limit_of(tenant).concurrency])
+    holders = [task for task in holders if task.fair_key == tenant]
+    if gate.limit_of(tenant).concurrency is None:
+        return len(holders)
+    return len([x for x in holders if tenant_limit(gate, gates_of(world, x), tenant).concurrency])
 
 
 def tenant_limit(gate: SlowGate, gates: list[SlowGate], tenant: str) -> KeyLimit:
-    """Return the limit of a tenant at one of a task's gates, without the overridden fields."""
+    """Return the limit of a tenant at one of a task's gates, without the raised values."""
     limit = gate.limit_of(tenant)
-    if gate is gates[-1]:
-        return limit
-    override = gates[-1].limit_of(tenant)
-    return KeyLimit(
-        limit.concurrency if override.concurrency is None else None,
-        limit.rate if override.rate is None else None,
-    )
+    return limit if gate is gates[-1] else not_raised(limit, gates[-1].limit_of(tenant))
 
 
 def total_free(world: World, gates: list[SlowGate], *, needs_token: bool = True) -> int:

@@ -218,7 +218,9 @@ def review_gate(world: World, gate: SlowGate) -> None:
     """Choose the missing delegates of a gate. One without limits and lanes loses its names."""
     lanes = lanes_of(world, gate)
     gate.review_at_ms = token_at_ms(world, gate.starts) if lanes else None
-    for line in sorted({lane.line for lane in lanes}):
+    firsts = {lane.line: lane for lane in reversed(lanes)}
+    ranks = {line: next_of(lane).seniority if lane.open else 0 for line, lane in firsts.items()}
+    for line in sorted(ranks, key=lambda line: (ranks[line], line)):
         _choose_delegate(world, gate, line)
     if not lanes and not gate.is_limited:
         world.overridden.discard(gate.id)

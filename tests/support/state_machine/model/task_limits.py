@@ -94,7 +94,7 @@ def set_override(world: World, command: SetOverride) -> Done | Rejected:
     else:
         gate.overrides[tenant] = command.limit
         _apply_to_tenant(world, gate, tenant)
-    with _regrouping(world, {gate.id} - world.overridden):
+    with _regrouping(world, {gate.id}):
         world.overridden.add(gate.id)
     return _apply(world, gate)
 
