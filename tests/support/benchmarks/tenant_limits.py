@@ -2,7 +2,8 @@
 
 - cpu: the state machine's time for a lease and an ack, in turns with the previous release.
 - noisy: how soon a small tenant's task starts after another's million, on three nodes.
-- tenants: the longest event-loop iteration of three nodes with 100,000 waiting tenants.
+- tenants: the longest event-loop iteration of a node with 100,000 waiting tenants. It is wall time,
+  so each node and the client need a core.
 - memory: what these tenants keep in the state machine after their buckets have refilled.
 """
 
@@ -36,7 +37,7 @@ def declaration(concurrency, per_key):
     return DeclareLimit("export", KeyLimit(concurrency), per_key, [LimitedTask("q", "export")])
 
 
-def cpu(rounds):
+def cpu(arguments):
     program = Path(limit_costs.__file__)
     this_version = released.Release(Path(__file__).parents[3])
     with (
@@ -49,7 +50,7 @@ def cpu(rounds):
             return [float(word) for word in process.stdout.readline().split()]
 
         for kind, old_kind in (("plain", "plain"), ("task", "task"), ("tenants", "task")):
-            count = rounds * (5 if kind == "plain" else 1)
+            count = arguments.rounds * (5 if kind == "plain" else 1)
             runs = [(measure(old, old_kind), measure(new, kind)) for _ in range(count)]
             compare(f"{kind}, lease and ack", [(then[0], now[0]) for then, now in runs])
             if kind != "plain":
@@ -63,8 +64,11 @@ def compare(title, pairs):
 
 
 @asynccontextmanager
-async def three_nodes():
-    with tempfile.TemporaryDirectory() as directory, LocalCluster(Path(directory)) as cluster:
+async def running_nodes(count):
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        LocalCluster(Path(directory), count) as cluster,
+    ):
         async with (
             asyncio.timeout(DEADLINE_SECONDS),
             AsyncClient(cluster.addresses, timeout=120) as client,
@@ -96,8 +100,8 @@ async def work(client, on_start, seconds=0.0):
             running.create_task(finish(leases))
 
 
-async def noisy(_rounds):
-    async with three_nodes() as (_, client):
+async def noisy(_arguments):
+    async with running_nodes(3) as (_, client):
         await client._call(declaration(50, KeyLimit(2)), Done, None)
         await enqueue(client, 1_000_000, lambda _: "large")
         started, waits = asyncio.Queue(), []
@@ -126,8 +130,8 @@ def longest_iteration_ms(cluster):
     return max(float(re.search(pattern, page, re.MULTILINE)[1]) for page in pages) * 1e3
 
 
-async def tenants(_rounds):
-    async with three_nodes() as (cluster, client):
+async def tenants(arguments):
+    async with running_nodes(arguments.nodes) as (cluster, client):
 
         def report(phase):
             print(f"{phase}: {longest_iteration_ms(cluster):.0f} ms", flush=True)
@@ -156,7 +160,7 @@ async def tenants(_rounds):
         worker.cancel()
 
 
-def memory(_rounds):
+def memory(_arguments):
     timed = TimedMachine()
     timed.apply(declaration(100, KeyLimit(1, Rate(1, 60_000))))
     tracemalloc.start()
@@ -187,10 +191,11 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--case", choices=cases, nargs="+", default=list(cases))
     parser.add_argument("--rounds", type=int, default=7, help="The rounds of the case cpu.")
+    parser.add_argument("--nodes", type=int, default=1, help="The nodes of the case tenants.")
     arguments = parser.parse_args()
     for name in arguments.case:
         print(f"# {name}", flush=True)
-        if (running := cases[name](arguments.rounds)) is not None:
+        if (running := cases[name](arguments)) is not None:
             asyncio.run(running)
 
 

@@ -159,6 +159,8 @@ def _lease_from(
             break
         granted += _grant_one(table, queue, task, command, is_front)
         parked_in_a_row = 0
+        if may_be_limited:
+            table.spend(20)
         if is_suspect:
             may_continue = False
             break
@@ -338,6 +340,7 @@ def _park(table: Table, queue: ReadyQueue, task: TaskRecord, is_front: bool) -> 
             queue.skip_turn_if_overtaken(task.priority, tenant_of(task))
     table.put_blocked(task, Blocked.LIMIT_KEY)
     table.limiter.park(task)
+    table.spend(20)
 
 
 def grant(

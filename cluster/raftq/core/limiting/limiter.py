@@ -412,13 +412,16 @@ class Limiter:
             for gate in (*before, *self.count_lease(task)):
                 changed[gate.id, tenant_of(task)] = gate
         for lane in lanes:
-            for tenant in sorted(lane.shares):
+            for tenant in list(lane.shares):  # The order has no effect: all enter the same lane.
                 for gate in self._regroup_share(lane, tenant):
                     changed[gate.id, tenant] = gate
-        for (_, tenant), gate in changed.items():
+        gates: dict[GateId, Gate] = {}
+        while changed:
+            (_, tenant), gate = changed.popitem()
+            gates[gate.id] = gate
             self.update_tenant(gate, tenant)
-            self._spend(5)
-        for _, gate in sorted({gate.id: gate for gate in changed.values()}.items()):
+            self._spend(10)
+        for _, gate in sorted(gates.items()):
             self.update_gate(gate)
             self._spend(5)
 
@@ -443,6 +446,7 @@ class Limiter:
                 self.lanes.remove(lane, tenant, number)  # A delegate just stays ready.
                 for gate in (*lane.gates, *(new_share_in.gates if new_share_in else ())):
                     gates[gate.id] = gate
+                self._spend(15)
             self._spend(5)
         return list(gates.values())
 

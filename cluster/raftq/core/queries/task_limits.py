@@ -1,7 +1,7 @@
 """Reports the limits of tasks, their use, and the tasks that they block."""
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from heapq import nsmallest
 from typing import Final
 
@@ -133,19 +133,27 @@ def _backlogs(table: Table, queue: str, lanes: list[Lane]) -> tuple[list[Backlog
         for tenant in list(lane.shares):
             if (share := lane.shares.get(tenant)) is not None:
                 parked[tenant] += len(share.numbers)
-            table.spend(1)
+            table.spend(2)
     for tenant, count in table.queues[queue].ready_by_fair_key() if queue in table.queues else ():
         ready[tenant] += count
         table.spend(1)
-    sizes: list[tuple[int, str]] = []
-    for tenant in {**ready, **parked}:
-        if (size := ready[tenant] + max(parked[tenant], 0)) > 0:
-            sizes.append((-size, tenant))
+    for tenant in ready:
+        parked.setdefault(tenant, 0)
         table.spend(1)
-    if not any(tenant for _, tenant in sizes):
+    count = 0
+
+    def ranks() -> Iterator[tuple[int, str]]:
+        nonlocal count
+        for tenant, parked_count in parked.items():
+            if size := ready[tenant] + max(parked_count, 0):
+                count += 1
+                yield -size, tenant
+            table.spend(2)
+
+    largest = [tenant for _, tenant in nsmallest(limits.BACKLOGS_SHOWN_MAX, ranks())]
+    if not any(largest):
         return [], 0
-    largest = [tenant for _, tenant in nsmallest(limits.BACKLOGS_SHOWN_MAX, sizes)]
-    return [Backlog(x or None, ready[x], max(parked[x], 0)) for x in largest], len(sizes)
+    return [Backlog(x or None, ready[x], max(parked[x], 0)) for x in largest], count
 
 
 def limit_reasons(table: Table, task: TaskRecord) -> list[Reason]:

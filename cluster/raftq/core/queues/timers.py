@@ -121,7 +121,7 @@ class KeyedTimers(Generic[Key]):
         else:
             entry = self._entries[key] = (at_ms, key)
             heappush(self.heap, entry)
-        if len(self.heap) > 2 * len(self._entries):  # Most entries are obsolete.
+        if len(self.heap) > 4 * len(self._entries):  # Most entries are obsolete.
             self._rebuild()
         dropped = 0
         while self.heap and self._entries.get(self.heap[0][1]) is not self.heap[0]:
