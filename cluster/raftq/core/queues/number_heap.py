@@ -14,6 +14,8 @@ from heapq import heapify, heappop, heappush, merge
 from itertools import chain
 from typing import Final
 
+from msgspec import Struct
+
 OBSOLETE_SLACK: Final = 1_000
 """This many obsolete entries never justify a rebuild."""
 _BLOCK: Final = 1_024
@@ -36,17 +38,17 @@ class _Tail:
         self.count += 1
 
 
-class NumberHeap:
-    """Distinct positive integers, smallest first."""
+class NumberHeap(Struct, gc=False, eq=False):
+    """Distinct positive integers, smallest first.
 
-    __slots__ = ("_heap", "_removed", "_tail")
+    Each waiting tenant has one, so the garbage collector does not track it.
+    """
 
-    def __init__(self) -> None:
-        self._heap: list[int] = []
-        """The first element is never a removed one, and is smaller than all of the tail."""
-        self._removed: set[int] | None = None
-        """It is created on demand, because an empty set is larger than a small heap."""
-        self._tail: _Tail | None = None
+    _heap: list[int] = []
+    """The first element is never a removed one, and is smaller than all of the tail."""
+    _removed: set[int] | None = None
+    """It is created on demand, because an empty set is larger than a small heap."""
+    _tail: _Tail | None = None
 
     def __len__(self) -> int:
         return len(self._heap) + (self._tail.count if self._tail else 0) - len(self._removed or ())
@@ -101,16 +103,25 @@ class NumberHeap:
         self._clean(removed)
 
     def _clean(self, removed: set[int]) -> None:
-        heap = self._heap
+        heap, dropped = self._heap, 0
         while heap and heap[0] in removed:
             removed.remove(heappop(heap))
             if self._tail:
                 self._refill(self._tail)
+            dropped += 1
+            if dropped > OBSOLETE_SLACK and dropped > len(self) // 16:  # A rebuild is faster now.
+                self._rebuild(removed)
+                return
         if len(removed) > len(self) + OBSOLETE_SLACK:
-            self._heap = [number for number in heap if number not in removed]
-            heapify(self._heap)
-            self._set_tail(number for number in self._in_tail() if number not in removed)
-            self._removed = None
+            self._rebuild(removed)
+
+    def _rebuild(self, removed: set[int]) -> None:
+        self._heap = [number for number in self._heap if number not in removed]
+        heapify(self._heap)
+        self._set_tail(number for number in self._in_tail() if number not in removed)
+        self._removed = None
+        if self._tail:
+            self._refill(self._tail)
 
     def _in_tail(self) -> Iterator[int]:
         """Iterate over the tail as it is now. Only its last block can change."""
