@@ -96,8 +96,10 @@ class FairLine:
         share = self._shares[key]
         sequence = share.line.pop()
         share.virtual += STEP // self._weights().get(key, 1)
-        heapreplace(self._heap, (share.virtual, key))
-        if not share.line.first():
+        if share.line.first():
+            heapreplace(self._heap, (share.virtual, key))
+        else:
+            heappop(self._heap)
             self._leave(key, share)
         self._clean()
         return sequence
