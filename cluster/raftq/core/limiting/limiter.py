@@ -248,15 +248,16 @@ class Limiter:
         if not (gates := lane.gates if lane else tuple(map(self.gate, self.names.gates_of(task)))):
             return
         self._count(gates, tenant, 1)
+        limits_tenants = gates[0].limits_tenants or gates[-1].limits_tenants
         if needs_token:
             now_ms = self._now_ms()
             for gate in gates:
                 gate.meter.take_token(gate.limit, now_ms)
-            for gate, limit in tenant_limits(gates, tenant):
+            for gate, limit in tenant_limits(gates, tenant) if limits_tenants else ():
                 if limit.rate is not None:
                     self.meter(gate, tenant).take_token(limit, now_ms)
         if lane is not None:
-            if gates[0].limits_tenants or gates[-1].limits_tenants:
+            if limits_tenants:
                 # Closing it at the front leaves no obsolete entry. `_update` may open it again.
                 lane.set_open(tenant, lane.shares[tenant], False)
             self.lanes.charge(lane, tenant, self._step(lane, tenant))
@@ -356,17 +357,20 @@ class Limiter:
     def _choose_delegate(self, rotation: Rotation, line: Line, now_ms: int) -> None:
         """Give a gate a delegate in a line, from the first lane in turn that could start a task.
 
-        A lane with two gates must be next at both. If it is not, the other gate's next lane gets a
-        delegate instead, because the two would compete in the queue, where one could always win.
+        The gate must admit a task. A lane with two gates must be next at both. If it is not, the
+        other gate's next lane gets a delegate instead, because the two would compete in the queue,
+        where one could always win.
         """
         if rotation.delegating:
             self._notify(line[0])  # More tasks may be able to follow the delegate now.
             return
         for lane in rotation.lanes.values():
-            if not (lane.open_count and total_free(lane.gates, now_ms)):
+            if not lane.open_count:
                 continue
             first = lane
             if len(lane.gates) > 1:
+                if not total_free(lane.gates, now_ms):
+                    continue
                 other = next(x for x in lane.rotations[1:] if x is not rotation)
                 first = next(
                     x

@@ -119,9 +119,12 @@ class ReadyLine:
         return self._first if self._returned is None else self._returned.heap[0]
 
     def pop(self) -> int:
-        if self._returned is not None:
-            sequence = self._returned.heap[0]
-            self.remove(sequence)
+        if (returned := self._returned) is not None:
+            sequence = returned.heap[0]
+            if len(returned.members) == 1:
+                self._returned = None
+            else:
+                returned.remove(sequence)
             return sequence
         sequence, left = self._first, self._left
         if left > 1:

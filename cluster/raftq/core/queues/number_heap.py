@@ -112,7 +112,7 @@ class NumberHeap(Struct, gc=False, eq=False):
             if dropped > OBSOLETE_SLACK and dropped > len(self) // 16:  # A rebuild is faster now.
                 self._rebuild(removed)
                 return
-        if len(removed) > len(self) + OBSOLETE_SLACK:
+        if len(removed) > OBSOLETE_SLACK and len(removed) > len(self) + OBSOLETE_SLACK:
             self._rebuild(removed)
 
     def _rebuild(self, removed: set[int]) -> None:
