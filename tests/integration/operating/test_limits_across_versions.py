@@ -142,6 +142,26 @@ def test_an_upgrade_keeps_opt_outs_unlimited_and_runs_parked_calls_in_fair_order
         assert (order[5:], app.status().parked) == (["noisy"] * 5, 0)
 
 
+def test_an_upgrade_keeps_a_schedule_unlimited_until_it_is_saved_again(tmp_path):
+    cluster = cluster_of(tmp_path / "nodes", [unpack(FIFTH_COMMIT)])
+    with cluster, Client(cluster.addresses) as client:
+        app = Deployment(tmp_path, cluster, client)
+        app.start_and_stop_worker(is_released=True)
+        app.released("app.schedule(every='1s', name=QUEUE, overlap='allow').save(unlimited, 'a')")
+        cluster.nodes[0].upgrade()
+        cluster.wait_ready(60)
+        app.start_and_stop_worker()
+        runs = client.schedule(app.queue).runs
+        wait_until(lambda: client.schedule(app.queue).runs >= runs + 3, 60)
+        assert len(app.lease()) >= runs + 3
+        assert (app.status().leased, app.status().parked) == (0, 0)
+
+        client.set_schedule(app.queue, app.queue, app.payload("b"), every="1s", overlap="allow")
+        runs = client.schedule(app.queue).runs
+        wait_until(lambda: client.schedule(app.queue).runs >= runs + 3, 60)
+        assert app.leased().count("b") == 1
+
+
 def test_only_a_released_client_opts_out_by_omitting_the_key_on_any_node(deployment, cluster):
     app = deployment
     app.start_and_stop_worker()

@@ -3,7 +3,7 @@
 from google_crc32c import value as crc32c
 from msgspec import structs
 
-from raftq.core.commands import task_end
+from raftq.core.commands import older_schedules, task_end
 from raftq.core.commands.enqueue import enqueue_parts
 from raftq.core.commands.enqueue_plan import rejection_of
 from raftq.core.state.effects import Ticked
@@ -24,6 +24,7 @@ def set_schedule(table: Table, command: SetSchedule) -> Done | Rejected:
     if error is not None:
         return Rejected(InvalidRequest.code, error)
     schedule = command.schedule
+    older_schedules.before_change(table, command.name, schedule)
     if not table.schedules.set(command.name, schedule, command.next_at_ms, table.index):
         return Done(False, table.index)
     table.mix_string(command.name)
@@ -46,6 +47,7 @@ def _validation_error(table: Table, command: SetSchedule) -> str | None:
 
 
 def delete_schedule(table: Table, name: str) -> Done | Rejected:
+    older_schedules.before_change(table, name, None)
     if not table.schedules.delete(name):
         return Done(False, table.index)
     table.mix_string(name)
@@ -71,7 +73,8 @@ def _enqueue_tick(table: Table, entry: ScheduleEntry, command: FireSchedule) -> 
     """
     if command.task is None:
         return None
-    parts = [EnqueuePart(entry.schedule.queue, [command.task])]
+    new = older_schedules.with_exemption(table, entry, command.task)
+    parts = [EnqueuePart(entry.schedule.queue, [new])]
     overlap = entry.schedule.overlap
     last = None if entry.last_task is None else table.tasks.get_stored(entry.last_task)
     if last is not None and last.state not in FINISHED_STATES and overlap is not Overlap.ALLOW:

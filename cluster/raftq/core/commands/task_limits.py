@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from google_crc32c import value as crc32c
 from msgspec import structs
 
+from raftq.core.commands import older_schedules
 from raftq.core.limiting.gates import Gate, GateId
 from raftq.core.limiting.limiter import Limiter
 from raftq.core.limiting.old_parking import OldParking
@@ -114,6 +115,8 @@ def declare(table: Table, command: DeclareLimit) -> Done | Rejected:
         )
         return Rejected(InvalidRequest.code, text)
     gate = limiter.gate(GateId("", command.key))
+    if not gate.is_limited:
+        older_schedules.bind(table, limiter, {(task.queue, task.name) for task in command.tasks})
     if not (_set_key_limits(table, limiter, gate, command.limit, command.per_fair_key) or changes):
         return Done(False, table.index)
     table.mix(crc32c(codec.encode(command)))
@@ -226,6 +229,7 @@ def move_to_lanes(table: Table) -> None:
         gate.set(row.limit, NO_LIMIT)
         gate.meter.bucket = Bucket(row.level, row.level_at_ms) if row.limit.rate else None
         limiter.limited_key_count += 1
+    older_schedules.exempt_keyless(table, limiter)
     for task in table.slot_holders():
         limiter.count_lease(task)
     # Reads use the old state during these pauses. Nothing is unparked until the end.

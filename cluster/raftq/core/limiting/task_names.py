@@ -36,6 +36,8 @@ class TaskNames:
         self.declared_count = 0
         self.overridden: dict[str, dict[str, GateId]] = {}
         """By queue and name."""
+        self.exempt_schedules: set[str] = set()
+        """The schedules that no declaration covers; see `core.commands.older_schedules`."""
 
     def has_any(self, queue: str) -> bool:
         """Return whether a task of a queue can have a gate without having a limit key."""

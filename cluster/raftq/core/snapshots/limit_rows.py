@@ -57,7 +57,13 @@ class ShareRow(Struct, array_like=True, frozen=True, tag=4):
     numbers: list[int]
 
 
-LimiterRow: TypeAlias = GateRow | TenantRow | DeclarationRow | LaneRow | ShareRow
+class ExemptScheduleRow(Struct, array_like=True, frozen=True, tag=5):
+    name: str
+
+
+LimiterRow: TypeAlias = (
+    GateRow | TenantRow | DeclarationRow | LaneRow | ShareRow | ExemptScheduleRow
+)
 
 
 def size_of_row(row: LimiterRow) -> int:
@@ -75,6 +81,7 @@ def rows_of(limiter: Limiter) -> Iterator[LimiterRow]:
     for queue, declared in sorted(limiter.names.declared.items()):
         for name in sorted(declared):
             yield DeclarationRow(queue, name, declared[name])
+    yield from map(ExemptScheduleRow, sorted(limiter.names.exempt_schedules))
     for queue in sorted(limiter.lanes.by_queue):
         for lane in limiter.lanes.of_queue(queue):
             yield LaneRow(lane.id, lane.present, lane.delegate)
@@ -100,6 +107,8 @@ def restore_row(limiter: Limiter, row: LimiterRow) -> None:
             limiter.tenant_timers.set((gate.id, row.tenant), row.timer_ms)
         case DeclarationRow():
             limiter.names.declare(row.queue, row.name, row.declaration)
+        case ExemptScheduleRow():
+            limiter.names.exempt_schedules.add(row.name)
         case LaneRow():
             lane = limiter.lanes.create(row.id, tuple([limiter.gates[x] for x in row.id.gate_ids]))
             lane.present = row.present

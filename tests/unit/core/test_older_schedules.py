@@ -1,0 +1,100 @@
+"""A keyless schedule from before the upgrade is bound only by a limit that is new."""
+
+import pytest
+from msgspec import structs
+from tests.support.state_machine.machines import task_id, use_entry_version
+from tests.unit.core.test_task_limits import ONE, Calls, ReloadedCalls
+
+from raftq.protocol.commands import DeleteSchedule, FireSchedule, SetLimit, SetSchedule
+from raftq.protocol.fields import Overlap
+from raftq.protocol.options import NewTask, Schedule, TaskOptions
+from raftq.protocol.task_limits import NO_LIMIT, SetOverride
+from raftq.protocol.versions import ENTRY_VERSION, Since
+from raftq.protocol.wire.envelope import call_payload
+
+KEYLESS = Schedule("q", call_payload("export", [], {}), every_ms=1_000, overlap=Overlap.ALLOW)
+
+
+@pytest.fixture(params=[Calls, ReloadedCalls], ids=["running", "reloaded"])
+def upgraded(request, monkeypatch):
+    def upgrade(limited_key="export", schedule=KEYLESS):
+        use_entry_version(monkeypatch, Since.TENANT_LIMITS - 1)
+        calls = request.param()
+        calls.one(SetLimit(limited_key, ONE))
+        save(calls, schedule)
+        use_entry_version(monkeypatch, ENTRY_VERSION)
+        return calls
+
+    return upgrade
+
+
+def save(calls, schedule):
+    calls.one(SetSchedule("often", schedule, 1_000))
+
+
+def started_of_three_ticks(calls):
+    for _ in range(3):
+        entry, calls.last = calls.machine.schedules.get("often"), calls.last + 1
+        task = NewTask(task_id(calls.last), entry.schedule.payload, options=entry.schedule.options)
+        calls.one(
+            FireSchedule("often", entry.revision, entry.next_at_ms, entry.next_at_ms + 1, task)
+        )
+    return len(calls.start())
+
+
+@pytest.mark.parametrize("key", ["export", "shared"])
+def test_declaring_an_existing_limit_does_not_bind_the_schedule(upgraded, key):
+    calls = upgraded(key)
+    calls.declare(ONE, key=key)
+    assert started_of_three_ticks(calls) == 3
+    assert calls.machine.schedules.get("often").schedule == KEYLESS
+
+
+def test_a_new_limit_binds_only_the_schedules_of_its_tasks(upgraded):
+    calls = upgraded()
+    calls.declare(ONE)
+    calls.declare(ONE, key="mail", names=["mail"])
+    assert started_of_three_ticks(calls) == 3
+    calls.one(SetLimit("export", NO_LIMIT))
+    calls.declare(ONE)
+    assert started_of_three_ticks(calls) == 1
+
+
+def test_a_first_limit_counts_the_ticks_that_already_run(upgraded):
+    calls = upgraded("other")
+    assert started_of_three_ticks(calls) == 3
+    calls.declare(ONE)
+    assert started_of_three_ticks(calls) == 0
+
+
+def test_a_schedule_with_a_key_stays_limited(upgraded):
+    calls = upgraded(schedule=structs.replace(KEYLESS, options=TaskOptions(limit_key="export")))
+    calls.declare(ONE)
+    assert started_of_three_ticks(calls) == 1
+
+
+def test_an_override_binds_an_exempt_schedule(upgraded):
+    calls = upgraded()
+    calls.declare(ONE)
+    calls.one(SetOverride("q", "export", ONE))
+    assert started_of_three_ticks(calls) == 1
+
+
+@pytest.mark.parametrize(
+    ("changes", "started"),
+    [
+        pytest.param([KEYLESS], 3, id="repeated"),
+        pytest.param([structs.replace(KEYLESS, paused=True), KEYLESS], 3, id="paused"),
+        pytest.param([structs.replace(KEYLESS, every_ms=2_000)], 1, id="changed"),
+        pytest.param([None, KEYLESS], 1, id="deleted"),
+    ],
+)
+def test_only_a_change_ends_the_exemption(upgraded, changes, started):
+    calls = upgraded()
+    calls.declare(ONE)
+    for schedule in changes:
+        if schedule is None:
+            calls.one(DeleteSchedule("often"))
+        else:
+            save(calls, schedule)
+    assert started_of_three_ticks(calls) == started
