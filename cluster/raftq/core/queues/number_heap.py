@@ -11,7 +11,7 @@ from array import array
 from collections import deque
 from collections.abc import Iterable, Iterator
 from heapq import heapify, heappop, heappush, merge
-from itertools import chain
+from itertools import chain, filterfalse
 from typing import Final
 
 from msgspec import Struct
@@ -27,12 +27,12 @@ class _Tail:
 
     __slots__ = ("blocks", "count")
 
-    def __init__(self) -> None:
-        self.blocks = deque["array[int]"]()
-        self.count = 0
+    def __init__(self, numbers: "array[int]") -> None:
+        self.blocks = deque(numbers[at : at + _BLOCK] for at in range(0, len(numbers), _BLOCK))
+        self.count = len(numbers)
 
     def append(self, number: int) -> None:
-        if not self.blocks or len(self.blocks[-1]) >= _BLOCK:
+        if len(self.blocks[-1]) >= _BLOCK:
             self.blocks.append(array("Q"))
         self.blocks[-1].append(number)
         self.count += 1
@@ -65,10 +65,8 @@ class NumberHeap(Struct, gc=False, eq=False):
             heappush(heap, number)
 
     def _set_tail(self, numbers: Iterable[int]) -> None:
-        tail = _Tail()
-        for number in numbers:
-            tail.append(number)
-        self._tail = tail if tail.count else None
+        packed = array("Q", numbers)
+        self._tail = _Tail(packed) if packed else None
 
     def first(self) -> int:
         """Return the smallest number, or 0."""
@@ -118,7 +116,7 @@ class NumberHeap(Struct, gc=False, eq=False):
     def _rebuild(self, removed: set[int]) -> None:
         self._heap = [number for number in self._heap if number not in removed]
         heapify(self._heap)
-        self._set_tail(number for number in self._in_tail() if number not in removed)
+        self._set_tail(filterfalse(removed.__contains__, self._in_tail()))
         self._removed = None
         if self._tail:
             self._refill(self._tail)
