@@ -21,13 +21,22 @@ from raftq.protocol.commands import (
     RequeueItem,
     SetLimit,
     SetQueue,
+    SetSchedule,
     Suspend,
     SuspendItem,
     Sweep,
     WorkerLease,
 )
 from raftq.protocol.fields import SweepAction
-from raftq.protocol.options import KeyLimit, NewTask, QueueChanges, Rate, TaskFilter, TaskOptions
+from raftq.protocol.options import (
+    KeyLimit,
+    NewTask,
+    QueueChanges,
+    Rate,
+    Schedule,
+    TaskFilter,
+    TaskOptions,
+)
 from raftq.protocol.task_limits import (
     UNLIMITED_KEY,
     DeclareLimit,
@@ -55,7 +64,9 @@ class TenantLog:
         """Return commands that an entry of version 11 can have, with a limit for each key."""
         totals = [SetLimit(key, KeyLimit(1, self._rng.choice(self._rates))) for key in ("l1", "l2")]
         newer = DeclareLimit | WithdrawLimit | SetOverride | FreeSlots
-        return totals + [each for each in self.commands(scene) if not isinstance(each, newer)]
+        keyless = Schedule("a", b"", every_ms=1_000, options=TaskOptions(name="f"))
+        older = [each for each in self.commands(scene) if not isinstance(each, newer)]
+        return [*totals, SetSchedule(f"often-{len(self._keys)}", keyless, 0), *older]
 
     def first_commands(self):
         return [self._declaration(), self._override(), self._settings()]

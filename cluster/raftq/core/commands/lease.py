@@ -137,8 +137,9 @@ def _lease_from(
             break
         has_state = task.durable is not None or task.sequence in table.feeds.by_sequence
         is_skipped = has_state and _pass_over(table, task, command)
-        is_skipped = is_skipped or (task.extras is not None and _expire(table, task))
-        may_be_limited = limits_names or task.extras is not None
+        extras = task.extras
+        is_skipped = is_skipped or (extras is not None and _expire(table, task))
+        may_be_limited = limits_names or (extras is not None and bool(extras.options.limit_key))
         if not is_skipped and may_be_limited and limiter.must_wait(task, is_front=is_front):
             _park(table, queue, task, is_front)
             is_skipped, parked_in_a_row = True, parked_in_a_row + 1
@@ -151,7 +152,8 @@ def _lease_from(
                 break
             continue
         is_suspect = is_worker and previous_attempt_crashed(task)
-        if len(granted) >= start_count and (is_suspect or not task_allows_prefetch(table, task)):
+        is_prefetch = len(granted) >= start_count
+        if is_prefetch and (is_suspect or not task_allows_prefetch(table, task, may_be_limited)):
             may_continue = False
             break
         payload_bytes += (task.durable and len(round_payload(task))) or task.payload_bytes
@@ -203,19 +205,19 @@ def queue_allows_prefetch(queue: ReadyQueue) -> bool:
     )
 
 
-def task_allows_prefetch(table: Table, task: TaskRecord) -> bool:
-    """Return the same for a task's own options and limits.
+def task_allows_prefetch(table: Table, task: TaskRecord, may_be_limited: bool) -> bool:
+    """Return the same for a task's own options, and for its limits if it `may_be_limited`.
 
     A lease also ends the task's expiry, and the retry of a failed parent cannot block it any more.
     """
+    if may_be_limited and table.limiter.is_limited(task):
+        return False
     if task.extras is None:
-        return not (table.limiter.limits_names_in(task.queue) and table.limiter.is_limited(task))
+        return True
     if task.extras.parents and task_end.may_wait_again(table, task):
         return False
     options = task.extras.options
-    if options.expires_at_ms or options.expires_after_ms or options.crashes_max:
-        return False
-    return not table.limiter.is_limited(task)
+    return not (options.expires_at_ms or options.expires_after_ms or options.crashes_max)
 
 
 def previous_attempt_crashed(task: TaskRecord) -> bool:
@@ -250,8 +252,10 @@ def add_worker_hints(table: Table, leases: Iterable[LeasedTask], *, isolates: bo
             queue = table.queues[task.queue]
             allows_prefetch = queue_allows_prefetch(queue)
             limits_names = table.limiter.limits_names_in(queue.name)
-        is_plain = task.extras is None and not limits_names
-        if allows_prefetch and (is_plain or task_allows_prefetch(table, task)):
+        extras = task.extras
+        may_be_limited = limits_names or (extras is not None and bool(extras.options.limit_key))
+        is_plain = extras is None and not may_be_limited
+        if allows_prefetch and (is_plain or task_allows_prefetch(table, task, may_be_limited)):
             force_setattr(each, "must_begin", False)
             if not task.crashes:
                 continue
@@ -392,7 +396,8 @@ def _grant_one(
         task.durable.escaped_wait = None  # It describes how the previous attempt ended.
         task.durable.is_resuming = False
     granted = grant(table, queue, [task], command)
-    if task.extras is not None or table.limiter.limits_names_in(queue.name):
+    has_key = task.extras is not None and task.extras.options.limit_key is not None
+    if has_key or table.limiter.limits_names_in(queue.name):
         table.limiter.take(task, needs_token=needs_rate_token)
     if task.extras is not None:
         if task.extras.home.queue is None:
@@ -446,4 +451,5 @@ def _unconstrained_object(table: Table, line_number: int) -> TaskRecord | None:
         return None  # It may need isolation, or a worker that can replay what it has recorded.
     if task.extras is not None and (task.extras.options.limit_key or task.extras.debounce):
         return None
-    return task if task_allows_prefetch(table, task) else None
+    # The caller excludes the tasks that are limited by their name.
+    return task if task_allows_prefetch(table, task, False) else None

@@ -266,7 +266,9 @@ class _EntryReader:
             if settings is None:
                 continue
             label, extras = task.label, task.extras
-            options = None if extras is None else without_unlimited_key(extras.options)
+            options = None if extras is None else extras.options
+            if options is not None and options.limit_key:
+                options = without_unlimited_key(options)
             call: bytes | CallSummary
             try:
                 if not label.name or not 0 < payload_bytes <= _PAYLOAD_BYTES_MAX:
