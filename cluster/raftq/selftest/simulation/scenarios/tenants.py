@@ -53,6 +53,13 @@ async def tenants(cluster: SimCluster) -> None:
             text = f"none of {left} tasks finished within {_STALL_SECONDS:g} s"
             cluster.expect(False, "limit-stalled", text)
             return
+    # A random withdrawal may never meet a declaration, so every run ends with one that does.
+    tasks = [LimitedTask(_QUEUES[0], _NAMES[0])]
+    users.last_commands += [
+        DeclareLimit(_KEYS[0], KeyLimit(1), NO_LIMIT, tasks),
+        WithdrawLimit(tasks),
+    ]
+    await wait_until(cluster, lambda: not users.last_commands, _STALL_SECONDS, poll=0.25)
 
 
 def _unfinished_count(cluster: SimCluster) -> int:
@@ -65,13 +72,19 @@ class _Users:
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
         self.are_done = False
-        """Whether only the workers continue."""
+        """Whether the random calls and commands have ended."""
+        self.last_commands: list[LimitCommand] = []
 
     async def operate(self, context: ClientContext) -> None:
         await context.pause(0.15)
-        if not self.are_done and self._cluster.entry_version >= Since.TENANT_LIMITS:
+        if self._cluster.entry_version < Since.TENANT_LIMITS:
+            return
+        if not self.are_done:
             await context.client._call(_limit_command(context.random), Done, None)
             await context.client.limits()
+        elif self.last_commands:
+            await context.client._call(self.last_commands[0], Done, None)
+            del self.last_commands[0]
 
     async def produce(self, context: ClientContext) -> None:
         random, calls = context.random, self._cluster.limited_calls
