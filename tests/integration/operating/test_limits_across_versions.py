@@ -151,6 +151,12 @@ def test_an_upgrade_keeps_a_schedule_unlimited_until_it_is_saved_again(tmp_path)
         cluster.nodes[0].upgrade()
         cluster.wait_ready(60)
         app.start_and_stop_worker()
+        path = f"/v1/schedules/{app.queue}"
+        stored = call(cluster.nodes[0], "GET", path).json["schedule"]
+        call(cluster.nodes[0], "PUT", path, {**stored, "paused": True})
+        assert client.resume_schedule(app.queue)
+        assert client.pause_schedule(app.queue)
+        app.released("assert client.resume_schedule(QUEUE)")
         runs = client.schedule(app.queue).runs
         wait_until(lambda: client.schedule(app.queue).runs >= runs + 3, 60)
         assert len(app.lease()) >= runs + 3

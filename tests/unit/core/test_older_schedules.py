@@ -12,6 +12,7 @@ from raftq.protocol.task_limits import NO_LIMIT, SetOverride
 from raftq.protocol.versions import ENTRY_VERSION, Since
 from raftq.protocol.wire.envelope import call_payload
 
+OTHER_CALL = call_payload("export", ["other"], {})
 KEYLESS = Schedule("q", call_payload("export", [], {}), every_ms=1_000, overlap=Overlap.ALLOW)
 
 
@@ -85,11 +86,12 @@ def test_an_override_binds_an_exempt_schedule(upgraded):
     [
         pytest.param([KEYLESS], 3, id="repeated"),
         pytest.param([structs.replace(KEYLESS, paused=True), KEYLESS], 3, id="paused"),
-        pytest.param([structs.replace(KEYLESS, every_ms=2_000)], 1, id="changed"),
+        pytest.param([structs.replace(KEYLESS, every_ms=2_000)], 3, id="other timing"),
+        pytest.param([structs.replace(KEYLESS, payload=OTHER_CALL)], 1, id="other call"),
         pytest.param([None, KEYLESS], 1, id="deleted"),
     ],
 )
-def test_only_a_change_ends_the_exemption(upgraded, changes, started):
+def test_only_another_call_ends_the_exemption(upgraded, changes, started):
     calls = upgraded()
     calls.declare(ONE)
     for schedule in changes:

@@ -2,7 +2,7 @@
 
 Such a schedule opts out by having no limit key, so it equals one that is older than its task's
 limit. Like a waiting call, it is bound only by a limit that the cluster did not have before. Saving
-it with another call or timing ends the exemption.
+it with another queue, payload or options ends the exemption.
 """
 
 from collections.abc import Collection
@@ -22,6 +22,10 @@ def _task_of(schedule: Schedule) -> tuple[str, str]:
     return schedule.queue, name or ""
 
 
+def _call_of(schedule: Schedule) -> tuple[str, bytes, TaskOptions | None]:
+    return schedule.queue, schedule.payload, schedule.options
+
+
 def exempt_keyless(table: Table, limiter: Limiter) -> None:
     """Exempt the schedules without a limit key, during the upgrade."""
     for row in table.schedules.rows() if limiter.limited_key_count else ():
@@ -39,11 +43,11 @@ def bind(table: Table, limiter: Limiter, tasks: Collection[tuple[str, str]]) -> 
 
 
 def before_change(table: Table, name: str, new: Schedule | None) -> None:
-    """End the exemption of a schedule, unless it is only paused, resumed or repeated."""
-    if isinstance(table.limiter, Limiter) and (entry := table.schedules.get(name)) is not None:
-        old = entry.schedule
-        if new is None or structs.replace(new, paused=old.paused) != old:
-            table.limiter.names.exempt_schedules.discard(name)
+    """End the exemption of a schedule, unless it keeps its call, as when it is paused."""
+    if not isinstance(table.limiter, Limiter) or (entry := table.schedules.get(name)) is None:
+        return
+    if new is None or _call_of(new) != _call_of(entry.schedule):
+        table.limiter.names.exempt_schedules.discard(name)
 
 
 def with_exemption(table: Table, entry: ScheduleEntry, task: NewTask) -> NewTask:
