@@ -18,6 +18,8 @@ from tests.dashboard.browser import CHROMIUM
 from tests.support.real_nodes.secured import SecuredCluster, token_line
 
 from raftq.protocol.commands import FailItem
+from raftq.protocol.options import KeyLimit
+from raftq.protocol.task_limits import NO_LIMIT, UNLIMITED_KEY, DeclareLimit, LimitedTask
 from raftq.protocol.wire.envelope import call_payload
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh")
@@ -123,6 +125,18 @@ def test_schedule_is_found_by_its_call_but_not_by_a_secret(page, client):
     expect(page.locator("h1")).to_contain_text("digest")
     (leased,) = client.lease("q207", worker="w207", wait=30)
     assert b"s3cret" in leased.payload
+
+
+def test_run_now_keeps_the_opt_out_of_a_schedule(page, client):
+    call = call_payload("digest", [], {})
+    client.set_schedule("digest-000", "exempt", call, cron="@yearly", limit_key=UNLIMITED_KEY)
+    limit = DeclareLimit("key000", KeyLimit(1), NO_LIMIT, [LimitedTask("exempt", "digest")])
+    client.run(lambda inner: inner._declare_limit(limit))
+    client.enqueue("exempt", call)
+    assert client.lease("exempt", worker="w000", wait=30)
+    open_view(page, "schedules")
+    press(row(page, "digest-000"), "Run now", "Confirm")
+    assert client.lease("exempt", worker="w000", wait=30)
 
 
 def test_run_now_does_not_open_its_task_after_the_user_has_left(page):

@@ -121,9 +121,9 @@ def run_tenant_log(seed):
 
         def apply(version, commands, reload_chance):
             wall_at_ms = (machine.wall_now_ms or START_AT_MS) + log.step_ms()
-            replicas.apply(
-                encode_entry(version, log.step_ms(), wall_at_ms, commands), reload_chance
-            )
+            released = range(seed % 3, len(commands), 2) if wall_at_ms % 3 else ()
+            entry = encode_entry(version, log.step_ms(), wall_at_ms, commands, (), [*released])
+            replicas.apply(entry, reload_chance)
 
         for _ in range(25):
             apply(Since.TENANT_LIMITS - 1, log.released_commands(Play(machine).scene()), 0.2)

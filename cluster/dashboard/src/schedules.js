@@ -19,6 +19,7 @@ import { shownState } from "./waiting.js";
 
 const FAILURES = ["dead", "failed", "expired", "retrying"];
 const SYMBOLS = { done: "✓", dead: "✕", failed: "✕", expired: "✕", retrying: "!", cancelled: "–" };
+const UNLIMITED_KEY = "raftq:unlimited";
 const TYPING_MS = 200;
 const readPage = (wanted) =>
   call("POST", "page/schedules", wanted, { signal: AbortSignal.timeout(TIMEOUT_MS) });
@@ -26,10 +27,13 @@ const pathOf = (name) => `v1/schedules/${encodeURIComponent(name)}`;
 const when = ({ cron, timezone, every_ms }) =>
   cron ? `${cron} (${timezone ?? "UTC"})` : `every ${span(every_ms)}`;
 
-async function runNow(name) {
+async function runNow(name, isUnlimited) {
   const startedOn = location.hash; // The user may have left by the time of the response.
   const { schedule } = await get(pathOf(name));
-  const { queue, payload, payload_base64, priority, attempts_max, options } = schedule;
+  const { queue, payload, payload_base64, priority, attempts_max } = schedule;
+  const options = isUnlimited
+    ? { limit_key: UNLIMITED_KEY, ...schedule.options }
+    : schedule.options;
   const tasks = [{ payload, payload_base64, priority, attempts_max, options }];
   const enqueued = await call("POST", `v1/queues/${queue}/tasks`, { tasks });
   if (location.hash === startedOn) location.hash = link("task", { id: enqueued.tasks[0].id });
@@ -50,13 +54,13 @@ function Next({ of, now }) {
   </details>`;
 }
 
-const Actions = ({ of: { name, paused } }) =>
+const Actions = ({ of: { name, paused, is_unlimited } }) =>
   html`<div class="row">
     <${Action}
       needs="enqueue"
       label="Run now"
       ask=${() => html`<p>Enqueue the task of ${name} now?</p>`}
-      act=${() => runNow(name)}
+      act=${() => runNow(name, is_unlimited)}
     />
     <${Action}
       needs="set_schedule"

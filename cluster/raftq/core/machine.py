@@ -12,7 +12,7 @@ from typing import Final
 from google_crc32c import value as crc32c
 from msgspec import structs
 
-from raftq.core.commands import clock, debounce, feeds, task_end, task_limits
+from raftq.core.commands import clock, debounce, feeds, older_schedules, task_end, task_limits
 from raftq.core.commands.enqueue_plan import existing_task
 from raftq.core.commands.execute import execute_entry
 from raftq.core.commands.groups import group_table
@@ -23,7 +23,6 @@ from raftq.core.commands.lease import (
     set_queue_timer,
 )
 from raftq.core.limiting.limiter import Limiter
-from raftq.core.limiting.task_names import Declaration
 from raftq.core.queries.memory import Holding, MemoryHolder, held_bytes, holdings
 from raftq.core.queries.ready_times import batch_due_at_ms, oldest_ready_at_ms
 from raftq.core.queries.resumes import count_resumable, resumed_by
@@ -52,8 +51,6 @@ from raftq.core.tasks.payloads import Payloads, PayloadsInMemory
 from raftq.core.tasks.spill import Spill, keep_in_memory
 from raftq.core.tasks.task import (
     CANCELLED,
-    READY,
-    SCHEDULED,
     TaskRecord,
     is_final,
     round_payload,
@@ -75,6 +72,7 @@ from raftq.protocol.replies import (
     QueueList,
     QueueStatus,
     Rejected,
+    ScheduleStatus,
     Settings,
     TaskPage,
     TaskPayload,
@@ -82,7 +80,7 @@ from raftq.protocol.replies import (
     Why,
 )
 from raftq.protocol.steps import StepList
-from raftq.protocol.task_limits import QueueLimits
+from raftq.protocol.task_limits import UNLIMITED_KEY, QueueLimits, limit_key_in
 from raftq.protocol.versions import STATE_FORMATS, Since
 from raftq.protocol.wire.entries import decode_entry
 from raftq.protocol.wire.envelope import with_secrets
@@ -624,19 +622,10 @@ class Machine:
         limiter = self._table.limiter
         return isinstance(limiter, Limiter) and limiter.limited_key_count > 0
 
-    def declared_limit(self, queue: QueueName, name: str) -> Declaration | None:
-        """Return the declaration of a task name, even a withdrawn one, if its key has a limit."""
-        limiter = self._table.limiter
-        found = limiter.names.declaration(queue, name) if isinstance(limiter, Limiter) else None
-        return found if found is not None and limiter.is_set(found.key) else None
-
-    def unblocked_count(self, queue: QueueName) -> int:
-        """Return the number of a queue's ready and scheduled tasks."""
-        found = self._table.queues.get(queue)
-        return 0 if found is None else found.counts[READY] + found.counts[SCHEDULED]
-
-    def has_limit(self, key: str) -> bool:
-        return self._table.limiter.is_set(key)
+    def is_unlimited(self, status: ScheduleStatus) -> bool:
+        """Return whether the calls of a schedule opt out of their task's limit."""
+        has_key = limit_key_in(status.schedule) == UNLIMITED_KEY
+        return has_key or older_schedules.is_exempt(self._table, status.name)
 
     @property
     def schedules(self) -> Schedules:

@@ -29,6 +29,26 @@ class IdempotencyKey(Struct, array_like=True, frozen=True, gc=False):
     """Whether the caller chose the key and may retry with it without reporting an age."""
 
 
+class ReleasedKey(IdempotencyKey, frozen=True):
+    """Tells the leader that a call comes from a released client, for `Entry.released_places`.
+
+    The key is all that accompanies a call on every route to the log. If the call has none, `id` is
+    empty. Use `plain_key` before storing, sending or looking up a key.
+    """
+
+
+_RELEASED_WITHOUT_KEY: Final = ReleasedKey(b"")
+
+
+def released_key(key: IdempotencyKey | None) -> ReleasedKey:
+    return _RELEASED_WITHOUT_KEY if key is None else ReleasedKey(*structs.astuple(key))
+
+
+def plain_key(key: IdempotencyKey | None) -> IdempotencyKey | None:
+    """Return a call's key, or None if it only marks a released client."""
+    return key if key is not None and key.id else None
+
+
 def key_from_caller(*parts: bytes) -> IdempotencyKey:
     """Hash a caller's key together with its request, so that another request gets another key."""
     digest = blake2b(digest_size=IDEMPOTENCY_KEY_BYTES)

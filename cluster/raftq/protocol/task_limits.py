@@ -6,8 +6,8 @@ from msgspec import Meta, Struct, structs
 
 from raftq.protocol import limits
 from raftq.protocol.fields import Consistency, Key, QueueName, TaskName
-from raftq.protocol.options import KeyLimit, Schedule, TaskOptions
-from raftq.protocol.topics import Binding
+from raftq.protocol.options import KeyLimit, NewTask, Schedule, TaskOptions
+from raftq.protocol.topics import Bind, Binding
 
 NO_LIMIT: Final = KeyLimit()
 UNLIMITED_KEY: Final = "raftq:unlimited"
@@ -15,6 +15,16 @@ UNLIMITED_KEY: Final = "raftq:unlimited"
 
 It is a key instead of an option, because older nodes accept any key but reject a new option."""
 _SavedCall = TypeVar("_SavedCall", Schedule, Binding)
+_WithOptions = TypeVar("_WithOptions", NewTask, Schedule, Bind)
+
+
+def limit_key_in(call: NewTask | Schedule | Binding) -> str | None:
+    return None if call.options is None else call.options.limit_key
+
+
+def with_opt_out(call: _WithOptions) -> _WithOptions:
+    options = structs.replace(call.options or TaskOptions(), limit_key=UNLIMITED_KEY)
+    return structs.replace(call, options=options)
 
 
 def without_unlimited_key(options: TaskOptions | None) -> TaskOptions | None:

@@ -42,16 +42,13 @@ def read_everything(machine: Machine, sample_size: int) -> None:
     list(islice(oldest, sample_size))
     for key in islice(machine.values.by_key, sample_size):
         machine.values.get(key, machine.wall_now_ms)
+    for status in machine.schedules.statuses(None) if machine.may_have_declarations else ():
+        machine.is_unlimited(status)
     for queue in machine.queues()[:sample_size]:
         machine.has_queue(queue)
         machine.queue(queue)
         machine.queue_settings(queue)
         machine.queue_limits(queue)
-        machine.unblocked_count(queue)
-        for use in machine.queue_limits(queue).limits if machine.may_have_declarations else ():
-            machine.has_limit(use.key)
-            for name in use.names:
-                machine.declared_limit(queue, name)
         machine.is_recorded(queue)
         machine.oldest_due_at_ms(queue)
         machine.batch_due_at_ms(queue, sample_size, 1_000)

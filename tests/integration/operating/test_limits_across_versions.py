@@ -221,7 +221,9 @@ def test_no_reader_sees_an_opt_out_and_a_released_one_reads_the_new_replies(depl
     app.client.ack(done.token)
     wait_until(lambda: app.client.search(queue=queue, states=["done"]).tasks)
     (parked,) = app.client.tasks(queue=queue, states=["blocked"])
-    assert app.client.schedule(queue).schedule.options.limit_key == UNLIMITED_KEY
+    (binding,) = [each for each in app.client.bindings() if each.queue == queue]
+    assert binding.options.limit_key == UNLIMITED_KEY
+    app.client.set_schedule(queue, queue, app.payload("c"), every="1h", limit_key=UNLIMITED_KEY)
 
     shown = app.released(
         "print(client.limits(), client.queues(), client.schedules(), client.bindings())\n"
@@ -249,15 +251,23 @@ def saved_key(client, name):
     return options and options.limit_key
 
 
-def test_a_schedule_opts_out_only_if_a_released_client_changes_it_under_a_limit(deployment):
+def test_a_schedule_opts_out_only_if_a_released_client_changes_it_under_a_limit(
+    deployment, cluster
+):
     app, name = deployment, deployment.queue
+
+    def is_unlimited():
+        call(cluster.nodes[0], "GET", f"/v1/schedules/{name}")
+        (row,) = call(cluster.nodes[0], "POST", "/page/schedules", {"name": name}).json["schedules"]
+        return row["is_unlimited"]
+
     save = "client.set_schedule(QUEUE, QUEUE, call_payload(QUEUE, ['a'], {}), cron=%r)\n"
     app.released(save % "@daily")
     app.start_and_stop_worker()
     app.released(save % "@daily" + "client.pause_schedule(QUEUE)\nclient.resume_schedule(QUEUE)")
-    assert saved_key(app.client, name) is None
+    assert not is_unlimited()
     app.released(save % "@hourly")
-    assert saved_key(app.client, name) == UNLIMITED_KEY
+    wait_until(is_unlimited)
 
 
 def test_pausing_a_schedule_keeps_its_opt_out_with_every_client(deployment, cluster):

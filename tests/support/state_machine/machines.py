@@ -42,8 +42,9 @@ def entry(
     lease_ms: int = 0,
     wall_at_ms: int = 0,
     marks: Sequence[EntryIdempotencyKey] = (),
+    released: Sequence[int] = (),
 ) -> bytes:
-    return encode_entry(ENTRY_VERSION, lease_ms, wall_at_ms, commands, marks)
+    return encode_entry(ENTRY_VERSION, lease_ms, wall_at_ms, commands, marks, released)
 
 
 def effects_of(applied: Applied) -> object:
@@ -78,9 +79,15 @@ class Driver:
     # ------------------------------------------------------------ entries
 
     def apply(
-        self, *commands: Command, lease_ms: int = 0, marks: Sequence[EntryIdempotencyKey] = ()
+        self,
+        *commands: Command,
+        lease_ms: int = 0,
+        marks: Sequence[EntryIdempotencyKey] = (),
+        released: Sequence[int] = (),
     ) -> Applied:
-        raw = entry(*commands, lease_ms=lease_ms, wall_at_ms=self.wall_at_ms, marks=marks)
+        raw = entry(
+            *commands, lease_ms=lease_ms, wall_at_ms=self.wall_at_ms, marks=marks, released=released
+        )
         applied = self.machine.apply(raw, self.index)
         assert applied.rejected is None and applied.errors == 0, applied
         if self.checks_invariants:

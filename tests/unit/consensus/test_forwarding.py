@@ -25,7 +25,7 @@ from raftq.protocol.errors import (
     NotLeader,
     RaftqError,
 )
-from raftq.protocol.idempotency import IdempotencyKey
+from raftq.protocol.idempotency import IdempotencyKey, released_key
 from raftq.protocol.replies import QueueStatus, Reply
 from raftq.protocol.wire import codec
 
@@ -93,6 +93,25 @@ class Endless:
         except asyncio.CancelledError:
             self.cancelled.set()
             raise
+
+
+@pytest.mark.parametrize("key", [None, IdempotencyKey(bytes(16), 5)])
+@pytest.mark.parametrize("is_released", [False, True])
+def test_leader_learns_of_a_released_client_and_an_older_one_sees_only_the_key(key, is_released):
+    sent, received = released_key(key) if is_released else key, []
+
+    async def handle(_call, _deadline, got):
+        received.append(got)
+        return REPLY
+
+    async def body(pair: Pair) -> None:
+        pair.leader.serve(handle)
+        await pair.follower.forward("n2", CALL, asyncio.get_running_loop().time() + NEVER, sent)
+        assert received == [sent]
+        wire = msgspec.msgpack.decode(codec.encode(pair.to_leader[0]), type=ForwardedCall)
+        assert wire.idempotency_key == key
+
+    run(body)
 
 
 def test_reply_of_the_leader_reaches_the_caller() -> None:

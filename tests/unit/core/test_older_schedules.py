@@ -1,4 +1,4 @@
-"""A keyless schedule from before the upgrade is bound only by a limit that is new."""
+"""A keyless schedule of an older cluster or client is bound only by a limit that is new."""
 
 import pytest
 from msgspec import structs
@@ -100,3 +100,40 @@ def test_only_another_call_ends_the_exemption(upgraded, changes, started):
         else:
             save(calls, schedule)
     assert started_of_three_ticks(calls) == started
+
+
+@pytest.mark.parametrize(
+    ("stored", "saved", "started"),
+    [
+        pytest.param(None, KEYLESS, 3, id="new"),
+        pytest.param(KEYLESS, structs.replace(KEYLESS, every_ms=2_000), 3, id="other timing"),
+        pytest.param(KEYLESS, KEYLESS, 1, id="repeated"),
+        pytest.param(structs.replace(KEYLESS, paused=True), KEYLESS, 1, id="resumed"),
+        pytest.param(
+            None, structs.replace(KEYLESS, options=TaskOptions(limit_key="api")), 1, id="key"
+        ),
+    ],
+)
+@pytest.mark.parametrize("is_declared_first", [False, True])
+def test_a_released_client_exempts_what_it_creates_or_changes(
+    stored, saved, started, is_declared_first
+):
+    calls = Calls()
+    calls.one(SetLimit("api", ONE))
+    if is_declared_first:
+        calls.declare(ONE, key="api")
+    if stored:
+        save(calls, stored)
+    calls.apply(SetSchedule("often", saved, 1_000), released=[0])
+    calls.declare(ONE, key="api")
+    (status,) = calls.machine.schedules.statuses("often")
+    assert calls.machine.is_unlimited(status) == (started == 3)
+    assert started_of_three_ticks(calls) == started
+
+
+def test_a_new_limit_binds_the_schedule_of_a_released_client():
+    calls = Calls()
+    calls.one(SetLimit("other", ONE))
+    calls.apply(SetSchedule("often", KEYLESS, 1_000), released=[0])
+    calls.declare(ONE)
+    assert started_of_three_ticks(calls) == 1

@@ -12,7 +12,7 @@ from raftq.protocol import limits
 from raftq.protocol.commands import Cancel, Enqueue, EnqueuePart, EnqueueParts, SetQuota
 from raftq.protocol.errors import DiskFull, OutcomeUnknown, RateLimited, UnavailableError
 from raftq.protocol.fields import OnConflict
-from raftq.protocol.idempotency import IdempotencyKey, key_from_caller
+from raftq.protocol.idempotency import IdempotencyKey, key_from_caller, released_key
 from raftq.protocol.options import NewTask, Quota, TaskOptions
 from raftq.protocol.replies import Enqueued
 from raftq.protocol.topics import Bind, Publish
@@ -156,3 +156,12 @@ async def test_a_leader_applies_what_is_committed_before_it_rejects_a_key():
     retry = bench.service.propose(ADD, 0, KEY)
     bench.replica.commit()
     assert await retry == await first
+
+
+@in_virtual_time
+async def test_the_mark_of_a_released_client_is_not_taken_for_a_used_key():
+    bench = upgraded_bench()
+    await execute(bench, ADD, KEY)
+    bench.disk_is_full = True
+    with pytest.raises(DiskFull):
+        await execute(bench, Enqueue("q", [NewTask(task_id(1), b"p")]), released_key(None))

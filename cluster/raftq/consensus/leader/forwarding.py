@@ -25,7 +25,7 @@ from raftq.protocol.errors import (
     RaftqError,
     error_from_code,
 )
-from raftq.protocol.idempotency import IdempotencyKey
+from raftq.protocol.idempotency import IdempotencyKey, ReleasedKey, plain_key, released_key
 from raftq.protocol.replies import Reply
 from raftq.protocol.wire import codec
 
@@ -72,7 +72,11 @@ class Forwarder:
         self._next_id += 1
         call_id = self._next_id
         message = ForwardedCall(
-            call_id, timeout_ms, msgspec.Raw(codec.encode(call)), idempotency_key
+            call_id,
+            timeout_ms,
+            msgspec.Raw(codec.encode(call)),
+            idempotency_key and plain_key(idempotency_key),
+            type(idempotency_key) is ReleasedKey,
         )
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Reply] = loop.create_future()
@@ -142,7 +146,9 @@ class Forwarder:
                 raise NoLeader("this node is starting")
             call = codec.decode_call(bytes(message.call))
             deadline = self._clock() + message.timeout_ms / 1_000
-            served = asyncio.ensure_future(self._handler(call, deadline, message.idempotency_key))
+            key = message.idempotency_key
+            key = released_key(key) if message.is_released else key
+            served = asyncio.ensure_future(self._handler(call, deadline, key))
         except Exception as error:
             self._send_error(peer, message.call_id, error)
             return

@@ -44,7 +44,7 @@ from raftq.protocol.errors import (
 )
 from raftq.protocol.fields import TaskState
 from raftq.protocol.history import MarkSecrets
-from raftq.protocol.idempotency import IdempotencyKey
+from raftq.protocol.idempotency import IdempotencyKey, ReleasedKey, plain_key
 from raftq.protocol.replies import Rejected, Reply
 from raftq.protocol.topics import Publish
 from raftq.protocol.values import SetValue
@@ -190,20 +190,19 @@ class Proposer:
     def _send(self, batch: list[_Waiting]) -> None:
         lease_advance_ms, wall_at_ms = self._clock.stamp()
         commands = [msgspec.Raw(item.command) for item in batch]
-        idempotency_keys = [
-            EntryIdempotencyKey(
-                place,
-                item.idempotency_key.id,
-                item.idempotency_key.age_ms,
-                item.idempotency_key.is_caller_key,
-            )
-            for place, item in enumerate(batch)
-            if item.idempotency_key is not None
-        ]
+        keys: list[EntryIdempotencyKey] = []
+        released_places: list[int] = []
+        for place, item in enumerate(batch):
+            if item.idempotency_key is None:
+                continue
+            if type(item.idempotency_key) is ReleasedKey:
+                released_places.append(place)
+            if key := plain_key(item.idempotency_key):
+                keys.append(EntryIdempotencyKey(place, key.id, key.age_ms, key.is_caller_key))
         version = self._entry_version()
         if version >= Since.CLOCK_STEPS:
             self._send_step(version, wall_at_ms)
-        entry = encode_entry(version, lease_advance_ms, wall_at_ms, commands, idempotency_keys)
+        entry = encode_entry(version, lease_advance_ms, wall_at_ms, commands, keys, released_places)
         self._sent_at.append(self._loop.time())
         self._number += 1
         number = self._number

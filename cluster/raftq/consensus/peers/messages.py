@@ -219,6 +219,8 @@ class ForwardedCall(Struct, array_like=True, frozen=True, tag=20):
     timeout_ms: Annotated[int, Meta(ge=0, le=2**31)]
     call: msgspec.Raw
     idempotency_key: IdempotencyKey | None = None
+    is_released: bool = False
+    """Whether the call comes from a released client. Older nodes skip this field."""
 
 
 class ForwardedReply(Struct, array_like=True, frozen=True, tag=21):

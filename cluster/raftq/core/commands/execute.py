@@ -15,6 +15,7 @@ from raftq.core.commands import (
     lease,
     lifecycle,
     recall,
+    released_clients,
     schedules,
     settings,
     settle,
@@ -102,6 +103,8 @@ def execute_entry(table: Table, entry: Entry, applied: Applied) -> None:
 
     A command with an idempotency key is executed alone. The others are batched where possible.
     """
+    if entry.released_places:
+        entry = released_clients.with_opt_outs(table, entry)
     done = 0
     for key in entry.idempotency_keys:
         if done <= key.place < len(entry.commands):

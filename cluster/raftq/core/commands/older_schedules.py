@@ -1,8 +1,9 @@
-"""Keeps the schedules unlimited that may have opted out before entry version 12.
+"""Keeps the schedules unlimited that may have opted out in the way of raftq 0.3.0.
 
-Such a schedule opts out by having no limit key, so it equals one that is older than its task's
-limit. Like a waiting call, it is bound only by a limit that the cluster did not have before. Saving
-it with another queue, payload or options ends the exemption.
+A released client has saved such a schedule, or it predates entry version 12. It opts out by having
+no limit key, so it equals one that is older than its task's limit. Like a waiting call, it is bound
+only by a limit that the cluster did not have before. The exemption also ends when HTTP or a newer
+client saves it with another queue, payload or options.
 """
 
 from collections.abc import Collection
@@ -10,11 +11,15 @@ from collections.abc import Collection
 from msgspec import structs
 
 from raftq.core.limiting.limiter import Limiter
-from raftq.core.state.schedules import ScheduleEntry
 from raftq.core.state.table import Table
 from raftq.core.tasks.names import function_of
-from raftq.protocol.options import NewTask, Schedule, TaskOptions
-from raftq.protocol.task_limits import UNLIMITED_KEY
+from raftq.protocol.commands import SetSchedule
+from raftq.protocol.options import Schedule, TaskOptions
+from raftq.protocol.task_limits import limit_key_in
+
+
+class ReleasedSetSchedule(SetSchedule, frozen=True):
+    """The command of a released client, while it is executed."""
 
 
 def _task_of(schedule: Schedule) -> tuple[str, str]:
@@ -29,7 +34,7 @@ def _call_of(schedule: Schedule) -> tuple[str, bytes, TaskOptions | None]:
 def exempt_keyless(table: Table, limiter: Limiter) -> None:
     """Exempt the schedules without a limit key, during the upgrade."""
     for row in table.schedules.rows() if limiter.limited_key_count else ():
-        if row.schedule.options is None or row.schedule.options.limit_key is None:
+        if limit_key_in(row.schedule) is None:
             limiter.names.exempt_schedules.add(row.name)
 
 
@@ -42,20 +47,24 @@ def bind(table: Table, limiter: Limiter, tasks: Collection[tuple[str, str]]) -> 
         table.spend(2)
 
 
-def before_change(table: Table, name: str, new: Schedule | None) -> None:
-    """End the exemption of a schedule, unless it keeps its call, as when it is paused."""
-    if not isinstance(table.limiter, Limiter) or (entry := table.schedules.get(name)) is None:
+def before_change(table: Table, name: str, command: SetSchedule | None) -> None:
+    """Begin or end the exemption of a schedule. Pausing it, or saving it again, does neither."""
+    if not isinstance(limiter := table.limiter, Limiter):
         return
-    if new is None or _call_of(new) != _call_of(entry.schedule):
-        table.limiter.names.exempt_schedules.discard(name)
+    entry, exempt = table.schedules.get(name), limiter.names.exempt_schedules
+    old, new = entry and entry.schedule, command and command.schedule
+    if old is None or new is None or _call_of(new) != _call_of(old):
+        exempt.discard(name)
+    if isinstance(command, ReleasedSetSchedule) and limiter.limited_key_count:
+        is_changed = old is None or old != structs.replace(command.schedule, paused=old.paused)
+        if is_changed and limit_key_in(command.schedule) is None:
+            exempt.add(name)
 
 
-def with_exemption(table: Table, entry: ScheduleEntry, task: NewTask) -> NewTask:
-    """Return the task of a tick, which opts out if its schedule is exempt from a declaration."""
+def is_exempt(table: Table, name: str) -> bool:
+    """Return whether a schedule is exempt from a declaration that would cover its calls."""
     names = table.limiter.names if isinstance(table.limiter, Limiter) else None
-    if names is None or entry.name not in names.exempt_schedules:
-        return task
-    if names.declaration(*_task_of(entry.schedule)) is None:
-        return task
-    options = structs.replace(task.options or TaskOptions(), limit_key=UNLIMITED_KEY)
-    return structs.replace(task, options=options)
+    if names is None or name not in names.exempt_schedules:
+        return False
+    entry = table.schedules.get(name)
+    return entry is not None and names.declaration(*_task_of(entry.schedule)) is not None

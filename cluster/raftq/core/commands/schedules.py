@@ -15,6 +15,7 @@ from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.fields import FINISHED_STATES, Overlap, TaskId
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import Done, Rejected
+from raftq.protocol.task_limits import with_opt_out
 from raftq.protocol.versions import Since
 from raftq.protocol.wire import codec
 
@@ -24,7 +25,7 @@ def set_schedule(table: Table, command: SetSchedule) -> Done | Rejected:
     if error is not None:
         return Rejected(InvalidRequest.code, error)
     schedule = command.schedule
-    older_schedules.before_change(table, command.name, schedule)
+    older_schedules.before_change(table, command.name, command)
     if not table.schedules.set(command.name, schedule, command.next_at_ms, table.index):
         return Done(False, table.index)
     table.mix_string(command.name)
@@ -73,7 +74,8 @@ def _enqueue_tick(table: Table, entry: ScheduleEntry, command: FireSchedule) -> 
     """
     if command.task is None:
         return None
-    new = older_schedules.with_exemption(table, entry, command.task)
+    is_exempt = older_schedules.is_exempt(table, command.name)
+    new = with_opt_out(command.task) if is_exempt else command.task
     parts = [EnqueuePart(entry.schedule.queue, [new])]
     overlap = entry.schedule.overlap
     last = None if entry.last_task is None else table.tasks.get_stored(entry.last_task)

@@ -41,11 +41,13 @@ class Entry(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     commands: list[Command]
     idempotency_keys: list[EntryIdempotencyKey] = []
     """The idempotency keys, in the order of their commands. Entries of version 2 have none."""
+    released_places: list[int] = []
+    """The positions of the commands that come from released clients, from version 12 on."""
 
 
 _entry_decoder: Final = msgspec.msgpack.Decoder(Entry)
-_ENTRY_HEADS: Final = (b"\x94", b"\x95")
-"""The first byte of an entry without and with idempotency keys."""
+_ENTRY_HEADS: Final = (b"\x94", b"\x95", b"\x96")
+"""The first byte of an entry with four, five and six fields."""
 _FIELDS_WITHOUT_KEYS: Final = 4
 _FIXINT_END: Final = 128
 """MessagePack encodes a smaller integer as that single byte."""
@@ -72,6 +74,8 @@ def decode_entry(raw: bytes | memoryview) -> Entry:
         has_keys = len(_parts_decoder.decode(raw)) > _FIELDS_WITHOUT_KEYS
         if has_keys:  # Nodes of version 2 would reject this entry.
             raise invalid("an entry of this version has no marks")
+    if entry.released_places and entry.version < Since.TENANT_LIMITS:
+        raise invalid("an entry of this version does not list released clients")
     return entry
 
 
@@ -92,10 +96,13 @@ def encode_entry(
     wall_at_ms: int,
     commands: Sequence[object],
     idempotency_keys: Sequence[EntryIdempotencyKey] = (),
+    released_places: Sequence[int] = (),
 ) -> bytes:
     """Encode a log entry. `commands` are structs, or `msgspec.Raw` of their bytes."""
     fields = [version, lease_advance_ms, wall_at_ms, commands]
-    if idempotency_keys and version >= Since.IDEMPOTENCY:
+    if released_places and version >= Since.TENANT_LIMITS:
+        fields += [idempotency_keys, released_places]
+    elif idempotency_keys and version >= Since.IDEMPOTENCY:
         fields.append(idempotency_keys)
     return encode(fields)
 

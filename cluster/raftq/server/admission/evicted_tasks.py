@@ -52,7 +52,7 @@ from raftq.protocol.errors import (
 )
 from raftq.protocol.fields import TaskState
 from raftq.protocol.history import Erase, RetryTask
-from raftq.protocol.idempotency import IdempotencyKey, key_from_caller
+from raftq.protocol.idempotency import IdempotencyKey, key_from_caller, plain_key
 from raftq.protocol.operations import TASK_ID_FIELD, Admission, Routing, calls_with
 from raftq.protocol.replies import Reply, Settled, SettledTask, TaskStatus
 from raftq.protocol.topics import OverridingPublish, Publish
@@ -196,7 +196,8 @@ class EvictedTasks:
             return await self._ack_again(command, deadline, key, _settled(original.result()))
         second_key = _second_key(key)  # The first key would return the stored `UnknownTask`.
         machine = self.replica.machine
-        is_new = second_key is None or machine.stored_responses.recall(second_key.id) is None
+        stored_key = plain_key(second_key)
+        is_new = stored_key is None or machine.stored_responses.recall(stored_key.id) is None
         if is_new:  # A retry receives its stored response, and needs no parents.
             await self._recall(_parents(command), deadline)
         return await self.submit(command, deadline, second_key)
@@ -323,7 +324,9 @@ def _parents(command: ClientCommand) -> list[bytes]:
 
 def _second_key(key: IdempotencyKey | None) -> IdempotencyKey | None:
     """Return the key of the second proposal, because the rejection is stored under the first."""
-    return key and structs.replace(key, id=key_from_caller(b"recalled", key.id).id)
+    if key is None or plain_key(key) is None:
+        return key
+    return structs.replace(key, id=key_from_caller(b"recalled", key.id).id)
 
 
 def _settled(reply: Reply) -> Settled:

@@ -11,7 +11,7 @@ from msgspec import structs
 
 from raftq.consensus.contract import Replica
 from raftq.protocol.errors import NoLeader, NotLeader, OutcomeUnknown, RaftqError
-from raftq.protocol.idempotency import IdempotencyKey
+from raftq.protocol.idempotency import IdempotencyKey, plain_key
 from raftq.protocol.replies import Rejected, Reply
 from raftq.protocol.wire import codec
 from raftq.server.admission.checks import ClientCommand, response_if_stored
@@ -27,6 +27,7 @@ def answer_retry(
     """Return the first response of a rejected command, or raise the rejection if there is none."""
     if isinstance(rejection, NotLeader | NoLeader):
         raise rejection
+    idempotency_key = plain_key(idempotency_key)
 
     async def answer_after_barrier() -> Reply:
         # A new or deposed leader may not have applied the entry of the first request.

@@ -41,6 +41,8 @@ class ShownSchedule(Struct, frozen=True):
     last_task: UUID | None
     runs: int
     skipped: int
+    is_unlimited: bool
+    """Whether its calls opt out of their task's limit, which HTTP does not show otherwise."""
 
 
 class SchedulePage(Struct, frozen=True):
@@ -59,7 +61,7 @@ def schedule_page(machine: Machine, grant: Grant, wanted: ScheduleSearch) -> Sch
         matches = [x for x in paced(visible, pause, _SCHEDULES_PER_STEP) if _has_words(x, words)]
     page = min(wanted.page, max(len(matches) - 1, 0) // _ROWS)
     shown = paced(matches[page * _ROWS : (page + 1) * _ROWS], pause, _SCHEDULES_PER_STEP)
-    return SchedulePage([*map(_shown, shown)], page, len(matches), len(visible))
+    return SchedulePage([_shown(machine, x) for x in shown], page, len(matches), len(visible))
 
 
 def _has_words(status: ScheduleStatus, words: list[str]) -> bool:
@@ -74,7 +76,7 @@ def _call(schedule: Schedule) -> str:
     return f"{name} {call}" if name and call.startswith("<") else call
 
 
-def _shown(status: ScheduleStatus) -> ShownSchedule:
+def _shown(machine: Machine, status: ScheduleStatus) -> ShownSchedule:
     schedule = status.schedule
     return ShownSchedule(
         name=status.name,
@@ -89,4 +91,5 @@ def _shown(status: ScheduleStatus) -> ShownSchedule:
         last_task=UUID(bytes=status.last_task) if status.last_task else None,
         runs=status.runs,
         skipped=status.skipped,
+        is_unlimited=machine.is_unlimited(status),
     )

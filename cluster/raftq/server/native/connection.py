@@ -35,7 +35,7 @@ from raftq.protocol.errors import (
     UnsupportedVersion,
 )
 from raftq.protocol.events import Subscribed
-from raftq.protocol.idempotency import IdempotencyKey
+from raftq.protocol.idempotency import IdempotencyKey, released_key
 from raftq.protocol.operations import CHANGES_NOTHING, METHODS
 from raftq.protocol.replies import Done, HelloReply, Reply
 from raftq.protocol.versions import NATIVE_PROTOCOL_VERSION
@@ -50,7 +50,7 @@ from raftq.server.monitoring.metrics import Metrics
 from raftq.server.native.hidden_fields import HiddenFields, hidden_fields
 from raftq.server.native.subscriptions import METHODS as EVENT_METHODS
 from raftq.server.native.subscriptions import NativeSubscriptions
-from raftq.server.opt_outs import ABOUT_SAVED_CALLS, add_opt_outs, execute_hiding_opt_outs
+from raftq.server.opt_outs import ABOUT_SAVED_CALLS, execute_hiding_opt_outs
 from raftq.server.retries import RETRYABLE_ERRORS
 from raftq.server.scopes import execute_as
 from raftq.server.service import Service, wait_seconds
@@ -354,12 +354,12 @@ class NativeConnection:
             return
         deadline = started_at + timeout_ms / 1_000 + wait_seconds(call)
         idempotency_key = request.idempotency_key or self._service.idempotency_key_for(call)
+        if self._is_released:
+            idempotency_key = released_key(idempotency_key)
         size_bytes = 0
         try:
             self.grant.require_call(name, call)
             size_bytes = self._memory.start_call(call, len(request.params))
-            if self._is_released:
-                call = add_opt_outs(call, self._service.machine)
             is_older = self._is_released or self._hidden
             needs_task = self.grant.queues or (is_older and self._needs_translation(call))
             answer = None if needs_task else self._service.begin(call, deadline, idempotency_key)
@@ -413,9 +413,7 @@ class NativeConnection:
             await service.catch_up(deadline)
             call = self._hidden.restore(call, service.machine)
         if self._is_released:
-            return await execute_hiding_opt_outs(
-                self.grant, service, call, deadline, key, is_released=True
-            )
+            return await execute_hiding_opt_outs(self.grant, service, call, deadline, key)
         return await execute_as(self.grant, service, call, deadline, key)
 
     def _on_answer(

@@ -1,12 +1,16 @@
-"""A node exempts a released client's keyless calls from declarations, and no other calls."""
+"""A released client's keyless calls are exempt from declarations, and no other calls are."""
 
 from uuid import uuid4
 
+import msgspec
 import pytest
 from tests.support.compatibility.message_types import types_within
+from tests.support.state_machine.machines import Driver
 
+from raftq.core.commands.released_clients import with_opt_outs
 from raftq.protocol import commands
 from raftq.protocol.commands import Enqueue, EnqueuePart, SetLimit, new_tasks
+from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.groups import SpreadQueue, SpreadSettings
 from raftq.protocol.operations import OPERATIONS
 from raftq.protocol.options import KeyLimit, NewTask, TaskOptions
@@ -18,10 +22,10 @@ from raftq.protocol.task_limits import (
     LimitedTask,
     WithdrawLimit,
 )
+from raftq.protocol.topics import Bind
+from raftq.protocol.versions import ENTRY_VERSION, Since
+from raftq.protocol.wire.entries import Entry, decode_entry, encode_entry, entry_version
 from raftq.protocol.wire.envelope import call_payload
-from raftq.server import opt_outs
-from raftq.server.opt_outs import add_opt_outs
-from raftq.testing.memory.broker import MemoryBroker
 
 EXPORT = LimitedTask("q", "export")
 DECLARATION = DeclareLimit("api", KeyLimit(1), NO_LIMIT, [EXPORT])
@@ -49,10 +53,16 @@ def call_of(function="export", task_id=None, **options):
 
 
 def machine_after(*executed):
-    broker = MemoryBroker(start_at_ms=1_800_000_000_000)
-    for command in executed:
-        broker.execute(command)
-    return broker._machine
+    driver = Driver()
+    driver.apply(*executed)
+    return driver.machine
+
+
+def add_opt_outs(command, machine):
+    entry = Entry(ENTRY_VERSION, 0, 0, [command, command], released_places=[1])
+    current, released = with_opt_outs(machine._table, entry).commands
+    assert current is command
+    return released
 
 
 def key_after(machine, task, queue="q"):
@@ -90,25 +100,50 @@ def test_only_keyless_calls_with_the_declared_name_and_queue_opt_out():
 
 
 @pytest.mark.parametrize(
-    ("executed", "key_with_backlog"),
-    [
-        ([DECLARATION], UNLIMITED_KEY),
-        ([SetLimit("export", KeyLimit(1))], None),
-        ([DECLARATION, WithdrawLimit([EXPORT])], None),
-    ],
+    "executed", [[SetLimit("export", KeyLimit(1))], [DECLARATION, WithdrawLimit([EXPORT])]]
 )
-def test_an_undeclared_limit_gives_no_key_to_a_large_backlog(
-    executed, key_with_backlog, monkeypatch
-):
-    monkeypatch.setattr(opt_outs, "_UNDECLARED_BACKLOG_MAX", 2)
-    assert key_after(machine_after(*executed), call_of()) == UNLIMITED_KEY
-    backlog = Enqueue("q", [call_of(), NewTask(uuid4().bytes, b"", delay_ms=60_000)])
-    assert key_after(machine_after(*executed, backlog), call_of()) == key_with_backlog
+def test_a_call_gets_no_key_without_a_declaration(executed):
+    assert key_after(machine_after(*executed), call_of()) is None
+
+
+@pytest.mark.parametrize("is_same_entry", [False, True])
+@pytest.mark.parametrize("is_new_limit", [False, True])
+@pytest.mark.parametrize(("is_released", "started"), [(True, 3), (False, 1)])
+def test_calls_right_after_the_first_declaration(is_same_entry, is_new_limit, is_released, started):
+    driver, calls = Driver(), Enqueue("q", [call_of() for _ in range(3)])
+    if not is_new_limit:
+        driver.one(SetLimit("api", KeyLimit(1)))
+    if not is_same_entry:
+        driver.one(DECLARATION)
+    entry = [DECLARATION, calls] if is_same_entry else [calls]
+    driver.apply(*entry, released=[len(entry) - 1] if is_released else [])
+    assert len(driver.lease_numbers(10)) == started
+
+
+def test_a_new_limit_binds_the_calls_before_it_in_its_entry():
+    driver = Driver()
+    driver.apply(Enqueue("q", [call_of() for _ in range(3)]), DECLARATION, released=[0])
+    assert len(driver.lease_numbers(10)) == 1
+
+
+def test_a_binding_opts_out_unless_it_is_only_repeated():
+    bind = Bind("q", "orders.*", options=TaskOptions(name="export"))
+    assert add_opt_outs(bind, machine_after(DECLARATION)).options.limit_key == UNLIMITED_KEY
+    assert add_opt_outs(bind, machine_after(DECLARATION, bind)) == bind
+    assert add_opt_outs(bind, machine_after()) == bind
+
+
+def test_only_entries_of_version_12_list_released_clients():
+    older = Since.TENANT_LIMITS - 1
+    assert encode_entry(older, 0, 0, [], released_places=[0]) == encode_entry(older, 0, 0, [])
+    with pytest.raises(InvalidRequest, match="released clients"):  # Older nodes reject it too.
+        decode_entry(msgspec.msgpack.encode([older, 0, 0, [], [], [0]]))
+    raw = encode_entry(Since.TENANT_LIMITS, 0, 0, [], released_places=[0])
+    assert (entry_version(raw), decode_entry(raw).released_places) == (Since.TENANT_LIMITS, [0])
 
 
 def test_a_spread_task_gets_no_key_that_would_move_it_to_the_home_group():
     spread = SpreadQueue(SpreadSettings("q", 0))
-    assert key_after(machine_after(spread, SetLimit("export", KeyLimit(1))), call_of()) is None
     machine = machine_after(DECLARATION, spread)
     assert key_after(machine, call_of(task_id=in_group(bytes(16), 1))) is None
     assert key_after(machine, call_of(task_id=in_group(bytes(16), 0))) == UNLIMITED_KEY
