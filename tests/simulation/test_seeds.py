@@ -31,6 +31,7 @@ FOUND_IN_SIMULATOR: Final = (
     ("graceful-cancel", 3, 3),  # The scenario did not expect the empty retry of a requeued lease.
     ("home-outage", 5, 3),  # The check did not expect the current state from a retried enqueue.
     ("rot-in-use", 5, 0),  # Each node stops by itself, so the damage is the only fault.
+    ("blocking-install", 3, 200),  # The log outgrew what a leader keeps for a follower.
 )
 """Runs that once showed a bug in a scenario or a check."""
 

@@ -69,6 +69,9 @@ _RESTARTS: Final = SimPlan(
 _NO_LOAD: Final = Load(producers=0, workers=0, runners=0, readers=0)
 _IDLE: Final = replace(_PLAN, load=Load(producers=1, workers=0, runners=0, pause=0.5))
 _SPARSE: Final = replace(_PLAN, load=Load(producers=1, workers=1, pause=0.3))
+_INSTALLING: Final = replace(_SPARSE, settings=replace(_BUSY_LOG, snapshot_entries=100))
+"""An install lasts 150 to 270 entries. That makes a snapshot due, but stays below the fourfold
+threshold up to which a leader postpones it."""
 _SILENCED: Final = replace(
     _SPARSE, wall_error_ms=connections.WALL_ERROR_MS, goals=(Goal.DEAD_CONNECTION,)
 )
@@ -143,12 +146,12 @@ SCENARIOS: Final[dict[str, Scenario | groups.GroupScenario]] = {
     "long-install": Scenario(
         "a follower takes 12 s to install a snapshot",
         connections.long_install,
-        _reaching(Goal.SCRIPTED_FAULT, replace(_SPARSE, settings=_BUSY_LOG)),
+        _reaching(Goal.SCRIPTED_FAULT, _INSTALLING),
     ),
     "blocking-install": Scenario(
         "as long-install, and the follower's event loop is blocked",
         partial(connections.long_install, is_blocking=True),
-        _reaching(Goal.SCRIPTED_FAULT, replace(_SPARSE, settings=_BUSY_LOG)),
+        _reaching(Goal.SCRIPTED_FAULT, _INSTALLING),
     ),
     "bad-disks": Scenario(
         "disks are slow, full or fail, or lose files", random_faults.bad_disks, _delaying_acks()
