@@ -1,5 +1,7 @@
 """Checks that no lease exceeds a limit key, a limit for each fair key or an override.
 
+A call that opts out must also never be parked, unless its task has had an override.
+
 The input is the log: the commands that changed limits, and the state transitions of the tasks.
 Their order within one entry is unknown. The leases of an entry that changes a limit are therefore
 counted but not checked, and a declaration may or may not cover the calls that its entry creates.
@@ -15,6 +17,7 @@ from raftq.protocol.fields import TaskState
 from raftq.protocol.options import KeyLimit, Rate
 from raftq.protocol.task_limits import (
     NO_LIMIT,
+    UNLIMITED_KEY,
     DeclareLimit,
     SetOverride,
     WithdrawLimit,
@@ -31,6 +34,8 @@ class LimitedCall(NamedTuple):
     name: str
     limit_key: str | None
     fair_key: str | None
+    is_released: bool = False
+    """Whether a released client makes the call, so that having no key opts out of a declaration."""
 
 
 class LogEntry(NamedTuple):
@@ -63,6 +68,7 @@ class _Rules:
         self._limits: dict[_Subject, KeyLimit] = {}
         self._per_fair_key: dict[str, KeyLimit] = {}
         self._declared: dict[tuple[str, str], _Declaration] = {}
+        self.ever_overridden: set[tuple[str, str]] = set()
 
     def apply(self, command: LimitCommand, index: int) -> None:
         match command:
@@ -80,6 +86,11 @@ class _Rules:
                         self._declared[name] = replace(old, before=min(old.before, index))
             case SetOverride(queue, name, limit, fair_key):
                 self._limits[_Subject((queue, name), fair_key)] = limit
+                self.ever_overridden.add((queue, name))
+
+    def is_declared(self, call: LimitedCall) -> bool:
+        declared = self._declared.get((call.queue, call.name))
+        return declared is not None and declared.before == inf
 
     def _declare(self, command: DeclareLimit, index: int) -> None:
         after = index if _Subject(command.key) in self._limits else 0
@@ -112,6 +123,7 @@ def check_limits(
     changes = [(index, x) for index in sorted(entries) for x in entries[index].limit_changes]
     changes.reverse()
     created: dict[bytes, int] = {}
+    calls, uncertain = dict(calls), set[bytes]()
     leased: dict[bytes, None] = {}
     starts_ms: dict[_Subject, list[int]] = {}
     for move in moves:
@@ -121,7 +133,14 @@ def check_limits(
             starts_ms.clear()
         if move.task_id not in calls:
             continue
-        created.setdefault(move.task_id, move.index)
+        if move.task_id not in created:
+            created[move.task_id], call = move.index, calls[move.task_id]
+            if call.is_released and move.index == changed_index:
+                uncertain.add(move.task_id)
+            if move.task_id in uncertain or (call.is_released and rules.is_declared(call)):
+                calls[move.task_id] = call._replace(limit_key=UNLIMITED_KEY)
+        if move.state is TaskState.BLOCKED and move.task_id not in uncertain:
+            yield from _check_parking(move, calls[move.task_id], rules)
         leased.pop(move.task_id, None)
         if move.state is not TaskState.LEASED:
             continue
@@ -138,6 +157,12 @@ def check_limits(
                 times_ms.append(entries[move.index].wall_at_ms)
                 if _exceeds(limit.rate, times_ms):
                     yield _violation("over-rate", move, subject, f"{limit} at {times_ms[-8:]}")
+
+
+def _check_parking(move: Move, call: LimitedCall, rules: _Rules) -> Iterator[Violation]:
+    if call.limit_key == UNLIMITED_KEY and (call.queue, call.name) not in rules.ever_overridden:
+        text = f"entry {move.index} parked task {move.task_id.hex()}, which opts out of its limit"
+        yield Violation("opt-out-parked", text)
 
 
 def _exceeds(rate: Rate, times_ms: list[int]) -> bool:

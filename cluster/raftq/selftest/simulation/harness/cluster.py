@@ -9,6 +9,7 @@ from functools import partial
 from itertools import islice
 from typing import Final, TypeAlias
 
+from raftq.client.transport.credentials import ClientCredentials
 from raftq.consensus.guards.elector import Elector
 from raftq.consensus.leader import proposer
 from raftq.consensus.state_machine.offline import replay_directory
@@ -22,7 +23,7 @@ from raftq.selftest.checks.task_limits import LimitedCall, check_limits
 from raftq.selftest.checks.task_model import check_moves
 from raftq.selftest.history import History
 from raftq.selftest.observations import AppliedEntry
-from raftq.selftest.patching import Patch, patched
+from raftq.selftest.patching import Patch, patched, wrapping
 from raftq.selftest.simulation.environment.disk import ProcessFiles
 from raftq.selftest.simulation.environment.event_loop import SimClock, World, new_process
 from raftq.selftest.simulation.environment.goals import Goal
@@ -56,6 +57,7 @@ _SYNC_SECONDS: Final = 1.0
 
 _LEASE_DRIFT: Final = 0.021
 
+RELEASED_HOST: Final = "released"
 _FREQUENT_ACK_DELAYS: Final[list[Patch]] = [
     (proposer, "ACK_DELAY_SECONDS", 0.05),
     (limits, "DELAYED_ACK_LEASE_MS_MIN", 500),
@@ -375,6 +377,12 @@ def _hashes(machine: Machine) -> tuple[str, str]:
     return machine.state_hash, machine.content_hash()
 
 
+def _hello(hello_params: Callable[..., list[object]], credentials: object, name: str) -> object:
+    """Let the client on `RELEASED_HOST` introduce itself as those up to raftq 0.3.0 do."""
+    version, current_name, *token = hello_params(credentials, name)
+    return [version, name if name.startswith(f"{RELEASED_HOST}.") else current_name, *token]
+
+
 @contextmanager
 def simulating(cluster: SimCluster, observing: Callable[[], list[Patch]]) -> Generator[None]:
     """Redirect production code to a cluster's world, and tear that down after the block."""
@@ -384,7 +392,7 @@ def simulating(cluster: SimCluster, observing: Callable[[], list[Patch]]) -> Gen
     try:
         with (
             replaced(cluster.world, cluster.files_of, cluster.plan.limits),
-            patched([*delays, *observing()]),
+            patched([*delays, wrapping(ClientCredentials, "hello_params", _hello), *observing()]),
         ):
             try:
                 yield

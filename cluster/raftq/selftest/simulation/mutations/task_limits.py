@@ -1,5 +1,6 @@
 """Mutations of limits by task name, limits for each fair key, and overrides."""
 
+from raftq.core.commands import released_clients
 from raftq.core.limiting import limiter as limiter_module
 from raftq.core.limiting.gates import PLENTY, Meter
 from raftq.core.limiting.limiter import Limiter
@@ -25,6 +26,16 @@ def _limit_rate() -> list[Patch]:
 @mutation("limit-name", "a declaration does not bind keyless calls", "tenants")
 def _limit_name() -> list[Patch]:
     return returning(TaskNames, "declare", None)
+
+
+@mutation(
+    "limit-opt-out",
+    "a declaration binds the keyless calls of released clients",
+    "tenants",
+    rule="opt-out-parked",
+)
+def _limit_opt_out() -> list[Patch]:
+    return returning(released_clients, "limit_key_in", "")
 
 
 @mutation("limit-override", "an override binds no call", "tenants")

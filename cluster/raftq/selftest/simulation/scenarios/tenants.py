@@ -25,9 +25,9 @@ from raftq.protocol.task_limits import (
 from raftq.protocol.versions import Since
 from raftq.protocol.wire.envelope import call_payload
 from raftq.selftest.checks.task_limits import LimitCommand, LimitedCall
-from raftq.selftest.simulation.harness.cluster import SimCluster
+from raftq.selftest.simulation.harness.cluster import RELEASED_HOST, SimCluster
 from raftq.selftest.simulation.scenarios.cluster_faults import wait_until
-from raftq.selftest.simulation.scenarios.workloads import run_with_restarts
+from raftq.selftest.simulation.scenarios.workloads import repeated, run_with_restarts
 from raftq.selftest.workload import ClientContext
 
 LIMITS: Final = {"PARKED_PER_COMMAND_MAX": 6, "PARKED_PER_TURN": 3}
@@ -44,6 +44,7 @@ async def tenants(cluster: SimCluster) -> None:
     """No lease exceeds a limit, and every task finishes."""
     cluster.other_queues.update(_QUEUES)
     users = _Users(cluster)
+    cluster.start_client(RELEASED_HOST, repeated(cluster, users.use_old_client))
     await run_with_restarts(cluster, [users.operate, users.produce, *[users.work] * 3])
     users.are_done = True
     while left := _unfinished_count(cluster):
@@ -98,14 +99,27 @@ class _Users:
             with suppress(RaftqError):  # The enqueue of that task may have failed.
                 await context.client.cancel_many([random.choice(list(calls)[-30:])])
 
-    def _new_task(self, context: ClientContext, queue: str) -> NewTask:
+    async def use_old_client(self, context: ClientContext) -> None:
+        """Make keyless calls, which opt out, and save a keyless schedule that never becomes due."""
+        await context.pause(0.15)
+        if self.are_done:
+            return
+        queue, name = context.random.choice(_QUEUES), context.random.choice(_NAMES)
+        await context.client.enqueue_many(queue, [self._new_task(context, queue, is_released=True)])
+        if context.random.random() < 0.2:
+            await context.client.set_schedule(name, queue, call_payload(name, [], {}), every="1d")
+
+    def _new_task(
+        self, context: ClientContext, queue: str, *, is_released: bool = False
+    ) -> NewTask:
         """Return a call. One without any key is stored as a packed row."""
         random = context.random
         call = LimitedCall(
             queue,
             random.choice(_NAMES),
-            limit_key=random.choice((*[None] * 9, *_KEYS, UNLIMITED_KEY)),
+            limit_key=None if is_released else random.choice((*[None] * 9, *_KEYS, UNLIMITED_KEY)),
             fair_key=random.choice((None, None, _TENANTS[0], *_TENANTS)),
+            is_released=is_released,
         )
         options = TaskOptions(limit_key=call.limit_key, fair_key=call.fair_key)
         task = NewTask(
