@@ -52,8 +52,8 @@ def before_change(table: Table, name: str, command: SetSchedule | None) -> None:
     if not isinstance(limiter := table.limiter, Limiter):
         return
     entry, exempt = table.schedules.get(name), limiter.names.exempt_schedules
-    old, new = entry and entry.schedule, command and command.schedule
-    if old is None or new is None or _call_of(new) != _call_of(old):
+    old = None if entry is None else entry.schedule
+    if old is None or command is None or _call_of(command.schedule) != _call_of(old):
         exempt.discard(name)
     if isinstance(command, ReleasedSetSchedule) and limiter.limited_key_count:
         is_changed = old is None or old != structs.replace(command.schedule, paused=old.paused)
