@@ -124,7 +124,7 @@ DERIVED = {
     "LeaseTimers._by_token": "It is the same object as `TaskStore.by_token`.",
     "LeaseTimers._newest": _CACHE,
     "KeyedTimers._entries": _unordered,
-    "KeyedTimers.heap": lambda timers, heap: {x for x in heap if timers.get(x[1]) == x[0]},
+    "KeyedTimers.heap": lambda timers, heap: {x for x in heap if timers.get(x.key) == x.at_ms},
     "QueueCounts.by_queue": _unordered,
     "QueueCounts._queue_of": _unordered,
     "DurableTasks.watchers": _unordered,

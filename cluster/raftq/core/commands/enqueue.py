@@ -116,6 +116,8 @@ def _enqueue_unplanned(table: Table, queue: str, tasks: Sequence[NewTask]) -> bo
     ids, batch_size = [new.id for new in tasks], limits.NEW_AT_ONCE
     if len(set(ids)) < len(ids) or needs_plan(table, queue, tasks):
         return False
+    if len(ids) > limits.NEW_OBJECTS_AT_ONCE and not _is_plain(tasks[0].options):
+        batch_size = min(batch_size, limits.NEW_OBJECTS_AT_ONCE)
     # `_store` returns None for an existing id, but earlier batches would already be stored by then.
     if len(ids) > batch_size and table.tasks.has_any(ids):
         return False

@@ -23,6 +23,13 @@ class GateId(Struct, array_like=True, frozen=True, order=True, gc=False):
     """The limit key, or the name of the task."""
 
 
+class TenantId(Struct, frozen=True, order=True, gc=False):
+    """A tenant at a gate. Unlike a tuple, it is not tracked by the garbage collector."""
+
+    gate_id: GateId
+    tenant: str
+
+
 class Meter(Struct, gc=False, eq=False):
     """The use of one limit. A missing bucket is full."""
 

@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from raftq.core.limiting.gates import GateId, counts_tenant, tenant_free, total_free
+from raftq.core.limiting.gates import GateId, TenantId, counts_tenant, tenant_free, total_free
 from raftq.core.limiting.lanes import Lane
 from raftq.core.limiting.limiter import Limiter
 from raftq.core.limiting.old_parking import OldParking
@@ -52,7 +52,7 @@ def _check_gates(limiter: Limiter, holders: list[TaskRecord]) -> None:
     for gate in limiter.gates.values():
         for tenant, meter in gate.tenants.items():
             assert meter.leased == leased.pop((gate.id, tenant), 0), f"{gate.id} miscounts a tenant"
-            has_timer = limiter.tenant_timers.get((gate.id, tenant)) is not None
+            has_timer = limiter.tenant_timers.get(TenantId(gate.id, tenant)) is not None
             assert meter.leased or has_timer, f"a tenant of {gate.id} would never be evicted"
         total = totals.pop(gate.id, 0)
         assert gate.meter.leased == total, f"{gate.id} miscounts its leases"
@@ -60,8 +60,8 @@ def _check_gates(limiter: Limiter, holders: list[TaskRecord]) -> None:
         assert is_needed or total, f"{gate.id} is unused"
         assert is_needed or not limiter.names.leading_to(gate.id), f"{gate.id} keeps its names"
     assert not leased and not totals, "a lease is not counted"
-    for (gate_id, tenant), _ in limiter.tenant_timers.rows():
-        assert tenant in limiter.gates[gate_id].tenants, "an evicted tenant has a timer"
+    for key, _ in limiter.tenant_timers.rows():
+        assert key.tenant in limiter.gates[key.gate_id].tenants, "an evicted tenant has a timer"
     assert all(GateId("", key) in limiter.gates for key in limiter.names.by_key), "a stale name"
     overrides = [
         len(x.overrides) + (x.limit != NO_LIMIT) for x in limiter.gates.values() if x.id.queue
@@ -96,7 +96,7 @@ def _check_places(limiter: Limiter, lanes: list[Lane], tasks: list[TaskRecord]) 
 def _check_progress(limiter: Limiter, lane: Lane, now_ms: int) -> None:
     """No task is stranded: it waits for a lease to end, for a timer or for a delegate."""
     for tenant, share in lane.shares.items():
-        timers = [limiter.tenant_timers.get((gate.id, tenant)) for gate in lane.gates]
+        timers = [limiter.tenant_timers.get(TenantId(gate.id, tenant)) for gate in lane.gates]
         if any(at_ms is not None and at_ms <= now_ms for at_ms in timers):
             continue  # The next entry updates the share.
         assert share.is_open == (tenant_free(lane.gates, tenant, now_ms) > 0), "a stale share"

@@ -20,6 +20,7 @@ from raftq.core.limiting.gates import (
     Gate,
     GateId,
     Meter,
+    TenantId,
     counts_tenant,
     tenant_free,
     tenant_limits,
@@ -57,7 +58,7 @@ class Limiter:
     Args:
         now_ms: Returns the wall time.
         task_at: Returns the task with a line number.
-        slot_holders: Returns the tasks whose leases count towards limits.
+        slot_holders: Returns the tasks whose leases count towards limits, and may pause if told so.
         weights: Returns the weights of the fair keys of a queue.
         unpark: Makes the parked task with a line number ready.
         notify: Reports that more tasks of a queue can be leased.
@@ -69,7 +70,7 @@ class Limiter:
         *,
         now_ms: Callable[[], int],
         task_at: Callable[[int], TaskRecord],
-        slot_holders: Callable[[], Iterable[TaskRecord]],
+        slot_holders: Callable[[bool], Iterable[TaskRecord]],
         weights: Callable[[str], Mapping[str, int]],
         unpark: Callable[[int], None],
         notify: Callable[[str], None],
@@ -87,7 +88,7 @@ class Limiter:
         self.names = TaskNames()
         self.lanes = Lanes()
         self.gate_timers = KeyedTimers[GateId]()
-        self.tenant_timers = KeyedTimers[tuple[GateId, str]]()
+        self.tenant_timers = KeyedTimers[TenantId]()
         """When a waiting tenant gets its next token, or else when an idle one is evicted."""
         self.limited_key_count = self.override_count = self.tenant_count = 0
 
@@ -330,7 +331,7 @@ class Limiter:
             else:  # It equals a new meter.
                 self._evict_tenant(gate, tenant)
         if due_ms or self.tenant_timers.heap:
-            self.tenant_timers.set((gate.id, tenant), due_ms)
+            self.tenant_timers.set(TenantId(gate.id, tenant), due_ms)
 
     def _evict_tenant(self, gate: Gate, tenant: str) -> None:
         del gate.tenants[tenant]
@@ -386,7 +387,7 @@ class Limiter:
     def _retire(self, gate: Gate) -> None:
         """Detach the task names from a gate without limits and lanes, and remove it if unused."""
         if names := self.names.leading_to(gate.id):
-            for task in self._holders_among(set(names)):
+            for task in self._holders_among(set(names), may_pause=False):
                 gates = self.gates_of(task)
                 has_own_key = task.extras is not None and task.extras.options.limit_key is not None
                 if gate in gates and (gate.id.queue or not has_own_key):
@@ -395,8 +396,10 @@ class Limiter:
         if not gate.meter.leased:
             self.gates.pop(gate.id, None)
 
-    def _holders_among(self, names: Collection[tuple[str, str]]) -> list[TaskRecord]:
-        holders = [x for x in self._slot_holders() if (x.queue, x.label.name) in names]
+    def _holders_among(
+        self, names: Collection[tuple[str, str]], *, may_pause: bool
+    ) -> list[TaskRecord]:
+        holders = [x for x in self._slot_holders(may_pause) if (x.queue, x.label.name) in names]
         return sorted(holders, key=line_number_of)
 
     # Changes of the limits
@@ -407,7 +410,9 @@ class Limiter:
 
         `lanes` must include all in which the gates of a task change. None may lose its last gate.
         """
-        holders = [(task, self.gates_of(task)) for task in self._holders_among(names)]
+        holders = [
+            (task, self.gates_of(task)) for task in self._holders_among(names, may_pause=True)
+        ]
         for task, before in holders:
             self._count(before, tenant_of(task), -1)
         yield
@@ -432,7 +437,7 @@ class Limiter:
     @contextmanager
     def recounting(self, gate: Gate) -> Generator[None]:
         """Count the overridden leases of a limit key again after its limit per tenant changes."""
-        tasks = self._slot_holders() if self.override_count else ()
+        tasks = self._slot_holders(True) if self.override_count else ()
         holders = [(x, tenant_of(task)) for task in tasks if gate in (x := self.gates_of(task))]
         for gates, tenant in holders:
             self._count_at(gate, gates, tenant, -1)
@@ -505,8 +510,8 @@ class Limiter:
         for _ in range(limits.DUE_PER_ENTRY_MAX):
             if (due := self.tenant_timers.pop_due(now_ms)) is None:
                 break
-            gate = updated[due[0]] = self.gates[due[0]]
-            self.update_tenant(gate, due[1])
+            gate = updated[due.gate_id] = self.gates[due.gate_id]
+            self.update_tenant(gate, due.tenant)
             self._spend(10)
         while (gate_id := self.gate_timers.pop_due(now_ms)) is not None:
             updated[gate_id] = self.gates[gate_id]

@@ -13,9 +13,10 @@ times.
 """
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
 from heapq import heapify, heappop, heappush, heapreplace
 from typing import Final
+
+from msgspec import Struct
 
 from raftq.core.queues.line import ReadyLine
 from raftq.core.queues.number_heap import OBSOLETE_SLACK
@@ -24,8 +25,7 @@ STEP: Final = 1_000_000
 """The step of a key with weight 1. It is a multiple of most common weights."""
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class _Share:
+class _Share(Struct, gc=False, eq=False):
     """One key's tasks and virtual time. A share is never empty."""
 
     virtual: int

@@ -12,9 +12,10 @@ contents.
 
 from array import array
 from collections.abc import Iterator
-from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from typing import Final
+
+from msgspec import Struct
 
 from raftq.core.queues.number_heap import OBSOLETE_SLACK
 from raftq.core.tasks.id_table import SEQUENCE_BITS
@@ -46,13 +47,12 @@ class _Returned:
             self.heap = sorted(members)
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class ReadyLine:
+class ReadyLine(Struct, gc=False, eq=False):
     """The ready tasks of one priority: first the returned ones, then the others in FIFO order.
 
     The first run is stored as two integers, because it is usually the only one. Every other run is
     one 64-bit number in a list of blocks, so the line is never copied as a whole when it grows or
-    drains.
+    drains. Each fair key has a line, so the garbage collector does not track it.
     """
 
     _returned: _Returned | None = None
@@ -60,7 +60,7 @@ class ReadyLine:
     """The first task in FIFO order, or 0. It is never a removed one."""
     _left: int = 0
     """The length of the run that starts at `_first`."""
-    _blocks: "list[array[int]]" = field(default_factory=lambda: [])
+    _blocks: "list[array[int]]" = []
     """The later runs, each packed as (first sequence, length). No block is exhausted."""
     _taken: int = 0
     """The number of consumed runs in the first block."""

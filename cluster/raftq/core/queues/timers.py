@@ -12,6 +12,8 @@ from heapq import heapify, heappop, heappush, heapreplace
 from itertools import takewhile
 from typing import Generic, TypeVar
 
+from msgspec import Struct
+
 from raftq.core.queues.number_heap import OBSOLETE_SLACK, NumberHeap
 from raftq.core.tasks.id_table import SEQUENCE_BITS, SEQUENCE_MAX
 from raftq.core.tasks.task import TaskRecord
@@ -99,18 +101,25 @@ class Timers(Generic[Item]):
         return self._due_of(entry[3]) == entry[:2]
 
 
+class _Timer(Struct, Generic[Key], frozen=True, order=True, gc=False):
+    """Each waiting tenant has one, so the garbage collector does not track it."""
+
+    at_ms: int
+    key: Key
+
+
 class KeyedTimers(Generic[Key]):
     """At most one timer for each key, such as a queue's name. Ties are ordered by key."""
 
     def __init__(self) -> None:
-        self._entries: dict[Key, tuple[int, Key]] = {}
+        self._entries: dict[Key, _Timer[Key]] = {}
         """The valid entries of the heap, so that a rebuild has to create none."""
-        self.heap: list[tuple[int, Key]] = []
+        self.heap: list[_Timer[Key]] = []
         """May hold obsolete entries, but never at the front."""
 
     def get(self, key: Key) -> int | None:
         entry = self._entries.get(key)
-        return None if entry is None else entry[0]
+        return None if entry is None else entry.at_ms
 
     def set(self, key: Key, at_ms: int | None) -> None:
         """Set or move the timer of a key. None cancels it."""
@@ -119,12 +128,12 @@ class KeyedTimers(Generic[Key]):
         if at_ms is None:
             del self._entries[key]
         else:
-            entry = self._entries[key] = (at_ms, key)
+            entry = self._entries[key] = _Timer(at_ms, key)
             heappush(self.heap, entry)
         if len(self.heap) > 4 * len(self._entries):  # Most entries are obsolete.
             self._rebuild()
         dropped = 0
-        while self.heap and self._entries.get(self.heap[0][1]) is not self.heap[0]:
+        while self.heap and self._entries.get(self.heap[0].key) is not self.heap[0]:
             heappop(self.heap)
             dropped += 1
             if dropped > OBSOLETE_SLACK + len(self.heap) // 16:  # A rebuild is faster by now.
@@ -137,8 +146,8 @@ class KeyedTimers(Generic[Key]):
         heapify(self.heap)
 
     def set_back(self, by_ms: int, spend: Callable[[int], None]) -> None:
-        for at_ms, key in list(self._entries.values()):
-            self.set(key, max(at_ms - by_ms, 1))
+        for entry in list(self._entries.values()):
+            self.set(entry.key, max(entry.at_ms - by_ms, 1))
             spend(3)
 
     def arm(self, key: Key, at_ms: int) -> None:
@@ -150,17 +159,17 @@ class KeyedTimers(Generic[Key]):
         self.set(key, None)
 
     def next_ms(self) -> int | None:
-        return self.heap[0][0] if self.heap else None
+        return self.heap[0].at_ms if self.heap else None
 
     def pop_due(self, now_ms: int) -> Key | None:
-        if not self.heap or self.heap[0][0] > now_ms:
+        if not self.heap or self.heap[0].at_ms > now_ms:
             return None
-        _, key = self.heap[0]
+        key = self.heap[0].key
         self.disarm(key)
         return key
 
     def rows(self) -> list[tuple[Key, int]]:
-        return sorted([(key, at_ms) for at_ms, key in self._entries.values()])
+        return sorted([(entry.key, entry.at_ms) for entry in self._entries.values()])
 
 
 class LeaseTimers:

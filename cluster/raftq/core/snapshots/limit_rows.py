@@ -6,7 +6,7 @@ from typing import Final, TypeAlias
 
 from msgspec import Struct
 
-from raftq.core.limiting.gates import UNUSED, GateId
+from raftq.core.limiting.gates import UNUSED, GateId, TenantId
 from raftq.core.limiting.lanes import LaneId
 from raftq.core.limiting.limiter import Limiter
 from raftq.core.limiting.task_names import Declaration
@@ -76,7 +76,7 @@ def rows_of(limiter: Limiter) -> Iterator[LimiterRow]:
         yield GateRow(gate_id, gate.limit, gate.meter.bucket, gate.per_tenant, timer_ms)
         for tenant in sorted({**gate.tenants, **gate.overrides}):
             bucket, override = gate.tenants.get(tenant, UNUSED).bucket, gate.overrides.get(tenant)
-            timer_ms = limiter.tenant_timers.get((gate_id, tenant))
+            timer_ms = limiter.tenant_timers.get(TenantId(gate_id, tenant))
             yield TenantRow(gate_id, tenant, override, bucket, timer_ms)
     for queue, declared in sorted(limiter.names.declared.items()):
         for name in sorted(declared):
@@ -104,7 +104,7 @@ def restore_row(limiter: Limiter, row: LimiterRow) -> None:
                 limiter.override_count += 1
             if row.bucket is not None:
                 limiter.meter(gate, row.tenant).bucket = row.bucket
-            limiter.tenant_timers.set((gate.id, row.tenant), row.timer_ms)
+            limiter.tenant_timers.set(TenantId(gate.id, row.tenant), row.timer_ms)
         case DeclarationRow():
             limiter.names.declare(row.queue, row.name, row.declaration)
         case ExemptScheduleRow():

@@ -16,6 +16,8 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
+from itertools import islice
+from typing import Final
 
 from google_crc32c import value as crc32c
 
@@ -70,6 +72,8 @@ from raftq.protocol.fields import TaskState
 from raftq.protocol.options import Quota
 from raftq.protocol.steps import RecordedStep
 from raftq.protocol.versions import ENTRY_VERSIONS_READABLE, Since
+
+_TOKENS_PER_STEP: Final = 1_000
 
 
 def _wait_due(task: TaskRecord) -> tuple[int, int] | None:
@@ -396,10 +400,18 @@ class Table:
             if task.extras is not None:
                 task.extras.blocked_by = None
 
-    def slot_holders(self) -> list[TaskRecord]:
-        """Return the tasks whose leases count towards concurrency limits, in no fixed order."""
-        slotless = self.slotless_tokens
-        return [x for x in self.by_token.values() if x.lease and x.token not in slotless]
+    def slot_holders(self, may_pause: bool = False) -> list[TaskRecord]:
+        """Return the tasks whose leases count towards concurrency limits, in no fixed order.
+
+        This also visits the finished tasks that still have their tokens, which may be many.
+        """
+        slotless, tasks = self.slotless_tokens, iter(self.by_token.values())
+        holders: list[TaskRecord] = []
+        while part := list(islice(tasks, _TOKENS_PER_STEP)):
+            holders += [x for x in part if x.lease and x.token not in slotless]
+            if may_pause:
+                self.spend(len(part))
+        return holders
 
     def _unpark(self, line_number: int) -> None:
         task = self.task_in_line(line_number)
