@@ -23,8 +23,9 @@ TRIM_SECONDS: Final = 5.0
 _SKIP_POLL_SECONDS: Final = 0.0005
 _GC_YOUNG_THRESHOLD: Final = 10_000
 """Allocations between collections of generation 0, each of which takes well under 1 ms."""
-_GC_OLDER_THRESHOLDS: Final = (20, 500)
-"""The collection thresholds of generations 1 and 2."""
+_GC_OLDER_THRESHOLDS: Final = (4, 2_000)
+"""The collection thresholds of generations 1 and 2. The first bounds the pause while the state
+grows, and their product keeps full collections rare."""
 
 
 def collect_garbage_rarely() -> None:
