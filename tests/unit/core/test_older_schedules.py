@@ -131,9 +131,14 @@ def test_a_released_client_exempts_what_it_creates_or_changes(
     assert started_of_three_ticks(calls) == started
 
 
-def test_a_new_limit_binds_the_schedule_of_a_released_client():
+@pytest.mark.parametrize("has_other_limit", [False, True])
+@pytest.mark.parametrize(("is_new", "started"), [(True, 1), (False, 3)])
+def test_only_a_new_limit_binds_the_schedule_of_a_released_client(has_other_limit, is_new, started):
     calls = Calls()
-    calls.one(SetLimit("other", ONE))
+    if has_other_limit:
+        calls.one(SetLimit("other", ONE))
     calls.apply(SetSchedule("often", KEYLESS, 1_000), released=[0])
+    if not is_new:
+        calls.one(SetLimit("export", ONE))
     calls.declare(ONE)
-    assert started_of_three_ticks(calls) == 1
+    assert started_of_three_ticks(calls) == started

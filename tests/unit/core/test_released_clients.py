@@ -100,10 +100,18 @@ def test_only_keyless_calls_with_the_declared_name_and_queue_opt_out():
 
 
 @pytest.mark.parametrize(
-    "executed", [[SetLimit("export", KeyLimit(1))], [DECLARATION, WithdrawLimit([EXPORT])]]
+    "executed", [[SetLimit("export", KeyLimit(1))], [DECLARATION, SetLimit("api", NO_LIMIT)]]
 )
 def test_a_call_gets_no_key_without_a_declaration(executed):
     assert key_after(machine_after(*executed), call_of()) is None
+
+
+def test_renewing_a_withdrawn_declaration_binds_no_call_that_was_made_meanwhile():
+    driver = Driver()
+    driver.apply(DECLARATION, WithdrawLimit([EXPORT]))
+    driver.apply(Enqueue("q", [call_of() for _ in range(3)]), released=[0])
+    driver.one(DECLARATION)
+    assert len(driver.lease_numbers(10)) == 3
 
 
 @pytest.mark.parametrize("is_same_entry", [False, True])

@@ -55,7 +55,7 @@ def before_change(table: Table, name: str, command: SetSchedule | None) -> None:
     old = None if entry is None else entry.schedule
     if old is None or command is None or _call_of(command.schedule) != _call_of(old):
         exempt.discard(name)
-    if isinstance(command, ReleasedSetSchedule) and limiter.limited_key_count:
+    if isinstance(command, ReleasedSetSchedule):
         is_changed = old is None or old != structs.replace(command.schedule, paused=old.paused)
         if is_changed and limit_key_in(command.schedule) is None:
             exempt.add(name)

@@ -46,8 +46,8 @@ def with_opt_outs(table: Table, entry: Entry) -> Entry:
 
     def is_declared(queue: str, name: str | None) -> bool:
         found = limiter.names.declaration(queue, name or "")
-        is_current = found is not None and not found.is_withdrawn and limiter.is_set(found.key)
-        return is_current or (queue, name) in earlier
+        # A withdrawn declaration counts, because renewing it covers the calls since its start.
+        return (found is not None and limiter.is_set(found.key)) or (queue, name) in earlier
 
     for place, command in enumerate(commands):
         if isinstance(command, DeclareLimit):

@@ -69,6 +69,8 @@ class _Rules:
         self._per_fair_key: dict[str, KeyLimit] = {}
         self._declared: dict[tuple[str, str], _Declaration] = {}
         self.ever_overridden: set[tuple[str, str]] = set()
+        self.ever_declared: set[tuple[str, str]] = set()
+        """The declaration of a removed limit lasts until its parked tasks have started."""
 
     def apply(self, command: LimitCommand, index: int) -> None:
         match command:
@@ -89,8 +91,8 @@ class _Rules:
                 self.ever_overridden.add((queue, name))
 
     def is_declared(self, call: LimitedCall) -> bool:
-        declared = self._declared.get((call.queue, call.name))
-        return declared is not None and declared.before == inf
+        """Return whether a call's name has a declaration, even a withdrawn one."""
+        return (call.queue, call.name) in self._declared
 
     def _declare(self, command: DeclareLimit, index: int) -> None:
         after = index if _Subject(command.key) in self._limits else 0
@@ -100,6 +102,7 @@ class _Rules:
             old = self._declared.get((task.queue, task.name))
             covered_after = after if old is None else min(after, old.after)
             self._declared[task.queue, task.name] = _Declaration(command.key, covered_after)
+            self.ever_declared.add((task.queue, task.name))
 
     def of(self, call: LimitedCall, created_index: int) -> dict[_Subject, KeyLimit]:
         """Return everything that a call counts towards, with the limit that applies to it."""
@@ -135,10 +138,10 @@ def check_limits(
             continue
         if move.task_id not in created:
             created[move.task_id], call = move.index, calls[move.task_id]
-            if call.is_released and move.index == changed_index:
-                uncertain.add(move.task_id)
-            if move.task_id in uncertain or (call.is_released and rules.is_declared(call)):
+            if call.is_released and (call.queue, call.name) in rules.ever_declared:
                 calls[move.task_id] = call._replace(limit_key=UNLIMITED_KEY)
+                if move.index == changed_index or not rules.is_declared(call):
+                    uncertain.add(move.task_id)
         if move.state is TaskState.BLOCKED and move.task_id not in uncertain:
             yield from _check_parking(move, calls[move.task_id], rules)
         leased.pop(move.task_id, None)
