@@ -622,6 +622,12 @@ class Machine:
         limiter = self._table.limiter
         return isinstance(limiter, Limiter) and limiter.limited_key_count > 0
 
+    @property
+    def parked_tenants(self) -> int:
+        """The number of tenants with parked tasks. A tenant counts once for each of its lanes."""
+        limiter = self._table.limiter
+        return limiter.lanes.share_count if isinstance(limiter, Limiter) else 0
+
     def is_unlimited(self, status: ScheduleStatus) -> bool:
         """Return whether the calls of a schedule opt out of their task's limit."""
         has_key = limit_key_in(status.schedule) == UNLIMITED_KEY

@@ -13,6 +13,7 @@ from tornado.httputil import HTTPConnection
 from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.consensus.contract import Replica
 from raftq.consensus.peers.network import listen_on
+from raftq.node.runtime import GrowthCollector
 from raftq.protocol.replies import ClusterStatus, HelloReply
 from raftq.protocol.versions import NATIVE_PROTOCOL_VERSION
 from raftq.server.access.authentication import Access, Authenticator
@@ -100,6 +101,7 @@ class Server:
         self._ca = access.ca
         self.use_tls(access.tls)
         self._tick_timer: asyncio.TimerHandle | None = None
+        self._collector = GrowthCollector()
         self.metrics.add_gauge(
             "raftq_connections", "Native connections.", lambda: len(self.native.connections)
         )
@@ -209,6 +211,7 @@ class Server:
         now = loop.time()
         self._dashboard.charts.sample(time.time())
         self.service.problems.backlogs.sample()
+        self._collector.observe(self._replica.machine.parked_tenants)
         if self.native.connections:
             self.native.notify_new_members(self._replica)
         self.metrics.loop_lag.set(max(now - due, 0.0))

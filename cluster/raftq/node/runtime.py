@@ -40,6 +40,23 @@ def collect_garbage_rarely() -> None:
     gc.set_threshold(_GC_YOUNG_THRESHOLD, *_GC_OLDER_THRESHOLDS)
 
 
+class GrowthCollector:
+    """Collects the young generations whenever a kind of object has grown by the usual threshold.
+
+    CPython counts allocations minus deallocations. Parking a tenant frees more objects than it
+    creates, so the new ones would pile up until a single collection visits all of them.
+    """
+
+    def __init__(self) -> None:
+        self._lowest = 0
+
+    def observe(self, count: int) -> None:
+        self._lowest = min(self._lowest, count)
+        if count - self._lowest >= _GC_YOUNG_THRESHOLD:
+            self._lowest = count
+            gc.collect(1)
+
+
 def allow_many_files() -> None:
     """Raise the open-file limit to the hard limit.
 

@@ -19,6 +19,7 @@ from tests.support.asyncs import asynchronous
 from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.node import runtime
 from raftq.node.runtime import (
+    GrowthCollector,
     LoopMonitor,
     MemoryTrimmer,
     allow_many_files,
@@ -109,6 +110,14 @@ def test_growing_heap_triggers_no_full_collection() -> None:
     kept = [[number] for number in range(1_500_000)]
     assert gc.get_stats()[2]["collections"] == before
     assert len(kept) == 1_500_000
+
+
+def test_only_growth_triggers_a_collection_and_never_a_full_one(monkeypatch) -> None:
+    collected, collector = [], GrowthCollector()
+    monkeypatch.setattr(gc, "collect", collected.append)
+    for count, total in [(9_999, 0), (10_000, 1), (19_999, 1), (500, 1), (10_500, 2), (10_500, 2)]:
+        collector.observe(count)
+        assert collected == [1] * total
 
 
 def test_garbage_in_cycles_is_found_while_it_is_young() -> None:

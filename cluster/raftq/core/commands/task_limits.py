@@ -73,10 +73,12 @@ def _set_key_limits(
         _set_limits(table, gate, limit, per_tenant)
     limiter.limited_key_count += gate.is_limited
     if old != per_tenant:
-        tenants = dict.fromkeys(gate.tenants)
+        _update_tenants(table, limiter, gate, list(gate.tenants), old)  # The order has no effect.
         for lane in limiter.lanes.of_gate(gate):
-            tenants.update(dict.fromkeys(lane.shares))
-        _update_tenants(table, limiter, gate, tenants, old)  # Their order has no effect.
+            for tenant in lane.shares:
+                if tenant not in gate.tenants:
+                    limiter.update_tenant(gate, tenant)
+                table.spend(5)
     return True
 
 

@@ -91,6 +91,7 @@ def _check_places(limiter: Limiter, lanes: list[Lane], tasks: list[TaskRecord]) 
         assert lane.delegate not in waiting, "a delegate has no place in its lane"
     assert not any(map(is_parked, waiting.values())), "a parked task is in no lane"
     assert limiter.lanes.task_count == sum(x.size for x in lanes), "parked tasks are miscounted"
+    assert limiter.lanes.share_count == sum(len(x.shares) for x in lanes), "shares are miscounted"
 
 
 def _check_progress(limiter: Limiter, lane: Lane, now_ms: int) -> None:

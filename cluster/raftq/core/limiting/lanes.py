@@ -141,7 +141,7 @@ class Lanes:
         self.by_queue: dict[str, Rotation] = {}
         self.by_gate: dict[GateId, dict[Line, Rotation]] = {}
         self.by_delegate: dict[int, Lane] = {}
-        self.task_count = 0
+        self.task_count = self.share_count = 0
 
     def get(self, lane_id: LaneId) -> Lane | None:
         rotation = self.by_queue.get(lane_id.queue)
@@ -186,6 +186,7 @@ class Lanes:
     def add_share(self, lane: Lane, tenant: str, virtual: int) -> TenantShare:
         """Add a closed share, to which the caller must add a task."""
         share = lane.shares[tenant] = TenantShare(virtual, NumberHeap())
+        self.share_count += 1
         return share
 
     def add(self, lane: Lane, share: TenantShare, number: int) -> None:
@@ -217,6 +218,7 @@ class Lanes:
             return
         lane.set_open(tenant, share, False)
         del lane.shares[tenant]
+        self.share_count -= 1
         if not lane.size:
             self._delete(lane)
 
