@@ -14,7 +14,7 @@ from raftq.core.tasks.spill import keep_in_memory
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import Command
 from raftq.protocol.errors import InvalidRequest, LeadershipLost, NoLeader, NotLeader, RaftqError
-from raftq.protocol.idempotency import IdempotencyKey
+from raftq.protocol.idempotency import IdempotencyKey, ReleasedKey, plain_key
 from raftq.protocol.replies import Rejected, Reply
 from raftq.protocol.versions import ENTRY_VERSION
 from raftq.protocol.wire.entries import EntryIdempotencyKey, encode_entry
@@ -162,9 +162,10 @@ class FakeReplica:
         marks = [
             EntryIdempotencyKey(place, mark.id, mark.age_ms, mark.is_caller_key)
             for place, (_, mark, _) in enumerate(live)
-            if mark is not None
+            if plain_key(mark)
         ]
-        applied = self.apply([command for command, _, _ in live], marks=marks)
+        released = [place for place, (_, mark, _) in enumerate(live) if type(mark) is ReleasedKey]
+        applied = self.apply([command for command, _, _ in live], marks=marks, released=released)
         for (_, _, future), reply in zip(live, applied.replies, strict=True):
             if not future.done():
                 answer = self._machine.answer(reply)
@@ -178,12 +179,13 @@ class FakeReplica:
         commands: list[Command],
         lease_advance_ms: int = 0,
         marks: Sequence[EntryIdempotencyKey] = (),
+        released: Sequence[int] = (),
     ) -> Applied:
         """Apply an entry as if another node had proposed it."""
         self._index += 1
         self.entries.append(commands)
         self.wall_ms += 1
-        raw = encode_entry(ENTRY_VERSION, lease_advance_ms, self.wall_ms, commands, marks)
+        raw = encode_entry(ENTRY_VERSION, lease_advance_ms, self.wall_ms, commands, marks, released)
         applied = self._machine.apply(raw, self._index)
         assert applied.rejected is None
         if self._listener is not None:
