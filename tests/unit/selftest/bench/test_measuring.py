@@ -13,7 +13,7 @@ from raftq.client import AsyncClient
 from raftq.selftest.bench import machine
 from raftq.selftest.bench.failover import Traffic
 from raftq.selftest.bench.load import LoadRun, LoadSpec
-from raftq.selftest.bench.machine import describe_machine
+from raftq.selftest.bench.machine import describe_machine, sync_ms
 from raftq.selftest.bench.profile import hottest, parse_stacks
 from raftq.selftest.bench.stalls import waited_ms
 
@@ -102,8 +102,8 @@ def test_child_is_detected_until_it_exits() -> None:
 def test_the_machine_is_described(tmp_path: Path) -> None:
     details = describe_machine(tmp_path)
     assert all(value not in (None, "") for value in details.values()), details
-    sync_ms = details["fdatasync_ms"]
-    assert isinstance(sync_ms, float) and sync_ms > 0
+    assert isinstance(details["fdatasync_ms"], float)
+    assert sync_ms(tmp_path) > 0  # On a memory file system, the rounded figure can be zero.
 
 
 # ---------------------------------------------------------------- loads
