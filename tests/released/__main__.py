@@ -36,6 +36,7 @@ SAMPLE = (
     "tests/integration/docs/test_tutorial.py",
     "tests/integration/examples/test_orders.py",
     "tests/integration/parity",
+    "tests/integration/server/test_native_protocol.py",
     "tests/unit/app",
     "tests/unit/cli",
     "tests/unit/testing",

@@ -33,7 +33,7 @@ class ReleasedKey(IdempotencyKey, frozen=True):
     """Tells the leader that a call comes from a released client, for `Entry.released_places`.
 
     The key is all that accompanies a call on every route to the log. If the call has none, `id` is
-    empty. Use `plain_key` before storing, sending or looking up a key.
+    empty. Use `plain_key` before sending or looking up a key.
     """
 
 

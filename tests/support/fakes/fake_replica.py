@@ -14,7 +14,7 @@ from raftq.core.tasks.spill import keep_in_memory
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import Command
 from raftq.protocol.errors import InvalidRequest, LeadershipLost, NoLeader, NotLeader, RaftqError
-from raftq.protocol.idempotency import IdempotencyKey, ReleasedKey, plain_key
+from raftq.protocol.idempotency import IdempotencyKey, ReleasedKey
 from raftq.protocol.replies import Rejected, Reply
 from raftq.protocol.versions import ENTRY_VERSION
 from raftq.protocol.wire.entries import EntryIdempotencyKey, encode_entry
@@ -162,7 +162,7 @@ class FakeReplica:
         marks = [
             EntryIdempotencyKey(place, mark.id, mark.age_ms, mark.is_caller_key)
             for place, (_, mark, _) in enumerate(live)
-            if plain_key(mark)
+            if mark is not None
         ]
         released = [place for place, (_, mark, _) in enumerate(live) if type(mark) is ReleasedKey]
         applied = self.apply([command for command, _, _ in live], marks=marks, released=released)

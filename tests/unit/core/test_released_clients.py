@@ -24,7 +24,13 @@ from raftq.protocol.task_limits import (
 )
 from raftq.protocol.topics import Bind
 from raftq.protocol.versions import ENTRY_VERSION, Since
-from raftq.protocol.wire.entries import Entry, decode_entry, encode_entry, entry_version
+from raftq.protocol.wire.entries import (
+    Entry,
+    EntryIdempotencyKey,
+    decode_entry,
+    encode_entry,
+    entry_version,
+)
 from raftq.protocol.wire.envelope import call_payload
 
 EXPORT = LimitedTask("q", "export")
@@ -148,6 +154,13 @@ def test_only_entries_of_version_12_list_released_clients():
         decode_entry(msgspec.msgpack.encode([older, 0, 0, [], [], [0]]))
     raw = encode_entry(Since.TENANT_LIMITS, 0, 0, [], released_places=[0])
     assert (entry_version(raw), decode_entry(raw).released_places) == (Since.TENANT_LIMITS, [0])
+
+
+@pytest.mark.parametrize("version", [Since.TENANT_LIMITS - 1, Since.TENANT_LIMITS])
+def test_an_entry_omits_a_key_that_only_marks_a_released_client(version):
+    keys = [EntryIdempotencyKey(0, b""), EntryIdempotencyKey(1, bytes(16))]
+    raw = encode_entry(version, 0, 0, [DECLARATION, DECLARATION], keys, [0, 1])
+    assert decode_entry(raw).idempotency_keys == keys[1:]
 
 
 def test_a_spread_task_gets_no_key_that_would_move_it_to_the_home_group():

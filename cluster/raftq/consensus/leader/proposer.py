@@ -44,7 +44,7 @@ from raftq.protocol.errors import (
 )
 from raftq.protocol.fields import TaskState
 from raftq.protocol.history import MarkSecrets
-from raftq.protocol.idempotency import IdempotencyKey, ReleasedKey, plain_key
+from raftq.protocol.idempotency import IdempotencyKey, ReleasedKey
 from raftq.protocol.replies import Rejected, Reply
 from raftq.protocol.topics import Publish
 from raftq.protocol.values import SetValue
@@ -193,12 +193,10 @@ class Proposer:
         keys: list[EntryIdempotencyKey] = []
         released_places: list[int] = []
         for place, item in enumerate(batch):
-            if item.idempotency_key is None:
-                continue
-            if type(item.idempotency_key) is ReleasedKey:
-                released_places.append(place)
-            if key := plain_key(item.idempotency_key):
+            if (key := item.idempotency_key) is not None:
                 keys.append(EntryIdempotencyKey(place, key.id, key.age_ms, key.is_caller_key))
+                if type(key) is ReleasedKey:
+                    released_places.append(place)
         version = self._entry_version()
         if version >= Since.CLOCK_STEPS:
             self._send_step(version, wall_at_ms)

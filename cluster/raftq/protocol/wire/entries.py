@@ -98,12 +98,16 @@ def encode_entry(
     idempotency_keys: Sequence[EntryIdempotencyKey] = (),
     released_places: Sequence[int] = (),
 ) -> bytes:
-    """Encode a log entry. `commands` are structs, or `msgspec.Raw` of their bytes."""
+    """Encode a log entry. `commands` are structs, or `msgspec.Raw` of their bytes.
+
+    A key without an id only marks a released client, and is left out.
+    """
     fields = [version, lease_advance_ms, wall_at_ms, commands]
+    keys = [key for key in idempotency_keys if key.id]
     if released_places and version >= Since.TENANT_LIMITS:
-        fields += [idempotency_keys, released_places]
-    elif idempotency_keys and version >= Since.IDEMPOTENCY:
-        fields.append(idempotency_keys)
+        fields += [keys, released_places]
+    elif keys and version >= Since.IDEMPOTENCY:
+        fields.append(keys)
     return encode(fields)
 
 
