@@ -254,7 +254,7 @@ def test_state_machine_matches_the_model(
     )
 
 
-@pytest.mark.parametrize("seed", seeds(20, examples(120)))
+@pytest.mark.parametrize("seed", [*seeds(20, examples(120)), pytest.param(1083, id="credit")])
 def test_backlogs_behind_limits_match_the_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "PARKED_PER_TURN", [2, 3, 100][seed % 3])
     restore_layout(monkeypatch)

@@ -163,6 +163,7 @@ DERIVED = {
     "Lane.rotations": "They are the same objects as in `Lanes.by_queue` and `Lanes.by_gate`.",
     "Lane.gates": lambda _, gates: [gate.id for gate in gates],
     "Lane.shares": _unordered,
+    "Lane.resuming": _unordered,
     "Lane._heap": lambda lane, heap: set(filter(lane._is_current, heap)),
     "LimitKeys._keys": _unordered,
     "_KeyState.parked": _unordered,

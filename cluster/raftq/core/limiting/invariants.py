@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from raftq.core.limiting.gates import GateId, TenantId, counts_tenant, tenant_free, total_free
+from raftq.core.limiting.gates import GateId, TenantId, counts_tenant
 from raftq.core.limiting.lanes import Lane
 from raftq.core.limiting.limiter import Limiter
 from raftq.core.limiting.old_parking import OldParking
@@ -10,6 +10,7 @@ from raftq.core.tasks.task import (
     READY,
     TaskRecord,
     is_parked,
+    is_resuming,
     limit_key_of,
     line_number_of,
     tenant_of,
@@ -78,6 +79,7 @@ def _check_gates(limiter: Limiter, holders: list[TaskRecord]) -> None:
 def _check_places(limiter: Limiter, lanes: list[Lane], tasks: list[TaskRecord]) -> None:
     """Each parked task and each delegate is in the share of its tenant, in its own lane."""
     waiting = {line_number_of(x): x for x in tasks if x.state is READY or is_parked(x)}
+    _check_resuming(limiter, lanes, {number for number, x in waiting.items() if is_resuming(x)})
     for lane in lanes:
         assert lane.size == sum(len(x.numbers) for x in lane.shares.values()) > 0
         assert sorted(lane.fronts) == sorted(x.numbers.first() for x in lane.shares.values())
@@ -94,13 +96,25 @@ def _check_places(limiter: Limiter, lanes: list[Lane], tasks: list[TaskRecord]) 
     assert limiter.lanes.share_count == sum(len(x.shares) for x in lanes), "shares are miscounted"
 
 
+def _check_resuming(limiter: Limiter, lanes: list[Lane], resuming: set[int]) -> None:
+    in_lanes: set[int] = set()
+    for lane in lanes:
+        found = {x: resuming.intersection(share.numbers) for x, share in lane.shares.items()}
+        found = {tenant: numbers for tenant, numbers in found.items() if numbers}
+        assert found == {x: set(lane.resuming[x]) for x in lane.resuming}, "a wrong resuming task"
+        fronts = [min(found[tenant]) for tenant in found if lane.shares[tenant].is_open]
+        assert sorted(lane.resuming_fronts) == sorted(fronts), "a wrong first resuming task"
+        in_lanes.update(*found.values())
+    assert limiter.lanes.resuming == in_lanes, "resuming tasks are miscounted"
+
+
 def _check_progress(limiter: Limiter, lane: Lane, now_ms: int) -> None:
     """No task is stranded: it waits for a lease to end, for a timer or for a delegate."""
     for tenant, share in lane.shares.items():
         timers = [limiter.tenant_timers.get(TenantId(gate.id, tenant)) for gate in lane.gates]
         if any(at_ms is not None and at_ms <= now_ms for at_ms in timers):
             continue  # The next entry updates the share.
-        assert share.is_open == (tenant_free(lane.gates, tenant, now_ms) > 0), "a stale share"
+        assert share.is_open == lane.admits_tenant(tenant, now_ms), "a stale share"
         for gate, at_ms in zip(lane.gates, timers, strict=True):
             meter = gate.tenants.get(tenant)
             token_at_ms = meter and meter.token_at_ms(gate.limit_of(tenant), now_ms)
@@ -108,6 +122,6 @@ def _check_progress(limiter: Limiter, lane: Lane, now_ms: int) -> None:
     for gate in lane.gates:
         token_at_ms = gate.meter.token_at_ms(gate.limit, now_ms)
         assert limiter.gate_timers.get(gate.id) == token_at_ms, f"{gate.id} has a wrong timer"
-    if lane.open_count and total_free(lane.gates, now_ms):
+    if lane.first_admitted(now_ms):
         rotations = [limiter.lanes.by_gate[gate.id][lane.line] for gate in lane.gates]
         assert any(x.delegating for x in rotations), f"the lane {lane.id} is stranded"

@@ -8,6 +8,8 @@ present, so that no tenant without tasks has to be remembered.
 
 The *delegate* of a lane is a task that is ready in its queue, but keeps its place in the lane. The
 queue therefore still applies priorities, ageing and its own limits.
+
+A task that resumes after a wait needs no rate token, so a lane also indexes those separately.
 """
 
 from collections import OrderedDict
@@ -16,7 +18,7 @@ from typing import Final, TypeAlias
 
 from msgspec import Struct
 
-from raftq.core.limiting.gates import Gate, GateId
+from raftq.core.limiting.gates import Gate, GateId, tenant_free, total_free
 from raftq.core.queues.number_heap import OBSOLETE_SLACK, NumberHeap
 
 Line: TypeAlias = tuple[str, int]
@@ -47,6 +49,8 @@ class Lane:
         "line",
         "open_count",
         "present",
+        "resuming",
+        "resuming_fronts",
         "rotations",
         "shares",
         "size",
@@ -63,6 +67,10 @@ class Lane:
         self.shares: Final[dict[str, TenantShare]] = {}
         self.fronts: Final = NumberHeap()
         """The first number of each share, of which the lowest is the lane's oldest task."""
+        self.resuming: Final[dict[str, NumberHeap]] = {}
+        """Those tasks of each share that resume after a wait. No heap is empty."""
+        self.resuming_fronts: Final = NumberHeap()
+        """The first of them in each open share."""
         self.size = 0
         """The number of tasks, including the delegate."""
         self.delegate = 0
@@ -79,10 +87,41 @@ class Lane:
         """Return the next task. There must be an open share."""
         return self.shares[self._heap[0][1]].numbers.first()
 
+    def first_admitted(self, now_ms: int) -> int:
+        """Return the next task that all limits admit, or 0."""
+        if not self.open_count:
+            return 0
+        if not total_free(self.gates, now_ms):
+            oldest = self.resuming_fronts.first()
+            return oldest if oldest and total_free(self.gates, now_ms, needs_token=False) else 0
+        tenant = self._heap[0][1]
+        if tenant in self.resuming and not tenant_free(self.gates, tenant, now_ms):
+            return self.resuming[tenant].first()
+        return self.first()
+
+    def admits_tenant(self, tenant: str, now_ms: int) -> bool:
+        """Return whether a tenant's share should be open."""
+        return tenant_free(self.gates, tenant, now_ms, needs_token=tenant not in self.resuming) > 0
+
+    def set_resuming(self, tenant: str, number: int, is_resuming: bool) -> None:
+        """Add a task of a share to the index of resuming tasks, or remove it."""
+        numbers = self.resuming.setdefault(tenant, NumberHeap())
+        is_open = self.shares[tenant].is_open
+        if is_open and numbers:
+            self.resuming_fronts.remove(numbers.first())
+        (numbers.push if is_resuming else numbers.remove)(number)
+        if not numbers:
+            del self.resuming[tenant]
+        elif is_open:
+            self.resuming_fronts.push(numbers.first())
+
     def set_open(self, tenant: str, share: TenantShare, is_open: bool) -> None:
         if share.is_open == is_open:
             return
         share.is_open = is_open
+        if tenant in self.resuming:
+            fronts = self.resuming_fronts
+            (fronts.push if is_open else fronts.remove)(self.resuming[tenant].first())
         if is_open:
             self.open_count += 1
             share.virtual = max(share.virtual, self.present)  # Closed time earns no credit.
@@ -141,6 +180,8 @@ class Lanes:
         self.by_queue: dict[str, Rotation] = {}
         self.by_gate: dict[GateId, dict[Line, Rotation]] = {}
         self.by_delegate: dict[int, Lane] = {}
+        self.resuming: set[int] = set()
+        """The tasks of all lanes that resume after a wait."""
         self.task_count = self.share_count = 0
 
     def get(self, lane_id: LaneId) -> Lane | None:
@@ -199,8 +240,16 @@ class Lanes:
         lane.size += 1
         self.task_count += 1
 
+    def mark_resuming(self, lane: Lane, tenant: str, number: int) -> None:
+        """Record that a task of a lane needs no rate token."""
+        self.resuming.add(number)
+        lane.set_resuming(tenant, number, True)
+
     def remove(self, lane: Lane, tenant: str, number: int) -> None:
         """Remove a parked task or the delegate, and its share and lane if they become empty."""
+        if number in self.resuming:
+            self.resuming.remove(number)
+            lane.set_resuming(tenant, number, False)
         share = lane.shares[tenant]
         if was_front := share.numbers.first() == number:
             share.numbers.pop()

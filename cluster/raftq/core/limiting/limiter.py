@@ -7,8 +7,8 @@ the gates, to their meters for the tenant and to the lane's turn, all at once.
 
 No parked task is stranded, because of two invariants:
 
-- If a lane has an open share and all its gates admit a task, then one of its gates has a delegate
-  in the lane's queue and priority. Whenever a delegate leaves, its gates choose the next one.
+- If all gates of a lane admit a task of an open share, then one of its gates has a delegate in the
+  lane's queue and priority. Whenever a delegate leaves, its gates choose the next one.
 - A gate or a share that waits for a rate token has a timer.
 """
 
@@ -200,24 +200,27 @@ class Limiter:
             self.lanes.clear_delegate(lane)
             now_ms = self._now_ms()
             for gate, rotation in zip(lane.gates, lane.rotations[1:], strict=True):
-                if gate.meter.free(gate.limit, now_ms):  # Visiting its other lines is quadratic.
+                if self._has_room(gate, now_ms):  # Visiting its other lines is quadratic.
                     self._choose_delegate(rotation, lane.line, now_ms)
-        elif new_share_in := self.add_to_lane(task):
-            self._update(new_share_in.gates, tenant_of(task))
+        elif changed := self.add_to_lane(task):
+            self._update(changed.gates, tenant_of(task))
 
     def add_to_lane(self, task: TaskRecord) -> Lane | None:
-        """Give a parked task its place, and return the lane if that needed a new share."""
+        """Give a parked task its place, and return the lane if its gates need an update."""
         if (lane := self._lane_for(task)) is None:
             gate_ids = self.names.gates_of(task)
             lane_id = LaneId(task.queue, task.priority, gate_ids)
             lane = self.lanes.create(lane_id, tuple(map(self.gate, gate_ids)))
-        tenant = tenant_of(task)
-        if (share := lane.shares.get(tenant)) is not None:
-            self.lanes.add(lane, share, line_number_of(task))
+        tenant, number = tenant_of(task), line_number_of(task)
+        is_new = tenant not in lane.shares
+        if is_new:
+            self.lanes.add_share(lane, tenant, lane.present + self._step(lane, tenant))
+        self.lanes.add(lane, share := lane.shares[tenant], number)
+        if is_resuming(task):
+            self.lanes.mark_resuming(lane, tenant, number)
+        elif not is_new:
             return None
-        share = self.lanes.add_share(lane, tenant, lane.present + self._step(lane, tenant))
-        self.lanes.add(lane, share, line_number_of(task))
-        lane.set_open(tenant, share, tenant_free(lane.gates, tenant, self._now_ms()) > 0)
+        lane.set_open(tenant, share, lane.admits_tenant(tenant, self._now_ms()))
         return lane
 
     def _step(self, lane: Lane, tenant: str) -> int:
@@ -248,6 +251,8 @@ class Limiter:
         lane, tenant = self.lanes.by_delegate.get(line_number_of(task)), tenant_of(task)
         if not (gates := lane.gates if lane else tuple(map(self.gate, self.names.gates_of(task)))):
             return
+        # Turns share out tokens too, so a task that passes an empty bucket takes none.
+        is_turn = needs_token or total_free(gates, self._now_ms()) > 0
         self._count(gates, tenant, 1)
         limits_tenants = gates[0].limits_tenants or gates[-1].limits_tenants
         if needs_token:
@@ -257,11 +262,13 @@ class Limiter:
             for gate, limit in tenant_limits(gates, tenant) if limits_tenants else ():
                 if limit.rate is not None:
                     self.meter(gate, tenant).take_token(limit, now_ms)
-        if lane is not None:
-            if limits_tenants:
-                # Closing it at the front leaves no obsolete entry. `_update` may open it again.
-                lane.set_open(tenant, lane.shares[tenant], False)
+        if lane is not None and is_turn:
+            if limits_tenants and (share := lane.shares[tenant]).virtual >= lane.present:
+                # Closing it at the front leaves no obsolete entry. `_update` may open it again,
+                # which would take the credit of a share that is behind the present.
+                lane.set_open(tenant, share, False)
             self.lanes.charge(lane, tenant, self._step(lane, tenant))
+        if lane is not None:
             self.lanes.remove(lane, tenant, lane.delegate)
         self._update(gates, tenant)
 
@@ -318,7 +325,7 @@ class Limiter:
         now_ms, is_waiting = self._now_ms(), False
         for lane in self.lanes.of_gate(gate):
             if (share := lane.shares.get(tenant)) is not None:
-                lane.set_open(tenant, share, tenant_free(lane.gates, tenant, now_ms) > 0)
+                lane.set_open(tenant, share, lane.admits_tenant(tenant, now_ms))
                 is_waiting = True
         if (meter := gate.tenants.get(tenant)) is None:
             return
@@ -350,36 +357,36 @@ class Limiter:
         now_ms = self._now_ms()
         if gate.limit.rate is not None or self.gate_timers.heap:
             self.gate_timers.set(gate.id, gate.meter.token_at_ms(gate.limit, now_ms))
-        if gate.meter.free(gate.limit, now_ms):
+        if self._has_room(gate, now_ms):
             # Waiting workers are served in this order, so no queue may always come first.
             for line in _oldest_first(lines) if len(lines) > 1 else lines:
                 self._choose_delegate(lines[line], line, now_ms)
 
+    def _has_room(self, gate: Gate, now_ms: int) -> bool:
+        """Return False only if a gate admits none of its parked tasks."""
+        return gate.meter.free(gate.limit, now_ms, needs_token=not self.lanes.resuming) > 0
+
     def _choose_delegate(self, rotation: Rotation, line: Line, now_ms: int) -> None:
         """Give a gate a delegate in a line, from the first lane in turn that could start a task.
 
-        The gate must admit a task. A lane with two gates must be next at both. If it is not, the
-        other gate's next lane gets a delegate instead, because the two would compete in the queue,
-        where one could always win.
+        A lane with two gates must be next at both. If it is not, the other gate's next lane gets a
+        delegate instead, because the two would compete in the queue, where one could always win.
         """
         if rotation.delegating:
             self._notify(line[0])  # More tasks may be able to follow the delegate now.
             return
         for lane in rotation.lanes.values():
-            if not lane.open_count:
+            if not (number := lane.first_admitted(now_ms)):
                 continue
             first = lane
             if len(lane.gates) > 1:
-                if not total_free(lane.gates, now_ms):
-                    continue
                 other = next(x for x in lane.rotations[1:] if x is not rotation)
                 first = next(
-                    x
-                    for x in other.lanes.values()
-                    if x.delegate or (x.open_count and total_free(x.gates, now_ms))
+                    x for x in other.lanes.values() if x.delegate or x.first_admitted(now_ms)
                 )
+                number = first.first_admitted(now_ms)
             if not first.delegate:
-                self.lanes.set_delegate(first, first.first())
+                self.lanes.set_delegate(first, number)
                 self._unpark(first.delegate)
             if first is lane:
                 return
@@ -451,9 +458,10 @@ class Limiter:
         for number in lane.shares[tenant].numbers.ascending():
             task = self._task_at(number)
             if self.names.gates_of(task) != lane.id.gate_ids:
-                new_share_in = None if lane.delegate == number else self.add_to_lane(task)
-                self.lanes.remove(lane, tenant, number)  # A delegate just stays ready.
-                for gate in (*lane.gates, *(new_share_in.gates if new_share_in else ())):
+                is_delegate = lane.delegate == number
+                self.lanes.remove(lane, tenant, number)
+                changed = None if is_delegate else self.add_to_lane(task)  # That stays ready.
+                for gate in (*lane.gates, *(changed.gates if changed else ())):
                     gates[gate.id] = gate
                 self._spend(15)
             self._spend(5)

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from functools import partial
 from heapq import nsmallest
 from typing import Final
 
@@ -10,7 +11,7 @@ from raftq.core.limiting.lanes import Lane
 from raftq.core.limiting.limiter import Limiter
 from raftq.core.limiting.old_parking import OldParking
 from raftq.core.state.table import Table
-from raftq.core.tasks.task import TaskRecord, limit_key_of, ready_since_ms, tenant_of
+from raftq.core.tasks.task import TaskRecord, is_resuming, limit_key_of, ready_since_ms, tenant_of
 from raftq.protocol import limits
 from raftq.protocol.options import KeyLimit
 from raftq.protocol.replies import LimitStatus, Reason
@@ -165,12 +166,13 @@ def limit_reasons(table: Table, task: TaskRecord) -> list[Reason]:
     gates, tenant = limiter.gates_of(task), tenant_of(task)
     if not gates:
         return []  # A change of the limits is being applied.
+    free = partial(Meter.free, now_ms=now_ms, needs_token=not is_resuming(task))
     found = [
         _tenant_reason(gate, tenant, limit, meter)
         for gate, limit in tenant_limits(gates, tenant)
-        if not (meter := gate.tenants.get(tenant, UNUSED)).free(limit, now_ms)
+        if not free(meter := gate.tenants.get(tenant, UNUSED), limit)
     ]
-    full = [gate for gate in gates if not gate.meter.free(gate.limit, now_ms)]
+    full = [gate for gate in gates if not free(gate.meter, gate.limit)]
     found += [_total_reason(gate.id, gate.limit, gate.meter.leased) for gate in full]
     if found:
         return found

@@ -32,7 +32,10 @@ from raftq.core.tasks.task import (
     has_relatives_to_notify,
     is_final,
     is_parked,
+    is_resuming,
+    line_number_of,
     resuming_number,
+    tenant_of,
 )
 from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.fields import TERMINAL_STATES, TaskState
@@ -78,14 +81,24 @@ def load(table: Table, encoded: Iterable[bytes]) -> None:
             raise ValueError(f"expected {heads[0].answers_kept} stored responses, found {kept}")
         _link_parents(table)
         if isinstance(table.limiter, Limiter):
-            for task in table.slot_holders():
-                table.limiter.count_lease(task)
-                table.spend(3)
+            _complete_limiter(table, table.limiter)
         _check_complete(table)
     except (*MALFORMED, LookupError, ValueError, AssertionError) as error:
         raise CorruptRecord(
             f"the snapshot's content is damaged ({error!r}); rebuild this node from its peers"
         ) from error
+
+
+def _complete_limiter(table: Table, limiter: Limiter) -> None:
+    """Derive what the rows of the limits do not store."""
+    for task in table.slot_holders():
+        limiter.count_lease(task)
+        table.spend(3)
+    for task in table.tasks.objects.values() if limiter.lanes.task_count else ():
+        if is_resuming(task) and (lane := limiter.lane_of(task)) is not None:
+            limiter.lanes.mark_resuming(lane, tenant_of(task), line_number_of(task))
+            table.spend(5)
+        table.spend(1)
 
 
 def _check_complete(table: Table) -> None:

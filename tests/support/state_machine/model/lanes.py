@@ -116,13 +116,13 @@ def _has_lost_the_front(world: World, parked: SlowTask) -> bool:
 
 
 def enter(world: World, task: SlowTask) -> bool:
-    """Add a task to its lane, and return whether it is the only one of its tenant there."""
+    """Add a task to its lane, and return whether the lane may be able to start more now."""
     if (lane := lane_for(world, task)) is None:
         lane = SlowLane((task.queue, task.priority), gates_of(world, task))
         world.lanes.append(lane)
     lane.times.setdefault(task.fair_key, lane.now + _stride(world, task))
     lane.tasks.append(task)
-    return len(lane.tasks_of(task.fair_key)) == 1
+    return len(lane.tasks_of(task.fair_key)) == 1 or task.is_resuming
 
 
 def _stride(world: World, task: SlowTask) -> int:
@@ -171,10 +171,13 @@ def take_turn(world: World, lane: SlowLane, task: SlowTask) -> None:
 
 def start(world: World, task: SlowTask, *, needs_token: bool) -> None:
     """Charge the limits and the lane of a task that has just been leased."""
+    passes = not needs_token and any(
+        token_at_ms(world, gate.starts) for gate in gates_of(world, task)
+    )
     if needs_token:
         take_tokens(world, task)
     if (lane := lane_with(world, task)) is not None:
-        take_turn(world, lane, task)
+        (drop if passes else take_turn)(world, lane, task)
     review(world, gates_of(world, task), task.fair_key)
 
 
@@ -198,7 +201,8 @@ def review_tenant(world: World, gate: SlowGate, tenant: str) -> None:
     """Decide whether a tenant competes in the lanes of a gate, and when to decide that again."""
     waits_in = [lane for lane in lanes_of(world, gate) if lane.tasks_of(tenant)]
     for lane in waits_in:
-        if not tenant_free(world, lane.gates, tenant):
+        needs_token = not any(task.is_resuming for task in lane.tasks_of(tenant))
+        if not tenant_free(world, lane.gates, tenant, needs_token=needs_token):
             lane.open.discard(tenant)
         elif tenant not in lane.open:
             lane.open.add(tenant)
@@ -233,20 +237,27 @@ def _choose_delegate(world: World, gate: SlowGate, line: tuple[str, int]) -> Non
     rivals = [lane for lane in lanes_of(world, gate) if lane.line == line]
     if any(lane.delegate for lane in rivals):
         return
-    for lane in [each for each in rivals if _could_start(world, each)]:
+    for lane in [each for each in rivals if _next_admitted(world, each)]:
         first = lane
         for other in [each for each in lane.gates if each is not gate]:
             in_line = [each for each in lanes_of(world, other) if each.line == line]
-            first = next(each for each in in_line if each.delegate or _could_start(world, each))
+            first = next(each for each in in_line if each.delegate or _next_admitted(world, each))
         if first.delegate is None:
-            first.delegate = next_of(first)
+            first.delegate = _next_admitted(world, first)
             to_front(world, first.delegate)
         if first is lane:
             return
 
 
-def _could_start(world: World, lane: SlowLane) -> bool:
-    return bool(lane.open) and total_free(world, lane.gates) > 0
+def _next_admitted(world: World, lane: SlowLane) -> SlowTask | None:
+    """Return the next task that all limits admit. While no token is left, tenants take no turns."""
+    competing = [task for task in lane.tasks if task.fair_key in lane.open]
+    admitted = [x for x in competing if admits(world, x, needs_token=not x.is_resuming)]
+    if not total_free(world, lane.gates):
+        return min(admitted, key=lambda x: x.seniority, default=None)
+    return min(
+        admitted, key=lambda x: (lane.times[x.fair_key], x.fair_key, x.seniority), default=None
+    )
 
 
 def next_of(lane: SlowLane) -> SlowTask:

@@ -1,0 +1,82 @@
+"""A tenant's limit holds with retries, durable waits, debouncing and expiry, through a failover."""
+
+import runpy
+
+from tests.integration.worker.command import WorkerCommand
+from tests.support.real_nodes.clusters import wait_until
+
+from raftq.local_cluster import LocalCluster
+
+APP = """
+from raftq import App, current
+
+app = App(ADDRESSES, timeout="1m")
+TENANT = {"queue": "crm", "fair_key": "{tenant}"}
+
+@app.task(**TENANT, rate_per_key="2/d burst 2", max_attempts=3, backoff="10ms")
+def flaky(tenant: str) -> int:
+    if current().attempt < 3:
+        raise OSError("the API is down")
+    return current().attempt
+
+@app.durable(**TENANT, concurrency_per_key=1, rate_per_key="2/d burst 2")
+def approve(tenant: str) -> str:
+    current().wait_signal("approved")
+    return tenant
+
+@app.task(**TENANT, rate_per_key="1/d", debounce="10ms", debounce_key="{tenant}")
+def reindex(tenant: str, revision: int) -> int:
+    return revision
+
+@app.task(**TENANT, rate_per_key="1/d")
+def report(tenant: str) -> str:
+    return tenant
+"""
+
+
+def wait_for_states(jobs, expected):
+    wait_until(lambda: [job.status().state for job in jobs] == expected, 60)
+
+
+def check_limits(cluster, app, flaky, approve, reindex, report):
+    retried = flaky.enqueue("a")
+    approvals = [approve.enqueue("a") for _ in range(3)]
+    assert reindex.enqueue("a", 1).result("1m") == 1
+    replaced = reindex.enqueue("a", 2)
+    assert report.enqueue("a").result("1m") == "a"
+    late, patient = report.options(expires="1s").enqueue("a"), report.enqueue("a")
+    wait_until(lambda: retried.status().attempts == 2, 60)
+    wait_for_states(approvals, ["scheduled", "scheduled", "blocked"])
+    wait_for_states([retried, replaced, patient], ["blocked"] * 3)
+
+    cluster.wait_leader().kill()
+
+    for job in approvals:
+        job.signal("approved")
+    # A waiting task holds no slot, and needs no token to continue.
+    assert [job.result("1m") for job in approvals[:2]] == ["a", "a"]
+    newest = reindex.enqueue("a", 3)
+    assert (reindex.enqueue("b", 1).result("1m"), report.enqueue("b").result("1m")) == (1, "b")
+    wait_for_states([replaced, late], ["cancelled", "expired"])
+    held = [retried, approvals[2], newest, patient]
+    wait_for_states(held, ["blocked"] * 4)
+
+    with app.new_client() as client:
+        for task in (flaky, approve, reindex, report):
+            client.set_override("crm", task.name, fair_key="a", rate="100/s")
+    assert [job.result("1m") for job in held] == [3, "a", 3, "a"]
+
+
+def test_held_calls_survive_a_failover_and_finish_under_an_override(tmp_path):
+    with LocalCluster(tmp_path / "nodes", size=3) as cluster:
+        source = tmp_path / "crm.py"
+        source.write_text(APP.replace("ADDRESSES", repr(cluster.addresses)))
+        crm = runpy.run_path(str(source), run_name="crm")
+        command = WorkerCommand(tmp_path, cluster.addresses)
+        try:
+            command.start_and_wait("crm:app")
+            names = "app", "flaky", "approve", "reindex", "report"
+            check_limits(cluster, *(crm[name] for name in names))
+        finally:
+            crm["app"].close()
+            command.end()
