@@ -4,8 +4,10 @@ from random import Random
 
 import pytest
 from tests.support.examples import examples
+from tests.support.state_machine.comparison import Pair, restore_layout
 from tests.support.state_machine.machines import START_AT_MS, Driver, effects_of, entry, task_id
 from tests.support.state_machine.samples import seeds
+from tests.support.state_machine.tenant_logs import TenantLog
 
 from raftq.core.commands import enqueue, execute, lease, readiness, settle
 from raftq.core.machine import Machine
@@ -120,6 +122,29 @@ def test_batches_have_the_effect_of_single_tasks(version, seed, batch_size):
         patch.setattr(lease, "_take_unconstrained", lambda *_: [])
         patch.setattr(settle, "_finish_run", lambda *_: 0)
         assert batched == apply_all(entries)
+
+
+def entries_with_limits(seed):
+    """Yield entries of which every third one also acks several leases at once."""
+    log, pair = TenantLog(seed), Pair()
+    commands = log.first_commands()
+    for number in range(40):
+        step_ms = log.step_ms()
+        pair.apply(commands, step_ms, step_ms)
+        yield entry(*commands, lease_ms=step_ms, wall_at_ms=pair.wall_at_ms)
+        commands = log.commands(pair.scene())
+        if number % 3 == 0:
+            tokens = [task.token for task in pair.model.world.tasks if task.lease]
+            commands.append(Ack([AckItem(token) for token in [1, *tokens]]))
+
+
+@pytest.mark.parametrize("seed", seeds(6, examples(40)))
+def test_batched_acks_behind_limits_have_the_effect_of_single_ones(seed, monkeypatch):
+    restore_layout(monkeypatch)
+    entries = list(entries_with_limits(seed))
+    batched = apply_all(entries)
+    monkeypatch.setattr(settle, "_finish_run", lambda *_: 0)
+    assert batched == apply_all(entries)
 
 
 def test_large_enqueue_pauses_between_batches_with_a_consistent_state():

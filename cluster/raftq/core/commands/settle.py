@@ -121,7 +121,8 @@ def _finish_run(table: Table, items: Sequence[AckItem], begin: int) -> int:
     """Ack a batch of items from position `begin`, with the effect of `_ack`, and return how many.
 
     The batch ends after `SETTLED_AT_ONCE` items, and at a task that is not leased, is in another
-    queue, or affects other tasks: by steps, relatives, follow-ups, an order key or a limit.
+    queue, or affects other tasks: by steps, relatives, follow-ups, an order key, or a slot that a
+    parked task may take.
     """
     by_token, now_ms, finished = table.by_token, table.wall_now_ms, table.finished
     tasks: list[TaskRecord] = []
@@ -137,14 +138,17 @@ def _finish_run(table: Table, items: Sequence[AckItem], begin: int) -> int:
             limits_names = table.limiter.limits_names_in(task.queue)
         if item.follow_ups or task.durable is not None:
             break
-        if limits_names and table.limiter.counts(task):
+        extras = task.extras
+        if extras is not None and (extras.parents or extras.options.order_key):
             break
-        if (extras := task.extras) is not None:
-            options = extras.options
-            if extras.parents or options.order_key or options.limit_key:
+        if limits_names or (extras is not None and extras.options.limit_key):
+            if table.queues[task.queue].settings.concurrency is not None:
+                table.became_ready[task.queue] = None  # It precedes the queues of parked tasks.
+            if not table.limiter.release_without_unparking(task):
                 break
-            if options.unique_key is not None:
-                task_end.release_unique_key(table, task, options.unique_key, DONE)
+            table.work += 8
+        if extras is not None and extras.options.unique_key is not None:
+            task_end.release_unique_key(table, task, extras.options.unique_key, DONE)
         if task.ready_at_ms:
             timeline.note_lease(table, task, "done")
         queue_name = task.queue

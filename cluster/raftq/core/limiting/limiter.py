@@ -36,6 +36,7 @@ from raftq.protocol.task_limits import NO_LIMIT, SetOverride
 
 _EVICTION_INTERVAL_MS: Final = 1_000
 """Idle tenants are evicted at multiples of this, so that they need few log entries."""
+_FEW_LANES: Final = 4
 
 
 def _is_any_limited(gates: tuple[Gate, ...]) -> bool:
@@ -278,6 +279,25 @@ class Limiter:
             self._count(gates, tenant := tenant_of(task), -1)
             self._update(gates, tenant)
 
+    def release_without_unparking(self, task: TaskRecord) -> bool:
+        """Free the slots of a lease if that cannot change another task, and return whether it did.
+
+        That is so if each of its gates has a delegate wherever it has parked tasks. A batch of acks
+        cannot pause, so this also declines if a gate has many lanes to visit.
+        """
+        if not (gates := self.gates_of(task)):
+            return True
+        for gate in gates:
+            lines = self.lanes.by_gate.get(gate.id, {})
+            if not gate.is_limited or len(lines) > _FEW_LANES:
+                return False
+            for rotation in lines.values():
+                if not rotation.delegating or len(rotation.lanes) > _FEW_LANES:
+                    return False
+        self._count(gates, tenant := tenant_of(task), -1)
+        self._update(gates, tenant)
+        return True
+
     def count_lease(self, task: TaskRecord) -> tuple[Gate, ...]:
         """Count a task's slots without taking a token, and return its gates."""
         gates = tuple(map(self.gate, self.names.gates_of(task)))
@@ -376,7 +396,11 @@ class Limiter:
             self._notify(line[0])  # More tasks may be able to follow the delegate now.
             return
         for lane in rotation.lanes.values():
-            if not (number := lane.first_admitted(now_ms)):
+            if len(lane.gates) == 1 and not self.lanes.resuming:  # The caller has checked the gate.
+                number = lane.open_count and lane.first()
+            else:
+                number = lane.first_admitted(now_ms)
+            if not number:
                 continue
             first = lane
             if len(lane.gates) > 1:

@@ -102,6 +102,9 @@ class OldParking:
             self.keys.release(key)
             self._unpark_all(self.keys.unpark(key, self._now_ms()))
 
+    def release_without_unparking(self, _task: TaskRecord, /) -> bool:
+        return False
+
     def set_limit(self, key: str, limit: KeyLimit) -> bool:
         """Return whether the limit changed. If so, hash that and call `after_change`."""
         return self.keys.set(key, limit, self._now_ms())

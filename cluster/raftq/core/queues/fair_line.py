@@ -95,8 +95,12 @@ class FairLine:
         self.present, key = self._heap[0]
         share = self._shares[key]
         sequence = share.line.pop()
+        has_more = share.line.first()
+        if not has_more and len(self._shares) == 1:
+            self._reset()
+            return sequence
         share.virtual += STEP // self._weights().get(key, 1)
-        if share.line.first():
+        if has_more:
             heapreplace(self._heap, (share.virtual, key))
         else:
             heappop(self._heap)
@@ -126,11 +130,15 @@ class FairLine:
             self._absent[key] = share.virtual
             heappush(self._absent_heap, (share.virtual, key))
 
+    def _reset(self) -> None:
+        """Forget all keys and times, because the last task has left."""
+        self._shares, self._heap, self._absent, self._absent_heap, self.present = {}, [], {}, [], 0
+
     def _clean(self) -> None:
         """Drop obsolete heap entries and the absent keys that no longer matter."""
         heap, shares = self._heap, self._shares
         if not shares:
-            self._heap, self._absent, self._absent_heap, self.present = [], {}, [], 0
+            self._reset()
             return
         while (share := shares.get(heap[0][1])) is None or share.virtual != heap[0][0]:
             heappop(heap)

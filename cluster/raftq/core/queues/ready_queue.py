@@ -131,6 +131,8 @@ class ReadyQueue:
             self._fair_line(priority).put_back(sequence, fair_key)
         else:
             self._line(priority).put_back(sequence)
+        if not self.ready:  # Behind a limit, one task after another is the only ready one.
+            self._front, self._front_priority, self._rival = self._lines[priority], priority, None
         self.ready += 1
 
     def remove(self, sequence: int, priority: int, fair_key: str = "") -> None:
