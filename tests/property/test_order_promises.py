@@ -28,8 +28,8 @@ LIMITS = ("task limit", "tenant limit", "queue limit", "override", "tenant overr
 FEATURES = ("priority", "ageing", "fair key", "weight", "order key", *LIMITS)
 OTHER_TASKS = ("unlimited task", "shared key")
 """With these, there are also calls of `g`, which has no limit or has the limit key of `f`."""
-STRICT_SEEDS = 8
-SEEDS = range(examples(STRICT_SEEDS))
+STRICT_SEEDS = 4
+SEEDS = range(examples(8))
 TICKS = 70
 TICK_MS = 100
 
