@@ -291,7 +291,10 @@ class BackupSchedule:
                     raise
                 pause = min(interval_seconds, _RETRY_SECONDS)
             output.notify(f"the next backup starts in {times.span(int(pause * 1_000))}")
-            time.sleep(pause)
+            # A signal that arrives just before a sleep, or in another thread, does not end it.
+            end = time.monotonic() + pause
+            while (left := end - time.monotonic()) > 0:
+                time.sleep(min(left, 1))
 
     def run(self, interval_seconds: float = 0) -> float:
         """Take a backup unless one is younger than the interval. Return the newest one's age."""
