@@ -21,7 +21,7 @@ from tests.support.state_machine.comparison import TIGHT, Pair, lay_out, restore
 from tests.support.state_machine.machines import effects_of, entry, task_id
 from tests.support.state_machine.model import feeds, queries, steps, topics
 from tests.support.state_machine.samples import example_counts, seeds
-from tests.support.state_machine.tenant_logs import TenantLog
+from tests.support.state_machine.tenant_logs import ContestedLog, TenantLog
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits
@@ -255,10 +255,11 @@ def test_state_machine_matches_the_model(
 
 
 @pytest.mark.parametrize("seed", [*seeds(20, examples(120)), pytest.param(1083, id="credit")])
-def test_backlogs_behind_limits_match_the_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("kind", [TenantLog, ContestedLog])
+def test_backlogs_behind_limits_match_the_model(kind, seed, monkeypatch) -> None:
     monkeypatch.setattr(limits, "PARKED_PER_TURN", [2, 3, 100][seed % 3])
     restore_layout(monkeypatch)
-    log, comparison = TenantLog(seed), Comparison()
+    log, comparison = kind(seed), Comparison()
     pair = comparison.pair
     pair.apply(log.first_commands(), 0, 0)
     for number in range(50):

@@ -16,7 +16,7 @@ from tests.support.state_machine.machines import START_AT_MS, effects_of
 from tests.support.state_machine.play import Play
 from tests.support.state_machine.samples import seeds
 from tests.support.state_machine.state_fields import DERIVED, StateComparison
-from tests.support.state_machine.tenant_logs import TenantLog
+from tests.support.state_machine.tenant_logs import ContestedLog, TenantLog
 
 from raftq.core.machine import Machine
 from raftq.core.tasks import tombstones
@@ -116,7 +116,7 @@ def run_tenant_log(seed):
         restore_layout(patch)
         for name in ("PARKED_PER_TURN", "PARKED_PER_COMMAND_MAX", "DUE_PER_ENTRY_MAX"):
             patch.setattr(limits, name, [2, getattr(limits, name)][seed % 2])
-        log, replicas = TenantLog(seed), Replicas(seed)
+        log, replicas = (ContestedLog if seed % 5 > 2 else TenantLog)(seed), Replicas(seed)
         machine = replicas.running
 
         def apply(version, commands, reload_chance):

@@ -93,6 +93,8 @@ PARKED_PER_COMMAND_MAX: Final = 1_000
 """Tasks that one command blocks on their limits, or releases from them."""
 PARKED_PER_TURN: Final = 100
 """Blocking this many tasks of a fair key on their limits counts as one lease of that key."""
+RESERVED_FOR_LEASE_MS: Final = 1_000
+"""For how long the limits of an overtaken task wait for a worker once all of them admit it."""
 DUE_PER_ENTRY_MAX: Final = 5_000
 """Tasks that one log entry makes ready, expires or evicts, each. Later entries handle the rest."""
 FORGOTTEN_AT_ONCE: Final = 500

@@ -165,6 +165,8 @@ DERIVED = {
     "Lane.shares": _unordered,
     "Lane.resuming": _unordered,
     "Lane._heap": lambda lane, heap: set(filter(lane._is_current, heap)),
+    "Reservations.overtaken": _unordered,
+    "Reservations.waitlists": _unordered,
     "LimitKeys._keys": _unordered,
     "_KeyState.parked": _unordered,
     "Schedules._entries": _unordered,

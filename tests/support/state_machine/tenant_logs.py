@@ -159,3 +159,29 @@ class TenantLog:
         move = Sweep(SweepAction.MOVE, TaskFilter(), after, tasks_max=2, to_queue=rng.choice("ab"))
         edits = [Edit(known, priority=rng.choice([4, 5])), Edit(known, delay_ms=300)]
         return rng.choice([Cancel([known]), move, *edits])
+
+
+class ContestedLog(TenantLog):
+    """Keeps tight limits on a shared key and on an override, so that tasks reserve capacity."""
+
+    def __init__(self, seed):
+        super().__init__(seed)
+        self._keys = [None, None, None, UNLIMITED_KEY, *self._rng.choice([[], ["l2"]])]
+        self._tenants = self._rng.choice([["f1"], ["f1", "f1", "f2"]])
+
+    def first_commands(self):
+        names = [LimitedTask(queue, name) for queue in "ab" for name in "fg"]
+        choice, tight = self._rng.choice, self._limit
+        limits = choice([(tight(), KeyLimit()), (KeyLimit(), tight()), (tight(), tight())])
+        override = SetOverride("a", "f", tight(), choice([None, None, "f1"]))
+        backlog = [self._enqueue() for _ in range(8)]
+        return [DeclareLimit("l1", *limits, names), override, self._settings(), *backlog]
+
+    def commands(self, scene):
+        if self._rng.random() < 0.2:
+            return super().commands(scene)
+        return [self._enqueue(), scene.command(self._settlement()), scene.command(self._lease())]
+
+    def _limit(self):
+        rate = self._rng.choice(self._rates)
+        return KeyLimit(self._rng.choice([1, 1, 2, *[None] * 3 * bool(rate)]), rate)

@@ -140,7 +140,9 @@ def _lease_from(
         extras = task.extras
         is_skipped = is_skipped or (extras is not None and _expire(table, task))
         may_be_limited = limits_names or (extras is not None and bool(extras.options.limit_key))
-        if not is_skipped and may_be_limited and limiter.must_wait(task, is_front=is_front):
+        if (may_be_limited and not is_skipped) and (
+            limiter.must_wait(task, is_front=is_front) or limiter.reserve_against(task)
+        ):
             _park(table, queue, task, is_front)
             is_skipped, parked_in_a_row = True, parked_in_a_row + 1
             if not parked_in_a_row % limits.PARKED_PER_TURN:  # Parking must not leave slots idle.

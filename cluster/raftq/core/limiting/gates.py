@@ -3,7 +3,7 @@
 A *tenant* is a fair key. All tasks without one share the tenant "". All timestamps are wall time.
 """
 
-from typing import Final
+from typing import Final, TypeAlias
 
 from msgspec import Struct
 
@@ -14,6 +14,9 @@ from raftq.protocol.task_limits import NO_LIMIT, not_raised
 
 PLENTY: Final = limits.PARKED_PER_COMMAND_MAX
 """The capacity of a limit that is not set."""
+
+Scope: TypeAlias = str | None
+"""Selects one limit of a gate: that of a tenant, or its total if None."""
 
 
 class GateId(Struct, array_like=True, frozen=True, order=True, gc=False):
@@ -50,11 +53,11 @@ class Meter(Struct, gc=False, eq=False):
             self.bucket = self.bucket or Bucket.at_capacity(limit.rate, now_ms)
             self.bucket.take(limit.rate, now_ms)
 
-    def token_at_ms(self, limit: KeyLimit, now_ms: int) -> int | None:
-        """Return when the next token comes, or None if one is available."""
+    def token_at_ms(self, limit: KeyLimit, now_ms: int, *, is_reserved: bool) -> int | None:
+        """Return when the next token comes that is not reserved, or None if none is awaited."""
         if self.bucket is None or limit.rate is None:
             return None
-        at_ms = self.bucket.next_ms(limit.rate, now_ms)
+        at_ms = self.bucket.next_ms(limit.rate, now_ms, 1 + is_reserved)
         return at_ms if at_ms > now_ms else None
 
     def change(self, old: KeyLimit, new: KeyLimit, now_ms: int) -> None:
@@ -79,6 +82,8 @@ class Gate:
         "meter",
         "overrides",
         "per_tenant",
+        "reserved",
+        "reserved_for",
         "tenants",
     )
 
@@ -91,6 +96,10 @@ class Gate:
         self.overrides: Final[dict[str, KeyLimit]] = {}
         self.is_limited = self.limits_tenants = False
         """Change these five only through `set` and `override`."""
+        self.reserved: Final[dict[Scope, int]] = {}
+        """Until when one slot and token of a limit are reserved."""
+        self.reserved_for = 0
+        """The line number of the task that has reservations at this gate or at its other one."""
 
     def set(self, limit: KeyLimit, per_tenant: KeyLimit) -> None:
         self.limit, self.per_tenant = limit, per_tenant
@@ -105,6 +114,11 @@ class Gate:
 
     def limit_of(self, tenant: str) -> KeyLimit:
         return self.overrides.get(tenant, self.per_tenant)
+
+    def due_ms(self, now_ms: int) -> int | None:
+        """Return when its total gets the next token or a reservation ends, whichever is first."""
+        at_ms = self.meter.token_at_ms(self.limit, now_ms, is_reserved=None in self.reserved)
+        return min(filter(None, (at_ms, *self.reserved.values()))) if self.reserved else at_ms
 
 
 def tenant_limits(gates: tuple[Gate, ...], tenant: str) -> list[tuple[Gate, KeyLimit]]:
@@ -129,6 +143,8 @@ def counts_tenant(gate: Gate, gates: tuple[Gate, ...], tenant: str) -> bool:
 def total_free(gates: tuple[Gate, ...], now_ms: int, *, needs_token: bool = True) -> int:
     first = gates[0]
     free = first.meter.free(first.limit, now_ms, needs_token=needs_token)
+    if free and None in first.reserved:
+        free -= 1
     if free and len(gates) > 1:
         return min(free, total_free(gates[1:], now_ms, needs_token=needs_token))
     return free
@@ -140,5 +156,19 @@ def tenant_free(
     free = PLENTY
     for gate, limit in tenant_limits(gates, tenant):
         meter = gate.tenants.get(tenant, UNUSED)
-        free = min(free, meter.free(limit, now_ms, needs_token=needs_token))
+        is_reserved = tenant in gate.reserved
+        free = min(free, meter.free(limit, now_ms, needs_token=needs_token) - is_reserved)
+    return max(free, 0)
+
+
+def free_by_scope(
+    gate: Gate, gates: tuple[Gate, ...], tenant: str, now_ms: int, *, needs_token: bool
+) -> dict[Scope, int]:
+    """Return what a task's limits at one of its gates admit, including what is reserved."""
+    free: dict[Scope, int] = {
+        tenant: gate.tenants.get(tenant, UNUSED).free(limit, now_ms, needs_token=needs_token)
+        for limiting, limit in tenant_limits(gates, tenant)
+        if limiting is gate
+    }
+    free[None] = gate.meter.free(gate.limit, now_ms, needs_token=needs_token)
     return free

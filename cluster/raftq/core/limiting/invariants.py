@@ -28,6 +28,7 @@ def check_limiter(
     _check_gates(limiter, holders)
     lanes = [lane for queue in limiter.lanes.by_queue for lane in limiter.lanes.of_queue(queue)]
     _check_places(limiter, lanes, tasks)
+    _check_reservations(limiter, now_ms)
     for lane in lanes:
         _check_progress(limiter, lane, now_ms)
 
@@ -108,6 +109,29 @@ def _check_resuming(limiter: Limiter, lanes: list[Lane], resuming: set[int]) -> 
     assert limiter.lanes.resuming == in_lanes, "resuming tasks are miscounted"
 
 
+def _check_reservations(limiter: Limiter, now_ms: int) -> None:
+    reservations = limiter.reservations
+    listed = {
+        number: record
+        for gate_id, waitlist in reservations.waitlists.items()
+        for number, record in waitlist.tasks.items()
+        if record.gate_id == gate_id
+    }
+    assert listed == reservations.overtaken, "an overtaken task is not in its waitlist"
+    assert all(x.tasks for x in reservations.waitlists.values()), "a waitlist is empty"
+    for number, record in listed.items():
+        lane = reservations.lane_of(record)
+        assert number in set(lane.shares[record.tenant].numbers), "an overtaken task has left"
+        assert record.gate_id in lane.id.gate_ids, "a wrong gate"
+    for gate in limiter.gates.values():
+        assert gate.reserved_for or not gate.reserved, f"{gate.id} is reserved for no task"
+        if gate.reserved_for:
+            gates = reservations.lane_of(listed[gate.reserved_for]).gates
+            assert all(x.reserved_for == gate.reserved_for for x in gates) and gate in gates
+            ends_ms = [end_ms for x in gates for end_ms in x.reserved.values()]
+            assert ends_ms and min(ends_ms) > now_ms, f"a reservation of {gate.id} has not ended"
+
+
 def _check_progress(limiter: Limiter, lane: Lane, now_ms: int) -> None:
     """No task is stranded: it waits for a lease to end, for a timer or for a delegate."""
     for tenant, share in lane.shares.items():
@@ -117,11 +141,13 @@ def _check_progress(limiter: Limiter, lane: Lane, now_ms: int) -> None:
         assert share.is_open == lane.admits_tenant(tenant, now_ms), "a stale share"
         for gate, at_ms in zip(lane.gates, timers, strict=True):
             meter = gate.tenants.get(tenant)
-            token_at_ms = meter and meter.token_at_ms(gate.limit_of(tenant), now_ms)
+            limit, is_reserved = gate.limit_of(tenant), tenant in gate.reserved
+            token_at_ms = meter and meter.token_at_ms(limit, now_ms, is_reserved=is_reserved)
             assert token_at_ms in (None, at_ms), "a tenant waits for a token without a timer"
     for gate in lane.gates:
-        token_at_ms = gate.meter.token_at_ms(gate.limit, now_ms)
-        assert limiter.gate_timers.get(gate.id) == token_at_ms, f"{gate.id} has a wrong timer"
+        assert limiter.gate_timers.get(gate.id) == gate.due_ms(now_ms), (
+            f"{gate.id} has a wrong timer"
+        )
     if lane.first_admitted(now_ms):
         rotations = [limiter.lanes.by_gate[gate.id][lane.line] for gate in lane.gates]
         assert any(x.delegating for x in rotations), f"the lane {lane.id} is stranded"

@@ -87,6 +87,14 @@ class Lane:
         """Return the next task. There must be an open share."""
         return self.shares[self._heap[0][1]].numbers.first()
 
+    def first_tenant(self) -> str:
+        """Return the tenant of the next task. There must be an open share."""
+        return self._heap[0][1]
+
+    def has_turn(self, tenant: str) -> bool:
+        """Return whether no open share comes before that of a tenant by its virtual time."""
+        return not self._heap or self.shares[tenant].virtual <= self._heap[0][0]
+
     def first_admitted(self, now_ms: int) -> int:
         """Return the next task that all limits admit, or 0."""
         if not self.open_count:
@@ -94,7 +102,7 @@ class Lane:
         if not total_free(self.gates, now_ms):
             oldest = self.resuming_fronts.first()
             return oldest if oldest and total_free(self.gates, now_ms, needs_token=False) else 0
-        tenant = self._heap[0][1]
+        tenant = self.first_tenant()
         if tenant in self.resuming and not tenant_free(self.gates, tenant, now_ms):
             return self.resuming[tenant].first()
         return self.first()

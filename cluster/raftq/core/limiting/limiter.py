@@ -9,10 +9,10 @@ No parked task is stranded, because of two invariants:
 
 - If all gates of a lane admit a task of an open share, then one of its gates has a delegate in the
   lane's queue and priority. Whenever a delegate leaves, its gates choose the next one.
-- A gate or a share that waits for a rate token has a timer.
+- A gate or a share that waits for a rate token has a timer, and so does a reservation.
 """
 
-from collections.abc import Callable, Collection, Generator, Iterable, Mapping
+from collections.abc import Callable, Collection, Generator, Iterable
 from contextlib import contextmanager
 from typing import Final
 
@@ -27,11 +27,13 @@ from raftq.core.limiting.gates import (
     total_free,
 )
 from raftq.core.limiting.lanes import Lane, LaneId, Lanes, Line, Rotation
+from raftq.core.limiting.reservations import Overtaken, Reservations
 from raftq.core.limiting.task_names import TaskNames
 from raftq.core.queues.fair_line import STEP
 from raftq.core.queues.timers import KeyedTimers
 from raftq.core.tasks.task import TaskRecord, is_parked, is_resuming, line_number_of, tenant_of
 from raftq.protocol import limits
+from raftq.protocol.options import QueueSettings
 from raftq.protocol.task_limits import NO_LIMIT, SetOverride
 
 _EVICTION_INTERVAL_MS: Final = 1_000
@@ -60,7 +62,7 @@ class Limiter:
         now_ms: Returns the wall time.
         task_at: Returns the task with a line number.
         slot_holders: Returns the tasks whose leases count towards limits, and may pause if told so.
-        weights: Returns the weights of the fair keys of a queue.
+        settings: Returns the settings of a queue.
         unpark: Makes the parked task with a line number ready.
         notify: Reports that more tasks of a queue can be leased.
         spend: Counts microseconds of work, and may pause.
@@ -72,7 +74,7 @@ class Limiter:
         now_ms: Callable[[], int],
         task_at: Callable[[int], TaskRecord],
         slot_holders: Callable[[bool], Iterable[TaskRecord]],
-        weights: Callable[[str], Mapping[str, int]],
+        settings: Callable[[str], QueueSettings],
         unpark: Callable[[int], None],
         notify: Callable[[str], None],
         spend: Callable[[int], None],
@@ -80,7 +82,7 @@ class Limiter:
         self._now_ms = now_ms
         self._task_at = task_at
         self._slot_holders = slot_holders
-        self._weights = weights
+        self._settings = settings
         self._unpark = unpark
         self._notify = notify
         self._spend = spend
@@ -88,6 +90,9 @@ class Limiter:
         """The gates that have a limit, a lease or a lane."""
         self.names = TaskNames()
         self.lanes = Lanes()
+        self.reservations = Reservations(
+            self.lanes, now_ms=now_ms, task_at=task_at, settings=settings
+        )
         self.gate_timers = KeyedTimers[GateId]()
         self.tenant_timers = KeyedTimers[TenantId]()
         """When a waiting tenant gets its next token, or else when an idle one is evicted."""
@@ -151,6 +156,8 @@ class Limiter:
         delegating = self.lanes.by_delegate.get(line_number_of(task))
         if not _is_any_limited(gates := delegating.gates if delegating else self.gates_of(task)):
             return False
+        if delegating and (number := gates[0].reserved_for) == delegating.delegate:
+            return not self.reservations.is_admitted(self.reservations.overtaken[number])
         tenant, needs_token = tenant_of(task), not is_resuming(task)
         if not self._admit(gates, tenant, needs_token):
             return True
@@ -195,16 +202,26 @@ class Limiter:
 
     # The events in the life of a task
 
+    def reserve_against(self, task: TaskRecord) -> bool:
+        """Return whether a task that need not wait must be parked for a new reservation."""
+        reservations = self.reservations
+        return bool(reservations.overtaken) and reservations.reserve(task, self.gates_of(task))
+
     def park(self, task: TaskRecord) -> None:
         """Put a task that has just been blocked into its lane. A delegate keeps its place."""
         if (lane := self.lanes.by_delegate.get(line_number_of(task))) is not None:
             self.lanes.clear_delegate(lane)
+        changed = None if lane else self.add_to_lane(task)
+        if changed or (self.reservations.overtaken and self._has_reservations(task)):
+            self._update(self.gates_of(task), tenant_of(task))
+        elif lane is not None:
             now_ms = self._now_ms()
             for gate, rotation in zip(lane.gates, lane.rotations[1:], strict=True):
                 if self._has_room(gate, now_ms):  # Visiting its other lines is quadratic.
                     self._choose_delegate(rotation, lane.line, now_ms)
-        elif changed := self.add_to_lane(task):
-            self._update(changed.gates, tenant_of(task))
+
+    def _has_reservations(self, task: TaskRecord) -> bool:
+        return any(gate.reserved_for for gate in self.gates_of(task))
 
     def add_to_lane(self, task: TaskRecord) -> Lane | None:
         """Give a parked task its place, and return the lane if its gates need an update."""
@@ -225,7 +242,7 @@ class Limiter:
         return lane
 
     def _step(self, lane: Lane, tenant: str) -> int:
-        return STEP // self._weights(lane.id.queue).get(tenant, 1)
+        return STEP // self._settings(lane.id.queue).fair_weights.get(tenant, 1)
 
     def remove(self, task: TaskRecord) -> None:
         """Remove a task that is parked or has left its line, other than for a lease."""
@@ -233,8 +250,12 @@ class Limiter:
             self._leave(lane, tenant_of(task), line_number_of(task))
 
     def _leave(self, lane: Lane, tenant: str, number: int) -> None:
-        self.lanes.remove(lane, tenant, number)
+        self._remove(lane, tenant, number)
         self._update(lane.gates, tenant)
+
+    def _remove(self, lane: Lane, tenant: str, number: int) -> None:
+        self.reservations.discard(number)
+        self.lanes.remove(lane, tenant, number)
 
     def hand_over(self, task: TaskRecord) -> Lane | None:
         """Return the lane of a debounced call whose successor inherits its line number."""
@@ -252,6 +273,9 @@ class Limiter:
         lane, tenant = self.lanes.by_delegate.get(line_number_of(task)), tenant_of(task)
         if not (gates := lane.gates if lane else tuple(map(self.gate, self.names.gates_of(task)))):
             return
+        if self.names.overridden or self.reservations.overtaken:
+            self.reservations.discard(line_number_of(task))
+            self.reservations.note_start(task, gates, needs_token=needs_token)
         # Turns share out tokens too, so a task that passes an empty bucket takes none.
         is_turn = needs_token or total_free(gates, self._now_ms()) > 0
         self._count(gates, tenant, 1)
@@ -289,7 +313,7 @@ class Limiter:
             return True
         for gate in gates:
             lines = self.lanes.by_gate.get(gate.id, {})
-            if not gate.is_limited or len(lines) > _FEW_LANES:
+            if not gate.is_limited or gate.reserved_for or len(lines) > _FEW_LANES:
                 return False
             for rotation in lines.values():
                 if not rotation.delegating or len(rotation.lanes) > _FEW_LANES:
@@ -349,8 +373,8 @@ class Limiter:
                 is_waiting = True
         if (meter := gate.tenants.get(tenant)) is None:
             return
-        limit = gate.limit_of(tenant)
-        due_ms = meter.token_at_ms(limit, now_ms) if is_waiting else None
+        limit, is_reserved = gate.limit_of(tenant), tenant in gate.reserved
+        due_ms = meter.token_at_ms(limit, now_ms, is_reserved=is_reserved) if is_waiting else None
         if due_ms is None and not meter.leased:
             rate, bucket = limit.rate, meter.bucket
             if rate and bucket and (full_at_ms := bucket.at_capacity_ms(rate)) > now_ms:
@@ -368,6 +392,8 @@ class Limiter:
 
     def update_gate(self, gate: Gate) -> None:
         """Set a gate's timer and choose its missing delegates, or remove it if it is unused."""
+        if gate.reserved_for:
+            self._review_reservations(self.reservations.overtaken[gate.reserved_for])
         lines = self.lanes.by_gate.get(gate.id)
         if lines is None:
             self.gate_timers.disarm(gate.id)
@@ -375,16 +401,27 @@ class Limiter:
                 self._retire(gate)
             return
         now_ms = self._now_ms()
-        if gate.limit.rate is not None or self.gate_timers.heap:
-            self.gate_timers.set(gate.id, gate.meter.token_at_ms(gate.limit, now_ms))
+        if gate.limit.rate is not None or gate.reserved or self.gate_timers.heap:
+            self.gate_timers.set(gate.id, gate.due_ms(now_ms))
         if self._has_room(gate, now_ms):
             # Waiting workers are served in this order, so no queue may always come first.
             for line in _oldest_first(lines) if len(lines) > 1 else lines:
                 self._choose_delegate(lines[line], line, now_ms)
 
+    def _review_reservations(self, record: Overtaken) -> None:
+        """Apply what has happened to a task with reservations. It is next once it is admitted."""
+        lane, is_changed = self.reservations.lane_of(record), self.reservations.review(record)
+        is_waiting = lane.gates[0].reserved_for and not lane.delegate
+        if is_waiting and self.reservations.is_admitted(record):
+            self.lanes.set_delegate(lane, record.number)
+            self._unpark(record.number)
+        if is_changed:
+            self._update(lane.gates, record.tenant)
+
     def _has_room(self, gate: Gate, now_ms: int) -> bool:
         """Return False only if a gate admits none of its parked tasks."""
-        return gate.meter.free(gate.limit, now_ms, needs_token=not self.lanes.resuming) > 0
+        free = gate.meter.free(gate.limit, now_ms, needs_token=not self.lanes.resuming)
+        return free > (None in gate.reserved)
 
     def _choose_delegate(self, rotation: Rotation, line: Line, now_ms: int) -> None:
         """Give a gate a delegate in a line, from the first lane in turn that could start a task.
@@ -483,7 +520,7 @@ class Limiter:
             task = self._task_at(number)
             if self.names.gates_of(task) != lane.id.gate_ids:
                 is_delegate = lane.delegate == number
-                self.lanes.remove(lane, tenant, number)
+                self._remove(lane, tenant, number)
                 changed = None if is_delegate else self.add_to_lane(task)  # That stays ready.
                 for gate in (*lane.gates, *(changed.gates if changed else ())):
                     gates[gate.id] = gate
@@ -511,7 +548,7 @@ class Limiter:
             self._unpark(number)
         tenant = tenant_of(self._task_at(number))
         self.lanes.charge(lane, tenant, self._step(lane, tenant))
-        self.lanes.remove(lane, tenant, number)
+        self._remove(lane, tenant, number)
 
     def is_set(self, key: str) -> bool:
         gate = self.gates.get(GateId("", key))
@@ -558,5 +595,8 @@ class Limiter:
                 if meter.bucket is not None:
                     meter.bucket.set_back(by_ms)
                 self._spend(1)
+            for scope in gate.reserved:
+                gate.reserved[scope] -= by_ms
+        self.reservations.set_back(by_ms, self._spend)
         self.gate_timers.set_back(by_ms, self._spend)
         self.tenant_timers.set_back(by_ms, self._spend)

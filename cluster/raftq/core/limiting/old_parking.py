@@ -74,6 +74,9 @@ class OldParking:
     def leasable_after_delegates(self, _queue: str, /) -> int:
         return 0
 
+    def reserve_against(self, _task: TaskRecord, /) -> bool:
+        return False
+
     def park(self, task: TaskRecord) -> None:
         key, number = limit_key_of(task) or "", line_number_of(task)
         self.keys.park(key, task.queue, task.priority, number, self._now_ms())

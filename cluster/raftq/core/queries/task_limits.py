@@ -176,8 +176,11 @@ def limit_reasons(table: Table, task: TaskRecord) -> list[Reason]:
     found += [_total_reason(gate.id, gate.limit, gate.meter.leased) for gate in full]
     if found:
         return found
-    gate = gates[0]
+    reserved = [gate for gate in gates if gate.reserved.keys() & {None, tenant}]
+    gate = (reserved or gates)[0]
     text = f"{_describe(gate.id)} admits a task, but others that waited for it go first"
+    if reserved:
+        text = f"the free capacity of {_describe(gate.id)} is reserved for a call with two limits"
     return [Reason("limit_key", text, {**_details(gate.id), "leased": gate.meter.leased})]
 
 

@@ -6,9 +6,10 @@ from typing import Final, TypeAlias
 
 from msgspec import Struct
 
-from raftq.core.limiting.gates import UNUSED, GateId, TenantId
+from raftq.core.limiting.gates import UNUSED, GateId, Scope, TenantId
 from raftq.core.limiting.lanes import LaneId
 from raftq.core.limiting.limiter import Limiter
+from raftq.core.limiting.reservations import Overtaken
 from raftq.core.limiting.task_names import Declaration
 from raftq.core.queues.token_bucket import Bucket
 from raftq.protocol.options import KeyLimit
@@ -61,8 +62,28 @@ class ExemptScheduleRow(Struct, array_like=True, frozen=True, tag=5):
     name: str
 
 
+class OvertakenRow(Struct, array_like=True, frozen=True, tag=6):
+    """The tasks of a waitlist are listed in the order of their turns."""
+
+    task: Overtaken
+    gate_started_at_ms: int | None
+
+
+class ReservationRow(Struct, array_like=True, frozen=True, tag=7):
+    gate_id: GateId
+    number: int
+    ends_ms: list[tuple[Scope, int]]
+
+
 LimiterRow: TypeAlias = (
-    GateRow | TenantRow | DeclarationRow | LaneRow | ShareRow | ExemptScheduleRow
+    GateRow
+    | TenantRow
+    | DeclarationRow
+    | LaneRow
+    | ShareRow
+    | ExemptScheduleRow
+    | OvertakenRow
+    | ReservationRow
 )
 
 
@@ -74,6 +95,8 @@ def rows_of(limiter: Limiter) -> Iterator[LimiterRow]:
     for gate_id, gate in sorted(limiter.gates.items()):
         timer_ms = limiter.gate_timers.get(gate_id)
         yield GateRow(gate_id, gate.limit, gate.meter.bucket, gate.per_tenant, timer_ms)
+        if gate.reserved_for:
+            yield ReservationRow(gate_id, gate.reserved_for, list(gate.reserved.items()))
         for tenant in sorted({**gate.tenants, **gate.overrides}):
             bucket, override = gate.tenants.get(tenant, UNUSED).bucket, gate.overrides.get(tenant)
             timer_ms = limiter.tenant_timers.get(TenantId(gate_id, tenant))
@@ -90,6 +113,9 @@ def rows_of(limiter: Limiter) -> Iterator[LimiterRow]:
                 numbers = share.numbers.ascending()
                 while part := list(islice(numbers, _NUMBERS_PER_ROW)):
                     yield ShareRow(lane.id, tenant, share.virtual, share.is_open, part)
+    for _, waitlist in sorted(limiter.reservations.waitlists.items()):
+        for task in waitlist.tasks.values():
+            yield OvertakenRow(task, waitlist.started_at_ms)
 
 
 def restore_row(limiter: Limiter, row: LimiterRow) -> None:
@@ -116,6 +142,12 @@ def restore_row(limiter: Limiter, row: LimiterRow) -> None:
                 limiter.lanes.set_delegate(lane, row.delegate)
         case ShareRow():
             _restore_share(limiter, row)
+        case OvertakenRow():
+            limiter.reservations.add(row.task).started_at_ms = row.gate_started_at_ms
+        case ReservationRow():
+            gate = limiter.gates[row.gate_id]
+            gate.reserved_for = row.number
+            gate.reserved.update(row.ends_ms)
 
 
 def _restore_gate(limiter: Limiter, row: GateRow) -> None:

@@ -197,7 +197,7 @@ class Table:
             now_ms=self._now_ms,
             task_at=self.task_in_line,
             slot_holders=self.slot_holders,
-            weights=lambda queue: self.queues[queue].settings.fair_weights,
+            settings=lambda queue: self.queues[queue].settings,
             unpark=self._unpark,
             notify=self.became_ready.setdefault,
             spend=self.spend,

@@ -54,30 +54,46 @@ def tenant_limit(gate: SlowGate, gates: list[SlowGate], tenant: str) -> KeyLimit
     return limit if gate is gates[-1] else not_raised(limit, gates[-1].limit_of(tenant))
 
 
+def _total_spare(world: World, gate: SlowGate, needs_token: bool) -> int:
+    counts = [ANY_NUMBER]
+    if gate.limit.concurrency is not None:
+        counts.append(gate.limit.concurrency - leased(world, gate))
+    if gate.limit.rate is not None and needs_token:
+        counts.append(gate.starts.whole(world.wall_now_ms))
+    return max(0, min(counts))
+
+
+def _tenant_spare(world, gate, gates, tenant, needs_token) -> int:
+    counts, limit = [ANY_NUMBER], tenant_limit(gate, gates, tenant)
+    if limit.concurrency is not None:
+        counts.append(limit.concurrency - leased(world, gate, tenant))
+    if limit.rate is not None and needs_token:
+        bucket = gate.tenant_starts.get(tenant)
+        counts.append(bucket.whole(world.wall_now_ms) if bucket else limit.rate.burst)
+    return max(0, min(counts))
+
+
+def spare(world: World, gate: SlowGate, task: SlowTask) -> dict[str | None, int]:
+    """Return what is left for a task of its tenant's limit and of the total, reserved or not."""
+    gates, tenant, needs_token = gates_of(world, task), task.fair_key, not task.is_resuming
+    own = _tenant_spare(world, gate, gates, tenant, needs_token)
+    return {tenant: own, None: _total_spare(world, gate, needs_token)}
+
+
 def total_free(world: World, gates: list[SlowGate], *, needs_token: bool = True) -> int:
     """Return how many tasks the totals of some gates admit."""
-    counts = [ANY_NUMBER]
-    for gate in gates:
-        if gate.limit.concurrency is not None:
-            counts.append(gate.limit.concurrency - leased(world, gate))
-        if gate.limit.rate is not None and needs_token:
-            counts.append(gate.starts.whole(world.wall_now_ms))
-    return max(0, min(counts))
+    counts = [_total_spare(world, x, needs_token) - (None in x.reserved) for x in gates]
+    return max(0, min(counts, default=ANY_NUMBER))
 
 
 def tenant_free(
     world: World, gates: list[SlowGate], tenant: str, *, needs_token: bool = True
 ) -> int:
     """Return how many tasks the limits of one tenant admit."""
-    counts = [ANY_NUMBER]
-    for gate in gates:
-        limit = tenant_limit(gate, gates, tenant)
-        if limit.concurrency is not None:
-            counts.append(limit.concurrency - leased(world, gate, tenant))
-        if limit.rate is not None and needs_token:
-            bucket = gate.tenant_starts.get(tenant)
-            counts.append(bucket.whole(world.wall_now_ms) if bucket else limit.rate.burst)
-    return max(0, min(counts))
+    counts = [
+        _tenant_spare(world, x, gates, tenant, needs_token) - (tenant in x.reserved) for x in gates
+    ]
+    return max(0, min(counts, default=ANY_NUMBER))
 
 
 def admits(world: World, task: SlowTask, *, needs_token: bool = True) -> bool:
@@ -95,7 +111,8 @@ def take_tokens(world: World, task: SlowTask) -> None:
             gate.tenant_starts.setdefault(task.fair_key, idle).take(1, now_ms)
 
 
-def token_at_ms(world: World, bucket: SlowBucket | None) -> int | None:
-    """Return when an empty bucket gets a token."""
-    wait_ms = bucket and bucket.wait_ms(1, world.wall_now_ms)
+def token_at_ms(world: World, gate: SlowGate, tenant: str | None = None) -> int | None:
+    """Return when the bucket of a gate or of its tenant next has a token that is not reserved."""
+    bucket = gate.starts if tenant is None else gate.tenant_starts.get(tenant)
+    wait_ms = bucket and bucket.wait_ms(1 + (tenant in gate.reserved), world.wall_now_ms)
     return world.wall_now_ms + wait_ms if wait_ms else None

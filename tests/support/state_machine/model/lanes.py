@@ -1,5 +1,6 @@
 """Parked tasks: which task must wait, and which one becomes the delegate of its lane."""
 
+from tests.support.state_machine.model import reservations
 from tests.support.state_machine.model.gates import (
     admits,
     gates_of,
@@ -19,7 +20,14 @@ from tests.support.state_machine.model.lines import (
     first_ready,
     to_front,
 )
-from tests.support.state_machine.model.world import BLOCKED, SlowGate, SlowLane, SlowTask, World
+from tests.support.state_machine.model.world import (
+    BLOCKED,
+    SlowGate,
+    SlowLane,
+    SlowOvertaken,
+    SlowTask,
+    World,
+)
 
 from raftq.protocol import limits
 
@@ -53,6 +61,8 @@ def must_wait(world: World, task: SlowTask, *, is_front: bool) -> bool:
     """Return whether a limit rejects a task, or the task would overtake parked ones."""
     if not is_limited(world, task):
         return False
+    if gates_of(world, task)[0].reserved_for == task.seniority:
+        return not reservations.is_admitted(world, task)
     if not admits(world, task, needs_token=not task.is_resuming):
         return True
     if not is_front or lane_with(world, task):
@@ -76,13 +86,14 @@ def followers(world: World, queue: str) -> int:
 
 
 def tokens_at_ms(world: World) -> list[int]:
-    """Return the times at which parked tasks get a token."""
-    buckets = []
+    """Return the times at which parked tasks get a token, or a reservation ends."""
+    times_ms = []
     for lane in world.lanes:
         for gate in lane.gates:
             rated = [x for x in lane.times if tenant_limit(gate, lane.gates, x).rate]
-            buckets += [gate.starts, *map(gate.tenant_starts.get, rated)]
-    return [at_ms for bucket in buckets if (at_ms := token_at_ms(world, bucket))]
+            times_ms += [token_at_ms(world, gate, x) for x in [None, *rated]]
+            times_ms += gate.reserved.values()
+    return [at_ms for at_ms in times_ms if at_ms]
 
 
 # ---------------------------------------------------------------- entering and leaving
@@ -98,13 +109,15 @@ def park(world: World, task: SlowTask, *, is_front: bool) -> None:
     change(world, task, BLOCKED, "limit_key")
     if is_front and not costs_turn and _has_lost_the_front(world, task):
         charge(world, task)
+    gates = gates_of(world, task)
     if is_delegate:
         lane.delegate = None
-        for gate in lane.gates:
+    if (not is_delegate and enter(world, task)) or any(gate.reserved_for for gate in gates):
+        review_tenant(world, gates[0], task.fair_key)
+        review(world, gates, task.fair_key)
+    elif is_delegate:
+        for gate in gates:
             _choose_delegate(world, gate, lane.line)
-    elif enter(world, task):
-        review_tenant(world, gates_of(world, task)[0], task.fair_key)
-        review(world, gates_of(world, task), task.fair_key)
 
 
 def _has_lost_the_front(world: World, parked: SlowTask) -> bool:
@@ -131,6 +144,7 @@ def _stride(world: World, task: SlowTask) -> int:
 
 def drop(world: World, lane: SlowLane, task: SlowTask) -> None:
     """Remove a task from its lane. Nothing is remembered of a tenant without tasks."""
+    reservations.discard(world, task)
     lane.tasks = [each for each in lane.tasks if each is not task]
     if lane.delegate is task:
         lane.delegate = None
@@ -169,11 +183,14 @@ def take_turn(world: World, lane: SlowLane, task: SlowTask) -> None:
     drop(world, lane, task)
 
 
-def start(world: World, task: SlowTask, *, needs_token: bool) -> None:
+def before_start(world: World, task: SlowTask) -> bool:
+    """Record whom a task overtakes, and return whether it passes an empty bucket."""
+    reservations.note_start(world, task)
+    return task.is_resuming and not total_free(world, gates_of(world, task))
+
+
+def start(world: World, task: SlowTask, *, needs_token: bool, passes: bool) -> None:
     """Charge the limits and the lane of a task that has just been leased."""
-    passes = not needs_token and any(
-        token_at_ms(world, gate.starts) for gate in gates_of(world, task)
-    )
     if needs_token:
         take_tokens(world, task)
     if (lane := lane_with(world, task)) is not None:
@@ -208,7 +225,7 @@ def review_tenant(world: World, gate: SlowGate, tenant: str) -> None:
             lane.open.add(tenant)
             lane.times[tenant] = max(lane.times[tenant], lane.now)
     bucket = gate.tenant_starts.get(tenant)
-    at_ms = token_at_ms(world, bucket) if waits_in else None
+    at_ms = token_at_ms(world, gate, tenant) if waits_in else None
     if bucket and not at_ms and not leased(world, gate, tenant):
         if refill_ms := bucket.refill_ms(world.wall_now_ms):
             intervals = -(-(world.wall_now_ms + refill_ms) // _EVICTION_INTERVAL_MS)
@@ -220,8 +237,11 @@ def review_tenant(world: World, gate: SlowGate, tenant: str) -> None:
 
 def review_gate(world: World, gate: SlowGate) -> None:
     """Choose the missing delegates of a gate. One without limits and lanes loses its names."""
+    if gate.reserved_for:
+        _review_reservations(world, reservations.record_of(world, gate.reserved_for))
     lanes = lanes_of(world, gate)
-    gate.review_at_ms = token_at_ms(world, gate.starts) if lanes else None
+    times_ms = filter(None, [token_at_ms(world, gate), *gate.reserved.values()] if lanes else [])
+    gate.review_at_ms = min(times_ms, default=None)
     firsts = {lane.line: lane for lane in reversed(lanes)}
     ranks = {line: next_of(lane).seniority if lane.open else 0 for line, lane in firsts.items()}
     for line in sorted(ranks, key=lambda line: (ranks[line], line)):
@@ -230,6 +250,16 @@ def review_gate(world: World, gate: SlowGate) -> None:
         world.overridden.discard(gate.id)
         declared = world.declarations.items()
         world.declarations = {name: x for name, x in declared if ("", x.key) != gate.id}
+
+
+def _review_reservations(world: World, record: SlowOvertaken) -> None:
+    lane, task = record.lane, reservations.task_of(record)
+    is_changed = reservations.review(world, record)
+    if lane.gates[0].reserved_for and not lane.delegate and reservations.is_admitted(world, task):
+        lane.delegate = task
+        to_front(world, task)
+    if is_changed:
+        review(world, lane.gates, task.fair_key)
 
 
 def _choose_delegate(world: World, gate: SlowGate, line: tuple[str, int]) -> None:

@@ -4,6 +4,7 @@ from tests.support.state_machine.model import gates, lanes
 from tests.support.state_machine.model.debounce import outdate_dead
 from tests.support.state_machine.model.lines import change, charge, first_ready, to_front
 from tests.support.state_machine.model.moves import end, notify_children, take_out
+from tests.support.state_machine.model.reservations import reserve_against
 from tests.support.state_machine.model.world import (
     EXPIRED,
     LEASED,
@@ -108,7 +109,7 @@ def _lease_up_to(world, queue, command, granted, chosen, count) -> bool:
         if _passes_over(world, task, command):
             passed_over += 1
             continue
-        if lanes.must_wait(world, task, is_front=is_front):
+        if lanes.must_wait(world, task, is_front=is_front) or reserve_against(world, task):
             lanes.park(world, task, is_front=is_front)
             passed_over, parked_in_a_row = passed_over + 1, parked_in_a_row + 1
             if parked_in_a_row % limits.PARKED_PER_TURN == 0:
@@ -185,6 +186,7 @@ def _task_forbids_prefetch(world: World, task: SlowTask) -> bool:
 
 
 def _grant(world: World, task: SlowTask, command: Lease) -> None:
+    passes = lanes.before_start(world, task)
     tokens, task.is_resuming = 0 if task.is_resuming else 1, False
     change(world, task, LEASED)
     outdate_dead(world, task)
@@ -195,7 +197,7 @@ def _grant(world: World, task: SlowTask, command: Lease) -> None:
     task.lease = SlowLease(command.worker, deadline_ms, world.wall_now_ms)
     if task.home_queue is None:  # Otherwise the lease is only for its check.
         task.expires_at_ms = 0
-    lanes.start(world, task, needs_token=tokens > 0)
+    lanes.start(world, task, needs_token=tokens > 0, passes=passes)
     world.queue_made(task.queue).starts.take(tokens, world.wall_now_ms)
 
 

@@ -261,6 +261,10 @@ class SlowGate:
     tenant_starts: dict[str, SlowBucket] = field(default_factory=dict)
     review_at_ms: int | None = None
     tenant_reviews_at_ms: dict[str, int | None] = field(default_factory=dict)
+    reserved: dict[str | None, int] = field(default_factory=dict)
+    """Until when the limit of a tenant is reserved, or with None the total."""
+    reserved_for: int = 0
+    started_at_ms: int | None = None
 
     @property
     def limits_tenants(self) -> bool:
@@ -307,6 +311,25 @@ class SlowLane:
 
     def parked(self) -> list[SlowTask]:
         return [task for task in self.tasks if task is not self.delegate]
+
+    def oldest_of(self, tenant: str) -> SlowTask:
+        return min(self.tasks_of(tenant), key=lambda task: task.seniority)
+
+
+@dataclass(eq=False)
+class SlowOvertaken:
+    """A task of a lane that was overtaken, and the gate at which it reserves next."""
+
+    number: int
+    lane: SlowLane
+    first_ms: int
+    gate: SlowGate
+    since_ms: int
+    may_reserve: bool
+
+    @property
+    def seniority(self) -> tuple[int, int]:
+        return self.first_ms, self.number
 
 
 @dataclass
@@ -372,6 +395,7 @@ class World:
     overridden: set[tuple[str, str]] = field(default_factory=set)
     lanes: list[SlowLane] = field(default_factory=list)
     """The one that had a turn longest ago comes first."""
+    overtaken: list[SlowOvertaken] = field(default_factory=list)
     uniques: list[SlowUnique] = field(default_factory=list[SlowUnique])
     quota: Quota = field(default_factory=Quota)
     intake: SlowBucket = field(default_factory=SlowBucket)

@@ -1,0 +1,298 @@
+"""Reservations, which keep a task from starving when lanes share only some of their limits.
+
+A task is *overtaken* when another takes the last slot or token that it needs. If that keeps
+happening, it *reserves* the next one instead of losing it again. There are two cases:
+
+- A task with two gates starts only when both admit it at once. If other tasks keep each of them
+  full, one gate has to wait for the other. After the task has been overtaken at both, it reserves
+  at each gate in turn, for as long as it has just waited for that gate. The gate that opens less
+  often therefore waits long enough, and the faster one is idle only briefly.
+- A task that could have started, but lost to another lane, reserves at its next chance. The turns
+  of lanes do not suffice for that, because they ignore tenants, and reservations bypass them.
+
+Once all its limits admit the task, all are reserved, so that no ready task can get ahead of it.
+"""
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from itertools import chain, islice
+from typing import Final, NamedTuple
+
+from msgspec import Struct
+
+from raftq.core.limiting.gates import Gate, GateId, Scope, free_by_scope, total_free
+from raftq.core.limiting.lanes import Lane, LaneId, Lanes, Line
+from raftq.core.tasks.task import TaskRecord, is_resuming, line_number_of, ready_since_ms, tenant_of
+from raftq.protocol import limits
+from raftq.protocol.options import QueueSettings
+
+
+class Overtaken(Struct, array_like=True, gc=False, eq=False):
+    """A task of a lane that has been overtaken. Snapshots store its fields in order."""
+
+    number: int
+    lane_id: LaneId
+    tenant: str
+    first_ms: int
+    """When it was first overtaken."""
+    gate_id: GateId
+    """The gate for which it waits, because it was last overtaken or had reserved at the other."""
+    since_ms: int
+    """Since when it has waited for that gate."""
+    may_reserve: bool
+
+    @property
+    def seniority(self) -> tuple[int, int]:
+        return self.first_ms, self.number
+
+
+class Waitlist:
+    """The overtaken tasks that wait for one gate. They take turns at reserving its total."""
+
+    __slots__ = ("started_at_ms", "tasks")
+
+    def __init__(self, started_at_ms: int | None) -> None:
+        self.tasks: Final = OrderedDict[int, Overtaken]()
+        self.started_at_ms = started_at_ms
+        """When the gate last started a task, or None if its total was reserved since then."""
+
+
+class _Loser(NamedTuple):
+    """A task that would be overtaken, and the limits of which it would lose the last unit."""
+
+    number: int
+    lane: Lane
+    tenant: str
+    gate: Gate
+    scopes: list[Scope]
+    is_admitted: bool
+    """Whether it could start instead."""
+
+
+def _other_gate(lane: Lane, gate: Gate) -> Gate:
+    """Return the other gate of a lane, or the same if it has only one."""
+    return lane.gates[-1] if lane.gates[0] is gate else lane.gates[0]
+
+
+class Reservations:
+    """The overtaken tasks. Each gate stores what is reserved at it.
+
+    The caller updates the gates and the tenant's shares after a change of what is reserved.
+
+    Args:
+        lanes: The parked tasks.
+        now_ms: Returns the wall time.
+        task_at: Returns the task with a line number.
+        settings: Returns the settings of a queue.
+    """
+
+    def __init__(
+        self,
+        lanes: Lanes,
+        *,
+        now_ms: Callable[[], int],
+        task_at: Callable[[int], TaskRecord],
+        settings: Callable[[str], QueueSettings],
+    ) -> None:
+        self._lanes = lanes
+        self._now_ms = now_ms
+        self._task_at = task_at
+        self._settings = settings
+        self.overtaken: dict[int, Overtaken] = {}
+        self.waitlists: dict[GateId, Waitlist] = {}
+        """None of them is empty."""
+
+    def lane_of(self, record: Overtaken) -> Lane:
+        return self._lanes.by_queue[record.lane_id.queue].lanes[record.lane_id]
+
+    def is_admitted(self, record: Overtaken) -> bool:
+        """Return whether a task's gates would admit it with what they have reserved."""
+        lane, tenant = self.lane_of(record), record.tenant
+        return all(all(self._free(x, lane, tenant, record.number).values()) for x in lane.gates)
+
+    def _free(self, gate: Gate, lane: Lane, tenant: str, number: int) -> dict[Scope, int]:
+        needs_token = number not in self._lanes.resuming
+        return free_by_scope(gate, lane.gates, tenant, self._now_ms(), needs_token=needs_token)
+
+    # Overtaking
+
+    def note_start(self, task: TaskRecord, gates: tuple[Gate, ...], *, needs_token: bool) -> None:
+        """Record whom a task overtakes. Call this before its lease is counted."""
+        now_ms = self._now_ms()
+        for loser in list(self._losers(task, gates, needs_token)):
+            record = self.overtaken.get(loser.number)
+            if record and record.gate_id != loser.gate.id and not loser.is_admitted:
+                continue
+            if not (record and record.may_reserve) and not self._outranks(task, loser):
+                self._wait_for_other_gate(loser, may_reserve=bool(record) or loser.is_admitted)
+            elif record and loser.tenant in loser.scopes:
+                record.since_ms = now_ms
+        for gate in gates:
+            if (waitlist := self.waitlists.get(gate.id)) is not None:
+                waitlist.started_at_ms = now_ms
+                waitlist.tasks.move_to_end(next(iter(waitlist.tasks)))
+
+    def _losers(
+        self, task: TaskRecord, gates: tuple[Gate, ...], needs_token: bool
+    ) -> Iterator[_Loser]:
+        """Yield the tasks that a task would overtake by starting now."""
+        tenant, line = tenant_of(task), (task.queue, task.priority)
+        for gate in gates:
+            if gate.id not in self._lanes.by_gate:
+                continue
+            own = free_by_scope(gate, gates, tenant, self._now_ms(), needs_token=needs_token)
+            last = [scope for scope, free in own.items() if free == 1]
+            for lane, rival, number in chain(*[self._candidates(gate, x, line) for x in last]):
+                here = self._free(gate, lane, rival, number)
+                scopes = [scope for scope in last if here.get(scope) == 1]
+                if not (scopes and all(here.values()) and lane.has_turn(rival)):
+                    continue
+                is_admitted = all(self._free(_other_gate(lane, gate), lane, rival, number).values())
+                # A task that could start competes by the rules of the queue, or of its own lane.
+                if not is_admitted or (lane.line == line and lane.gates != gates):
+                    yield _Loser(number, lane, rival, gate, scopes, is_admitted)
+
+    def _candidates(self, gate: Gate, scope: Scope, line: Line) -> Iterator[tuple[Lane, str, int]]:
+        """Yield the lane, tenant and number of the tasks that are next at a limit."""
+        if scope is None and (waitlist := self.waitlists.get(gate.id)) is not None:
+            record = waitlist.tasks.get(gate.reserved_for) or next(iter(waitlist.tasks.values()))
+            yield self.lane_of(record), record.tenant, record.number
+        for lane in (
+            self._rivals_for_total(gate, line) if scope is None else self._lanes.of_gate(gate)
+        ):
+            tenant = lane.first_tenant() if scope is None else scope
+            if tenant in lane.shares and (len(lane.gates) > 1 or lane.line == line):
+                yield lane, tenant, lane.shares[tenant].numbers.first()
+
+    def _rivals_for_total(self, gate: Gate, line: Line) -> list[Lane]:
+        """Return the lane whose turn it is, and at a limit key also the lanes with an override.
+
+        An override can have thousands of lanes. It need not visit them, because a task that starves
+        behind its limit key is overtaken there too, and thus enters the waitlist.
+        """
+        rotation, now_ms = self._lanes.rotation(gate, line), self._now_ms()
+        in_turn = rotation.lanes.values() if rotation else ()
+        first = islice((x for x in in_turn if x.open_count and total_free(x.gates, now_ms)), 1)
+        others = () if gate.id.queue else self._lanes.of_gate(gate)
+        return [*first, *[lane for lane in others if lane.open_count and len(lane.gates) > 1]]
+
+    def _outranks(self, task: TaskRecord, loser: _Loser) -> bool:
+        """Return whether a task goes first by its priority, which is not overtaking."""
+        queue, priority = loser.lane.line
+        if task.queue != queue or task.priority >= priority:
+            return False
+        if not (ageing_ms := self._settings(queue).ageing_ms):
+            return True
+        younger_by_ms = ready_since_ms(task) - ready_since_ms(self._task_at(loser.number))
+        return younger_by_ms <= (priority - task.priority) * ageing_ms
+
+    # Reserving
+
+    def reserve(self, task: TaskRecord, gates: tuple[Gate, ...]) -> bool:
+        """Make a reservation that keeps an admitted task from starting, and return whether it did.
+
+        The task that was overtaken first goes first, and that may be the admitted one itself.
+        """
+        losers = self._losers(task, gates, not is_resuming(task))
+        losers = [loser for loser in losers if self._may_reserve(task, loser)]
+        own = self.overtaken.get(line_number_of(task))
+        for loser in sorted(losers, key=lambda x: self.overtaken[x.number].seniority):
+            record = self.overtaken[loser.number]
+            if own is not None and own.may_reserve and own.seniority < record.seniority:
+                return False
+            if durations_ms := self._durations_ms(loser, record):
+                self._reserve(loser, durations_ms)
+                return True
+        return False
+
+    def _may_reserve(self, task: TaskRecord, loser: _Loser) -> bool:
+        record = self.overtaken.get(loser.number)
+        return (
+            record is not None
+            and record.may_reserve
+            and (record.gate_id == loser.gate.id or loser.is_admitted)
+            # A gate serves one task at a time, so that two cannot wait for each other.
+            and all(gate.reserved_for in (0, loser.number) for gate in loser.lane.gates)
+            and not self._outranks(task, loser)
+        )
+
+    def _durations_ms(self, loser: _Loser, record: Overtaken) -> dict[Scope, int]:
+        """Return for how long a task has waited for each limit that it may reserve."""
+        if loser.is_admitted:
+            return dict.fromkeys(loser.scopes, 0)
+        since_ms: dict[Scope, int] = dict.fromkeys(loser.scopes, record.since_ms)
+        if (started_at_ms := self.waitlists[record.gate_id].started_at_ms) is None:
+            since_ms.pop(None, None)  # Otherwise one reservation could follow another without end.
+        elif None in since_ms:
+            since_ms[None] = max(record.since_ms, started_at_ms)
+        return {scope: self._now_ms() - at_ms for scope, at_ms in since_ms.items()}
+
+    def _reserve(self, loser: _Loser, durations_ms: dict[Scope, int]) -> None:
+        for scope, duration_ms in durations_ms.items():
+            loser.gate.reserved[scope] = self._now_ms() + duration_ms + 1
+        if None in durations_ms and not loser.is_admitted:
+            self.waitlists[loser.gate.id].started_at_ms = None
+        for gate in loser.lane.gates:
+            gate.reserved_for = loser.number
+        self._wait_for_other_gate(loser, may_reserve=True)
+
+    def review(self, record: Overtaken) -> bool:
+        """Complete a task's reservations or end the expired ones. Return whether any changed."""
+        gates, now_ms = self.lane_of(record).gates, self._now_ms()
+        scopes: list[Scope] = [None, record.tenant]
+        if any(len(gate.reserved) < len(scopes) for gate in gates) and self.is_admitted(record):
+            for gate in gates:
+                gate.reserved.update(dict.fromkeys(scopes, now_ms + limits.RESERVED_FOR_LEASE_MS))
+            return True
+        expired = [(x, y) for x in gates for y, end_ms in x.reserved.items() if end_ms <= now_ms]
+        for gate, scope in expired:
+            del gate.reserved[scope]
+        if not any(gate.reserved for gate in gates):
+            self._release(record)
+        return bool(expired)
+
+    def _release(self, record: Overtaken) -> None:
+        for gate in self.lane_of(record).gates:
+            if gate.reserved_for == record.number:
+                gate.reserved_for = 0
+                gate.reserved.clear()
+
+    # The waitlists
+
+    def add(self, record: Overtaken) -> Waitlist:
+        self.overtaken[record.number] = record
+        if (waitlist := self.waitlists.get(record.gate_id)) is None:
+            waitlist = self.waitlists[record.gate_id] = Waitlist(record.since_ms)
+        waitlist.tasks[record.number] = record
+        return waitlist
+
+    def _wait_for_other_gate(self, loser: _Loser, *, may_reserve: bool) -> None:
+        first_ms = now_ms = self._now_ms()
+        if (old := self.overtaken.get(loser.number)) is not None:
+            first_ms = old.first_ms
+            self._unlist(old)
+        gate_id, lane_id = _other_gate(loser.lane, loser.gate).id, loser.lane.id
+        self.add(
+            Overtaken(loser.number, lane_id, loser.tenant, first_ms, gate_id, now_ms, may_reserve)
+        )
+
+    def discard(self, number: int) -> None:
+        """Remove a task that is about to leave its lane, together with its reservations."""
+        if (record := self.overtaken.get(number)) is not None:
+            self._release(record)
+            self._unlist(record)
+
+    def _unlist(self, record: Overtaken) -> None:
+        tasks = self.waitlists[record.gate_id].tasks
+        del tasks[record.number], self.overtaken[record.number]
+        if not tasks:
+            del self.waitlists[record.gate_id]
+
+    def set_back(self, by_ms: int, spend: Callable[[int], None]) -> None:
+        for waitlist in self.waitlists.values():
+            if waitlist.started_at_ms is not None:
+                waitlist.started_at_ms -= by_ms
+            for record in waitlist.tasks.values():
+                record.first_ms -= by_ms
+                record.since_ms -= by_ms
+                spend(1)

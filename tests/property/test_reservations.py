@@ -1,0 +1,297 @@
+"""A call with a limit key and an override starts although other calls keep both limits full.
+
+Each test also checks the other side: the reservations that achieve this leave the others running.
+"""
+
+from collections import defaultdict
+from heapq import heappop, heappush
+from itertools import count, pairwise, product
+from random import Random
+
+import pytest
+from tests.support.examples import examples
+from tests.support.state_machine.machines import START_AT_MS, task_id
+from tests.support.state_machine.play import Play
+
+from raftq.protocol.commands import Cancel, Enqueue, SetQueue, SetTimeBack, WorkerLease
+from raftq.protocol.options import KeyLimit, NewTask, QueueChanges, Rate, TaskOptions
+from raftq.protocol.task_limits import (
+    NO_LIMIT,
+    UNLIMITED_KEY,
+    DeclareLimit,
+    LimitedTask,
+    SetOverride,
+)
+
+KINDS = ("concurrency", "rate", "tenant concurrency", "tenant rate")
+FAST_MS, SLOW_MS, HOUR_MS = 100, 3_030, 3_600_000
+SLOTS = 30
+
+
+def limit_of(kind, interval_ms):
+    return KeyLimit(1) if "concurrency" in kind else KeyLimit(rate=Rate(1, interval_ms, 1))
+
+
+class Contest(Play):
+    """Endless streams of calls and a worker that starts each call as soon as it may.
+
+    The tasks `f` and `g` share the limit key `k`, and `f` has an override. The stream "key" needs
+    only the former, "override" needs only the latter, and "both" needs both.
+    """
+
+    def __init__(self, key_kind="concurrency", override_kind="concurrency", intervals_ms=(0, 0)):
+        super().__init__()
+        self._numbers, self._streams, self._ends = count(1), {}, []
+        self.started = defaultdict(list)
+        key_ms, override_ms = intervals_ms
+        limit, override = limit_of(key_kind, key_ms), limit_of(override_kind, override_ms)
+        self.declare(*((NO_LIMIT, limit) if "tenant" in key_kind else (limit, NO_LIMIT)))
+        self.apply(SetOverride("a", "f", override, "t" if "tenant" in override_kind else None))
+
+    def declare(self, total, per_tenant, key="k"):
+        names = [LimitedTask(queue, name) for queue in "ab" for name in "fg" if key == "k"]
+        self.apply(DeclareLimit(key, total, per_tenant, names))
+
+    def stream(self, label, run_ms, *, queue="a", priority=5, fair_key="t", **options):
+        """Start a stream whose calls take `run_ms`, which may be a function."""
+        defaults = {"name": "g" if label.startswith("key") else "f", "fair_key": fair_key}
+        if label.startswith("override"):
+            defaults["limit_key"] = UNLIMITED_KEY
+        duration = run_ms if callable(run_ms) else lambda: run_ms
+        self._streams[label] = duration, queue, priority, TaskOptions(**defaults | options)
+        return [self._enqueue(label) for _ in range(3)]
+
+    def _enqueue(self, label):
+        _, queue, priority, options = self._streams[label]
+        task = NewTask(task_id(next(self._numbers)), label.encode(), priority, options=options)
+        self.apply(Enqueue(queue, [task]))
+        return task.id
+
+    def _start_all(self):
+        while (slots := SLOTS - len(self._ends)) and (
+            queues := [x for x in self.machine.queues() if self.machine.ready_count(x)]
+        ):
+            command = WorkerLease(queues, slots, HOUR_MS, "w", str(next(self._numbers)), 0, True)
+            for lease in self.one(command).leases:
+                label = lease.payload.decode()
+                self.started[label].append(self.wall_at_ms - START_AT_MS)
+                end_ms = self.wall_at_ms + self._streams[label][0]()
+                heappush(self._ends, (end_ms, lease.token, lease))
+                self._enqueue(label)
+
+    def run(self, duration_ms):
+        end_ms = self.wall_at_ms + duration_ms
+        while self.wall_at_ms < end_ms:
+            self._start_all()
+            timer_ms = self.machine.next_wall_due_at_ms() or end_ms
+            next_ms = min(self._ends[0][0] if self._ends else end_ms, timer_ms, end_ms)
+            self.apply(wall_ms=max(next_ms - self.wall_at_ms, 0))
+            if self._ends and self._ends[0][0] <= self.wall_at_ms:
+                self.ack(heappop(self._ends)[2])
+        self.machine.check_invariants()
+
+    def start_rivals(self, key_ms, override_ms, offset_ms=37, **key_options):
+        """Fill both limits, so that they never open at the same moment by chance."""
+        self.stream("key", key_ms, **key_options)
+        self.run(offset_ms)
+        self.stream("override", override_ms)
+        self.run(1)
+
+    def longest_gap_ms(self, label):
+        times = [0, *self.started[label], self.wall_at_ms - START_AT_MS]
+        return max(later - earlier for earlier, later in pairwise(times))
+
+
+@pytest.mark.parametrize("intervals_ms", [(FAST_MS, SLOW_MS), (SLOW_MS, FAST_MS)], ids=str)
+@pytest.mark.parametrize(("key_kind", "override_kind"), [*product(KINDS, KINDS)])
+def test_call_starts_and_the_faster_limit_keeps_its_pace(key_kind, override_kind, intervals_ms):
+    contest = Contest(key_kind, override_kind, intervals_ms)
+    if key_kind == override_kind == "tenant rate" and intervals_ms[0] == SLOW_MS:
+        contest.declare(KeyLimit(rate=Rate(1, SLOW_MS, 1)), KeyLimit(1))  # It would be raised.
+    contest.start_rivals(*intervals_ms)
+    contest.stream("both", 10)
+    contest.run(8 * SLOW_MS)
+
+    fast, slow = ("key", "override") if intervals_ms[0] == FAST_MS else ("override", "key")
+    assert contest.longest_gap_ms("both") <= 3 * SLOW_MS
+    assert contest.longest_gap_ms(slow) <= 3 * SLOW_MS
+    assert contest.longest_gap_ms(fast) <= 3 * FAST_MS
+    assert len(contest.started[fast]) >= 0.9 * 8 * SLOW_MS / FAST_MS
+
+
+@pytest.mark.parametrize("offset_ms", [1, 300, 500, 600, 999])
+@pytest.mark.parametrize(("key_kind", "override_kind"), [*product(KINDS, KINDS)])
+def test_call_starts_if_both_limits_have_the_same_pace(key_kind, override_kind, offset_ms):
+    contest = Contest(key_kind, override_kind, (1_000, 1_000))
+    contest.start_rivals(1_000, 1_000, offset_ms)
+    contest.stream("both", 10)
+    contest.run(20_000)
+
+    assert contest.longest_gap_ms("both") <= 7_000
+    assert max(contest.longest_gap_ms("key"), contest.longest_gap_ms("override")) <= 4_000
+
+
+def test_override_keeps_its_rate_while_a_long_task_has_the_slot_of_the_limit_key():
+    contest = Contest("concurrency", "rate", (0, FAST_MS))
+    durations = iter([150, 150, HOUR_MS])
+    contest.start_rivals(lambda: next(durations, HOUR_MS), 10)
+    contest.stream("both", 10)
+    contest.run(60_000)
+
+    assert len(contest.started["key"]) == 3
+    assert contest.longest_gap_ms("override") <= 3 * FAST_MS
+
+
+def test_nothing_is_reserved_if_no_other_call_needs_the_override():
+    contest = Contest("concurrency", "rate", (0, SLOW_MS))
+    contest.stream("key", 700)
+    contest.stream("both", 10)
+    contest.run(20 * SLOW_MS)
+
+    assert contest.longest_gap_ms("key") == 710
+    assert contest.longest_gap_ms("both") <= SLOW_MS + 700
+
+
+@pytest.mark.parametrize("key_ms", [30, SLOW_MS])
+def test_tenant_whose_slot_another_task_fills_gets_its_share_of_an_override(key_ms):
+    contest = Contest("tenant concurrency", "rate", (0, FAST_MS))
+    contest.stream("key", key_ms)
+    for tenant in "uvwxyz":
+        contest.stream(f"other {tenant}", 10, fair_key=tenant)
+    contest.stream("both", 10)
+    contest.run(8 * SLOW_MS)
+
+    assert contest.longest_gap_ms("both") <= 3 * max(key_ms, 7 * FAST_MS)
+    for tenant in "uvwxyz":
+        assert contest.longest_gap_ms(f"other {tenant}") <= 12 * FAST_MS
+        assert len(contest.started["both"]) <= len(contest.started[f"other {tenant}"]) + 1
+
+
+@pytest.mark.parametrize("intervals_ms", [*product([70, 230, SLOW_MS], repeat=3)][1:-1], ids=str)
+def test_call_starts_if_the_total_and_the_tenant_of_its_key_are_full_too(intervals_ms):
+    total_ms, tenant_ms, override_ms = intervals_ms
+    contest = Contest("rate", "rate", (total_ms, override_ms))
+    contest.declare(limit_of("rate", total_ms), KeyLimit(1))
+    contest.start_rivals(tenant_ms, 10)
+    contest.stream("key of another tenant", 10, fair_key="u")
+    contest.stream("both", 10)
+    contest.run(12 * max(intervals_ms))
+
+    for label in contest.started.keys() | {"both"}:
+        assert contest.longest_gap_ms(label) <= 7 * max(intervals_ms), label
+
+
+@pytest.mark.parametrize("option", ["fair_key", "limit_key"])
+def test_call_behind_a_long_task_does_not_delay_the_reservations_of_others(option):
+    contest = Contest(
+        "tenant concurrency" if option == "fair_key" else "concurrency", "rate", (0, 90)
+    )
+    contest.declare(KeyLimit(1), NO_LIMIT, "slow")
+    durations = iter([150])
+    contest.stream("key of the long task", lambda: next(durations, HOUR_MS), **{option: "slow"})
+    contest.start_rivals(530, 10)
+    contest.stream("both, behind the long task", 10, **{option: "slow"})
+    contest.stream("both", 10)
+    contest.run(20_000)
+
+    assert contest.longest_gap_ms("both") <= 2_000
+
+
+@pytest.mark.parametrize("key_ms", [170, SLOW_MS])
+def test_many_overtaken_calls_start_and_leave_the_override_to_others_in_between(key_ms):
+    contest = Contest("tenant concurrency", "rate", (0, FAST_MS))
+    tenants = [f"t{number}" for number in range(10)]
+    for tenant in tenants:
+        contest.stream(f"key {tenant}", key_ms, fair_key=tenant)
+        contest.run(7)
+    contest.stream("override", 10)
+    for tenant in tenants:
+        contest.stream(f"both {tenant}", 10, fair_key=tenant)
+    contest.run(12 * key_ms + 5_000)
+
+    assert all(contest.started[f"both {tenant}"] for tenant in tenants)
+    assert max(contest.longest_gap_ms(f"key {x}") for x in tenants) <= key_ms + 2 * FAST_MS
+    assert contest.longest_gap_ms("override") <= 2 * len(tenants) * FAST_MS
+
+
+def test_call_starts_although_the_backlog_of_its_key_is_in_another_queue():
+    contest = Contest()
+    contest.start_rivals(SLOW_MS, FAST_MS, queue="b")
+    contest.stream("both", 10)
+    contest.run(8 * SLOW_MS)
+
+    assert max(contest.longest_gap_ms("both"), contest.longest_gap_ms("key")) <= 3 * SLOW_MS
+
+
+@pytest.mark.parametrize("ageing_ms", [0, 5_000])
+def test_call_of_a_lower_priority_reserves_nothing_until_it_has_aged(ageing_ms):
+    contest = Contest()
+    contest.apply(SetQueue("a", QueueChanges(ageing_ms=ageing_ms)))
+    contest.start_rivals(530, FAST_MS)
+    contest.stream("both", 10, priority=6)
+    contest.run(5_000)
+    assert (contest.longest_gap_ms("key"), contest.longest_gap_ms("override")) == (530, FAST_MS)
+
+    contest.run(5_000)
+    assert bool(contest.started["both"]) == bool(ageing_ms)
+
+
+def reserved_contest():
+    """Return a contest in which the slot of the key is reserved for long, and the waiting calls."""
+    contest, durations = Contest(), iter([FAST_MS] * 40)
+    contest.start_rivals(SLOW_MS, lambda: next(durations, HOUR_MS))
+    ids = contest.stream("both", 10)
+    contest.run(2 * SLOW_MS + FAST_MS)
+    assert len(contest.started["key"]) == 2 and not contest.started["both"]
+    return contest, ids
+
+
+def test_reservation_ends_on_time_if_the_other_limit_stays_full():
+    contest, _ = reserved_contest()
+    contest.run(10 * SLOW_MS)
+
+    assert contest.longest_gap_ms("key") <= 2 * SLOW_MS + 1
+    assert len(contest.started["key"]) == 12
+
+
+def test_reservation_keeps_its_remaining_time_when_the_clock_is_set_back():
+    contest, _ = reserved_contest()
+    remaining_ms = contest.machine.next_wall_due_at_ms() - contest.wall_at_ms
+    contest.apply(SetTimeBack(contest.wall_at_ms - HOUR_MS))
+    contest.wall_at_ms -= HOUR_MS
+
+    assert contest.machine.next_wall_due_at_ms() - contest.wall_at_ms == remaining_ms
+
+
+@pytest.mark.parametrize("change", ["cancel", "remove the override"])
+def test_reservation_ends_at_once_if_it_is_no_longer_needed(change):
+    contest, ids = reserved_contest()
+    contest.apply(Cancel(ids) if change == "cancel" else SetOverride("a", "f", NO_LIMIT))
+    contest.run(20)
+
+    assert len(contest.started["key"]) == 3
+
+
+def test_why_names_the_reservation():
+    contest, _ = reserved_contest()
+    waiting = [x for x in contest.tasks() if x.name == "g" and x.state == "blocked"]
+
+    (reason,) = contest.machine.why(waiting[0].id).reasons
+    assert reason.rule == "limit_key" and "reserved" in reason.text
+
+
+@pytest.mark.parametrize("seed", range(examples(20)))
+def test_no_stream_starves_with_random_limits_and_durations(seed):
+    rng = Random(seed)
+    intervals_ms = [rng.choice([70, 300, 1_000]) for _ in range(2)]
+    contest = Contest(rng.choice(KINDS), rng.choice(KINDS), intervals_ms)
+    contest.apply(SetOverride("a", "f", limit_of(rng.choice(KINDS), intervals_ms[1]), "u"))
+    for label, mean_ms in zip(["key", "override", "both"], [*intervals_ms, 100], strict=True):
+        for tenant in rng.choice(["t", "tu"]):
+            contest.stream(
+                f"{label} {tenant}", lambda ms=mean_ms: rng.randint(1, 2 * ms), fair_key=tenant
+            )
+    contest.run(40 * (slowest_ms := max(*intervals_ms, 100)))
+
+    for label in contest._streams:
+        assert contest.longest_gap_ms(label) <= 25 * slowest_ms, label
