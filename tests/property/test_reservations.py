@@ -4,6 +4,7 @@ Each test also checks the other side: the reservations that achieve this leave t
 """
 
 from collections import defaultdict
+from functools import partial
 from heapq import heappop, heappush
 from itertools import count, pairwise, product
 from random import Random
@@ -12,7 +13,10 @@ import pytest
 from tests.support.examples import examples
 from tests.support.state_machine.machines import START_AT_MS, task_id
 from tests.support.state_machine.play import Play
+from tests.support.state_machine.samples import seeds
 
+from raftq.core.limiting.reservations import Reservations
+from raftq.core.queries.memory import _limiter_bytes
 from raftq.protocol.commands import Cancel, Enqueue, SetQueue, SetTimeBack, WorkerLease
 from raftq.protocol.options import KeyLimit, NewTask, QueueChanges, Rate, TaskOptions
 from raftq.protocol.task_limits import (
@@ -41,8 +45,8 @@ class Contest(Play):
 
     def __init__(self, key_kind="concurrency", override_kind="concurrency", intervals_ms=(0, 0)):
         super().__init__()
-        self._numbers, self._streams, self._ends = count(1), {}, []
-        self.started = defaultdict(list)
+        self._numbers, self.streams, self._ends = count(1), {}, []
+        self.started, self.slots = defaultdict(list), SLOTS
         key_ms, override_ms = intervals_ms
         limit, override = limit_of(key_kind, key_ms), limit_of(override_kind, override_ms)
         self.declare(*((NO_LIMIT, limit) if "tenant" in key_kind else (limit, NO_LIMIT)))
@@ -58,24 +62,24 @@ class Contest(Play):
         if label.startswith("override"):
             defaults["limit_key"] = UNLIMITED_KEY
         duration = run_ms if callable(run_ms) else lambda: run_ms
-        self._streams[label] = duration, queue, priority, TaskOptions(**defaults | options)
+        self.streams[label] = duration, queue, priority, TaskOptions(**defaults | options)
         return [self._enqueue(label) for _ in range(3)]
 
     def _enqueue(self, label):
-        _, queue, priority, options = self._streams[label]
+        _, queue, priority, options = self.streams[label]
         task = NewTask(task_id(next(self._numbers)), label.encode(), priority, options=options)
         self.apply(Enqueue(queue, [task]))
         return task.id
 
     def _start_all(self):
-        while (slots := SLOTS - len(self._ends)) and (
+        while (slots := self.slots - len(self._ends)) > 0 and (
             queues := [x for x in self.machine.queues() if self.machine.ready_count(x)]
         ):
             command = WorkerLease(queues, slots, HOUR_MS, "w", str(next(self._numbers)), 0, True)
             for lease in self.one(command).leases:
                 label = lease.payload.decode()
                 self.started[label].append(self.wall_at_ms - START_AT_MS)
-                end_ms = self.wall_at_ms + self._streams[label][0]()
+                end_ms = self.wall_at_ms + self.streams[label][0]()
                 heappush(self._ends, (end_ms, lease.token, lease))
                 self._enqueue(label)
 
@@ -272,6 +276,15 @@ def test_reservation_ends_at_once_if_it_is_no_longer_needed(change):
     assert len(contest.started["key"]) == 3
 
 
+def test_memory_estimate_counts_an_overtaken_call_until_it_leaves():
+    contest, ids = reserved_contest()
+    table = contest.machine._table
+    with_record = _limiter_bytes(table)
+    contest.apply(Cancel(ids))
+
+    assert with_record > _limiter_bytes(table) and not table.limiter.reservations.waitlists
+
+
 def test_why_names_the_reservation():
     contest, _ = reserved_contest()
     waiting = [x for x in contest.tasks() if x.name == "g" and x.state == "blocked"]
@@ -280,18 +293,77 @@ def test_why_names_the_reservation():
     assert reason.rule == "limit_key" and "reserved" in reason.text
 
 
-@pytest.mark.parametrize("seed", range(examples(20)))
-def test_no_stream_starves_with_random_limits_and_durations(seed):
-    rng = Random(seed)
-    intervals_ms = [rng.choice([70, 300, 1_000]) for _ in range(2)]
-    contest = Contest(rng.choice(KINDS), rng.choice(KINDS), intervals_ms)
-    contest.apply(SetOverride("a", "f", limit_of(rng.choice(KINDS), intervals_ms[1]), "u"))
-    for label, mean_ms in zip(["key", "override", "both"], [*intervals_ms, 100], strict=True):
-        for tenant in rng.choice(["t", "tu"]):
-            contest.stream(
-                f"{label} {tenant}", lambda ms=mean_ms: rng.randint(1, 2 * ms), fair_key=tenant
-            )
-    contest.run(40 * (slowest_ms := max(*intervals_ms, 100)))
+def random_contest(seed):
+    """Return streams of two tasks, two keys and three tenants under random limits."""
+    rng, contest, intervals_ms = Random(seed), Contest(), [50, 110, 370, 1_000]
 
-    for label in contest._streams:
-        assert contest.longest_gap_ms(label) <= 25 * slowest_ms, label
+    def limit(chance):
+        concurrency = rng.choice([1, 1, 2]) if rng.random() < chance else None
+        if rng.random() >= chance:
+            return KeyLimit(concurrency)
+        return KeyLimit(concurrency, Rate(1, rng.choice(intervals_ms), rng.choice([1, 1, 2])))
+
+    for key in ("k", "k2"):
+        limits = limit(0.45), limit(0.35)
+        contest.declare(*((KeyLimit(1), NO_LIMIT) if set(limits) == {NO_LIMIT} else limits), key)
+    total, of_tenant = limit(0.6), limit(0.3)
+    contest.apply(SetOverride("a", "f", KeyLimit(2) if total == NO_LIMIT else total))
+    contest.apply(SetOverride("a", "f", of_tenant, "t"))
+    if rng.random() < 0.3:
+        contest.apply(SetOverride("a", "g", limit(0.5)))
+    calls = [*product("f", ["k", "k2", UNLIMITED_KEY], "tuv"), *product("g", ["k", "k2"], "tuv")]
+    is_periodic = rng.random() < 0.5  # Equal durations can repeat an unlucky order for ever.
+    for name, key, tenant in rng.sample(calls, rng.randint(3, 8)):
+        mean_ms = rng.choice([10, *intervals_ms])
+        run_ms = mean_ms if is_periodic else partial(rng.randint, 1, 2 * mean_ms)
+        contest.stream(f"{name} {key} {tenant}", run_ms, name=name, limit_key=key, fair_key=tenant)
+        contest.run(rng.randint(1, 99))
+    return contest
+
+
+def check_that_every_stream_runs(contest):
+    for _ in range(2):
+        contest.started.clear()
+        for _ in range(30):
+            contest.run(1_000)
+            if contest.started.keys() == contest.streams.keys():
+                break
+        assert contest.started.keys() == contest.streams.keys()
+
+
+@pytest.mark.parametrize("slots", [2, SLOTS])
+@pytest.mark.parametrize("seed", seeds(10, examples(100)))
+def test_no_stream_starves_under_random_limits(seed, slots):
+    contest = random_contest(seed)
+    contest.slots = slots
+    check_that_every_stream_runs(contest)
+
+
+UNLUCKY_SEEDS = {
+    "another ready task gets ahead of a reservation": 531,
+    "another lane always gets the token of a tenant": 317,
+    "two reserving lanes take all turns": 481,
+    "the gate always has another reservation": 506,
+    "the turn in the waitlist always comes too early": 2120,
+    "another tenant's task is always ready before the only worker asks": 693,
+    "a later reservation always takes the only worker": 1182,
+}
+
+
+@pytest.mark.parametrize("slots", [1, SLOTS])
+@pytest.mark.parametrize("danger", UNLUCKY_SEEDS)
+def test_no_stream_starves_in_a_periodic_order(danger, slots):
+    contest = random_contest(UNLUCKY_SEEDS[danger])
+    contest.slots = slots
+    contest.run(10_000)
+    check_that_every_stream_runs(contest)
+
+
+def test_stream_starves_without_reservations(monkeypatch):
+    monkeypatch.setattr(Reservations, "claim_against", lambda *_: None)
+    contest = Contest()
+    contest.start_rivals(SLOW_MS, FAST_MS)
+    contest.stream("both", 10)
+    contest.run(8 * SLOW_MS)
+
+    assert not contest.started["both"]

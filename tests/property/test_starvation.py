@@ -71,16 +71,18 @@ def test_calls_with_different_keys_take_turns_under_an_override(busy, other):
     assert streams.rounds_until_awaited(running, lambda: streams.add("f", limit_key=busy)) <= 3
 
 
-@pytest.mark.parametrize("ends", ["key", "override"])
-def test_call_with_two_full_limits_starts_when_one_backlog_ends(ends):
+def test_call_with_two_full_limits_starts_although_neither_backlog_ends():
     streams = Streams(KeyLimit(1))
     streams.apply(SetOverride("a", "f", KeyLimit(1)))
-    streams.add("g", 5 if ends == "key" else 200)
-    streams.add("f", 5 if ends == "override" else 200, limit_key=UNLIMITED_KEY)
+
+    def arrive(count=1):
+        streams.add("g", count)
+        streams.add("f", count, limit_key=UNLIMITED_KEY)
+
+    arrive(50)
     running = streams.take()
     streams.add("f", 1, AWAITED)
-
-    assert streams.rounds_until_awaited(running) <= 11
+    assert streams.rounds_until_awaited(running, arrive) <= 6
 
 
 @pytest.mark.parametrize("tenant", ["a first", "z last"])

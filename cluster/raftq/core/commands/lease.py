@@ -140,10 +140,7 @@ def _lease_from(
         extras = task.extras
         is_skipped = is_skipped or (extras is not None and _expire(table, task))
         may_be_limited = limits_names or (extras is not None and bool(extras.options.limit_key))
-        if (may_be_limited and not is_skipped) and (
-            limiter.must_wait(task, is_front=is_front) or limiter.reserve_against(task)
-        ):
-            _park(table, queue, task, is_front)
+        if not is_skipped and may_be_limited and _park_if_limited(table, queue, task, is_front):
             is_skipped, parked_in_a_row = True, parked_in_a_row + 1
             if not parked_in_a_row % limits.PARKED_PER_TURN:  # Parking must not leave slots idle.
                 delegate = limiter.delegate_ahead_of(task)
@@ -337,7 +334,12 @@ def _expire(table: Table, task: TaskRecord) -> bool:
     return True
 
 
-def _park(table: Table, queue: ReadyQueue, task: TaskRecord, is_front: bool) -> None:
+def _park_if_limited(table: Table, queue: ReadyQueue, task: TaskRecord, is_front: bool) -> bool:
+    """Park a task if it must wait for a limit or for another task, and return whether it must."""
+    must_wait = table.limiter.must_wait(task, is_front=is_front)
+    claim = None if must_wait else table.limiter.claim_against(task)
+    if not (must_wait or claim):
+        return False
     if is_front and table.limiter.parking_costs_turn(task):
         queue.pop()
     else:
@@ -345,8 +347,9 @@ def _park(table: Table, queue: ReadyQueue, task: TaskRecord, is_front: bool) -> 
         if is_front and isinstance(table.limiter, Limiter):
             queue.skip_turn_if_overtaken(task.priority, tenant_of(task))
     table.put_blocked(task, Blocked.LIMIT_KEY)
-    table.limiter.park(task)
+    table.limiter.park(task, claim)
     table.spend(20)
+    return True
 
 
 def grant(

@@ -165,10 +165,10 @@ def free_by_scope(
     gate: Gate, gates: tuple[Gate, ...], tenant: str, now_ms: int, *, needs_token: bool
 ) -> dict[Scope, int]:
     """Return what a task's limits at one of its gates admit, including what is reserved."""
-    free: dict[Scope, int] = {
-        tenant: gate.tenants.get(tenant, UNUSED).free(limit, now_ms, needs_token=needs_token)
-        for limiting, limit in tenant_limits(gates, tenant)
-        if limiting is gate
-    }
+    free: dict[Scope, int] = {}
+    for limiting, limit in tenant_limits(gates, tenant):
+        if limiting is gate:
+            meter = gate.tenants.get(tenant, UNUSED)
+            free[tenant] = meter.free(limit, now_ms, needs_token=needs_token)
     free[None] = gate.meter.free(gate.limit, now_ms, needs_token=needs_token)
     return free

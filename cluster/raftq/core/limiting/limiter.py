@@ -27,7 +27,7 @@ from raftq.core.limiting.gates import (
     total_free,
 )
 from raftq.core.limiting.lanes import Lane, LaneId, Lanes, Line, Rotation
-from raftq.core.limiting.reservations import Overtaken, Reservations
+from raftq.core.limiting.reservations import Claim, Overtaken, Reservations
 from raftq.core.limiting.task_names import TaskNames
 from raftq.core.queues.fair_line import STEP
 from raftq.core.queues.timers import KeyedTimers
@@ -169,6 +169,12 @@ class Limiter:
         lane = self._lane_for(task)
         return (lane is not None and tenant in lane.shares) or self.delegate_ahead_of(task) != 0
 
+    def claim_against(self, task: TaskRecord) -> Claim | None:
+        """Return the reservation for which a task that need not wait must be parked, if any."""
+        if not self.reservations.overtaken:
+            return None
+        return self.reservations.claim_against(task, self.gates_of(task))
+
     def delegate_ahead_of(self, task: TaskRecord) -> int:
         """Return the oldest delegate that shares a gate, queue and priority with a task, or 0."""
         line = (task.queue, task.priority)
@@ -202,26 +208,21 @@ class Limiter:
 
     # The events in the life of a task
 
-    def reserve_against(self, task: TaskRecord) -> bool:
-        """Return whether a task that need not wait must be parked for a new reservation."""
-        reservations = self.reservations
-        return bool(reservations.overtaken) and reservations.reserve(task, self.gates_of(task))
-
-    def park(self, task: TaskRecord) -> None:
+    def park(self, task: TaskRecord, claim: Claim | None = None) -> None:
         """Put a task that has just been blocked into its lane. A delegate keeps its place."""
+        displaced = self.reservations.reserve(claim) if claim else []
         if (lane := self.lanes.by_delegate.get(line_number_of(task))) is not None:
             self.lanes.clear_delegate(lane)
         changed = None if lane else self.add_to_lane(task)
-        if changed or (self.reservations.overtaken and self._has_reservations(task)):
+        if changed or claim or (lane is not None and lane.gates[0].reserved_for):
             self._update(self.gates_of(task), tenant_of(task))
         elif lane is not None:
             now_ms = self._now_ms()
             for gate, rotation in zip(lane.gates, lane.rotations[1:], strict=True):
                 if self._has_room(gate, now_ms):  # Visiting its other lines is quadratic.
                     self._choose_delegate(rotation, lane.line, now_ms)
-
-    def _has_reservations(self, task: TaskRecord) -> bool:
-        return any(gate.reserved_for for gate in self.gates_of(task))
+        for record in displaced:
+            self._update(self.reservations.lane_of(record).gates, record.tenant)
 
     def add_to_lane(self, task: TaskRecord) -> Lane | None:
         """Give a parked task its place, and return the lane if its gates need an update."""

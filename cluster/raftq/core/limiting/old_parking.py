@@ -74,10 +74,10 @@ class OldParking:
     def leasable_after_delegates(self, _queue: str, /) -> int:
         return 0
 
-    def reserve_against(self, _task: TaskRecord, /) -> bool:
-        return False
+    def claim_against(self, _task: TaskRecord, /) -> None:
+        return None
 
-    def park(self, task: TaskRecord) -> None:
+    def park(self, task: TaskRecord, _claim: object = None, /) -> None:
         key, number = limit_key_of(task) or "", line_number_of(task)
         self.keys.park(key, task.queue, task.priority, number, self._now_ms())
 

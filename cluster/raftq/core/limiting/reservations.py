@@ -69,6 +69,13 @@ class _Loser(NamedTuple):
     """Whether it could start instead."""
 
 
+class Claim(NamedTuple):
+    """A reservation that is about to be made."""
+
+    loser: _Loser
+    durations_ms: dict[Scope, int]
+
+
 def _other_gate(lane: Lane, gate: Gate) -> Gate:
     """Return the other gate of a lane, or the same if it has only one."""
     return lane.gates[-1] if lane.gates[0] is gate else lane.gates[0]
@@ -118,19 +125,22 @@ class Reservations:
 
     def note_start(self, task: TaskRecord, gates: tuple[Gate, ...], *, needs_token: bool) -> None:
         """Record whom a task overtakes. Call this before its lease is counted."""
-        now_ms = self._now_ms()
-        for loser in list(self._losers(task, gates, needs_token)):
+        now_ms, losers = self._now_ms(), list(self._losers(task, gates, needs_token))
+        passed = {loser.number for loser in losers if not self._outranks(task, loser)}
+        for gate in gates:
+            if (waitlist := self.waitlists.get(gate.id)) is not None:
+                waitlist.started_at_ms, first = now_ms, next(iter(waitlist.tasks))
+                is_last = gate.meter.free(gate.limit, now_ms, needs_token=needs_token) == 1
+                if is_last and first not in passed:  # It has no use for its turn.
+                    waitlist.tasks.move_to_end(first)
+        for loser in losers:
             record = self.overtaken.get(loser.number)
             if record and record.gate_id != loser.gate.id and not loser.is_admitted:
                 continue
-            if not (record and record.may_reserve) and not self._outranks(task, loser):
+            if loser.number in passed and not (record and record.may_reserve):
                 self._wait_for_other_gate(loser, may_reserve=bool(record) or loser.is_admitted)
             elif record and loser.tenant in loser.scopes:
                 record.since_ms = now_ms
-        for gate in gates:
-            if (waitlist := self.waitlists.get(gate.id)) is not None:
-                waitlist.started_at_ms = now_ms
-                waitlist.tasks.move_to_end(next(iter(waitlist.tasks)))
 
     def _losers(
         self, task: TaskRecord, gates: tuple[Gate, ...], needs_token: bool
@@ -148,15 +158,17 @@ class Reservations:
                 if not (scopes and all(here.values()) and lane.has_turn(rival)):
                     continue
                 is_admitted = all(self._free(_other_gate(lane, gate), lane, rival, number).values())
-                # A task that could start competes by the rules of the queue, or of its own lane.
-                if not is_admitted or (lane.line == line and lane.gates != gates):
+                # A task that could start has a claim only in its line, where no other rule decides.
+                is_rival = lane.gates != gates or (rival != tenant and number in self.overtaken)
+                if not is_admitted or (lane.line == line and is_rival):
                     yield _Loser(number, lane, rival, gate, scopes, is_admitted)
 
     def _candidates(self, gate: Gate, scope: Scope, line: Line) -> Iterator[tuple[Lane, str, int]]:
         """Yield the lane, tenant and number of the tasks that are next at a limit."""
         if scope is None and (waitlist := self.waitlists.get(gate.id)) is not None:
-            record = waitlist.tasks.get(gate.reserved_for) or next(iter(waitlist.tasks.values()))
-            yield self.lane_of(record), record.tenant, record.number
+            numbers = next(iter(waitlist.tasks)), gate.reserved_for
+            for record in filter(None, map(waitlist.tasks.get, numbers)):
+                yield self.lane_of(record), record.tenant, record.number
         for lane in (
             self._rivals_for_total(gate, line) if scope is None else self._lanes.of_gate(gate)
         ):
@@ -188,33 +200,25 @@ class Reservations:
 
     # Reserving
 
-    def reserve(self, task: TaskRecord, gates: tuple[Gate, ...]) -> bool:
-        """Make a reservation that keeps an admitted task from starting, and return whether it did.
-
-        The task that was overtaken first goes first, and that may be the admitted one itself.
-        """
-        losers = self._losers(task, gates, not is_resuming(task))
-        losers = [loser for loser in losers if self._may_reserve(task, loser)]
-        own = self.overtaken.get(line_number_of(task))
+    def claim_against(self, task: TaskRecord, gates: tuple[Gate, ...]) -> Claim | None:
+        """Return the reservation that must keep an admitted task from starting, if any."""
+        needs_token = not is_resuming(task)
+        losers = [x for x in self._losers(task, gates, needs_token) if self._may_reserve(task, x)]
         for loser in sorted(losers, key=lambda x: self.overtaken[x.number].seniority):
-            record = self.overtaken[loser.number]
-            if own is not None and own.may_reserve and own.seniority < record.seniority:
-                return False
-            if durations_ms := self._durations_ms(loser, record):
-                self._reserve(loser, durations_ms)
-                return True
-        return False
+            if durations_ms := self._durations_ms(loser, self.overtaken[loser.number]):
+                return Claim(loser, durations_ms)
+        return None
 
     def _may_reserve(self, task: TaskRecord, loser: _Loser) -> bool:
+        """The task that was overtaken first goes first, and that may be the admitted one itself."""
         record = self.overtaken.get(loser.number)
-        return (
-            record is not None
-            and record.may_reserve
-            and (record.gate_id == loser.gate.id or loser.is_admitted)
-            # A gate serves one task at a time, so that two cannot wait for each other.
-            and all(gate.reserved_for in (0, loser.number) for gate in loser.lane.gates)
-            and not self._outranks(task, loser)
-        )
+        if record is None or not record.may_reserve or self._outranks(task, loser):
+            return False
+        if record.gate_id != loser.gate.id and not loser.is_admitted:
+            return False
+        numbers = [line_number_of(task), *[gate.reserved_for for gate in loser.lane.gates]]
+        rivals = filter(None, map(self.overtaken.get, numbers))
+        return not any(x.may_reserve and x.seniority < record.seniority for x in rivals)
 
     def _durations_ms(self, loser: _Loser, record: Overtaken) -> dict[Scope, int]:
         """Return for how long a task has waited for each limit that it may reserve."""
@@ -227,14 +231,23 @@ class Reservations:
             since_ms[None] = max(record.since_ms, started_at_ms)
         return {scope: self._now_ms() - at_ms for scope, at_ms in since_ms.items()}
 
-    def _reserve(self, loser: _Loser, durations_ms: dict[Scope, int]) -> None:
-        for scope, duration_ms in durations_ms.items():
-            loser.gate.reserved[scope] = self._now_ms() + duration_ms + 1
-        if None in durations_ms and not loser.is_admitted:
-            self.waitlists[loser.gate.id].started_at_ms = None
+    def reserve(self, claim: Claim) -> list[Overtaken]:
+        """Make a reservation, and return the tasks that lose theirs.
+
+        A gate serves one task at a time, so that two cannot wait for each other.
+        """
+        loser, displaced = claim.loser, list[Overtaken]()
         for gate in loser.lane.gates:
+            if gate.reserved_for not in (0, loser.number):
+                displaced.append(self.overtaken[gate.reserved_for])
+                self._release(displaced[-1])
             gate.reserved_for = loser.number
+        for scope, duration_ms in claim.durations_ms.items():
+            loser.gate.reserved[scope] = self._now_ms() + duration_ms + 1
+        if None in claim.durations_ms and not loser.is_admitted:
+            self.waitlists[loser.gate.id].started_at_ms = None
         self._wait_for_other_gate(loser, may_reserve=True)
+        return displaced
 
     def review(self, record: Overtaken) -> bool:
         """Complete a task's reservations or end the expired ones. Return whether any changed."""

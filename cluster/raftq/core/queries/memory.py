@@ -17,6 +17,8 @@ _TOKEN_BYTES: Final = 100
 _TOMBSTONE_BYTES: Final = 60
 _TENANT_BYTES: Final = 400
 """The meter of a fair key with its timer, or a meter with the gate of a key that has no limit."""
+_OVERTAKEN_BYTES: Final = 400
+"""The record of an overtaken task, with its entry in a waitlist."""
 
 
 class MemoryHolder(Enum):
@@ -86,8 +88,10 @@ def _limiter_bytes(table: Table) -> int:
 
     Otherwise, parking a backlog would use up a full node's room, and none of it could start.
     """
-    limiter = table.limiter
-    return _TENANT_BYTES * limiter.tenant_count if isinstance(limiter, Limiter) else 0
+    if not isinstance(limiter := table.limiter, Limiter):
+        return 0
+    overtaken_count = len(limiter.reservations.overtaken)
+    return _TENANT_BYTES * limiter.tenant_count + _OVERTAKEN_BYTES * overtaken_count
 
 
 def _step_bytes(table: Table) -> int:

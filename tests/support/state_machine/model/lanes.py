@@ -99,8 +99,20 @@ def tokens_at_ms(world: World) -> list[int]:
 # ---------------------------------------------------------------- entering and leaving
 
 
-def park(world: World, task: SlowTask, *, is_front: bool) -> None:
-    """Park a task that was about to be leased."""
+def park_if_limited(world: World, task: SlowTask, *, is_front: bool) -> bool:
+    """Park a task that was about to be leased if it must wait, and return whether it must."""
+    if must_wait(world, task, is_front=is_front):
+        _park(world, task, is_front, has_reserved=False)
+    elif (displaced := reservations.reserve_against(world, task)) is not None:
+        _park(world, task, is_front, has_reserved=True)
+        for record in displaced:
+            review(world, record.lane.gates, reservations.task_of(record).fair_key)
+    else:
+        return False
+    return True
+
+
+def _park(world: World, task: SlowTask, is_front: bool, *, has_reserved: bool) -> None:
     lane, is_delegate = lane_for(world, task), lane_with(world, task) is not None
     ahead = lane.tasks_of(task.fair_key) if lane and not (is_delegate or task.is_resuming) else []
     costs_turn = is_front and ahead and len(ahead) % limits.PARKED_PER_TURN == 0
@@ -112,7 +124,7 @@ def park(world: World, task: SlowTask, *, is_front: bool) -> None:
     gates = gates_of(world, task)
     if is_delegate:
         lane.delegate = None
-    if (not is_delegate and enter(world, task)) or any(gate.reserved_for for gate in gates):
+    if (gates[0].reserved_for if is_delegate else enter(world, task)) or has_reserved:
         review_tenant(world, gates[0], task.fair_key)
         review(world, gates, task.fair_key)
     elif is_delegate:

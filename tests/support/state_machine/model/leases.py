@@ -4,7 +4,6 @@ from tests.support.state_machine.model import gates, lanes
 from tests.support.state_machine.model.debounce import outdate_dead
 from tests.support.state_machine.model.lines import change, charge, first_ready, to_front
 from tests.support.state_machine.model.moves import end, notify_children, take_out
-from tests.support.state_machine.model.reservations import reserve_against
 from tests.support.state_machine.model.world import (
     EXPIRED,
     LEASED,
@@ -109,8 +108,7 @@ def _lease_up_to(world, queue, command, granted, chosen, count) -> bool:
         if _passes_over(world, task, command):
             passed_over += 1
             continue
-        if lanes.must_wait(world, task, is_front=is_front) or reserve_against(world, task):
-            lanes.park(world, task, is_front=is_front)
+        if lanes.park_if_limited(world, task, is_front=is_front):
             passed_over, parked_in_a_row = passed_over + 1, parked_in_a_row + 1
             if parked_in_a_row % limits.PARKED_PER_TURN == 0:
                 delegate = lanes.delegate_ahead_of(world, task)

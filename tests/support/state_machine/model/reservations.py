@@ -45,7 +45,7 @@ def _next_tasks(world, gate, scope, line) -> list[tuple[SlowTask, SlowLane]]:
     if scope is not None:
         return [(x.oldest_of(scope), x) for x in lanes if x.tasks_of(scope)]
     waitlist = _waitlist(world, gate)
-    heads = [record for record in waitlist if record.number == gate.reserved_for] or waitlist[:1]
+    heads = waitlist[:1] + [record for record in waitlist if record.number == gate.reserved_for]
     in_turn = [x for x in lanes if x.open and x.line == line and total_free(world, x.gates)]
     lanes = in_turn[:1] + [x for x in lanes if x.open and len(x.gates) == 2 and not gate.id[0]]
     firsts = [(x.oldest_of(min(x.open, key=lambda y: (x.times[y], y))), x) for x in lanes]
@@ -61,7 +61,8 @@ def _losers(world: World, task: SlowTask) -> list[Loser]:
             counts, could_start = spare(world, gate, rival), is_admitted(world, rival)
             scopes = [scope for scope in last if counts.get(scope) == 1]
             has_turn = all(lane.times[rival.fair_key] <= lane.times[x] for x in lane.open)
-            is_peer = lane.line == line and lane.gates != gates
+            was_passed = rival.fair_key != task.fair_key and record_of(world, rival.seniority)
+            is_peer = lane.line == line and (lane.gates != gates or was_passed)
             is_here = scopes and 0 not in counts.values() and has_turn
             if is_here and (not could_start or is_peer):
                 losers.append(Loser(rival, lane, gate, scopes, could_start))
@@ -90,33 +91,35 @@ def note_start(world: World, task: SlowTask) -> None:
     discard(world, task)
     if not (world.overridden or world.overtaken):
         return
-    for loser in _losers(world, task):
-        record = record_of(world, loser.task.seniority)
-        if record and record.gate is not loser.gate and not loser.is_admitted:
-            continue
-        if (record and record.may_reserve) or _outranks(world, task, loser.task):
-            if record and loser.task.fair_key in loser.scopes:
-                record.since_ms = world.wall_now_ms
-        else:
-            _wait_for_other_gate(world, loser, may_reserve=bool(record or loser.is_admitted))
+    losers = _losers(world, task)
+    passed = [x.task.seniority for x in losers if not _outranks(world, task, x.task)]
     for gate in gates_of(world, task):
         gate.started_at_ms = world.wall_now_ms
         for record in _waitlist(world, gate)[:1]:
-            world.overtaken.remove(record)
-            world.overtaken.append(record)
+            if spare(world, gate, task)[None] == 1 and record.number not in passed:
+                world.overtaken.remove(record)
+                world.overtaken.append(record)
+    for loser in losers:
+        record = record_of(world, loser.task.seniority)
+        if record and record.gate is not loser.gate and not loser.is_admitted:
+            continue
+        if loser.task.seniority in passed and not (record and record.may_reserve):
+            _wait_for_other_gate(world, loser, may_reserve=bool(record or loser.is_admitted))
+        elif record and loser.task.fair_key in loser.scopes:
+            record.since_ms = world.wall_now_ms
 
 
-def reserve_against(world: World, task: SlowTask) -> bool:
-    """Reserve what a task is about to take, if another task was overtaken before it."""
+def reserve_against(world: World, task: SlowTask) -> list[SlowOvertaken] | None:
+    """Reserve what a task is about to take for another one, and return whom that displaces."""
     own, now_ms = record_of(world, task.seniority), world.wall_now_ms
     pairs = [(x, record_of(world, x.task.seniority)) for x in _losers(world, task)]
     pairs = [(loser, record) for loser, record in pairs if record and record.may_reserve]
     for loser, record in sorted(pairs, key=lambda pair: pair[1].seniority):
         gate, gates = loser.gate, loser.lane.gates
+        holders = dict.fromkeys(record_of(world, x.reserved_for) for x in gates if x.reserved_for)
         if (
-            (own and own.may_reserve and own.seniority < record.seniority)
+            any(x and x.may_reserve and x.seniority < record.seniority for x in [own, *holders])
             or (record.gate is not gate and not loser.is_admitted)
-            or {x.reserved_for for x in gates} - {0, record.number}
             or _outranks(world, task, loser.task)
         ):
             continue
@@ -126,12 +129,15 @@ def reserve_against(world: World, task: SlowTask) -> bool:
             if gate.started_at_ms is not None:
                 since_ms[None], gate.started_at_ms = max(record.since_ms, gate.started_at_ms), None
         if since_ms:
+            displaced = [holder for holder in holders if holder is not record]
+            for holder in displaced:
+                _release(holder)
             gate.reserved |= {scope: 2 * now_ms - at_ms + 1 for scope, at_ms in since_ms.items()}
             for each in gates:
                 each.reserved_for = record.number
             _wait_for_other_gate(world, loser, may_reserve=True)
-            return True
-    return False
+            return displaced
+    return None
 
 
 def review(world: World, record: SlowOvertaken) -> bool:
@@ -153,6 +159,10 @@ def discard(world: World, task: SlowTask) -> None:
     """Remove a task that leaves its lane, and its reservations."""
     if record := record_of(world, task.seniority):
         world.overtaken.remove(record)
-        for gate in record.lane.gates:
-            if gate.reserved_for == record.number:
-                gate.reserved_for, gate.reserved = 0, {}
+        _release(record)
+
+
+def _release(record: SlowOvertaken) -> None:
+    for gate in record.lane.gates:
+        if gate.reserved_for == record.number:
+            gate.reserved_for, gate.reserved = 0, {}
