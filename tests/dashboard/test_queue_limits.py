@@ -51,6 +51,19 @@ def test_queue_shows_each_limit_with_its_use(page):
     expect(page.locator("dl")).not_to_contain_text("unlimited")
 
 
+def test_queue_shows_a_reservation(page):
+    def reserve(route):
+        shown = route.fetch().json()
+        shown["limits"][0]["reserved_until_ms"] = 1
+        route.fulfill(json=shown)
+
+    page.route("**/v1/queues/crm/limits*", reserve)
+    open_view(page, "queue?queue=crm")
+    expect(table(page, "Limit keys")).to_contain_text("3 of 50, 1 reserved")
+    expect(table(page, "Overrides")).not_to_contain_text("reserved")
+    page.unroute_all(behavior="ignoreErrors")
+
+
 def test_queue_without_limits_is_unlimited(page, client):
     client.enqueue("plain", b"")
     open_view(page, "queue?queue=plain")

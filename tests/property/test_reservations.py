@@ -15,6 +15,7 @@ from tests.support.state_machine.machines import START_AT_MS, task_id
 from tests.support.state_machine.play import Play
 from tests.support.state_machine.samples import seeds
 
+from raftq.cli.queue_limits_text import _limit_key
 from raftq.core.limiting.reservations import Reservations
 from raftq.core.queries.memory import _limiter_bytes
 from raftq.protocol.commands import Cancel, Enqueue, SetQueue, SetTimeBack, WorkerLease
@@ -240,10 +241,10 @@ def test_call_of_a_lower_priority_reserves_nothing_until_it_has_aged(ageing_ms):
     assert bool(contest.started["both"]) == bool(ageing_ms)
 
 
-def reserved_contest():
+def reserved_contest(**key_options):
     """Return a contest in which the slot of the key is reserved for long, and the waiting calls."""
     contest, durations = Contest(), iter([FAST_MS] * 40)
-    contest.start_rivals(SLOW_MS, lambda: next(durations, HOUR_MS))
+    contest.start_rivals(SLOW_MS, lambda: next(durations, HOUR_MS), **key_options)
     ids = contest.stream("both", 10)
     contest.run(2 * SLOW_MS + FAST_MS)
     assert len(contest.started["key"]) == 2 and not contest.started["both"]
@@ -274,6 +275,24 @@ def test_reservation_ends_at_once_if_it_is_no_longer_needed(change):
     contest.run(20)
 
     assert len(contest.started["key"]) == 3
+
+
+def test_pausing_a_queue_ends_its_reservation_and_prevents_another():
+    contest, _ = reserved_contest(queue="b")
+    contest.apply(SetQueue("a", QueueChanges(paused=True)))
+    contest.run(3 * SLOW_MS + 1)
+
+    assert len(contest.started["key"]) == 6
+
+
+def test_queue_shows_until_when_a_limit_is_reserved():
+    contest, _ = reserved_contest()
+    shown = contest.machine.queue_limits("a")
+    (use,), (override,) = shown.limits, shown.overrides
+
+    assert (use.leased, use.reserved_until_ms) == (0, contest.machine.next_wall_due_at_ms())
+    assert override.reserved_until_ms is None
+    assert "0 of 1 leased, 1 reserved for up to" in _limit_key(use).text
 
 
 def test_memory_estimate_counts_an_overtaken_call_until_it_leaves():

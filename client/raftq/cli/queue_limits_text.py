@@ -56,6 +56,12 @@ def _use(limit: KeyLimit, leased: int) -> str:
     return f"{leased:,}{of_limit} leased{rate}"
 
 
+def _reservation(use: LimitUse | Override) -> str:
+    if use.reserved_until_ms is None:
+        return ""
+    return f", 1 reserved for up to {times.span(max(use.reserved_until_ms - times.now_ms(), 0))}"
+
+
 def _own_limit(status: QueueStatus) -> Iterator[_Item]:
     limit = KeyLimit(status.settings.concurrency, status.settings.rate)
     if limit != KeyLimit():
@@ -64,7 +70,7 @@ def _own_limit(status: QueueStatus) -> Iterator[_Item]:
 
 
 def _limit_key(use: LimitUse) -> _Item:
-    parts = [_use(use.limit, use.leased)]
+    parts = [_use(use.limit, use.leased) + _reservation(use)]
     if concurrency := use.per_fair_key.concurrency:
         parts.append(f"concurrency {concurrency:,} per fair key")
     if rate := use.per_fair_key.rate:
@@ -87,7 +93,7 @@ def _override(override: Override) -> _Item:
     if override.fair_key is not None:
         subject += f" for fair key {override.fair_key}"
         options += f" --fair-key {shlex.quote(override.fair_key)}"
-    use = _use(override.limit, override.leased)
+    use = _use(override.limit, override.leased) + _reservation(override)
     return _Item(f"{subject}: {use}; {override.parked:,} parked", [options])
 
 

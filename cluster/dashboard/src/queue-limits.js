@@ -41,8 +41,9 @@ export function QueueLimits({ queue, found: { value, error }, now }) {
     return html`${tasks(key, names.includes(key) ? { name: key } : { limit_key: key })}
     ${named.length > 0 && html`<div class="dim">for ${named.flatMap((each) => [", ", each]).slice(1)}${more}</div>`}`;
   }
+  const reserved = (each) => (each.reserved_until_ms ? ", 1 reserved" : "");
   const use = [
-    ["Leased", (each) => leasedOf(each.leased, each.limit), "labelled"],
+    ["Leased", (each) => leasedOf(each.leased, each.limit) + reserved(each), "labelled"],
     ["Rate", (each) => each.limit.rate && rate(each.limit.rate), "labelled"],
   ];
   const parked = ["Parked", (each) => number(each.parked), "number labelled"];

@@ -115,6 +115,8 @@ class LimitUse(Struct, array_like=True, frozen=True):
     parked: int
     """Its blocked tasks in this queue."""
     oldest_parked_at_ms: int | None
+    reserved_until_ms: int | None = None
+    """Until when a slot or a token is reserved for an overtaken call, if any is."""
 
 
 class Override(Struct, array_like=True, frozen=True):
@@ -125,6 +127,8 @@ class Override(Struct, array_like=True, frozen=True):
     limit: KeyLimit
     leased: int
     parked: int
+    reserved_until_ms: int | None = None
+    """Until when a slot or a token is reserved for an overtaken call, if any is."""
 
 
 class Backlog(Struct, array_like=True, frozen=True):

@@ -1,6 +1,7 @@
-"""A tenant's limit holds with retries, durable waits, debouncing and expiry, through a failover."""
+"""Tenants' limits and overrides work together with other features, through a failover."""
 
 import runpy
+from contextlib import contextmanager
 
 from tests.integration.worker.command import WorkerCommand
 from tests.support.real_nodes.clusters import wait_until
@@ -8,6 +9,8 @@ from tests.support.real_nodes.clusters import wait_until
 from raftq.local_cluster import LocalCluster
 
 APP = """
+import time
+
 from raftq import App, current
 
 app = App(ADDRESSES, timeout="1m")
@@ -31,6 +34,14 @@ def reindex(tenant: str, revision: int) -> int:
 @app.task(**TENANT, rate_per_key="1/d")
 def report(tenant: str) -> str:
     return tenant
+
+@app.task(queue="crm", limit_key="bank", concurrency=1)
+def transfer() -> None:
+    time.sleep(0.23)
+
+@app.task(queue="crm", limit_key="bank")
+def statement() -> None:
+    time.sleep(0.1)
 """
 
 
@@ -67,7 +78,9 @@ def check_limits(cluster, app, flaky, approve, reindex, report):
     assert [job.result("1m") for job in held] == [3, "a", 3, "a"]
 
 
-def test_held_calls_survive_a_failover_and_finish_under_an_override(tmp_path):
+@contextmanager
+def running_crm(tmp_path):
+    """Yield three nodes, and the names of the App, which has a worker."""
     with LocalCluster(tmp_path / "nodes", size=3) as cluster:
         source = tmp_path / "crm.py"
         source.write_text(APP.replace("ADDRESSES", repr(cluster.addresses)))
@@ -75,8 +88,34 @@ def test_held_calls_survive_a_failover_and_finish_under_an_override(tmp_path):
         command = WorkerCommand(tmp_path, cluster.addresses)
         try:
             command.start_and_wait("crm:app")
-            names = "app", "flaky", "approve", "reindex", "report"
-            check_limits(cluster, *(crm[name] for name in names))
+            yield cluster, crm
         finally:
             crm["app"].close()
             command.end()
+
+
+def test_held_calls_survive_a_failover_and_finish_under_an_override(tmp_path):
+    with running_crm(tmp_path) as (cluster, crm):
+        names = "app", "flaky", "approve", "reindex", "report"
+        check_limits(cluster, *(crm[name] for name in names))
+
+
+def test_calls_with_two_full_limits_finish_before_either_backlog(tmp_path):
+    with running_crm(tmp_path) as (cluster, crm), crm["app"].new_client() as client:
+        transfer, statement = crm["transfer"], crm["statement"]
+        client.set_override("crm", statement.name, concurrency=1)
+        client.set_queue("crm", paused=True)
+        keyless = statement.options(limit_key=None)
+        backlogs = [
+            [task.enqueue() for _ in range(x)] for task, x in [(transfer, 80), (keyless, 300)]
+        ]
+        jobs = [statement.enqueue() for _ in range(10)]
+        client.set_queue("crm", paused=False)
+        jobs[2].result("1m")
+
+        cluster.wait_leader().kill()
+
+        jobs[-1].result("2m")
+        for backlog in backlogs:
+            backlog[8].result("1m")
+            assert backlog[-1].status().state in ("blocked", "ready")

@@ -180,6 +180,9 @@ class ContestedLog(TenantLog):
     def commands(self, scene):
         if self._rng.random() < 0.2:
             return super().commands(scene)
+        if self._rng.random() < 0.1:
+            pause, resume = (SetQueue("a", QueueChanges(paused=x)) for x in (True, False))
+            return [pause, scene.command(self._settlement()), scene.command(self._lease()), resume]
         return [self._enqueue(), scene.command(self._settlement()), scene.command(self._lease())]
 
     def _limit(self):

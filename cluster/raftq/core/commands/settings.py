@@ -54,6 +54,8 @@ def change_settings(table: Table, command: SetQueue) -> Done | Rejected:
         queue.enqueue_bucket, old.enqueue_rate, settings.enqueue_rate, now_ms
     )
     table.mix(queue.number, crc32c(codec.encode(settings)))
+    if settings.paused:
+        table.limiter.end_reservations_of(queue.name)
     if queue.ready:
         table.became_ready[queue.name] = None
     return Done(True, table.index)

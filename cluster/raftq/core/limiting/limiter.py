@@ -551,6 +551,15 @@ class Limiter:
         self.lanes.charge(lane, tenant, self._step(lane, tenant))
         self._remove(lane, tenant, number)
 
+    def end_reservations_of(self, queue: str) -> None:
+        """End the reservations of a queue that has been paused."""
+        for lane in self.lanes.of_queue(queue):
+            record = self.reservations.overtaken.get(lane.gates[0].reserved_for)
+            if record is not None and record.lane_id == lane.id:
+                self.reservations.discard(record.number)
+                self._update(lane.gates, record.tenant)
+            self._spend(1)
+
     def is_set(self, key: str) -> bool:
         gate = self.gates.get(GateId("", key))
         return gate is not None and gate.is_limited

@@ -77,6 +77,9 @@ class OldParking:
     def claim_against(self, _task: TaskRecord, /) -> None:
         return None
 
+    def end_reservations_of(self, _queue: str, /) -> None:
+        pass
+
     def park(self, task: TaskRecord, _claim: object = None, /) -> None:
         key, number = limit_key_of(task) or "", line_number_of(task)
         self.keys.park(key, task.queue, task.priority, number, self._now_ms())

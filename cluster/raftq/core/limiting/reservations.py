@@ -189,11 +189,13 @@ class Reservations:
         return [*first, *[lane for lane in others if lane.open_count and len(lane.gates) > 1]]
 
     def _outranks(self, task: TaskRecord, loser: _Loser) -> bool:
-        """Return whether a task goes first by its priority, which is not overtaking."""
+        """Return whether a task goes first by right, because of a pause or of its priority."""
         queue, priority = loser.lane.line
+        if (settings := self._settings(queue)).paused:
+            return True
         if task.queue != queue or task.priority >= priority:
             return False
-        if not (ageing_ms := self._settings(queue).ageing_ms):
+        if not (ageing_ms := settings.ageing_ms):
             return True
         younger_by_ms = ready_since_ms(task) - ready_since_ms(self._task_at(loser.number))
         return younger_by_ms <= (priority - task.priority) * ageing_ms

@@ -11,7 +11,14 @@ from raftq.core.limiting.lanes import Lane
 from raftq.core.limiting.limiter import Limiter
 from raftq.core.limiting.old_parking import OldParking
 from raftq.core.state.table import Table
-from raftq.core.tasks.task import TaskRecord, is_resuming, limit_key_of, ready_since_ms, tenant_of
+from raftq.core.tasks.task import (
+    TaskRecord,
+    is_resuming,
+    limit_key_of,
+    line_number_of,
+    ready_since_ms,
+    tenant_of,
+)
 from raftq.protocol import limits
 from raftq.protocol.options import KeyLimit
 from raftq.protocol.replies import LimitStatus, Reason
@@ -103,7 +110,10 @@ def _limit_uses(table: Table, queue: str, lanes: list[Lane]) -> tuple[list[Limit
     for _, key in nsmallest(limits.QUEUE_LIMITS_SHOWN_MAX, ranked):
         gate, parked = limiter.gates[GateId("", key)], _parked(table, lanes_by_key.get(key, ()))
         declared_by, leased = names.get(key, []), gate.meter.leased
-        uses.append(LimitUse(key, gate.limit, gate.per_tenant, declared_by, leased, *parked))
+        until_ms = max(gate.reserved.values(), default=None)
+        uses.append(
+            LimitUse(key, gate.limit, gate.per_tenant, declared_by, leased, *parked, until_ms)
+        )
     return uses, len(keys)
 
 
@@ -117,7 +127,9 @@ def _override(table: Table, override: SetOverride) -> Override:
     else:
         leased = gate.tenants.get(tenant, UNUSED).leased
         parked = sum([_parked_of(table, lane, tenant) for lane in lanes if tenant in lane.shares])
-    return Override(override.name, tenant, override.limit, leased, parked)
+    return Override(
+        override.name, tenant, override.limit, leased, parked, gate.reserved.get(tenant)
+    )
 
 
 def _parked_of(table: Table, lane: Lane, tenant: str) -> int:
@@ -176,11 +188,16 @@ def limit_reasons(table: Table, task: TaskRecord) -> list[Reason]:
     found += [_total_reason(gate.id, gate.limit, gate.meter.leased) for gate in full]
     if found:
         return found
-    reserved = [gate for gate in gates if gate.reserved.keys() & {None, tenant}]
+    number = line_number_of(task)
+    reserved = [x for x in gates if x.reserved_for != number and x.reserved.keys() & {None, tenant}]
     gate = (reserved or gates)[0]
     text = f"{_describe(gate.id)} admits a task, but others that waited for it go first"
     if reserved:
-        text = f"the free capacity of {_describe(gate.id)} is reserved for a call with two limits"
+        seconds = -((now_ms - max(gate.reserved.values())) // 1_000)
+        text = (
+            f"the free capacity of {_describe(gate.id)} is reserved for up to {seconds} s, for a "
+            "call that others have overtaken at its limits"
+        )
     return [Reason("limit_key", text, {**_details(gate.id), "leased": gate.meter.leased})]
 
 

@@ -2,6 +2,7 @@
 
 from msgspec import UNSET, structs
 from tests.support.state_machine.model import debounce, moves, task_limits
+from tests.support.state_machine.model.lanes import end_reservations
 from tests.support.state_machine.model.lines import change, to_back
 from tests.support.state_machine.model.moves import end, pass_gates, release, take_out
 from tests.support.state_machine.model.world import (
@@ -297,6 +298,8 @@ def set_queue(world: World, command: SetQueue) -> Done | Rejected:
         world.step()
     queue.starts.set_rate(queue.settings.rate, world.wall_now_ms)
     queue.intake.set_rate(queue.settings.enqueue_rate, world.wall_now_ms)
+    if queue.settings.paused:
+        end_reservations(world, command.queue)
     return Done(is_new or queue.settings != before, world.index)
 
 

@@ -264,6 +264,14 @@ def review_gate(world: World, gate: SlowGate) -> None:
         world.declarations = {name: x for name, x in declared if ("", x.key) != gate.id}
 
 
+def end_reservations(world: World, queue: str) -> None:
+    for lane in [lane for lane in world.lanes if lane.line[0] == queue]:
+        record = reservations.record_of(world, lane.gates[0].reserved_for)
+        if record and record.lane is lane:
+            reservations.discard(world, task := reservations.task_of(record))
+            review(world, lane.gates, task.fair_key)
+
+
 def _review_reservations(world: World, record: SlowOvertaken) -> None:
     lane, task = record.lane, reservations.task_of(record)
     is_changed = reservations.review(world, record)

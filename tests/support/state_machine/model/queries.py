@@ -140,7 +140,7 @@ def overrides(world: World, queue: str) -> list[Override]:
         gate, tenant = world.gate(each.queue, each.name), each.fair_key
         if each.queue == queue:
             use = gates.leased(world, gate, tenant), _parked(world, gate, tenant)
-            listed.append(Override(each.name, tenant, each.limit, *use))
+            listed.append(Override(each.name, tenant, each.limit, *use, gate.reserved.get(tenant)))
     return listed
 
 

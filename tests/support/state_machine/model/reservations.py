@@ -70,6 +70,8 @@ def _losers(world: World, task: SlowTask) -> list[Loser]:
 
 
 def _outranks(world: World, task: SlowTask, other: SlowTask) -> bool:
+    if world.settings(other.queue).paused:
+        return True
     ageing_ms = world.settings(task.queue).ageing_ms
     ranks = [x.ready_at_ms + x.priority * ageing_ms if ageing_ms else 0 for x in (task, other)]
     return task.queue == other.queue and task.priority < other.priority and ranks[0] <= ranks[1]
