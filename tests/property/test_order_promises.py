@@ -113,12 +113,21 @@ class Service:
             count = min(self.slots - len(self.running), machine.ready_count("a"))
             if not count:
                 break
-            for lease in play.lease("a", count=count):
+            was_reserved, leases = self._is_reserved(), play.lease("a", count=count)
+            self.ledger.is_reserved = was_reserved or self._is_reserved()
+            for lease in leases:
                 self.running.append(lease)
                 self.ledger.start(self.calls[int.from_bytes(lease.task_id)])
+        self.ledger.is_reserved = self._is_reserved()
         if len(self.running) < self.slots:
             next_tick_ms = play.wall_at_ms + TICK_MS
             self.ledger.check_idle(min(machine.next_wall_due_at_ms() or 2**60, next_tick_ms) - 1)
+
+    def _is_reserved(self):
+        if "shared key" not in self.features:
+            return False  # No limit may then be kept idle, whatever the queue shows.
+        shown = self.play.machine.queue_limits("a")
+        return any(use.reserved_until_ms for use in [*shown.limits, *shown.overrides])
 
     def tick(self):
         self.play.apply(wall_ms=TICK_MS)

@@ -63,6 +63,8 @@ class Ledger:
         self.now_ms = now_ms
         self.waiting = []
         self.started = []
+        self.is_reserved = False
+        """Whether the queue shows a reservation, for which any other call may have to wait."""
         self._ageing_ms = ageing_ms
         self._weights = weights
         self._allowances = []
@@ -108,7 +110,8 @@ class Ledger:
         if call not in admissible:
             raise BrokenPromise("limit", f"{call} exceeds a limit")
         peers = [each for each in admissible if each.priority == call.priority]
-        self._check_priority(call, admissible)
+        if not self.is_reserved:
+            self._check_priority(call, admissible)
         self._check_fifo(call, peers)
         if len(self._names) == 1:  # Otherwise a tenant can have turns under several limits.
             self._check_shares(call, {each.tenant for each in peers})
@@ -127,7 +130,7 @@ class Ledger:
 
     def check_idle(self, until_ms):
         """Check that no call could start by the time until which a free worker gets none."""
-        if admissible := self.admissible(max(until_ms, self.now_ms)):
+        if not self.is_reserved and (admissible := self.admissible(max(until_ms, self.now_ms))):
             raise BrokenPromise("no idling", f"{admissible[0]} could start by {until_ms}")
 
     def _rank(self, call):
