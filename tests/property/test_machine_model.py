@@ -254,7 +254,14 @@ def test_state_machine_matches_the_model(
     )
 
 
-@pytest.mark.parametrize("seed", [*seeds(20, examples(120)), pytest.param(1083, id="credit")])
+@pytest.mark.parametrize(
+    "seed",
+    [
+        *seeds(20, examples(120)),
+        pytest.param(1083, id="credit"),
+        pytest.param(950, id="unused gate"),
+    ],
+)
 @pytest.mark.parametrize("kind", [TenantLog, ContestedLog])
 def test_backlogs_behind_limits_match_the_model(kind, seed, monkeypatch) -> None:
     monkeypatch.setattr(limits, "PARKED_PER_TURN", [2, 3, 100][seed % 3])

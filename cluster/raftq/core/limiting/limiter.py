@@ -173,7 +173,8 @@ class Limiter:
         """Return the reservation for which a task that need not wait must be parked, if any."""
         if not self.reservations.overtaken:
             return None
-        return self.reservations.claim_against(task, self.gates_of(task))
+        gates = [self.gates.get(x) or Gate(x) for x in self.names.gates_of(task)]
+        return self.reservations.claim_against(task, tuple(gates))
 
     def delegate_ahead_of(self, task: TaskRecord) -> int:
         """Return the oldest delegate that shares a gate, queue and priority with a task, or 0."""
