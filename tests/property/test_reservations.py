@@ -366,6 +366,8 @@ UNLUCKY_SEEDS = {
     "the turn in the waitlist always comes too early": 2120,
     "another tenant's task is always ready before the only worker asks": 693,
     "a later reservation always takes the only worker": 1182,
+    "the only worker takes another task until the reservation ends": 5680,
+    "a later reservation hides the lane whose turn it is": 7005,
 }
 
 

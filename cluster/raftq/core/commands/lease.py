@@ -144,6 +144,8 @@ def _lease_from(
             is_skipped, parked_in_a_row = True, parked_in_a_row + 1
             if not parked_in_a_row % limits.PARKED_PER_TURN:  # Parking must not leave slots idle.
                 delegate = limiter.delegate_ahead_of(task)
+            # Otherwise the worker could take another task, and be busy until the reservation ends.
+            delegate = limiter.reserving_delegate(task) or delegate
         if is_skipped:
             passed_over += 1
             if passed_over >= limits.PARKED_PER_COMMAND_MAX:

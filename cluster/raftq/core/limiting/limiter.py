@@ -182,6 +182,14 @@ class Limiter:
         rotations = filter(None, [self.lanes.rotation(x, line) for x in self.gates_of(task)])
         return min([lane.delegate for x in rotations for lane in x.delegating], default=0)
 
+    def reserving_delegate(self, task: TaskRecord) -> int:
+        """Return a delegate of a task's line that has reserved at one of its gates, or 0."""
+        for gate in self.gates_of(task) if self.reservations.overtaken else ():
+            lane = self.lanes.by_delegate.get(gate.reserved_for)
+            if lane is not None and lane.line == (task.queue, task.priority):
+                return lane.delegate
+        return 0
+
     def parking_costs_turn(self, task: TaskRecord) -> bool:
         """Return whether parking a task from the front is charged to its fair key in the queue.
 

@@ -68,6 +68,9 @@ class OldParking:
     def delegate_ahead_of(self, _task: TaskRecord, /) -> int:
         return 0
 
+    def reserving_delegate(self, _task: TaskRecord, /) -> int:
+        return 0
+
     def parking_costs_turn(self, _task: TaskRecord, /) -> bool:
         return False
 

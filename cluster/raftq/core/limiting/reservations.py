@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
-from raftq.core.limiting.gates import Gate, GateId, Scope, free_by_scope, total_free
+from raftq.core.limiting.gates import Gate, GateId, Scope, free_by_scope
 from raftq.core.limiting.lanes import Lane, LaneId, Lanes, Line
 from raftq.core.tasks.task import TaskRecord, is_resuming, line_number_of, ready_since_ms, tenant_of
 from raftq.protocol import limits
@@ -74,6 +74,11 @@ class Claim(NamedTuple):
 
     loser: _Loser
     durations_ms: dict[Scope, int]
+
+
+def _has_totals(lane: Lane, now_ms: int) -> bool:
+    """Return whether the totals of a lane would admit a task if nothing were reserved."""
+    return all(gate.meter.free(gate.limit, now_ms) for gate in lane.gates)
 
 
 def _other_gate(lane: Lane, gate: Gate) -> Gate:
@@ -184,7 +189,7 @@ class Reservations:
         """
         rotation, now_ms = self._lanes.rotation(gate, line), self._now_ms()
         in_turn = rotation.lanes.values() if rotation else ()
-        first = islice((x for x in in_turn if x.open_count and total_free(x.gates, now_ms)), 1)
+        first = islice((x for x in in_turn if x.open_count and _has_totals(x, now_ms)), 1)
         others = () if gate.id.queue else self._lanes.of_gate(gate)
         return [*first, *[lane for lane in others if lane.open_count and len(lane.gates) > 1]]
 

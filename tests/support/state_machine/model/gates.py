@@ -80,6 +80,10 @@ def spare(world: World, gate: SlowGate, task: SlowTask) -> dict[str | None, int]
     return {tenant: own, None: _total_spare(world, gate, needs_token)}
 
 
+def has_totals(world: World, gates: list[SlowGate]) -> bool:
+    return all(_total_spare(world, gate, True) for gate in gates)
+
+
 def total_free(world: World, gates: list[SlowGate], *, needs_token: bool = True) -> int:
     """Return how many tasks the totals of some gates admit."""
     counts = [_total_spare(world, x, needs_token) - (None in x.reserved) for x in gates]

@@ -57,6 +57,14 @@ def delegate_ahead_of(world: World, task: SlowTask) -> SlowTask | None:
     return min(delegates, key=lambda each: each.seniority, default=None)
 
 
+def reserving_delegate(world: World, task: SlowTask) -> SlowTask | None:
+    """Return a delegate in the line of a task that has reserved at one of its gates."""
+    delegates = [x.delegate for x in world.lanes if x.line == (task.queue, task.priority)]
+    by_number = {each.seniority: each for each in delegates if each}
+    numbers = [gate.reserved_for for gate in gates_of(world, task)]
+    return next((by_number[number] for number in numbers if number in by_number), None)
+
+
 def must_wait(world: World, task: SlowTask, *, is_front: bool) -> bool:
     """Return whether a limit rejects a task, or the task would overtake parked ones."""
     if not is_limited(world, task):

@@ -112,6 +112,7 @@ def _lease_up_to(world, queue, command, granted, chosen, count) -> bool:
             passed_over, parked_in_a_row = passed_over + 1, parked_in_a_row + 1
             if parked_in_a_row % limits.PARKED_PER_TURN == 0:
                 delegate = lanes.delegate_ahead_of(world, task)
+            delegate = lanes.reserving_delegate(world, task) or delegate
             continue
         is_worker = isinstance(command, WorkerLease)
         is_prefetch = is_worker and len(granted) >= command.count - command.prefetch

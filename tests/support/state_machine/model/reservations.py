@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from tests.support.state_machine.model.gates import gates_of, spare, total_free
+from tests.support.state_machine.model.gates import gates_of, has_totals, spare
 from tests.support.state_machine.model.world import (
     SlowGate,
     SlowLane,
@@ -46,7 +46,7 @@ def _next_tasks(world, gate, scope, line) -> list[tuple[SlowTask, SlowLane]]:
         return [(x.oldest_of(scope), x) for x in lanes if x.tasks_of(scope)]
     waitlist = _waitlist(world, gate)
     heads = waitlist[:1] + [record for record in waitlist if record.number == gate.reserved_for]
-    in_turn = [x for x in lanes if x.open and x.line == line and total_free(world, x.gates)]
+    in_turn = [x for x in lanes if x.open and x.line == line and has_totals(world, x.gates)]
     lanes = in_turn[:1] + [x for x in lanes if x.open and len(x.gates) == 2 and not gate.id[0]]
     firsts = [(x.oldest_of(min(x.open, key=lambda y: (x.times[y], y))), x) for x in lanes]
     return [(task_of(record), record.lane) for record in heads] + firsts
