@@ -405,7 +405,7 @@ def test_a_stale_read_is_answered_by_any_node_and_others_by_the_leader() -> None
         async with FakeCluster() as cluster, AsyncClient(cluster["n1"].address) as client:
             await client.cluster()
             for consistency in Consistency:
-                for _ in range(20):
+                for _ in range(100):  # Each stale read picks a random node.
                     await client.task(ID, consistency=consistency)
             return {
                 node.id: [each.consistency for each in node.calls if isinstance(each, TaskCall)]
