@@ -3,97 +3,34 @@
 Each test also checks the other side: the reservations that achieve this leave the others running.
 """
 
-from collections import defaultdict
-from functools import partial
-from heapq import heappop, heappush
-from itertools import count, pairwise, product
-from random import Random
+from itertools import product
 
 import pytest
-from tests.support.examples import examples
-from tests.support.state_machine.machines import START_AT_MS, task_id
-from tests.support.state_machine.play import Play
-from tests.support.state_machine.samples import seeds
+from tests.support.state_machine.contests import HOUR_MS, Contest, limit_of
 
 from raftq.cli.queue_limits_text import _limit_key
 from raftq.core.limiting.reservations import Reservations
 from raftq.core.queries.memory import _limiter_bytes
-from raftq.protocol.commands import Cancel, Enqueue, SetQueue, SetTimeBack, WorkerLease
-from raftq.protocol.options import KeyLimit, NewTask, QueueChanges, Rate, TaskOptions
+from raftq.protocol.commands import Cancel, SetQueue, SetTimeBack
+from raftq.protocol.options import KeyLimit, QueueChanges, Rate
 from raftq.protocol.task_limits import (
     NO_LIMIT,
-    UNLIMITED_KEY,
-    DeclareLimit,
-    LimitedTask,
     SetOverride,
 )
 
 KINDS = ("concurrency", "rate", "tenant concurrency", "tenant rate")
-FAST_MS, SLOW_MS, HOUR_MS = 100, 3_030, 3_600_000
-SLOTS = 30
+FAST_MS, SLOW_MS = 100, 3_030
 
 
-def limit_of(kind, interval_ms):
-    return KeyLimit(1) if "concurrency" in kind else KeyLimit(rate=Rate(1, interval_ms, 1))
-
-
-class Contest(Play):
-    """Endless streams of calls and a worker that starts each call as soon as it may.
-
-    The tasks `f` and `g` share the limit key `k`, and `f` has an override. The stream "key" needs
-    only the former, "override" needs only the latter, and "both" needs both.
-    """
+class TwoLimits(Contest):
+    """The limit key and the override each have one limit."""
 
     def __init__(self, key_kind="concurrency", override_kind="concurrency", intervals_ms=(0, 0)):
         super().__init__()
-        self._numbers, self.streams, self._ends = count(1), {}, []
-        self.started, self.slots = defaultdict(list), SLOTS
         key_ms, override_ms = intervals_ms
         limit, override = limit_of(key_kind, key_ms), limit_of(override_kind, override_ms)
         self.declare(*((NO_LIMIT, limit) if "tenant" in key_kind else (limit, NO_LIMIT)))
         self.apply(SetOverride("a", "f", override, "t" if "tenant" in override_kind else None))
-
-    def declare(self, total, per_tenant, key="k"):
-        names = [LimitedTask(queue, name) for queue in "ab" for name in "fg" if key == "k"]
-        self.apply(DeclareLimit(key, total, per_tenant, names))
-
-    def stream(self, label, run_ms, *, queue="a", priority=5, fair_key="t", **options):
-        """Start a stream whose calls take `run_ms`, which may be a function."""
-        defaults = {"name": "g" if label.startswith("key") else "f", "fair_key": fair_key}
-        if label.startswith("override"):
-            defaults["limit_key"] = UNLIMITED_KEY
-        duration = run_ms if callable(run_ms) else lambda: run_ms
-        self.streams[label] = duration, queue, priority, TaskOptions(**defaults | options)
-        return [self._enqueue(label) for _ in range(3)]
-
-    def _enqueue(self, label):
-        _, queue, priority, options = self.streams[label]
-        task = NewTask(task_id(next(self._numbers)), label.encode(), priority, options=options)
-        self.apply(Enqueue(queue, [task]))
-        return task.id
-
-    def _start_all(self):
-        while (slots := self.slots - len(self._ends)) > 0 and (
-            queues := [x for x in self.machine.queues() if self.machine.ready_count(x)]
-        ):
-            command = WorkerLease(queues, slots, HOUR_MS, "w", str(next(self._numbers)), 0, True)
-            for lease in self.one(command).leases:
-                label = lease.payload.decode()
-                self.started[label].append(self.wall_at_ms - START_AT_MS)
-                end_ms = self.wall_at_ms + self.streams[label][0]()
-                heappush(self._ends, (end_ms, lease.token, lease))
-                self._enqueue(label)
-
-    def run(self, duration_ms):
-        end_ms = self.wall_at_ms + duration_ms
-        while self.wall_at_ms < end_ms:
-            self._start_all()
-            timer_ms = self.machine.next_wall_due_at_ms() or end_ms
-            next_ms = min(self._ends[0][0] if self._ends else end_ms, timer_ms, end_ms)
-            self.apply(wall_ms=max(next_ms - self.wall_at_ms, 0))
-            if self._ends and self._ends[0][0] <= self.wall_at_ms:
-                self.ack(heappop(self._ends)[2])
-        self.machine.check_invariants()
 
     def start_rivals(self, key_ms, override_ms, offset_ms=37, **key_options):
         """Fill both limits, so that they never open at the same moment by chance."""
@@ -102,15 +39,11 @@ class Contest(Play):
         self.stream("override", override_ms)
         self.run(1)
 
-    def longest_gap_ms(self, label):
-        times = [0, *self.started[label], self.wall_at_ms - START_AT_MS]
-        return max(later - earlier for earlier, later in pairwise(times))
-
 
 @pytest.mark.parametrize("intervals_ms", [(FAST_MS, SLOW_MS), (SLOW_MS, FAST_MS)], ids=str)
 @pytest.mark.parametrize(("key_kind", "override_kind"), [*product(KINDS, KINDS)])
 def test_call_starts_and_the_faster_limit_keeps_its_pace(key_kind, override_kind, intervals_ms):
-    contest = Contest(key_kind, override_kind, intervals_ms)
+    contest = TwoLimits(key_kind, override_kind, intervals_ms)
     if key_kind == override_kind == "tenant rate" and intervals_ms[0] == SLOW_MS:
         contest.declare(KeyLimit(rate=Rate(1, SLOW_MS, 1)), KeyLimit(1))  # It would be raised.
     contest.start_rivals(*intervals_ms)
@@ -127,7 +60,7 @@ def test_call_starts_and_the_faster_limit_keeps_its_pace(key_kind, override_kind
 @pytest.mark.parametrize("offset_ms", [1, 300, 500, 600, 999])
 @pytest.mark.parametrize(("key_kind", "override_kind"), [*product(KINDS, KINDS)])
 def test_call_starts_if_both_limits_have_the_same_pace(key_kind, override_kind, offset_ms):
-    contest = Contest(key_kind, override_kind, (1_000, 1_000))
+    contest = TwoLimits(key_kind, override_kind, (1_000, 1_000))
     contest.start_rivals(1_000, 1_000, offset_ms)
     contest.stream("both", 10)
     contest.run(20_000)
@@ -137,7 +70,7 @@ def test_call_starts_if_both_limits_have_the_same_pace(key_kind, override_kind, 
 
 
 def test_override_keeps_its_rate_while_a_long_task_has_the_slot_of_the_limit_key():
-    contest = Contest("concurrency", "rate", (0, FAST_MS))
+    contest = TwoLimits("concurrency", "rate", (0, FAST_MS))
     durations = iter([150, 150, HOUR_MS])
     contest.start_rivals(lambda: next(durations, HOUR_MS), 10)
     contest.stream("both", 10)
@@ -148,7 +81,7 @@ def test_override_keeps_its_rate_while_a_long_task_has_the_slot_of_the_limit_key
 
 
 def test_nothing_is_reserved_if_no_other_call_needs_the_override():
-    contest = Contest("concurrency", "rate", (0, SLOW_MS))
+    contest = TwoLimits("concurrency", "rate", (0, SLOW_MS))
     contest.stream("key", 700)
     contest.stream("both", 10)
     contest.run(20 * SLOW_MS)
@@ -159,7 +92,7 @@ def test_nothing_is_reserved_if_no_other_call_needs_the_override():
 
 @pytest.mark.parametrize("key_ms", [30, SLOW_MS])
 def test_tenant_whose_slot_another_task_fills_gets_its_share_of_an_override(key_ms):
-    contest = Contest("tenant concurrency", "rate", (0, FAST_MS))
+    contest = TwoLimits("tenant concurrency", "rate", (0, FAST_MS))
     contest.stream("key", key_ms)
     for tenant in "uvwxyz":
         contest.stream(f"other {tenant}", 10, fair_key=tenant)
@@ -175,7 +108,7 @@ def test_tenant_whose_slot_another_task_fills_gets_its_share_of_an_override(key_
 @pytest.mark.parametrize("intervals_ms", [*product([70, 230, SLOW_MS], repeat=3)][1:-1], ids=str)
 def test_call_starts_if_the_total_and_the_tenant_of_its_key_are_full_too(intervals_ms):
     total_ms, tenant_ms, override_ms = intervals_ms
-    contest = Contest("rate", "rate", (total_ms, override_ms))
+    contest = TwoLimits("rate", "rate", (total_ms, override_ms))
     contest.declare(limit_of("rate", total_ms), KeyLimit(1))
     contest.start_rivals(tenant_ms, 10)
     contest.stream("key of another tenant", 10, fair_key="u")
@@ -188,7 +121,7 @@ def test_call_starts_if_the_total_and_the_tenant_of_its_key_are_full_too(interva
 
 @pytest.mark.parametrize("option", ["fair_key", "limit_key"])
 def test_call_behind_a_long_task_does_not_delay_the_reservations_of_others(option):
-    contest = Contest(
+    contest = TwoLimits(
         "tenant concurrency" if option == "fair_key" else "concurrency", "rate", (0, 90)
     )
     contest.declare(KeyLimit(1), NO_LIMIT, "slow")
@@ -204,7 +137,7 @@ def test_call_behind_a_long_task_does_not_delay_the_reservations_of_others(optio
 
 @pytest.mark.parametrize("key_ms", [170, SLOW_MS])
 def test_many_overtaken_calls_start_and_leave_the_override_to_others_in_between(key_ms):
-    contest = Contest("tenant concurrency", "rate", (0, FAST_MS))
+    contest = TwoLimits("tenant concurrency", "rate", (0, FAST_MS))
     tenants = [f"t{number}" for number in range(10)]
     for tenant in tenants:
         contest.stream(f"key {tenant}", key_ms, fair_key=tenant)
@@ -220,7 +153,7 @@ def test_many_overtaken_calls_start_and_leave_the_override_to_others_in_between(
 
 
 def test_call_starts_although_the_backlog_of_its_key_is_in_another_queue():
-    contest = Contest()
+    contest = TwoLimits()
     contest.start_rivals(SLOW_MS, FAST_MS, queue="b")
     contest.stream("both", 10)
     contest.run(8 * SLOW_MS)
@@ -230,7 +163,7 @@ def test_call_starts_although_the_backlog_of_its_key_is_in_another_queue():
 
 @pytest.mark.parametrize("ageing_ms", [0, 5_000])
 def test_call_of_a_lower_priority_reserves_nothing_until_it_has_aged(ageing_ms):
-    contest = Contest()
+    contest = TwoLimits()
     contest.apply(SetQueue("a", QueueChanges(ageing_ms=ageing_ms)))
     contest.start_rivals(530, FAST_MS)
     contest.stream("both", 10, priority=6)
@@ -243,7 +176,7 @@ def test_call_of_a_lower_priority_reserves_nothing_until_it_has_aged(ageing_ms):
 
 def reserved_contest(**key_options):
     """Return a contest in which the slot of the key is reserved for long, and the waiting calls."""
-    contest, durations = Contest(), iter([FAST_MS] * 40)
+    contest, durations = TwoLimits(), iter([FAST_MS] * 40)
     contest.start_rivals(SLOW_MS, lambda: next(durations, HOUR_MS), **key_options)
     ids = contest.stream("both", 10)
     contest.run(2 * SLOW_MS + FAST_MS)
@@ -312,77 +245,9 @@ def test_why_names_the_reservation():
     assert reason.rule == "limit_key" and "reserved" in reason.text
 
 
-def random_contest(seed):
-    """Return streams of two tasks, two keys and three tenants under random limits."""
-    rng, contest, intervals_ms = Random(seed), Contest(), [50, 110, 370, 1_000]
-
-    def limit(chance):
-        concurrency = rng.choice([1, 1, 2]) if rng.random() < chance else None
-        if rng.random() >= chance:
-            return KeyLimit(concurrency)
-        return KeyLimit(concurrency, Rate(1, rng.choice(intervals_ms), rng.choice([1, 1, 2])))
-
-    for key in ("k", "k2"):
-        limits = limit(0.45), limit(0.35)
-        contest.declare(*((KeyLimit(1), NO_LIMIT) if set(limits) == {NO_LIMIT} else limits), key)
-    total, of_tenant = limit(0.6), limit(0.3)
-    contest.apply(SetOverride("a", "f", KeyLimit(2) if total == NO_LIMIT else total))
-    contest.apply(SetOverride("a", "f", of_tenant, "t"))
-    if rng.random() < 0.3:
-        contest.apply(SetOverride("a", "g", limit(0.5)))
-    calls = [*product("f", ["k", "k2", UNLIMITED_KEY], "tuv"), *product("g", ["k", "k2"], "tuv")]
-    is_periodic = rng.random() < 0.5  # Equal durations can repeat an unlucky order for ever.
-    for name, key, tenant in rng.sample(calls, rng.randint(3, 8)):
-        mean_ms = rng.choice([10, *intervals_ms])
-        run_ms = mean_ms if is_periodic else partial(rng.randint, 1, 2 * mean_ms)
-        contest.stream(f"{name} {key} {tenant}", run_ms, name=name, limit_key=key, fair_key=tenant)
-        contest.run(rng.randint(1, 99))
-    return contest
-
-
-def check_that_every_stream_runs(contest):
-    for _ in range(2):
-        contest.started.clear()
-        for _ in range(30):
-            contest.run(1_000)
-            if contest.started.keys() == contest.streams.keys():
-                break
-        assert contest.started.keys() == contest.streams.keys()
-
-
-@pytest.mark.parametrize("slots", [2, SLOTS])
-@pytest.mark.parametrize("seed", seeds(10, examples(100)))
-def test_no_stream_starves_under_random_limits(seed, slots):
-    contest = random_contest(seed)
-    contest.slots = slots
-    check_that_every_stream_runs(contest)
-
-
-UNLUCKY_SEEDS = {
-    "another ready task gets ahead of a reservation": 531,
-    "another lane always gets the token of a tenant": 317,
-    "two reserving lanes take all turns": 481,
-    "the gate always has another reservation": 506,
-    "the turn in the waitlist always comes too early": 2120,
-    "another tenant's task is always ready before the only worker asks": 693,
-    "a later reservation always takes the only worker": 1182,
-    "the only worker takes another task until the reservation ends": 5680,
-    "a later reservation hides the lane whose turn it is": 7005,
-}
-
-
-@pytest.mark.parametrize("slots", [1, SLOTS])
-@pytest.mark.parametrize("danger", UNLUCKY_SEEDS)
-def test_no_stream_starves_in_a_periodic_order(danger, slots):
-    contest = random_contest(UNLUCKY_SEEDS[danger])
-    contest.slots = slots
-    contest.run(10_000)
-    check_that_every_stream_runs(contest)
-
-
 def test_stream_starves_without_reservations(monkeypatch):
     monkeypatch.setattr(Reservations, "claim_against", lambda *_: None)
-    contest = Contest()
+    contest = TwoLimits()
     contest.start_rivals(SLOW_MS, FAST_MS)
     contest.stream("both", 10)
     contest.run(8 * SLOW_MS)

@@ -119,16 +119,16 @@ def _lease_from(
                 granted += grant(table, queue, tasks, command)
                 payload_bytes += sum([task.payload_bytes for task in tasks])
                 continue
-        task, is_front = None, False
+        task, is_front, is_in_turn = None, False, False
         if is_rated and _is_out_of_tokens(table, queue):
             if queue.resuming:
                 task = table.tasks.objects[queue.resuming.first() & SEQUENCE_MAX]
         elif chosen is not None:
             task = next(chosen, None)
         elif delegate:
-            task, delegate = table.task_in_line(delegate), 0
+            task, delegate, is_in_turn = table.task_in_line(delegate), 0, True
         else:
-            task, is_front = table.task_in_line(queue.first()), True
+            task, is_front, is_in_turn = table.task_in_line(queue.first()), True, True
         if task is None:
             break
         if has_pending_notifications and task_end.may_wait_again(table, task):
@@ -140,7 +140,12 @@ def _lease_from(
         extras = task.extras
         is_skipped = is_skipped or (extras is not None and _expire(table, task))
         may_be_limited = limits_names or (extras is not None and bool(extras.options.limit_key))
-        if not is_skipped and may_be_limited and _park_if_limited(table, queue, task, is_front):
+        is_prefetch = len(granted) >= start_count
+        if (
+            not is_skipped
+            and may_be_limited
+            and _park_if_limited(table, queue, task, is_front, is_in_turn and not is_prefetch)
+        ):
             is_skipped, parked_in_a_row = True, parked_in_a_row + 1
             if not parked_in_a_row % limits.PARKED_PER_TURN:  # Parking must not leave slots idle.
                 delegate = limiter.delegate_ahead_of(task)
@@ -153,7 +158,6 @@ def _lease_from(
                 break
             continue
         is_suspect = is_worker and previous_attempt_crashed(task)
-        is_prefetch = len(granted) >= start_count
         if is_prefetch and (is_suspect or not task_allows_prefetch(table, task, may_be_limited)):
             may_continue = False
             break
@@ -336,10 +340,15 @@ def _expire(table: Table, task: TaskRecord) -> bool:
     return True
 
 
-def _park_if_limited(table: Table, queue: ReadyQueue, task: TaskRecord, is_front: bool) -> bool:
-    """Park a task if it must wait for a limit or for another task, and return whether it must."""
+def _park_if_limited(
+    table: Table, queue: ReadyQueue, task: TaskRecord, is_front: bool, may_yield: bool
+) -> bool:
+    """Park a task if it must wait for a limit or for another task, and return whether it must.
+
+    `may_yield` is false if the command could not start another task in its place.
+    """
     must_wait = table.limiter.must_wait(task, is_front=is_front)
-    claim = None if must_wait else table.limiter.claim_against(task)
+    claim = table.limiter.claim_against(task) if may_yield and not must_wait else None
     if not (must_wait or claim):
         return False
     if is_front and table.limiter.parking_costs_turn(task):

@@ -156,8 +156,12 @@ class Limiter:
         delegating = self.lanes.by_delegate.get(line_number_of(task))
         if not _is_any_limited(gates := delegating.gates if delegating else self.gates_of(task)):
             return False
-        if delegating and (number := gates[0].reserved_for) == delegating.delegate:
-            return not self.reservations.is_admitted(self.reservations.overtaken[number])
+        if delegating and (number := gates[0].reserved_for):
+            record = self.reservations.overtaken[number]
+            if number == delegating.delegate:
+                return not self.reservations.is_admitted(record)
+            if record.lane_id == delegating.id and self.reservations.is_admitted(record):
+                return True  # The task with the reservation becomes the delegate instead.
         tenant, needs_token = tenant_of(task), not is_resuming(task)
         if not self._admit(gates, tenant, needs_token):
             return True
@@ -183,11 +187,15 @@ class Limiter:
         return min([lane.delegate for x in rotations for lane in x.delegating], default=0)
 
     def reserving_delegate(self, task: TaskRecord) -> int:
-        """Return a delegate of a task's line that has reserved at one of its gates, or 0."""
-        for gate in self.gates_of(task) if self.reservations.overtaken else ():
-            lane = self.lanes.by_delegate.get(gate.reserved_for)
-            if lane is not None and lane.line == (task.queue, task.priority):
-                return lane.delegate
+        """Return the delegate to which a task that was just parked passes its worker, or 0.
+
+        Its lane is in the same queue, and has an admitted task that has reserved at a shared gate.
+        """
+        reservations = self.reservations
+        for gate in self.gates_of(task) if reservations.overtaken else ():
+            record = reservations.overtaken.get(gate.reserved_for)
+            if record and record.lane_id.queue == task.queue and reservations.is_admitted(record):
+                return reservations.lane_of(record).delegate
         return 0
 
     def parking_costs_turn(self, task: TaskRecord) -> bool:
@@ -283,7 +291,9 @@ class Limiter:
         lane, tenant = self.lanes.by_delegate.get(line_number_of(task)), tenant_of(task)
         if not (gates := lane.gates if lane else tuple(map(self.gate, self.names.gates_of(task)))):
             return
-        if self.names.overridden or self.reservations.overtaken:
+        lines = self.lanes.by_gate.get(gates[0].id, ())
+        has_other_lines = len(lines) > ((task.queue, task.priority) in lines)
+        if has_other_lines or self.names.overridden or self.reservations.overtaken:
             self.reservations.discard(line_number_of(task))
             self.reservations.note_start(task, gates, needs_token=needs_token)
         # Turns share out tokens too, so a task that passes an empty bucket takes none.

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 from raftq.core.limiting.gates import Gate, GateId, Scope, free_by_scope
-from raftq.core.limiting.lanes import Lane, LaneId, Lanes, Line
+from raftq.core.limiting.lanes import Lane, LaneId, Lanes
 from raftq.core.tasks.task import TaskRecord, is_resuming, line_number_of, ready_since_ms, tenant_of
 from raftq.protocol import limits
 from raftq.protocol.options import QueueSettings
@@ -157,53 +157,57 @@ class Reservations:
                 continue
             own = free_by_scope(gate, gates, tenant, self._now_ms(), needs_token=needs_token)
             last = [scope for scope, free in own.items() if free == 1]
-            for lane, rival, number in chain(*[self._candidates(gate, x, line) for x in last]):
+            candidates = [self._candidates(gate, scope, task.queue) for scope in last]
+            for lane, rival, number in chain(*candidates):
                 here = self._free(gate, lane, rival, number)
                 scopes = [scope for scope in last if here.get(scope) == 1]
                 if not (scopes and all(here.values()) and lane.has_turn(rival)):
                     continue
                 is_admitted = all(self._free(_other_gate(lane, gate), lane, rival, number).values())
-                # A task that could start has a claim only in its line, where no other rule decides.
-                is_rival = lane.gates != gates or (rival != tenant and number in self.overtaken)
-                if not is_admitted or (lane.line == line and is_rival):
+                is_same_lane = (lane.line, lane.gates) == (line, gates)
+                is_rival = not is_same_lane or (rival != tenant and number in self.overtaken)
+                # A task that could start has no claim in another queue, which may have no worker.
+                if not is_admitted or (lane.id.queue == task.queue and is_rival):
                     yield _Loser(number, lane, rival, gate, scopes, is_admitted)
 
-    def _candidates(self, gate: Gate, scope: Scope, line: Line) -> Iterator[tuple[Lane, str, int]]:
+    def _candidates(self, gate: Gate, scope: Scope, queue: str) -> Iterator[tuple[Lane, str, int]]:
         """Yield the lane, tenant and number of the tasks that are next at a limit."""
         if scope is None and (waitlist := self.waitlists.get(gate.id)) is not None:
             numbers = next(iter(waitlist.tasks)), gate.reserved_for
             for record in filter(None, map(waitlist.tasks.get, numbers)):
                 yield self.lane_of(record), record.tenant, record.number
         for lane in (
-            self._rivals_for_total(gate, line) if scope is None else self._lanes.of_gate(gate)
+            self._rivals_for_total(gate, queue) if scope is None else self._lanes.of_gate(gate)
         ):
             tenant = lane.first_tenant() if scope is None else scope
-            if tenant in lane.shares and (len(lane.gates) > 1 or lane.line == line):
+            if tenant in lane.shares and (len(lane.gates) > 1 or lane.id.queue == queue):
                 yield lane, tenant, lane.shares[tenant].numbers.first()
 
-    def _rivals_for_total(self, gate: Gate, line: Line) -> list[Lane]:
-        """Return the lane whose turn it is, and at a limit key also the lanes with an override.
+    def _rivals_for_total(self, gate: Gate, queue: str) -> list[Lane]:
+        """Return the next lane of each priority, and at a limit key the lanes with an override.
 
         An override can have thousands of lanes. It need not visit them, because a task that starves
         behind its limit key is overtaken there too, and thus enters the waitlist.
         """
-        rotation, now_ms = self._lanes.rotation(gate, line), self._now_ms()
-        in_turn = rotation.lanes.values() if rotation else ()
-        first = islice((x for x in in_turn if x.open_count and _has_totals(x, now_ms)), 1)
+        lines, now_ms, firsts = self._lanes.by_gate[gate.id], self._now_ms(), list[Lane]()
+        for line in sorted([line for line in lines if line[0] == queue]):
+            in_turn = lines[line].lanes.values()
+            firsts += islice((x for x in in_turn if x.open_count and _has_totals(x, now_ms)), 1)
         others = () if gate.id.queue else self._lanes.of_gate(gate)
-        return [*first, *[lane for lane in others if lane.open_count and len(lane.gates) > 1]]
+        return [*firsts, *[lane for lane in others if lane.open_count and len(lane.gates) > 1]]
 
     def _outranks(self, task: TaskRecord, loser: _Loser) -> bool:
         """Return whether a task goes first by right, because of a pause or of its priority."""
         queue, priority = loser.lane.line
         if (settings := self._settings(queue)).paused:
             return True
-        if task.queue != queue or task.priority >= priority:
+        if task.queue != queue or task.priority == priority:
             return False
-        if not (ageing_ms := settings.ageing_ms):
-            return True
+        lead_ms = (priority - task.priority) * settings.ageing_ms
         younger_by_ms = ready_since_ms(task) - ready_since_ms(self._task_at(loser.number))
-        return younger_by_ms <= (priority - task.priority) * ageing_ms
+        if settings.ageing_ms and younger_by_ms != lead_ms:
+            return younger_by_ms < lead_ms
+        return task.priority < priority
 
     # Reserving
 

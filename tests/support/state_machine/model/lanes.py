@@ -57,12 +57,16 @@ def delegate_ahead_of(world: World, task: SlowTask) -> SlowTask | None:
     return min(delegates, key=lambda each: each.seniority, default=None)
 
 
+def _lanes_with_admitted_reservation(world: World, task: SlowTask) -> list[SlowLane]:
+    records = [reservations.record_of(world, gate.reserved_for) for gate in gates_of(world, task)]
+    tasks = [reservations.task_of(record) for record in records if record]
+    return [lane_with(world, x) for x in tasks if reservations.is_admitted(world, x)]
+
+
 def reserving_delegate(world: World, task: SlowTask) -> SlowTask | None:
-    """Return a delegate in the line of a task that has reserved at one of its gates."""
-    delegates = [x.delegate for x in world.lanes if x.line == (task.queue, task.priority)]
-    by_number = {each.seniority: each for each in delegates if each}
-    numbers = [gate.reserved_for for gate in gates_of(world, task)]
-    return next((by_number[number] for number in numbers if number in by_number), None)
+    """Return the delegate of a lane in a task's queue that can use a reservation at its gates."""
+    lanes = _lanes_with_admitted_reservation(world, task)
+    return next((lane.delegate for lane in lanes if lane.line[0] == task.queue), None)
 
 
 def must_wait(world: World, task: SlowTask, *, is_front: bool) -> bool:
@@ -71,6 +75,8 @@ def must_wait(world: World, task: SlowTask, *, is_front: bool) -> bool:
         return False
     if gates_of(world, task)[0].reserved_for == task.seniority:
         return not reservations.is_admitted(world, task)
+    if lane_with(world, task) in _lanes_with_admitted_reservation(world, task):
+        return True
     if not admits(world, task, needs_token=not task.is_resuming):
         return True
     if not is_front or lane_with(world, task):
@@ -107,11 +113,11 @@ def tokens_at_ms(world: World) -> list[int]:
 # ---------------------------------------------------------------- entering and leaving
 
 
-def park_if_limited(world: World, task: SlowTask, *, is_front: bool) -> bool:
+def park_if_limited(world: World, task: SlowTask, *, is_front: bool, may_yield: bool) -> bool:
     """Park a task that was about to be leased if it must wait, and return whether it must."""
     if must_wait(world, task, is_front=is_front):
         _park(world, task, is_front, has_reserved=False)
-    elif (displaced := reservations.reserve_against(world, task)) is not None:
+    elif may_yield and (displaced := reservations.reserve_against(world, task)) is not None:
         _park(world, task, is_front, has_reserved=True)
         for record in displaced:
             review(world, record.lane.gates, reservations.task_of(record).fair_key)

@@ -104,18 +104,19 @@ def _lease_up_to(world, queue, command, granted, chosen, count) -> bool:
         task, is_front = _next_task(world, queue, None if chosen is None else numbers, delegate)
         if task is None:
             return True
-        delegate = None
+        is_worker = isinstance(command, WorkerLease)
+        is_prefetch = is_worker and len(granted) >= command.count - command.prefetch
+        is_in_turn = chosen is None and not _has_no_token(world, queue)
+        may_yield, delegate = is_in_turn and not is_prefetch, None
         if _passes_over(world, task, command):
             passed_over += 1
             continue
-        if lanes.park_if_limited(world, task, is_front=is_front):
+        if lanes.park_if_limited(world, task, is_front=is_front, may_yield=may_yield):
             passed_over, parked_in_a_row = passed_over + 1, parked_in_a_row + 1
             if parked_in_a_row % limits.PARKED_PER_TURN == 0:
                 delegate = lanes.delegate_ahead_of(world, task)
             delegate = lanes.reserving_delegate(world, task) or delegate
             continue
-        is_worker = isinstance(command, WorkerLease)
-        is_prefetch = is_worker and len(granted) >= command.count - command.prefetch
         crashed = task.crashes > 0 and task.history[-1].end in ("crashed", "lease ran out")
         if is_prefetch and (crashed or _task_forbids_prefetch(world, task)):
             return False

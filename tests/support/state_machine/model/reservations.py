@@ -1,6 +1,7 @@
 """Tasks that are overtaken at their limits, and the slots and tokens that they reserve."""
 
 from dataclasses import dataclass
+from itertools import groupby
 
 from tests.support.state_machine.model.gates import gates_of, has_totals, spare
 from tests.support.state_machine.model.world import (
@@ -40,14 +41,15 @@ def _waitlist(world: World, gate: SlowGate) -> list[SlowOvertaken]:
     return [record for record in world.overtaken if record.gate is gate]
 
 
-def _next_tasks(world, gate, scope, line) -> list[tuple[SlowTask, SlowLane]]:
+def _next_tasks(world, gate, scope, queue) -> list[tuple[SlowTask, SlowLane]]:
     lanes = sorted([lane for lane in world.lanes if gate in lane.gates], key=lambda x: x.line)
     if scope is not None:
         return [(x.oldest_of(scope), x) for x in lanes if x.tasks_of(scope)]
     waitlist = _waitlist(world, gate)
     heads = waitlist[:1] + [record for record in waitlist if record.number == gate.reserved_for]
-    in_turn = [x for x in lanes if x.open and x.line == line and has_totals(world, x.gates)]
-    lanes = in_turn[:1] + [x for x in lanes if x.open and len(x.gates) == 2 and not gate.id[0]]
+    in_turn = [x for x in lanes if x.open and x.line[0] == queue and has_totals(world, x.gates)]
+    in_turn = [next(group) for _, group in groupby(in_turn, key=lambda x: x.line)]
+    lanes = in_turn + [x for x in lanes if x.open and len(x.gates) == 2 and not gate.id[0]]
     firsts = [(x.oldest_of(min(x.open, key=lambda y: (x.times[y], y))), x) for x in lanes]
     return [(task_of(record), record.lane) for record in heads] + firsts
 
@@ -57,12 +59,13 @@ def _losers(world: World, task: SlowTask) -> list[Loser]:
     losers, gates, line = [], gates_of(world, task), (task.queue, task.priority)
     for gate in gates:
         last = [scope for scope, count in spare(world, gate, task).items() if count == 1]
-        for rival, lane in [x for scope in last for x in _next_tasks(world, gate, scope, line)]:
+        for rival, lane in [x for y in last for x in _next_tasks(world, gate, y, task.queue)]:
             counts, could_start = spare(world, gate, rival), is_admitted(world, rival)
             scopes = [scope for scope in last if counts.get(scope) == 1]
             has_turn = all(lane.times[rival.fair_key] <= lane.times[x] for x in lane.open)
             was_passed = rival.fair_key != task.fair_key and record_of(world, rival.seniority)
-            is_peer = lane.line == line and (lane.gates != gates or was_passed)
+            is_other_lane = (lane.line, lane.gates) != (line, gates)
+            is_peer = rival.queue == task.queue and (is_other_lane or was_passed)
             is_here = scopes and 0 not in counts.values() and has_turn
             if is_here and (not could_start or is_peer):
                 losers.append(Loser(rival, lane, gate, scopes, could_start))
@@ -74,7 +77,8 @@ def _outranks(world: World, task: SlowTask, other: SlowTask) -> bool:
         return True
     ageing_ms = world.settings(task.queue).ageing_ms
     ranks = [x.ready_at_ms + x.priority * ageing_ms if ageing_ms else 0 for x in (task, other)]
-    return task.queue == other.queue and task.priority < other.priority and ranks[0] <= ranks[1]
+    is_first = (ranks[0], task.priority) < (ranks[1], other.priority)
+    return task.queue == other.queue and task.priority != other.priority and is_first
 
 
 def _wait_for_other_gate(world: World, loser: Loser, *, may_reserve: bool) -> None:
@@ -91,8 +95,6 @@ def _wait_for_other_gate(world: World, loser: Loser, *, may_reserve: bool) -> No
 def note_start(world: World, task: SlowTask) -> None:
     """Record whom a task overtakes that is about to be leased."""
     discard(world, task)
-    if not (world.overridden or world.overtaken):
-        return
     losers = _losers(world, task)
     passed = [x.task.seniority for x in losers if not _outranks(world, task, x.task)]
     for gate in gates_of(world, task):
