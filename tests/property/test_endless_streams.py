@@ -17,6 +17,8 @@ def draw_features_and_slots(seed):
     rng = Random(f"test {seed}")
     chances = dict.fromkeys(FEATURES, 0.25) | {"override": 0.6, "priorities": 0.6}
     features = [feature for feature, chance in chances.items() if rng.random() < chance]
+    if {"second queue", "queue limit"} <= {*features}:
+        features.remove(rng.choice(["second queue", "queue limit"]))  # See the last test.
     return features, rng.choice([1, 1, 2, 3, SLOTS])
 
 

@@ -42,6 +42,12 @@ def transfer() -> None:
 @app.task(queue="crm", limit_key="bank")
 def statement() -> None:
     time.sleep(0.1)
+
+@app.task(**TENANT, concurrency_per_key=1)
+def poll(tenant: str, seconds: float = 0, next_priority: int | None = None) -> None:
+    if next_priority is not None:
+        poll.options(priority=next_priority).enqueue(tenant, seconds, next_priority)
+    time.sleep(seconds)
 """
 
 
@@ -79,7 +85,7 @@ def check_limits(cluster, app, flaky, approve, reindex, report):
 
 
 @contextmanager
-def running_crm(tmp_path):
+def running_crm(tmp_path, *worker_options):
     """Yield three nodes, and the names of the App, which has a worker."""
     with LocalCluster(tmp_path / "nodes", size=3) as cluster:
         source = tmp_path / "crm.py"
@@ -87,7 +93,7 @@ def running_crm(tmp_path):
         crm = runpy.run_path(str(source), run_name="crm")
         command = WorkerCommand(tmp_path, cluster.addresses)
         try:
-            command.start_and_wait("crm:app")
+            command.start_and_wait("crm:app", *worker_options)
             yield cluster, crm
         finally:
             crm["app"].close()
@@ -119,3 +125,18 @@ def test_calls_with_two_full_limits_finish_before_either_backlog(tmp_path):
         for backlog in backlogs:
             backlog[8].result("1m")
             assert backlog[-1].status().state in ("blocked", "ready")
+
+
+def test_aged_calls_get_the_slot_of_their_tenant_although_another_tenant_is_ahead(tmp_path):
+    with running_crm(tmp_path, "--concurrency", "2") as (cluster, crm):
+        poll = crm["poll"]
+        with crm["app"].new_client() as client:
+            client.set_queue("crm", ageing="300ms")
+        for tenant, seconds, priority in [("b", 0.05, 4)] * 3 + [("a", 0.37, 6)]:
+            poll.options(priority=priority).enqueue(tenant, seconds, priority)
+        jobs = [poll.options(priority=6).enqueue("b") for _ in range(8)]
+        jobs[3].result("1m")
+
+        cluster.wait_leader().kill()
+
+        assert [job.result("1m") for job in jobs] == [None] * len(jobs)

@@ -30,6 +30,7 @@ FEATURES = (
     "prefetch",
     "queue limit",
     "sleeps",
+    "backlogs",
 )
 
 
@@ -164,6 +165,8 @@ def random_contest(seed, features):
             options["queue"] = extra.choice("aab")
         if "sleeps" in features:
             options["sleep_ms"] = extra.choice([0, 0, 1, 200])
+        if "backlogs" in features:
+            options["calls"] = extra.choice([1, 1, 8])
         options |= dict(zip(["name", "limit_key", "fair_key"], call, strict=True))
         mean_ms = rng.choice([10, *intervals_ms])
         run_ms = mean_ms if is_periodic else partial(rng.randint, 1, 2 * mean_ms)
