@@ -7,8 +7,10 @@ happening, it *reserves* the next one instead of losing it again. There are two 
   full, one gate has to wait for the other. After the task has been overtaken at both, it reserves
   at each gate in turn, for as long as it has just waited for that gate. The gate that opens less
   often therefore waits long enough, and the faster one is idle only briefly.
-- A task that could have started, but lost to another lane, reserves at its next chance. The turns
-  of lanes do not suffice for that, because they ignore tenants, and reservations bypass them.
+- A task that could have started, but lost to another lane of its queue, reserves at its next
+  chance, and gets the worker of the task that it stops. The turns of lanes do not suffice for that,
+  because they ignore tenants, and reservations bypass them. Nor does the queue's ageing, because it
+  sees only the front of each priority, which can be another tenant's younger task.
 
 Once all its limits admit the task, all are reserved, so that no ready task can get ahead of it.
 """
