@@ -9,7 +9,7 @@ import pytest
 from tests.support.state_machine.contests import Contest, limit_of
 
 from raftq.protocol.commands import ChosenLease, SetQueue, WorkerLease
-from raftq.protocol.options import KeyLimit, QueueChanges
+from raftq.protocol.options import QueueChanges
 from raftq.protocol.task_limits import NO_LIMIT, UNLIMITED_KEY
 
 AGEING_MS, PACE_MS = 500, 110

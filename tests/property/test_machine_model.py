@@ -24,6 +24,7 @@ from tests.support.state_machine.samples import example_counts, seeds
 from tests.support.state_machine.tenant_logs import ContestedLog, TenantLog
 
 from raftq.core.machine import Machine
+from raftq.core.queues import fair_line
 from raftq.protocol import limits
 from raftq.protocol.commands import (
     Cancel,
@@ -265,6 +266,8 @@ def test_state_machine_matches_the_model(
 @pytest.mark.parametrize("kind", [TenantLog, ContestedLog])
 def test_backlogs_behind_limits_match_the_model(kind, seed, monkeypatch) -> None:
     monkeypatch.setattr(limits, "PARKED_PER_TURN", [2, 3, 100][seed % 3])
+    if seed % 4 < 2:  # Otherwise so few keys hardly ever close a round.
+        monkeypatch.setattr(fair_line, "SPARE_TURNS", 0)
     restore_layout(monkeypatch)
     log, comparison = kind(seed), Comparison()
     pair = comparison.pair

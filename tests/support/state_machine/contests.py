@@ -6,6 +6,7 @@ from heapq import heappop, heappush
 from itertools import count, pairwise, product
 from random import Random
 
+from msgspec.structs import replace
 from tests.support.state_machine.machines import START_AT_MS, task_id
 from tests.support.state_machine.play import Play
 
@@ -31,7 +32,10 @@ FEATURES = (
     "queue limit",
     "sleeps",
     "backlogs",
+    "new tenants",
 )
+NEW_TENANT = "new"
+"""Each call of a stream with this fair key gets one that has never been used."""
 
 
 def limit_of(kind, interval_ms):
@@ -71,7 +75,10 @@ class Contest(Play):
 
     def _enqueue(self, label):
         _, queue, priority, sleep_ms, options = self.streams[label]
-        task = NewTask(task_id(next(self._numbers)), b"", priority, options=options)
+        number = next(self._numbers)
+        if options.fair_key == NEW_TENANT:
+            options = replace(options, fair_key=f"{'az'[number % 2]}{number}")
+        task = NewTask(task_id(number), b"", priority, options=options)
         self._labels[task.id], self._sleeps_ms[task.id] = label, sleep_ms
         self.apply(Enqueue(queue, [task]))
         return task.id
@@ -168,6 +175,8 @@ def random_contest(seed, features):
         if "backlogs" in features:
             options["calls"] = extra.choice([1, 1, 8])
         options |= dict(zip(["name", "limit_key", "fair_key"], call, strict=True))
+        if "new tenants" in features and extra.random() < 0.3:
+            options["fair_key"] = NEW_TENANT
         mean_ms = rng.choice([10, *intervals_ms])
         run_ms = mean_ms if is_periodic else partial(rng.randint, 1, 2 * mean_ms)
         contest.stream(f"{number} {options}", run_ms, **options)

@@ -159,6 +159,8 @@ DERIVED = {
         }
         for gate_id, lines in sorted(by_gate.items())
     },
+    "Lanes.open_counts": _unordered,
+    "Lane._open_counts": "It is the same object as `Lanes.open_counts`.",
     "Rotation.delegating": lambda _, lanes: sorted(lane.id for lane in lanes),
     "Lane.rotations": "They are the same objects as in `Lanes.by_queue` and `Lanes.by_gate`.",
     "Lane.gates": lambda _, gates: [gate.id for gate in gates],

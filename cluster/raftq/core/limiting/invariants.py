@@ -28,6 +28,8 @@ def check_limiter(
     _check_gates(limiter, holders)
     lanes = [lane for queue in limiter.lanes.by_queue for lane in limiter.lanes.of_queue(queue)]
     _check_places(limiter, lanes, tasks)
+    open_counts = Counter(x.line for x in lanes for share in x.shares.values() if share.is_open)
+    assert open_counts == limiter.lanes.open_counts, "a line miscounts its open shares"
     _check_reservations(limiter, now_ms)
     for lane in lanes:
         _check_progress(limiter, lane, now_ms)

@@ -42,6 +42,7 @@ class TenantShare(Struct, gc=False, eq=False):
 class Lane:
     __slots__ = (
         "_heap",
+        "_open_counts",
         "delegate",
         "fronts",
         "gates",
@@ -57,8 +58,13 @@ class Lane:
     )
 
     def __init__(
-        self, lane_id: LaneId, gates: tuple[Gate, ...], rotations: "list[Rotation]"
+        self,
+        lane_id: LaneId,
+        gates: tuple[Gate, ...],
+        rotations: "list[Rotation]",
+        open_counts: dict[Line, int],
     ) -> None:
+        self._open_counts: Final = open_counts
         self.id: Final = lane_id
         self.line: Final[Line] = (lane_id.queue, lane_id.priority)
         self.gates: Final = gates
@@ -127,6 +133,8 @@ class Lane:
         if share.is_open == is_open:
             return
         share.is_open = is_open
+        if in_line := self._open_counts.pop(self.line, 0) + (1 if is_open else -1):
+            self._open_counts[self.line] = in_line
         if tenant in self.resuming:
             fronts = self.resuming_fronts
             (fronts.push if is_open else fronts.remove)(self.resuming[tenant].first())
@@ -190,6 +198,8 @@ class Lanes:
         self.by_delegate: dict[int, Lane] = {}
         self.resuming: set[int] = set()
         """The tasks of all lanes that resume after a wait."""
+        self.open_counts: dict[Line, int] = {}
+        """The number of open shares in each line, which their lanes update."""
         self.task_count = self.share_count = 0
 
     def get(self, lane_id: LaneId) -> Lane | None:
@@ -215,7 +225,7 @@ class Lanes:
         line = (lane_id.queue, lane_id.priority)
         rotations = [self.by_queue.setdefault(lane_id.queue, Rotation())]
         rotations += [self.by_gate.setdefault(x.id, {}).setdefault(line, Rotation()) for x in gates]
-        lane = Lane(lane_id, gates, rotations)
+        lane = Lane(lane_id, gates, rotations, self.open_counts)
         for rotation in rotations:
             rotation.lanes[lane_id] = lane
         return lane

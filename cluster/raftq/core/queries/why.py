@@ -225,7 +225,8 @@ def _ready(table: Table, task: TaskRecord) -> list[Reason]:
         ahead += 1
     if ahead:
         least = "at least " if ahead >= _AHEAD_MAX else ""
-        text = f"{least}{ahead} ready tasks are ahead of it in the queue"
+        subject = "ready task is" if ahead == 1 else "ready tasks are"
+        text = f"{least}{ahead} {subject} ahead of it in the queue"
         found.append(Reason("behind", text, {"before": ahead, "priority": task.priority}))
     if found:
         return found

@@ -10,6 +10,9 @@ it neither gains credit for idle time nor waits for others to catch up. If its o
 ahead of the present, it keeps that time, so that leaving briefly gains nothing. The time of an
 absent key is remembered until the present reaches it or the line becomes empty, which resets all
 times.
+
+A *round* consists of the turns at one present. A stream of new keys could prolong it for ever, so
+it closes after a few more turns than it had keys at its start. Keys then join one step later.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -23,6 +26,8 @@ from raftq.core.queues.number_heap import OBSOLETE_SLACK
 
 STEP: Final = 1_000_000
 """The step of a key with weight 1. It is a multiple of most common weights."""
+SPARE_TURNS: Final = 4
+"""A round stays open for this many more turns, so that an occasional new key starts at once."""
 
 
 class _Share(Struct, gc=False, eq=False):
@@ -41,14 +46,29 @@ class FairLine:
     Args:
         weights: Returns the current weights that differ from 1.
         line: Existing tasks, which get the key "".
+        parked_keys: Returns how many keys wait for a turn outside the line, or None if rounds never
+            close, as before entry version 12.
     """
 
-    __slots__ = ("_absent", "_absent_heap", "_heap", "_shares", "_weights", "present")
+    __slots__ = (
+        "_absent",
+        "_absent_heap",
+        "_heap",
+        "_parked_keys",
+        "_shares",
+        "_weights",
+        "present",
+        "turns_left",
+    )
 
     def __init__(
-        self, weights: Callable[[], Mapping[str, int]], line: ReadyLine | None = None
+        self,
+        weights: Callable[[], Mapping[str, int]],
+        line: ReadyLine | None = None,
+        parked_keys: Callable[[], int | None] = lambda: None,
     ) -> None:
         self._weights = weights
+        self._parked_keys = parked_keys
         self._shares: dict[str, _Share] = {}
         self._heap: list[tuple[int, str]] = []
         """(virtual time, key) of every share. Obsolete entries are never at the front."""
@@ -57,6 +77,8 @@ class FairLine:
         self._absent_heap: list[tuple[int, str]] = []
         """`_absent` as a heap, which may hold obsolete entries."""
         self.present = 0
+        self.turns_left: int | None = None
+        """After how many turns the round closes, or None if they are not counted yet."""
         if line is not None and len(line):
             self._join("", line)
 
@@ -72,7 +94,8 @@ class FairLine:
         return self._join(key, ReadyLine()) if share is None else share.line
 
     def _join(self, key: str, line: ReadyLine) -> ReadyLine:
-        virtual = max(self.present, self._absent.pop(key, 0))
+        earliest = self.present + (self._step(key) if self.turns_left == 0 else 0)
+        virtual = max(earliest, self._absent.pop(key, 0))
         self._shares[key] = _Share(virtual, line)
         heappush(self._heap, (virtual, key))
         if len(self._heap) > 2 * len(self._shares) + OBSOLETE_SLACK:
@@ -89,17 +112,30 @@ class FairLine:
     def first(self) -> int:
         return self._shares[self._heap[0][1]].line.first() if self._heap else 0
 
+    def _step(self, key: str) -> int:
+        return STEP // self._weights().get(key, 1)
+
+    def _begin_turn(self) -> str:
+        """Count a turn of the first key, and return that key."""
+        virtual, key = self._heap[0]
+        if virtual != self.present or self.turns_left is None:
+            self.present, parked = virtual, self._parked_keys()
+            self.turns_left = None if parked is None else len(self._shares) + parked + SPARE_TURNS
+        if self.turns_left:
+            self.turns_left -= 1
+        return key
+
     def pop(self) -> int:
         if not self._heap:
             return 0
-        self.present, key = self._heap[0]
+        key = self._begin_turn()
         share = self._shares[key]
         sequence = share.line.pop()
         has_more = share.line.first()
         if not has_more and len(self._shares) == 1:
             self._reset()
             return sequence
-        share.virtual += STEP // self._weights().get(key, 1)
+        share.virtual += self._step(key)
         if has_more:
             heapreplace(self._heap, (share.virtual, key))
         else:
@@ -110,9 +146,9 @@ class FairLine:
 
     def skip_turn(self) -> None:
         """Charge the first key without taking its task."""
-        self.present, key = self._heap[0]
+        key = self._begin_turn()
         share = self._shares[key]
-        share.virtual += STEP // self._weights().get(key, 1)
+        share.virtual += self._step(key)
         heapreplace(self._heap, (share.virtual, key))
         self._clean()
 
@@ -133,6 +169,7 @@ class FairLine:
     def _reset(self) -> None:
         """Forget all keys and times, because the last task has left."""
         self._shares, self._heap, self._absent, self._absent_heap, self.present = {}, [], {}, [], 0
+        self.turns_left = None
 
     def _clean(self) -> None:
         """Drop obsolete heap entries and the absent keys that no longer matter."""

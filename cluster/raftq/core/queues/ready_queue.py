@@ -17,6 +17,7 @@ call; see `line_number_of`.
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from heapq import merge
 from itertools import islice
 from typing import Annotated, Final
@@ -55,11 +56,13 @@ class ReadyQueue:
 
     Packed rows and tombstones refer to it by `number`. `_ready_at_ms` returns the wall time at
     which a task became ready, and is called only when tasks of several priorities are ready.
+    `_parked_keys` takes a queue and a priority, and serves the `FairLine` of that priority.
     """
 
     name: str
     number: int
     _ready_at_ms: Callable[[int], int]
+    _parked_keys: Callable[[str, int], int | None] = lambda _queue, _priority: None
     is_deleted: bool = False
     """A deleted queue is not listed, but keeps its number while finished tasks refer to it."""
     enqueued: int = 0
@@ -113,7 +116,8 @@ class ReadyQueue:
         line = self._lines[priority]
         if isinstance(line, FairLine):
             return line
-        fair = self._lines[priority] = FairLine(self._weights, line)
+        parked_keys = partial(self._parked_keys, self.name, priority)
+        fair = self._lines[priority] = FairLine(self._weights, line, parked_keys)
         return fair
 
     def push_back(
@@ -255,7 +259,7 @@ class ReadyQueue:
         return ((self._rank(sequence, priority), sequence) for sequence in line)
 
     def parts(self) -> Iterator[LinePart]:
-        """Yield everything that determines the order. Equal queues yield equal parts."""
+        """Yield the tasks and virtual times. Equal queues yield equal parts."""
         for priority, line in enumerate(self._lines):
             if isinstance(line, FairLine):
                 for key, virtual in line.virtual_times():
@@ -266,6 +270,16 @@ class ReadyQueue:
                         yield from _parts(priority, part, key, times)
             elif line is not None:
                 yield from _parts(priority, line)
+
+    def rounds(self) -> Iterator[tuple[int, int]]:
+        """Yield each priority whose fair keys are in a round, and the turns until that closes."""
+        for priority, line in enumerate(self._lines):
+            if isinstance(line, FairLine) and line.turns_left is not None:
+                yield priority, line.turns_left
+
+    def restore_round(self, priority: int, turns_left: int) -> None:
+        """Restore a round after all parts of its line."""
+        self._fair_line(priority).turns_left = turns_left
 
     def restore_part(self, part: LinePart) -> None:
         """Restore a part. Parts must arrive in the order of the dump."""

@@ -26,7 +26,7 @@ from raftq.core.tasks.id_table import SEQUENCE_MAX
 from raftq.core.tasks.names import NameCounts
 from raftq.core.tasks.task import Debounce
 from raftq.protocol import limits
-from raftq.protocol.fields import TaskId, TaskState
+from raftq.protocol.fields import Priority, TaskId, TaskState
 from raftq.protocol.history import Places
 from raftq.protocol.options import QueueSettings, Quota
 from raftq.protocol.topics import Binding
@@ -94,6 +94,14 @@ class PackedChunk(Struct, array_like=True, frozen=True, tag=7):
 class LineChunk(Struct, array_like=True, frozen=True, tag=8):
     queue: str
     part: LinePart
+
+
+class FairRoundChunk(Struct, array_like=True, frozen=True, tag=77):
+    """After how many turns the round of a line's fair keys closes. It follows the line's parts."""
+
+    queue: str
+    priority: Priority
+    turns_left: Annotated[int, Meta(ge=0)]
 
 
 class TimedOutcomesChunk(Struct, array_like=True, frozen=True, tag=9):
@@ -346,6 +354,7 @@ Chunk: TypeAlias = (
     | RequestsChunk
     | PackedChunk
     | LineChunk
+    | FairRoundChunk
     | TimedOutcomesChunk
     | OrderKeyChunk
     | UniqueKeysChunk

@@ -68,6 +68,8 @@ def _dump_state(table: Table) -> Iterator[chunks.Chunk]:
     for queue in table.queues.values():
         for part in queue.parts():
             yield chunks.LineChunk(queue.name, part)
+        for priority, turns_left in queue.rounds():
+            yield chunks.FairRoundChunk(queue.name, priority, turns_left)
     yield from _dump_outcomes(table)
     for worker, used_at_ms, requests in table.lease_requests:
         known = [(request_id, list(tokens)) for request_id, tokens in requests.items()]

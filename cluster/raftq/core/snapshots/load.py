@@ -164,6 +164,8 @@ def _load_chunk(table: Table, chunk: chunks.Chunk) -> None:
             _load_packed(table, chunk)
         case chunks.LineChunk(queue=name, part=part):
             _load_line(table, name, part)
+        case chunks.FairRoundChunk(queue=name, priority=priority, turns_left=turns_left):
+            table.queues[name].restore_round(priority, turns_left)
         case chunks.OutcomesChunk(sequences=sequences):
             for sequence in sequences:
                 table.outcomes.add([_outcome(table, sequence)])

@@ -266,9 +266,16 @@ class Table:
         else:
             events.append(Event(state, queue, ids, labels))
 
+    def _parked_keys(self, queue: str, priority: int) -> int | None:
+        """Return how many tenants could start a parked task, or None if no round closes yet."""
+        if self.entry_version < Since.FAIR_ROUNDS:
+            return None
+        is_new = isinstance(self.limiter, Limiter)
+        return self.limiter.lanes.open_counts.get((queue, priority), 0) if is_new else 0
+
     def add_queue(self, name: str) -> ReadyQueue:
         number = heappop(self._free_numbers) if self._free_numbers else len(self.queue_names)
-        queue = self.queues[name] = ReadyQueue(name, number, self._ready_at_ms)
+        queue = self.queues[name] = ReadyQueue(name, number, self._ready_at_ms, self._parked_keys)
         self.queue_names[number : number + 1] = [name]
         self.tasks.eviction_candidates.add(name)  # A snapshot may contain it as a deleted queue.
         return queue

@@ -13,11 +13,11 @@ from tests.support.state_machine.model.gates import (
     total_free,
 )
 from tests.support.state_machine.model.lines import (
-    STRIDE,
     change,
     charge,
     first_of_line,
     first_ready,
+    stride,
     to_front,
 )
 from tests.support.state_machine.model.world import (
@@ -159,13 +159,9 @@ def enter(world: World, task: SlowTask) -> bool:
     if (lane := lane_for(world, task)) is None:
         lane = SlowLane((task.queue, task.priority), gates_of(world, task))
         world.lanes.append(lane)
-    lane.times.setdefault(task.fair_key, lane.now + _stride(world, task))
+    lane.times.setdefault(task.fair_key, lane.now + stride(world, task))
     lane.tasks.append(task)
     return len(lane.tasks_of(task.fair_key)) == 1 or task.is_resuming
-
-
-def _stride(world: World, task: SlowTask) -> int:
-    return STRIDE // world.settings(task.queue).fair_weights.get(task.fair_key, 1)
 
 
 def drop(world: World, lane: SlowLane, task: SlowTask) -> None:
@@ -203,7 +199,7 @@ def inherit(world: World, task: SlowTask, older: SlowTask) -> bool:
 def take_turn(world: World, lane: SlowLane, task: SlowTask) -> None:
     """Remove a task from its lane, and count that for its tenant and for the lane."""
     lane.now = max(lane.now, lane.times[task.fair_key])
-    lane.times[task.fair_key] += _stride(world, task)
+    lane.times[task.fair_key] += stride(world, task)
     world.lanes.remove(lane)
     world.lanes.append(lane)
     drop(world, lane, task)

@@ -2,6 +2,7 @@
 
 from tests.support.state_machine.model.world import READY, SCHEDULED, SlowLine, SlowTask, World
 
+from raftq.core.queues import fair_line
 from raftq.protocol import limits
 from raftq.protocol.fields import TaskState
 
@@ -48,7 +49,8 @@ def _make_ready(world: World, task: SlowTask, place: tuple[int, int]) -> None:
         line.is_fair = True
         line.times = {"": 0} if others else {}
     if line.is_fair and not any(each.fair_key == task.fair_key for each in others):
-        line.times[task.fair_key] = max(line.now, line.times.get(task.fair_key, 0))
+        earliest = line.now + (stride(world, task) if line.turns_left == 0 else 0)
+        line.times[task.fair_key] = max(earliest, line.times.get(task.fair_key, 0))
     change(world, task, READY)
     task.place = place
     if task.queue not in world.ready:
@@ -60,7 +62,7 @@ def _make_ready(world: World, task: SlowTask, place: tuple[int, int]) -> None:
 
 def _clear(line: SlowLine) -> None:
     """Reset the virtual times of an empty line."""
-    line.is_fair, line.now, line.times = False, 0, {}
+    line.is_fair, line.now, line.times, line.turns_left = False, 0, {}, None
 
 
 def first_of_line(world: World, queue: str, priority: int) -> SlowTask | None:
@@ -94,6 +96,13 @@ def charge(world: World, task: SlowTask) -> None:
     """Count the first task of a line, which is about to be leased, for its fair key."""
     line = world.line(task.queue, task.priority)
     if line.is_fair:
-        weight = world.settings(task.queue).fair_weights.get(task.fair_key, 1)
-        line.now = line.times[task.fair_key]
-        line.times[task.fair_key] += STRIDE // weight
+        if line.turns_left is None or line.now != line.times[task.fair_key]:
+            keys = {each.fair_key for each in _ready(world, task.queue, task.priority)}
+            parked = [len(x.open) for x in world.lanes if x.line == (task.queue, task.priority)]
+            line.turns_left = len(keys) + sum(parked) + fair_line.SPARE_TURNS
+        line.now, line.turns_left = line.times[task.fair_key], max(line.turns_left - 1, 0)
+        line.times[task.fair_key] += stride(world, task)
+
+
+def stride(world: World, task: SlowTask) -> int:
+    return STRIDE // world.settings(task.queue).fair_weights.get(task.fair_key, 1)

@@ -246,6 +246,8 @@ class SlowLine:
     now: int = 0
     """The virtual time of the key taken last, when it was taken."""
     times: dict[str, int] = field(default_factory=dict[str, int])
+    turns_left: int | None = None
+    """After how many turns at `now` new keys join a step later, or None before the first turn."""
 
 
 @dataclass(eq=False)
