@@ -45,8 +45,8 @@ def limit_of(kind, interval_ms):
 class Contest(Play):
     """The streams, and a worker that starts each call as soon as it may.
 
-    The tasks `f` and `g` can share the limit key `k`, and `f` can have an override. The stream "key"
-    needs only the former, "override" needs only the latter, and "both" needs both.
+    The tasks `f` and `g` can share the limit key `k`, and `f` can have an override. The stream
+    "key" needs only the former, "override" needs only the latter, and "both" needs both.
     """
 
     def __init__(self, slots=SLOTS):

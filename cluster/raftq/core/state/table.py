@@ -268,10 +268,9 @@ class Table:
 
     def _parked_keys(self, queue: str, priority: int) -> int | None:
         """Return how many tenants could start a parked task, or None if no round closes yet."""
-        if self.entry_version < Since.FAIR_ROUNDS:
+        if self.entry_version < Since.FAIR_ROUNDS or isinstance(self.limiter, OldParking):
             return None
-        is_new = isinstance(self.limiter, Limiter)
-        return self.limiter.lanes.open_counts.get((queue, priority), 0) if is_new else 0
+        return self.limiter.lanes.open_counts.get((queue, priority), 0)
 
     def add_queue(self, name: str) -> ReadyQueue:
         number = heappop(self._free_numbers) if self._free_numbers else len(self.queue_names)
