@@ -6,8 +6,10 @@ A priority ranks by the task at its front, which can be another tenant's younger
 from itertools import product
 
 import pytest
-from tests.support.state_machine.contests import Contest, limit_of
+from tests.support.state_machine.contests import Contest, limit_of, random_contest
 
+from raftq.core.limiting.reservations import Reservations
+from raftq.core.tasks.task import ready_since_ms
 from raftq.protocol.commands import ChosenLease, SetQueue, WorkerLease
 from raftq.protocol.options import QueueChanges
 from raftq.protocol.task_limits import NO_LIMIT, UNLIMITED_KEY
@@ -100,3 +102,25 @@ def test_worker_that_only_prefetches_causes_no_reservation():
 
     assert not contest.one(WorkerLease(["a"], 1, 1_000, "w", "next", 1, True)).leases
     assert not any(gate.reserved for gate in table.limiter.gates.values())
+
+
+def test_turn_that_is_passed_on_twice_goes_to_no_call_of_a_later_rank(monkeypatch):
+    claim_against, chains = Reservations.claim_against, []
+
+    def rank(task):
+        return ready_since_ms(task) + task.priority * AGEING_MS
+
+    def checked(reservations, task, gates, in_turn):
+        claim = claim_against(reservations, task, gates, in_turn)
+        if claim and task.priority != in_turn.priority != claim.loser.lane.id.priority:
+            chains.append(rank(reservations._task_at(claim.loser.number)) <= rank(in_turn))
+        return claim
+
+    monkeypatch.setattr(Reservations, "claim_against", checked)
+    for seed in (76, 166, 182, 205):  # Such a chain is rare.
+        contest = random_contest(seed, ["override", "priorities"])
+        contest.apply(SetQueue("a", QueueChanges(ageing_ms=AGEING_MS)))
+        contest.slots = 2
+        contest.run(10_000)
+
+    assert chains and all(chains)

@@ -52,6 +52,8 @@ class Service:
         self.play.apply(SetQueue("a", QueueChanges(ageing_ms=ageing_ms, fair_weights=weights)))
         every_weight = dict.fromkeys(self.tenants, 1) | weights
         self.ledger = Ledger(self.play.wall_at_ms, ageing_ms, every_weight)
+        has_override = self.features & {"override", "tenant override"}
+        self.ledger.passes_turns = bool(has_override and "shared key" in features)
         self._set_limits(*[self._limit(feature) for feature in LIMITS])
 
     def _limit(self, feature):
@@ -124,7 +126,10 @@ class Service:
             self.ledger.check_idle(min(machine.next_wall_due_at_ms() or 2**60, next_tick_ms) - 1)
 
     def _is_reserved(self):
-        if "shared key" not in self.features:
+        # Calls of another task can fill one of two limits, and so can aged ones of the same tenant.
+        contested = {"ageing", "override", "tenant limit"}, {"ageing", "tenant override"}
+        may_age = any(each <= self.features for each in contested)
+        if "shared key" not in self.features and not may_age:
             return False  # No limit may then be kept idle, whatever the queue shows.
         shown = self.play.machine.queue_limits("a")
         return any(use.reserved_until_ms for use in [*shown.limits, *shown.overrides])

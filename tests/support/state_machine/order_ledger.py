@@ -65,6 +65,8 @@ class Ledger:
         self.started = []
         self.is_reserved = False
         """Whether the queue shows a reservation, for which any other call may have to wait."""
+        self.passes_turns = False
+        """Whether an overtaken call can get the turn of an older one of its priority."""
         self._ageing_ms = ageing_ms
         self._weights = weights
         self._allowances = []
@@ -142,9 +144,11 @@ class Ledger:
 
         With one tenant that is the oldest. With several, a call of any age can have the turn.
         """
+        peers = [x for x in admissible if x.priority == call.priority and self.passes_turns]
+        rank = min(map(self._rank, [call, *peers]))
         for priority in {each.priority for each in admissible} - {call.priority}:
             rivals = [x for x in self.waiting if x.ready_number and x.priority == priority]
-            later = [each for each in rivals if self._rank(each) >= self._rank(call)]
+            later = [each for each in rivals if self._rank(each) >= rank]
             has_one_tenant = len(self._weights) == len(self._names) == 1
             if all(has_one_tenant and self._predecessors(each, rivals) for each in later):
                 promise = "priority" if priority < call.priority else "ageing"

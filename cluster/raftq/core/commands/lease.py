@@ -110,6 +110,7 @@ def _lease_from(
     has_pending_notifications = bool(table.to_notify)
     is_rated = queue.settings.rate is not None
     task: TaskRecord | None = None
+    in_turn: TaskRecord | None = None  # The last task from the front, which may pass its turn on.
     while len(granted) < count and queue.ready:
         left = count - len(granted)
         # If rules kept the previous task out of a batch, they probably apply to the next one too.
@@ -119,16 +120,18 @@ def _lease_from(
                 granted += grant(table, queue, tasks, command)
                 payload_bytes += sum([task.payload_bytes for task in tasks])
                 continue
-        task, is_front, is_in_turn = None, False, False
+        task, is_front = None, False
         if is_rated and _is_out_of_tokens(table, queue):
+            in_turn = None
             if queue.resuming:
                 task = table.tasks.objects[queue.resuming.first() & SEQUENCE_MAX]
         elif chosen is not None:
             task = next(chosen, None)
         elif delegate:
-            task, delegate, is_in_turn = table.task_in_line(delegate), 0, True
+            task, delegate = table.task_in_line(delegate), 0
         else:
-            task, is_front, is_in_turn = table.task_in_line(queue.first()), True, True
+            task = in_turn = table.task_in_line(queue.first())
+            is_front = True
         if task is None:
             break
         if has_pending_notifications and task_end.may_wait_again(table, task):
@@ -144,7 +147,7 @@ def _lease_from(
         if (
             not is_skipped
             and may_be_limited
-            and _park_if_limited(table, queue, task, is_front, is_in_turn and not is_prefetch)
+            and _park_if_limited(table, queue, task, is_front, None if is_prefetch else in_turn)
         ):
             is_skipped, parked_in_a_row = True, parked_in_a_row + 1
             if not parked_in_a_row % limits.PARKED_PER_TURN:  # Parking must not leave slots idle.
@@ -341,14 +344,14 @@ def _expire(table: Table, task: TaskRecord) -> bool:
 
 
 def _park_if_limited(
-    table: Table, queue: ReadyQueue, task: TaskRecord, is_front: bool, may_yield: bool
+    table: Table, queue: ReadyQueue, task: TaskRecord, is_front: bool, in_turn: TaskRecord | None
 ) -> bool:
     """Park a task if it must wait for a limit or for another task, and return whether it must.
 
-    `may_yield` is false if the command could not start another task in its place.
+    `in_turn` is the task whose turn it has, or None if no other task could start in its place.
     """
     must_wait = table.limiter.must_wait(task, is_front=is_front)
-    claim = table.limiter.claim_against(task) if may_yield and not must_wait else None
+    claim = table.limiter.claim_against(task, in_turn) if in_turn and not must_wait else None
     if not (must_wait or claim):
         return False
     if is_front and table.limiter.parking_costs_turn(task):

@@ -173,12 +173,12 @@ class Limiter:
         lane = self._lane_for(task)
         return (lane is not None and tenant in lane.shares) or self.delegate_ahead_of(task) != 0
 
-    def claim_against(self, task: TaskRecord) -> Claim | None:
+    def claim_against(self, task: TaskRecord, in_turn: TaskRecord) -> Claim | None:
         """Return the reservation for which a task that need not wait must be parked, if any."""
         if not self.reservations.overtaken:
             return None
         gates = [self.gates.get(x) or Gate(x) for x in self.names.gates_of(task)]
-        return self.reservations.claim_against(task, tuple(gates))
+        return self.reservations.claim_against(task, tuple(gates), in_turn)
 
     def delegate_ahead_of(self, task: TaskRecord) -> int:
         """Return the oldest delegate that shares a gate, queue and priority with a task, or 0."""

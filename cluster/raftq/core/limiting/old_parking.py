@@ -77,7 +77,7 @@ class OldParking:
     def leasable_after_delegates(self, _queue: str, /) -> int:
         return 0
 
-    def claim_against(self, _task: TaskRecord, /) -> None:
+    def claim_against(self, _task: TaskRecord, _in_turn: TaskRecord, /) -> None:
         return None
 
     def end_reservations_of(self, _queue: str, /) -> None:

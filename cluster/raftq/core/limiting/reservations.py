@@ -213,10 +213,16 @@ class Reservations:
 
     # Reserving
 
-    def claim_against(self, task: TaskRecord, gates: tuple[Gate, ...]) -> Claim | None:
-        """Return the reservation that must keep an admitted task from starting, if any."""
+    def claim_against(
+        self, task: TaskRecord, gates: tuple[Gate, ...], in_turn: TaskRecord
+    ) -> Claim | None:
+        """Return the reservation that must keep an admitted task from starting, if any.
+
+        The task may have got its turn from `in_turn`, whose priority then counts too.
+        """
         needs_token = not is_resuming(task)
         losers = [x for x in self._losers(task, gates, needs_token) if self._may_reserve(task, x)]
+        losers = [x for x in losers if not self._outranks(in_turn, x)]
         for loser in sorted(losers, key=lambda x: self.overtaken[x.number].seniority):
             if durations_ms := self._durations_ms(loser, self.overtaken[loser.number]):
                 return Claim(loser, durations_ms)

@@ -113,11 +113,13 @@ def tokens_at_ms(world: World) -> list[int]:
 # ---------------------------------------------------------------- entering and leaving
 
 
-def park_if_limited(world: World, task: SlowTask, *, is_front: bool, may_yield: bool) -> bool:
+def park_if_limited(
+    world: World, task: SlowTask, in_turn: SlowTask | None, *, is_front: bool
+) -> bool:
     """Park a task that was about to be leased if it must wait, and return whether it must."""
     if must_wait(world, task, is_front=is_front):
         _park(world, task, is_front, has_reserved=False)
-    elif may_yield and (displaced := reservations.reserve_against(world, task)) is not None:
+    elif in_turn and (displaced := reservations.reserve_against(world, task, in_turn)) is not None:
         _park(world, task, is_front, has_reserved=True)
         for record in displaced:
             review(world, record.lane.gates, reservations.task_of(record).fair_key)

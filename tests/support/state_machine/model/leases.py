@@ -99,19 +99,19 @@ def _lease_from(world: World, queue: str, command: Lease, granted: list[SlowTask
 
 def _lease_up_to(world, queue, command, granted, chosen, count) -> bool:
     passed_over = parked_in_a_row = 0
-    numbers, delegate = iter(chosen or ()), None
+    numbers, delegate, in_turn = iter(chosen or ()), None, None
     while len(granted) < count and passed_over < limits.PARKED_PER_COMMAND_MAX:
         task, is_front = _next_task(world, queue, None if chosen is None else numbers, delegate)
         if task is None:
             return True
         is_worker = isinstance(command, WorkerLease)
         is_prefetch = is_worker and len(granted) >= command.count - command.prefetch
-        is_in_turn = chosen is None and not _has_no_token(world, queue)
-        may_yield, delegate = is_in_turn and not is_prefetch, None
+        in_turn = None if _has_no_token(world, queue) else task if is_front else in_turn
+        delegate = None
         if _passes_over(world, task, command):
             passed_over += 1
             continue
-        if lanes.park_if_limited(world, task, is_front=is_front, may_yield=may_yield):
+        if lanes.park_if_limited(world, task, None if is_prefetch else in_turn, is_front=is_front):
             passed_over, parked_in_a_row = passed_over + 1, parked_in_a_row + 1
             if parked_in_a_row % limits.PARKED_PER_TURN == 0:
                 delegate = lanes.delegate_ahead_of(world, task)

@@ -113,7 +113,7 @@ def note_start(world: World, task: SlowTask) -> None:
             record.since_ms = world.wall_now_ms
 
 
-def reserve_against(world: World, task: SlowTask) -> list[SlowOvertaken] | None:
+def reserve_against(world: World, task: SlowTask, in_turn: SlowTask) -> list[SlowOvertaken] | None:
     """Reserve what a task is about to take for another one, and return whom that displaces."""
     own, now_ms = record_of(world, task.seniority), world.wall_now_ms
     pairs = [(x, record_of(world, x.task.seniority)) for x in _losers(world, task)]
@@ -125,6 +125,7 @@ def reserve_against(world: World, task: SlowTask) -> list[SlowOvertaken] | None:
             any(x and x.may_reserve and x.seniority < record.seniority for x in [own, *holders])
             or (record.gate is not gate and not loser.is_admitted)
             or _outranks(world, task, loser.task)
+            or _outranks(world, in_turn, loser.task)
         ):
             continue
         since_ms = dict.fromkeys(loser.scopes, now_ms if loser.is_admitted else record.since_ms)
