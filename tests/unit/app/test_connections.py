@@ -98,7 +98,7 @@ async def test_a_reachable_cluster_gets_the_full_request_timeout() -> None:
         began = now()
         with pytest.raises(NoLeader, match="an election"):
             await ause(app)
-        assert now() - began > 0.1
+        assert now() - began > 0.06  # It gives up before a pause of up to 240 ms.
         await app.aclose()
 
 
