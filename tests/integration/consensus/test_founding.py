@@ -152,7 +152,7 @@ def test_empty_majority_still_advises_a_restore_after_the_survivor_stops(tmp_pat
             await member.start()
             await until(lambda m=member: m.running.links.is_linked("n1"), "the probation")
         await survivor.stop()
-        await until(lambda: emptied[1].running.membership.join_advice, "the loss of the link")
+        await until(lambda: not emptied[1].running.links.is_linked("n1"), "the loss of the link")
         assert "raftq restore" in findings(emptied[1])["no_leader"].advice
 
     run_group(tmp_path, body, 3, SHORT_TIMES)
