@@ -144,5 +144,5 @@ class Since:
     SPILLING: Final = 12  # A leader that spills accepts more than an older follower could hold.
     FREED_SLOTS: Final = 12  # The command `FreeSlots`.
     REPAIR_SIGNAL: Final = 12
-    FAIR_ROUNDS: Final = 12  # A stream of new fair keys cannot prolong a round of turns.
+    FAIR_ROUNDS: Final = 12  # A stream of new fair keys cannot extend a round of turns.
     UNIQUE_TICKS: Final = 12  # A late tick does not hold its unique key into a later period.

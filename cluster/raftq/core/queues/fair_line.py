@@ -11,7 +11,7 @@ ahead of the present, it keeps that time, so that leaving briefly gains nothing.
 absent key is remembered until the present reaches it or the line becomes empty, which resets all
 times.
 
-A *round* consists of the turns at one present. A stream of new keys could prolong it for ever, so
+A *round* consists of the turns at one present. A stream of new keys could extend it for ever, so
 it closes after a few more turns than it had keys at its start. Keys then join one step later.
 """
 
