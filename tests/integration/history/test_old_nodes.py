@@ -29,8 +29,9 @@ def test_old_commands_work_and_new_ones_ask_for_an_upgrade(tmp_path):
         for command in ("search", "stats", "errors"):
             error = shell.refused(command, code=1)
             assert "upgrade" in error and len(error) < 200
-        assert shell("backup", str(tmp_path / "b"), "--history").code == 1
-        assert [path.name for path in tmp_path.glob("b*")] == ["b.incomplete"]
+        backup = shell("backup", str(tmp_path / "b"), "--history")
+        assert backup.code == 1
+        assert [path.name for path in tmp_path.glob("b*")] == ["b.incomplete"], backup
         assert "upgrade" in shell.refused("task", "signal", str(task.uuid), "go", code=1)
         assert shell.words("task", "retry", str(task.uuid)) == "ready\n"
         client.fail(client.lease("mail", worker="w1")[0].token, "OSError: no", is_final=True)
