@@ -9,7 +9,9 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-_STOP_SECONDS = 60
+_WAIT_SECONDS = 60
+_EXITED = {b"Z", b"X", b""}
+_STOPPED = {b"T", *_EXITED}
 
 
 def _read(pid, name):
@@ -62,10 +64,13 @@ def is_running(pid):
     return _state(pid, "stat") not in (b"", b"Z")
 
 
-def _is_stopped(pid):
-    """Return whether all threads of a process have stopped or exited."""
-    states = {_state(pid, f"task/{thread}/stat") for thread in _threads(pid)}
-    return states <= {b"T", b"Z", b"X", b""}
+def _wait_for_threads(pids, states):
+    """Wait until every thread of the processes is in one of the states."""
+    deadline = time.monotonic() + _WAIT_SECONDS
+    for pid in pids:
+        while others := {_state(pid, f"task/{x}/stat") for x in _threads(pid)} - states:
+            assert time.monotonic() < deadline, f"process {pid} still has the states {others}"
+            time.sleep(0.001)
 
 
 def signal_all(pids, number):
@@ -82,7 +87,21 @@ def suspend(*pids):
     which takes a while on a busy machine.
     """
     signal_all(pids, signal.SIGSTOP)
-    deadline = time.monotonic() + _STOP_SECONDS
-    while not all(map(_is_stopped, pids)):
-        assert time.monotonic() < deadline, f"one of the processes {pids} did not stop"
-        time.sleep(0.001)
+    _wait_for_threads(pids, _STOPPED)
+
+
+def kill_tree(process):
+    """Kill a `Popen` and all processes below it, and wait until every one of them has exited.
+
+    A killed process keeps its connections until its last thread has exited, which takes a while
+    on a busy machine. Until then, a node can lease a task to it.
+    """
+    if process.poll() is not None:
+        return
+    pids = [process.pid]
+    for pid in pids:
+        suspend(pid)  # It cannot start or replace a child after they have been listed.
+        pids += children_of(pid)
+    signal_all(reversed(pids), signal.SIGKILL)
+    _wait_for_threads(pids, _EXITED)
+    process.wait()

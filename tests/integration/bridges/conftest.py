@@ -13,7 +13,7 @@ import pytest
 from tests.support.compatibility import released
 from tests.support.documentation.manual import Page
 from tests.support.fork_server import Program
-from tests.support.processes import descendants, signal_all
+from tests.support.processes import kill_tree
 from tests.support.real_nodes.clusters import ENVIRONMENT
 
 from raftq.client import Client
@@ -142,7 +142,6 @@ def project(request, nodes, release, tmp_path):
         made = Project(python, tmp_path, cluster, client)
         yield made
         for process in made.started:
-            if process.poll() is None:
-                signal_all(descendants(process.pid), signal.SIGKILL)
+            kill_tree(process)
             made.kill(process)
         cluster.kill_all()

@@ -11,8 +11,9 @@ import pytest
 from pydantic_ai.capabilities import Hooks
 from tests.support.documentation.manual import DOCS
 from tests.support.feed_items import kept
+from tests.support.processes import kill_tree
 from tests.support.real_nodes.nodes import wait_until
-from tests.support.recipes.deployment import WAIT_SECONDS, Deployment, kill
+from tests.support.recipes.deployment import WAIT_SECONDS, Deployment
 
 from raftq.app.durable import stalls
 from raftq.local_cluster import LocalCluster
@@ -143,7 +144,7 @@ def test_a_killed_worker_repeats_only_the_call_that_was_running(load, monkeypatc
         first = support.start("first", *worker, "--lease", "4s")
         job = example.answer.enqueue("Refund, please")
         wait_until(lambda: len(job.steps().steps) == 3, "the two fast tools", WAIT_SECONDS)
-        kill(first)
+        kill_tree(first)
 
         del support.environment["ARCHIVE_SECONDS"]
         support.start("second", *worker)

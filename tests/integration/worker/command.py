@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from tests.support.fork_server import Program
-from tests.support.processes import children_of, signal_all
+from tests.support.processes import children_of, descendants, kill_tree, signal_all
 from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
 
 JOBS = Path(__file__).with_name("jobs.py")
@@ -81,10 +81,7 @@ class WorkerCommand:
     def pids(self) -> list[int]:
         """Return the parent and everything below it."""
         assert self.process is not None
-        found = [self.process.pid]
-        for pid in found:
-            found += children_of(pid)
-        return found
+        return descendants(self.process.pid)
 
     def worker_pids(self) -> list[int]:
         assert self.process is not None
@@ -92,10 +89,8 @@ class WorkerCommand:
 
     def end(self) -> None:
         """Kill whatever is left."""
-        if self.process is None or self.process.poll() is not None:
-            return
-        signal_all(reversed(self.pids()), signal.SIGKILL)
-        self.process.wait()
+        if self.process is not None:
+            kill_tree(self.process)
 
 
 def _become_reaper() -> None:

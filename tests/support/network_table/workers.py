@@ -4,12 +4,11 @@ import subprocess
 import sys
 from functools import partial
 from pathlib import Path
-from signal import SIGKILL
 
 from tests.support.fork_server import Program
 from tests.support.network_table import tasks
 from tests.support.network_table.row import Row, eventually, url_of
-from tests.support.processes import descendants, signal_all
+from tests.support.processes import kill_tree
 from tests.support.real_nodes.clusters import ENVIRONMENT
 
 _RESULTS, _RESULT_BYTES, _PAYLOAD_BYTES = 4, 950_000, 1_000_000
@@ -42,8 +41,7 @@ class Worker(Row):
                 stderr=log,
                 start_new_session=True,
             )
-        self.stack.callback(worker.wait)
-        self.stack.callback(lambda: signal_all(descendants(worker.pid), SIGKILL))
+        self.stack.callback(kill_tree, worker)
         eventually(self.connections, "the worker to connect")
 
     def _enqueue(self, payload_bytes, result_bytes):

@@ -71,9 +71,7 @@ class Deployment:
 
     def _kill_workers(self):
         for worker in self._workers:
-            if worker.poll() is None:
-                processes.signal_all(_family(worker.pid), signal.SIGKILL)
-                worker.wait()
+            processes.kill_tree(worker)
 
     # ------------------------------------------------------------ disruptions
 
@@ -99,7 +97,7 @@ class Deployment:
         self.cluster.wait_ready(60)
 
     def kill_worker(self):
-        processes.signal_all(_family(self._workers[-_WORKERS].pid), signal.SIGKILL)
+        processes.kill_tree(self._workers[-_WORKERS])
         self._start_worker()
 
     def terminate_worker(self):
@@ -109,7 +107,7 @@ class Deployment:
         worker.wait(60)
 
     def stop_worker(self):
-        family = _family(self._workers[-_WORKERS].pid)
+        family = processes.descendants(self._workers[-_WORKERS].pid)
         processes.signal_all(family, signal.SIGSTOP)
         time.sleep(_OUTAGE_SECONDS)
         processes.signal_all(family, signal.SIGCONT)
@@ -117,7 +115,3 @@ class Deployment:
     def upgrade_node(self):
         next(node for node in self.cluster.nodes if node.is_old).upgrade()
         self.cluster.wait_ready(60)
-
-
-def _family(pid):
-    return [pid, *(member for child in processes.children_of(pid) for member in _family(child))]

@@ -1,6 +1,5 @@
 """Runs an application of docs/examples as its recipe does, with two workers and a web server."""
 
-import signal
 import socket
 import sqlite3
 import subprocess
@@ -11,7 +10,7 @@ from pathlib import Path
 import httpx2
 from tests.support.documentation.manual import DOCS
 from tests.support.fork_server import Program
-from tests.support.processes import descendants, signal_all
+from tests.support.processes import descendants, kill_tree
 from tests.support.real_nodes.clusters import ENVIRONMENT
 from tests.support.real_nodes.nodes import heal, wait_until
 
@@ -46,7 +45,7 @@ class Deployment(ExitStack):
                 stderr=output,
                 **options,
             )
-        self.callback(kill, process)
+        self.callback(kill_tree, process)
         return process
 
     def run(self, script, *arguments):
@@ -75,7 +74,7 @@ class Deployment(ExitStack):
         self._serve()
 
     def restart_web_server(self):
-        kill(self._web_server)
+        kill_tree(self._web_server)
         self._serve()
 
     def _serve(self):
@@ -107,15 +106,9 @@ class Deployment(ExitStack):
         """Send SIGKILL to both, and wait for a new leader. The breakpoint stays in force."""
         worker = self.wait_for_breakpoint()
         self.cluster.wait_leader(WAIT_SECONDS).kill()
-        kill(worker)
+        kill_tree(worker)
         self.cluster.wait_leader(WAIT_SECONDS)
 
     def resume(self):
         (self.directory / "stopped.pid").unlink()
         (self.directory / "stopped").unlink()
-
-
-def kill(process):
-    if process.poll() is None:
-        signal_all(descendants(process.pid), signal.SIGKILL)
-        process.wait()
