@@ -146,3 +146,4 @@ class Since:
     REPAIR_SIGNAL: Final = 12
     FAIR_ROUNDS: Final = 12  # A stream of new fair keys cannot extend a round of turns.
     UNIQUE_TICKS: Final = 12  # A late tick does not hold its unique key into a later period.
+    CRASHES_AT_FRONT: Final = 12  # A crash with a delay of 0 is retried like an expired lease.

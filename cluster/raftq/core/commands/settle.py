@@ -181,7 +181,8 @@ def fail(table: Table, item: FailItem) -> SettledTask:
     """Record a failed attempt. The task is retried from the back of its line, or becomes dead.
 
     A crash is also followed by a backoff. Otherwise a task that kills its process immediately would
-    be retried as fast as processes can start.
+    be retried as fast as processes can start. A supervisor has waited before it reports a crash, so
+    it specifies a delay of 0, and the task goes to the front as if its lease had expired.
     """
     task = task_of(table, item.token)
     if task is None or task.state is not LEASED:
@@ -203,7 +204,9 @@ def fail(table: Table, item: FailItem) -> SettledTask:
             delay_ms = _backoff_ms(table, task, number)
         if delay_ms:
             task.not_before_at_ms = table.wall_now_ms + delay_ms
-        readiness.place(table, task)
+        has_waited = item.is_crash and item.delay_ms == 0
+        at_front = has_waited and table.entry_version >= Since.CRASHES_AT_FRONT
+        readiness.place(table, task, at_front=at_front)
     return answer(table, task, item.token, SettledBy.FAIL)
 
 

@@ -110,7 +110,10 @@ def fail(world: World, item: FailItem) -> SettledTask:
     if pause_ms is None:
         number = task.crashes if item.is_crash else task.failures
         pause_ms = pause_of(backoff, task.new.id, number)
-    retry(world, task, pause_ms)
+    if item.is_crash and item.delay_ms == 0:
+        pass_gates(world, task, 3, is_back=True)
+    else:
+        retry(world, task, pause_ms)
     return store_response(world, item.token, "fail", task)
 
 
