@@ -34,6 +34,7 @@ class LeasedRun(Protocol):
     _combines_waits: bool
     _caller: object
     _unread_seconds: float
+    _is_debugged: bool
     _publish_tries: PublishTries | None
 
 
@@ -54,6 +55,7 @@ class DurableAttempt:
         self.keeps_feeds: Final = run._keeps_feeds
         self.combines_waits: Final = run._combines_waits
         self.unread_seconds = run._unread_seconds
+        self.is_debugged: Final = run._is_debugged
         self.publish_tries: Final = run._publish_tries
         self._limited_since = time.monotonic()
         self._warnings: Final[set[str]] = set()

@@ -11,7 +11,7 @@ import signal
 import threading
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import ContextVar, copy_context
 from queue import Empty, SimpleQueue
@@ -21,9 +21,11 @@ from weakref import WeakValueDictionary
 
 from raftq.app.errors import LimitReached, StepTimeout
 from raftq.app.errors.groups import drop_tracebacks
+from raftq.app.jobs.helper_calls import CALLERS, HelperCall, running_calls
+from raftq.app.jobs.helper_calls import Call as Call
 from raftq.app.jobs.run_control import current_run
 from raftq.app.jobs.thread_contexts import run_in_context
-from raftq.client.interrupts import Callers, acquire_within, clear_in_thread, interrupt_thread
+from raftq.client.interrupts import Callers, acquire_within
 from raftq.client.transport.forks import after_fork
 from raftq.common import started_programs
 
@@ -42,16 +44,11 @@ _RETRY_SECONDS_MAX: Final = 1.0
 _KILL_SECONDS: Final = 5.0
 """How long the subprocesses of a stopped call may take to exit before they are killed."""
 
-Call: TypeAlias = tuple[Callable[..., object], Sequence[object], Mapping[str, object]]
-"""A function with its arguments."""
 _Work: TypeAlias = Callable[[], Callable[[], None] | None]
 """Runs in a thread, and may return a callback to call once that thread is available again."""
 _idle: Final[deque[SimpleQueue[_Work]]] = deque()
 """The inboxes of the idle threads. The newest is used first, so that surplus threads expire."""
 after_fork(_idle.clear)
-_stoppable: Final[set["ThreadedCall"]] = set()
-"""The stoppable calls whose functions are running."""
-after_fork(_stoppable.clear)
 ATTEMPT_THREADS_MAX: Final = 64
 """How many plain functions one attempt runs at a time. The bound is per attempt, so a task that
 gathers a thousand steps delays no other task."""
@@ -61,8 +58,9 @@ _slots: Final = WeakValueDictionary[tuple[int, int], asyncio.Semaphore]()
 
 def stop_timed_steps() -> None:
     """Interrupt all steps with a timeout, in a process whose only attempt is being stopped."""
-    for threaded in _stoppable.copy():
-        threaded.abandon()
+    for threaded in running_calls.copy():
+        if isinstance(threaded, ThreadedCall) and threaded.is_stoppable:
+            threaded.abandon()
 
 
 def _submit(work: _Work) -> None:
@@ -95,31 +93,22 @@ class StepInterrupted(BaseException):
     __module__ = "raftq.app.running.durable.step_threads"  # Stored errors contain this name.
 
 
-class ThreadedCall:
+class ThreadedCall(HelperCall):
     """One call of a function in a thread of the pool, with its creator's context variables.
 
     Args:
-        callers: Once the call is abandoned, `StepInterrupted` is raised in the code that these
-            functions call; see `interrupt_thread`. Without any, the call is not *stoppable*: a
-            function that has started runs to its end.
+        callers: `StepInterrupted` is raised in the code that these functions call.
+        is_stoppable: Whether that happens once the call is abandoned. Otherwise a function that
+            has started runs to its end, unless its attempt fails at its time limit.
     """
 
-    def __init__(self, work: Call, callers: Callers) -> None:
-        self._callers = callers
+    def __init__(self, work: Call, callers: Callers, is_stoppable: bool = True) -> None:
+        super().__init__(StepInterrupted, callers)
+        self.is_stoppable: Final = is_stoppable
         self._call = work
         self._context = copy_context()
         self._value: object = None
         self._error: BaseException | None = None
-        self._lock = threading.Lock()
-        """Ensures that an interrupt reaches only this call, and not the thread's next one."""
-        self._thread: threading.Thread | None = None
-        """The thread, while it is calling the function."""
-        self._started_at = 0.0
-        self._earlier_pids: list[int] = []
-        """The subprocesses that the thread's previous calls started too recently for their start
-        time to distinguish them."""
-        self._is_abandoned = False
-        self._was_interrupted = False
 
     def start(self, notify: Callable[[], None]) -> None:
         """Start the call. Its thread calls `notify` when it has finished."""
@@ -142,8 +131,8 @@ class ThreadedCall:
     def abandon(self) -> None:
         """Keep the function from starting. If it is stoppable, also interrupt it and end its
         subprocesses, without waiting for either."""
-        self._is_abandoned = True
-        programs = self._interrupt()
+        self.is_abandoned = True
+        programs = self.interrupt() if self.is_stoppable else []
         if programs is None or programs:
             with suppress(RuntimeError):  # No thread can be started.
                 _submit(lambda: self._finish_stopping(programs))
@@ -151,58 +140,14 @@ class ThreadedCall:
     def _run(self) -> None:
         try:
             with step_thread_scope.get()():
-                try:
-                    self._enable_interrupts()
-                    try:
-                        self._value = _call_function(self._call)
-                    finally:
-                        self._disable_interrupts()
-                except StepInterrupted:  # It may have arrived just after the function had ended.
-                    self._disable_interrupts()
-                    raise
+                if self.is_stoppable:  # An interrupt must spare the subprocesses of earlier calls.
+                    earlier = started_programs.started_by_thread(threading.get_native_id(), 0)
+                    self._earlier_pids = [program.pid for program in earlier]
+                self._value = self.call(self._call)
         except BaseException as error:
             self._error = error
-            if self._is_abandoned:  # Nothing may call `result`, which would break the cycle.
+            if self.is_abandoned:  # Nothing may call `result`, which would break the cycle.
                 drop_tracebacks([error])
-
-    def _enable_interrupts(self) -> None:
-        """Register this thread as the one to interrupt, or raise if the call is abandoned."""
-        if self._callers:  # It can be interrupted, which must spare earlier calls' subprocesses.
-            earlier = started_programs.started_by_thread(threading.get_native_id(), 0)
-            self._earlier_pids = [program.pid for program in earlier]
-            _stoppable.add(self)
-        with self._lock:
-            if self._is_abandoned:
-                raise StepInterrupted
-            self._thread, self._started_at = threading.current_thread(), time.monotonic()
-
-    def _disable_interrupts(self) -> None:
-        with self._lock:
-            self._thread = None
-            _stoppable.discard(self)
-            if self._was_interrupted:
-                clear_in_thread(threading.get_ident())
-
-    def _interrupt(self) -> list[started_programs.Program] | None:
-        """Return the subprocesses that were asked to exit, or None if this must be retried."""
-        if not self._callers:
-            return []
-        with self._lock:
-            thread = self._thread
-            if thread is None or thread.ident is None or thread.native_id is None:
-                return []
-            if self._was_interrupted:
-                return []
-            if not interrupt_thread(thread.ident, StepInterrupted, self._callers):
-                return None
-            self._was_interrupted = True
-            seconds = time.monotonic() - self._started_at
-            programs = started_programs.started_by_thread(thread.native_id, seconds)
-        earlier = started_programs.with_descendants(self._earlier_pids)
-        programs = [program for program in programs if program not in earlier]
-        # Subprocesses are signalled second, or the function would treat their exit as a result.
-        started_programs.send(programs, signal.SIGTERM)
-        return programs
 
     def _finish_stopping(self, programs: list[started_programs.Program] | None) -> None:
         """Retry the interrupt until it is delivered, and then kill the remaining subprocesses.
@@ -213,20 +158,11 @@ class ThreadedCall:
         while programs is None:
             time.sleep(delay)
             delay = min(delay * 1.1, _RETRY_SECONDS_MAX)
-            programs = self._interrupt()
+            programs = self.interrupt()
         if programs:
             started_programs.log_stopped(programs, {})
             time.sleep(_KILL_SECONDS)
             started_programs.send(programs, signal.SIGKILL)
-
-
-def _call_function(work: Call) -> object:
-    """Only what this frame calls is interrupted."""
-    function, args, kwargs = work
-    return function(*args, **kwargs)
-
-
-_CALLERS: Final = (_call_function.__code__,)
 
 
 def call(name: str, work: Call, timeout_seconds: float | None) -> object:
@@ -240,7 +176,7 @@ def call(name: str, work: Call, timeout_seconds: float | None) -> object:
     if timeout_seconds is None:
         function, args, kwargs = work
         return function(*args, **kwargs)
-    threaded = ThreadedCall(work, _CALLERS)
+    threaded = ThreadedCall(work, CALLERS)
     finished = threading.Lock()
     finished.acquire()
     try:
@@ -254,7 +190,7 @@ def call(name: str, work: Call, timeout_seconds: float | None) -> object:
 
 
 async def acall(
-    name: str, work: Call, timeout_seconds: float | None, callers: Callers = _CALLERS
+    name: str, work: Call, timeout_seconds: float | None, callers: Callers = CALLERS
 ) -> object:
     """The equivalent of `call` that awaits an async function, and runs a plain one in a thread."""
     function, args, kwargs = work
@@ -266,7 +202,7 @@ async def acall(
             timeout.start()
             value: object = function(*args, **kwargs)
         else:
-            threaded = ThreadedCall(work, () if timeout_seconds is None else callers)
+            threaded = ThreadedCall(work, callers, is_stoppable=timeout_seconds is not None)
             async with _attempt_slots():
                 timeout.start()  # The wait for a free slot does not count.
                 await _finished(threaded)

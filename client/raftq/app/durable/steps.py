@@ -32,6 +32,8 @@ P = ParamSpec("P")
 R = TypeVar("R")
 _Commit: TypeAlias = Callable[[str, Call, float | None], Awaitable[tuple[object, Exception | None]]]
 """Replaces `StepDriver.call` in a transaction, whose value is already encoded when it returns."""
+_DEBUGGED_SECONDS: Final = 86_400.0
+"""The timeout of a step that a debugger may pause. Without one, it would change its thread."""
 _KINDS: Final = (StepKind.VALUE,)
 _CANCEL_ADVICE: Final = (
     "the retries of a step do not receive a graceful cancellation, so no clean-up runs if they "
@@ -169,9 +171,12 @@ class StepCall:
         step.is_running, step.has_timeout = True, self.policy.timeout_seconds is not None
         call_function = commit or self.driver.call
         journal.recorder.note_start(step)
+        timeout_seconds = self.policy.timeout_seconds
+        if timeout_seconds and attempt.is_debugged:
+            timeout_seconds = max(timeout_seconds, _DEBUGGED_SECONDS)
         outer = running_step.set(step)
         try:
-            value, error = await call_function(self.name, self.call, self.policy.timeout_seconds)
+            value, error = await call_function(self.name, self.call, timeout_seconds)
         finally:
             running_step.reset(outer)
         if check is not None:

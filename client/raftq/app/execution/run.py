@@ -142,6 +142,8 @@ class Run:
     """In a child process, sends a new notice to the worker."""
     _unread_seconds: float = field(default=0.0, repr=False)
     """How long a durable task may wait for a missing class. Testing mode has no other workers."""
+    _is_debugged: bool = field(default=False, init=False, repr=False)
+    """Whether a debugger may pause the attempt, so that its steps have no timeouts."""
     _publish_tries: PublishTries | None = field(default=None, repr=False)
     """In a child process, shares the steps that have begun and have no record with the worker."""
     _child_tries: Callable[[], list[StepTry]] = field(default=list[StepTry], repr=False)

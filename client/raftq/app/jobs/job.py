@@ -16,6 +16,12 @@ from msgspec import structs
 from raftq._aliases import released_names
 from raftq.app.codecs.pipeline import Codecs, escaped
 from raftq.app.errors.failed_task import failure_of
+from raftq.app.jobs.blocked_loop import (
+    OTHER_OUTCOME_SECONDS,
+    REPLY_SECONDS,
+    blocked_attempts,
+    without_deadlock,
+)
 from raftq.app.jobs.connections import Connections
 from raftq.app.jobs.feeds import JobFeed
 from raftq.app.jobs.run_control import current_run, waiting_for
@@ -360,7 +366,8 @@ class Job(JobFeed, Generic[R_co]):
 
         Raises:
             TaskFailed: The task is dead, cancelled or expired.
-            ResultTimeout: The task did not finish in time. It is not cancelled.
+            ResultTimeout: The task did not finish in time. It is not cancelled. In an async task,
+                this is raised as soon as the call blocks the event loop that must run the task.
             UnknownTask: The task does not exist, or its outcome has been evicted.
             UnreadableResult: The result does not match the task's return annotation.
             UnavailableError: The cluster did not reply in time.
@@ -369,7 +376,11 @@ class Job(JobFeed, Generic[R_co]):
         if self._finished is None:
             waiter = OutcomeWaiter(self._access, [self.id.bytes], timeout)
             with waiting_for([self.id]):
-                self._finished = self._access.run(Inline(waiter.poll_once))
+                if blocked_attempts() is not None:
+                    wait = partial(self._wait, waiter=waiter)
+                    self._access.run(without_deadlock(wait, self._needed_ids))
+                else:
+                    self._finished = self._access.run(Inline(waiter.poll_once))
                 if self._finished is None:
                     if waiter.is_overdue:
                         raise waiter.timeout_error()
@@ -393,6 +404,10 @@ class Job(JobFeed, Generic[R_co]):
             ((_, self._finished),) = await waiter.next(client)
         finally:
             await waiter.close()
+
+    def _needed_ids(self) -> list[bytes]:
+        """Return the ids of the tasks that must finish before this job has an outcome."""
+        return [task_id.bytes for task_id in self._flow_ids or [self.id]]
 
     @property
     def has_ended(self) -> bool:
@@ -437,9 +452,14 @@ class Completing(Generic[R]):
     first."""
 
     def __init__(
-        self, access: Connections, jobs: Iterable[Job[R]], timeout: Duration | None
+        self,
+        access: Connections,
+        jobs: Iterable[Job[R]],
+        timeout: Duration | None,
+        needs_all: bool = False,
     ) -> None:
         self._access: Final = access
+        self._grace_seconds: Final = REPLY_SECONDS if needs_all else OTHER_OUTCOME_SECONDS
         self._ended: list[Job[R]] = []
         self._open: dict[bytes, list[Job[R]]] = {}
         for job in jobs:
@@ -469,7 +489,12 @@ class Completing(Generic[R]):
 
     def _next_blocking(self) -> list[Job[R]]:
         with waiting_for(self._shown()):
-            return self._access.run(self._next)
+            return self._access.run(
+                without_deadlock(self._next, self._needed_ids, self._grace_seconds)
+            )
+
+    def _needed_ids(self) -> list[bytes]:
+        return [task_id for job, *_ in self._open.values() for task_id in job._needed_ids()]
 
     async def _anext(self) -> list[Job[R]]:
         with waiting_for(self._shown()):
@@ -527,7 +552,7 @@ class Jobs(list[Job[R]]):
 
 def gather(access: Connections, jobs: Iterable[Job[R]], timeout: Duration | None) -> list[R]:
     wanted = listed("jobs", jobs)
-    for job in Completing(access, wanted, timeout):
+    for job in Completing(access, wanted, timeout, needs_all=True):
         job.result()  # Raise the first failure immediately.
     return [job.result() for job in wanted]
 

@@ -5,13 +5,10 @@ They also show for which attempt a thread works, so that its stack can be sample
 
 import decimal
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context, copy_context
-from functools import partial
 from threading import get_ident
-from typing import Final, ParamSpec, TypeVar
+from typing import Final, TypeVar
 
-P = ParamSpec("P")
 R = TypeVar("R")
 thread_contexts: Final[dict[int, Context]] = {}
 """By thread id, the variables of the threads that run the code of tasks."""
@@ -34,10 +31,10 @@ def _copy_decimal_context() -> None:
 
 def run_in_context(context: Context, function: Callable[..., R], *args: object) -> R:
     """Like `Context.run`, but other threads can see for which attempt this one works."""
-    return context.run(_attributed, context, function, *args)
+    return context.run(call_attributed, context, function, *args)
 
 
-def _attributed(context: Context, function: Callable[..., R], *args: object) -> R:
+def call_attributed(context: Context, function: Callable[..., R], *args: object) -> R:
     """Call a function, and meanwhile publish this thread's context for the stack sampler."""
     thread_id = get_ident()
     thread_contexts[thread_id] = context
@@ -45,10 +42,3 @@ def _attributed(context: Context, function: Callable[..., R], *args: object) -> 
         return function(*args)
     finally:
         del thread_contexts[thread_id]
-
-
-class AttributedThreads(ThreadPoolExecutor):
-    """A default executor whose threads count as working for the attempt that submitted the call."""
-
-    def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
-        return super().submit(_attributed, copy_context(), partial(fn, *args, **kwargs))

@@ -23,12 +23,14 @@ from raftq.app.execution.outcomes import Interrupted, RequeueTask, RunStopped, f
 from raftq.app.execution.perform import Limited, aperform, interrupt_run, task_loops
 from raftq.app.execution.run import Run
 from raftq.app.execution.stacks import StackSample, TaskLoop, coroutine_traceback, sample_attempts
-from raftq.app.jobs.thread_contexts import AttributedThreads, isolated_context
+from raftq.app.jobs.blocked_loop import attempts_by_loop
+from raftq.app.jobs.thread_contexts import isolated_context
 from raftq.app.tasks.task import Invocation
 from raftq.client.green_threads import keep_loop_to_this_greenlet
 from raftq.client.interrupts import thread_traceback
 from raftq.common import started_programs
 from raftq.common.asyncio_tasks import cancel_and_wait
+from raftq.worker.executors.loop_threads import ABANDONED_MAX, DefaultPool, follow_thread_calls
 from raftq.worker.executors.thread_bridge import BatchedBridge, LoopBridge
 from raftq.worker.executors.timed_run import TaskExecutor, TimedRun
 
@@ -47,9 +49,11 @@ class LoopExecutor(TaskExecutor):
     Args:
         grace_seconds: How long cancelled code may take to finish.
         close: Awaited on the task loop before it stops, to close resources that tasks share.
+        give_up: Called on the worker's loop with a problem that only a new process can fix.
     """
 
     close: Callable[[], Coroutine[Any, Any, None]] | None = None
+    give_up: Callable[[str], None] = lambda _reason: None
 
     def __post_init__(self) -> None:
         self._thread = threading.Thread(target=self._work, name="raftq-loop", daemon=True)
@@ -59,17 +63,22 @@ class LoopExecutor(TaskExecutor):
         self.thread_id = self._thread.ident or 0
         self.loop = self._created.result()
         self._transports = started_programs.track_subprocesses(self.loop, _record_subprocess)
-        self.loop.set_default_executor(AttributedThreads(thread_name_prefix="asyncio"))
+        self.threads = DefaultPool(self._on_threads_exhausted)
+        self.loop.set_default_executor(self.threads)
+        follow_thread_calls(self.loop)
+        self.unfinished: set[_LoopRun] = set()
         self.to_tasks = BatchedBridge(self.worker_loop.loop, LoopBridge(self.loop))
         self.to_worker = BatchedBridge(self.loop, self.worker_loop)
         self._is_blocked = False
 
     async def __aenter__(self) -> "LoopExecutor":
         self._monitor = asyncio.create_task(self._detect_blocking())
+        attempts_by_loop[self.loop] = self
         return self
 
     async def __aexit__(self, *_: object) -> None:
         """Stop the loop, unless a task blocks it."""
+        del attempts_by_loop[self.loop]
         await cancel_and_wait(self._monitor)
         self._is_closing = True
         self.to_tasks.call(self.loop.stop)
@@ -80,6 +89,7 @@ class LoopExecutor(TaskExecutor):
     async def run(self, run: Run, invocation: Invocation) -> bytes | None:
         """Run a task. See `TimedRun.wait` for the exceptions."""
         started = _LoopRun(self, run, invocation)
+        self.unfinished.add(started)
         self.to_tasks.call(started.start)
         try:
             return await started.timed.wait()
@@ -91,6 +101,16 @@ class LoopExecutor(TaskExecutor):
         """Sample the attempts in this process. Thread tasks may also use the loop."""
         loop = TaskLoop(self.loop, self.thread_id, self._is_blocked)
         return await asyncio.to_thread(sample_attempts, tokens, loop)
+
+    def report_finished(self) -> None:
+        self.to_worker.flush()
+
+    def unfinished_ids(self) -> list[bytes]:
+        return [task_id for started in self.unfinished.copy() for task_id in started.task_ids]
+
+    def _on_threads_exhausted(self) -> None:
+        reason = f"{ABANDONED_MAX} calls that async tasks have abandoned still occupy their threads"
+        self.worker_loop.call(partial(self.give_up, reason))
 
     def _work(self) -> None:
         keep_loop_to_this_greenlet()
@@ -131,10 +151,12 @@ class LoopExecutor(TaskExecutor):
                 task = asyncio.current_task(self.loop)
                 fields = {
                     "task_name": None if task is None else task.get_name(),
-                    "advice": "run blocking code in a thread: make it a plain def",
+                    "advice": "run blocking code in a thread: make it a plain def; to wait for a "
+                    "task, use `await job.aresult()`",
                     "exception": thread_traceback(self.thread_id),
                 }
-                _log.warning("loop_blocked", extra=fields)
+                if not self.is_debugged:  # The task is probably at a breakpoint.
+                    _log.warning("loop_blocked", extra=fields)
                 self._is_blocked = True
                 await alive.wait()
                 self._is_blocked = False
@@ -158,6 +180,10 @@ class _LoopRun:
         self._was_forced = False
         self.programs: list[started_programs.Program] = []
         """The subprocesses that the attempt had started when it was cancelled."""
+
+    @property
+    def task_ids(self) -> list[bytes]:
+        return [item.task_id.bytes for item in self._context.batch] or [self._run.task_id]
 
     def start(self) -> None:
         """Start the attempt. This is called on the task loop."""
@@ -201,6 +227,9 @@ class _LoopRun:
             self._finish(task.result(), None)
 
     def _finish(self, result: bytes | None, error: BaseException | None) -> None:
+        self._executor.unfinished.discard(self)
+        if self._was_cancelled:
+            self._executor.threads.abandon_calls_of(self.timed)
         self.timed.release(error)
         self._executor.to_worker.call(partial(self.timed.end, result, error))
 

@@ -87,9 +87,10 @@ class BatchedBridge:
     def call(self, function: Callable[[], object]) -> None:
         """Schedule a function on the other loop. Call this only on the sending loop."""
         if not self._calls:
-            self._loop.call_soon(self._flush)
+            self._loop.call_soon(self.flush)
         self._calls.append(function)
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
+        """Pass on the collected calls now. Call this only on the sending loop."""
         calls, self._calls = self._calls, []
         self._target.call(*calls)

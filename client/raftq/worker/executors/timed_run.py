@@ -4,6 +4,9 @@ Stopping has two stages. When the limit passes or the result is no longer wanted
 interrupted. If it is still running after a grace period, the executor forces it to stop, or reports
 that it cannot. Once interrupted, the attempt can no longer extend its deadline, but a result that
 it returns within the grace period still counts.
+
+An attempt that fails at its limit lasts until its calls in other threads have ended too, because
+its retry or the next task with its order key must not overlap with them.
 """
 
 import asyncio
@@ -14,11 +17,21 @@ from functools import partial
 from typing import Final, Protocol
 from uuid import UUID
 
+from raftq.app.errors import RunFailed
 from raftq.app.execution.logs import restore_root_logger
 from raftq.app.execution.outcomes import Interrupted as Interrupted  # Its `__module__` is this one.
-from raftq.app.execution.outcomes import RunCrashed, StillRunning, after_time_limit, time_limit_text
+from raftq.app.execution.outcomes import (
+    RunCrashed,
+    StillRunning,
+    after_time_limit,
+    is_time_limit_failure,
+    time_limit_text,
+)
 from raftq.app.execution.run import Run
 from raftq.app.jobs.feed_buffer import FeedBuffer
+from raftq.app.jobs.helper_calls import HelperCall, calls_of
+from raftq.client.interrupts import thread_traceback
+from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.common.started_programs import Program, log_stopped, wait_or_kill
 from raftq.protocol.options import NewTask
 from raftq.worker.executors.thread_bridge import LoopBridge
@@ -31,6 +44,7 @@ _RETRY_SECONDS: Final = 0.01
 """How soon to retry when code is at a place where it cannot be interrupted."""
 _UNWANTED_SECONDS: Final = 60.0
 """How long unstoppable code may continue once its result is unwanted."""
+_HELPER_POLL_SECONDS: Final = 0.05
 _LEND_SECONDS: Final = 0.1
 """How long an attempt waits before it lends its slot. Most waits for finished tasks are shorter."""
 
@@ -41,6 +55,8 @@ class TaskExecutor:
 
     worker_loop: LoopBridge
     grace_seconds: float = field(default=GRACE_SECONDS, kw_only=True)
+    is_debugged: bool = field(default=False, kw_only=True)
+    """Whether a debugger may pause the code, so that no time limit applies."""
 
     def lend(self, is_waiting: bool) -> None:
         """Add capacity while an attempt waits for other tasks. An unlimited executor needs none."""
@@ -81,6 +97,8 @@ class TimedRun:
     def __init__(
         self, executor: TaskExecutor, run: Run, limit_seconds: float | None, code: RunningCode
     ) -> None:
+        if executor.is_debugged:
+            limit_seconds, run._is_debugged = None, True
         self._executor = executor
         self._worker_loop = executor.worker_loop
         self._loop = executor.worker_loop.loop
@@ -132,7 +150,7 @@ class TimedRun:
         self._run.follow_up(tasks)
 
     def extend(self, seconds: float) -> None:
-        if not self._is_stopping:
+        if not (self._is_stopping or self._executor.is_debugged):
             self._limit_seconds = seconds
             self.deadline = time.monotonic() + seconds
             self._worker_loop.call(self._arm)
@@ -179,12 +197,58 @@ class TimedRun:
                         self._request_stop(min(_CANCEL_GRACE_SECONDS, self._executor.grace_seconds))
         if self._error is None:
             return self._result
+        is_shutdown = self.is_unwanted and not self.is_lost
+        if self._exceeded_seconds and type(self._error) is RunFailed and not is_shutdown:
+            self._error = await self._after_helper_calls(self._error, self._exceeded_seconds)
         if self.is_unwanted and not isinstance(self._error, RunCrashed | StillRunning):
             raise asyncio.CancelledError
         try:
             raise self._error
         finally:
             self._error = None  # Its traceback refers to this object.
+
+    async def _after_helper_calls(self, failure: RunFailed, limit_seconds: float) -> RunFailed:
+        """Return a failure once the attempt's threads have ended, or else `StillRunning`."""
+        calls = calls_of(self)
+        if calls:
+            stopping = asyncio.create_task(self._stop_calls(calls))
+            try:
+                await asyncio.shield(stopping)
+            except asyncio.CancelledError:
+                if self.is_lost:  # Otherwise the worker shuts down, and its exit ends the threads.
+                    self.is_unwanted = True
+                    await stopping
+            finally:
+                await cancel_and_wait(stopping)
+        thread = next(filter(None, (call.thread for call in calls)), None)
+        if thread is None:
+            return failure
+        stuck = StillRunning(failure.text)
+        if is_time_limit_failure(failure):
+            stuck = StillRunning(
+                time_limit_text(limit_seconds, thread_traceback(thread.ident or 0))
+            )
+        stuck.delay_ms, stuck.is_final = failure.delay_ms, failure.is_final
+        return stuck
+
+    async def _stop_calls(self, calls: Sequence[HelperCall]) -> None:
+        """Give the calls one grace period to finish, and another while they are interrupted.
+
+        A call that something still awaits is not interrupted. It may be that of a shared background
+        task, which would be dead for the life of the process.
+        """
+        programs: list[Program] = []
+        interrupt_at = time.monotonic() + self._executor.grace_seconds
+        give_up_at = interrupt_at + self._executor.grace_seconds
+        while any(call.thread for call in calls) and (now := time.monotonic()) < give_up_at:
+            for call in calls:
+                if call.is_abandoned and now >= interrupt_at:
+                    programs += call.interrupt() or []
+            await asyncio.sleep(_HELPER_POLL_SECONDS)
+        if programs:
+            log_stopped(programs, self._run._log_fields)
+            await wait_or_kill(programs, give_up_at - time.monotonic())
+            await asyncio.sleep(_HELPER_POLL_SECONDS)  # A thread may only have waited for them.
 
     def end(self, result: bytes | None, error: BaseException | None) -> None:
         """Record that the code has finished or was abandoned. Only the first call counts."""
