@@ -1,7 +1,8 @@
 """The worker that `raftq dev MODULE:APP` runs next to its cluster.
 
 Run as a program, this module checks that an App would connect to that cluster. The check has its
-own process, because importing an App can start threads and replace signal handlers.
+own process, because importing an App can start threads and replace signal handlers. With `--debug`
+that process then becomes the worker, so that an App which waits for a debugger is imported once.
 """
 
 import os
@@ -33,9 +34,12 @@ class DevWorker:
     With `keeps_stdout_free`, whatever the App prints goes to stderr.
     """
 
-    def __init__(self, target: str, addresses: str, keeps_stdout_free: bool) -> None:
+    def __init__(
+        self, target: str, addresses: str, keeps_stdout_free: bool, is_debugged: bool = False
+    ) -> None:
         self.target: Final = target
-        self.reloads: Final = find_spec("watchfiles") is not None
+        self.is_debugged: Final = is_debugged
+        self.reloads: Final = not is_debugged and find_spec("watchfiles") is not None
         # The shell may be set up for another cluster, whose credentials do not apply here.
         inherited = {name: value for name, value in os.environ.items() if name not in _CREDENTIALS}
         self._environment = inherited | {"RAFTQ_ADDRESSES": addresses}
@@ -45,15 +49,19 @@ class DevWorker:
     def check(self) -> None:
         """Exit with an error if the App cannot be imported or belongs to another cluster."""
         command = [*module_command(__name__, safe_path=True), self.target]
+        if self.is_debugged:
+            return
         if subprocess.run(command, env=self._environment, stdout=subprocess.DEVNULL).returncode:
             raise typer.Exit(output.EXIT_USAGE)
 
     def start(self) -> None:
         command = [*module_command("raftq", safe_path=True), "worker", self.target, "--log-runs"]
+        if self.is_debugged:
+            command = [*module_command(__name__, safe_path=True), self.target, "--debug"]
         with interrupts_held():
             self._process = subprocess.Popen(
                 [*command, "--reload"] if self.reloads else command,
-                stdin=subprocess.DEVNULL,
+                stdin=None if self.is_debugged else subprocess.DEVNULL,
                 stdout=self._stdout,
                 env=self._environment,
                 start_new_session=True,  # Ctrl-C reaches only the parent, which stops the worker.
@@ -102,4 +110,8 @@ if __name__ == "__main__":
     problem = _problem(sys.argv[1], os.environ["RAFTQ_ADDRESSES"])
     if problem is not None:
         output.notify(f"raftq: {problem}")
+    elif "--debug" in sys.argv[2:]:
+        from raftq.cli.commands import run
+
+        run(["worker", *sys.argv[1:], "--log-runs"])
     os._exit(problem is not None)  # A thread that the App has started must not delay the exit.

@@ -191,3 +191,13 @@ def _option_set(annotation: Any) -> OptionSet | None:
     if isinstance(annotation, type) and issubclass(annotation, CommonOptions):
         return OptionSet(inspect.signature(annotation).parameters.values(), annotation)
     return next((extra for extra in get_args(annotation) if isinstance(extra, OptionSet)), None)
+
+
+Debug = Annotated[
+    bool,
+    typer.Option(
+        "--debug",
+        help="Run tasks one at a time in a single process, without time limits, so that "
+        "breakpoint() and debuggers work.",
+    ),
+]

@@ -1,8 +1,8 @@
 """The worker runtime, which leases tasks, runs them and records their outcomes.
 
-The `raftq worker` command runs the tasks of an `App`. `Worker` and `run_worker` are the lower-level
-API, which passes raw payloads to a handler. This package also re-exports the most used names of
-`raftq.app`.
+The `raftq worker` command runs the tasks of an `App`, and `InProcessWorker` does so in the caller's
+process. `Worker` and `run_worker` are the lower-level API, which passes raw payloads to a handler.
+This package also re-exports the most used names of `raftq.app`.
 """
 
 from importlib import import_module
@@ -21,6 +21,7 @@ from raftq.app.tasks.drafts import Draft
 from raftq.app.tasks.flows import Chain, Flow, Group, Step
 from raftq.app.tasks.task import Task
 from raftq.worker.failure import FailedTask
+from raftq.worker.in_process import InProcessWorker
 from raftq.worker.loop.worker import Worker, run_worker
 
 __all__ = [
@@ -34,6 +35,7 @@ __all__ = [
     "Group",
     "Handler",
     "Hook",
+    "InProcessWorker",
     "Job",
     "Jobs",
     "RetryLater",

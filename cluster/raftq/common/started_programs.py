@@ -192,6 +192,15 @@ def _record_requester(pid: int) -> None:
         _requested_by[program] = threading.get_native_id()
 
 
+def exit_text(code: int) -> str:
+    """Describe how a process ended, given its exit status or the negated number of a signal."""
+    if code >= 0:
+        return f"ended with code {code}"
+    name = next((known.name for known in signal.Signals if known == -code), f"signal {-code}")
+    hint = "; did it run out of memory?" if code == -signal.SIGKILL else ""
+    return f"was ended by {name}{hint}"
+
+
 async def wait_or_kill(programs: Sequence[Program], grace_seconds: float) -> None:
     """Wait for processes that were asked to exit, and kill those that remain."""
     await _wait(programs, grace_seconds)

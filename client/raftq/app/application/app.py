@@ -22,7 +22,7 @@ from raftq.app.codecs.payloads import decode_payload
 from raftq.app.codecs.pipeline import Codecs, is_encoded
 from raftq.app.codecs.texts import decode_text
 from raftq.app.errors import InvalidTask, TimeLimitExceeded
-from raftq.app.hooks import Hook
+from raftq.app.hooks import Hook, warn_of_async_methods
 from raftq.app.jobs.connections import Connections, warn_once_that_prefix_is_ignored
 from raftq.app.jobs.job import Completing, Job, agather, gather
 from raftq.app.replaying import files
@@ -171,6 +171,7 @@ class App(Declarations):
         """The internal tasks of workflows by name. Only a join handles the user's values."""
         shared.join(self, self._registry)
         for hook in self.hooks:
+            warn_of_async_methods(hook)
             if hasattr(hook, "attach"):  # A hook does not have to subclass `Hook`.
                 hook.attach(self)
 

@@ -160,9 +160,8 @@ class LogRouting:
             logger = logging.Logger(logger.name)
             logger.handlers = [_DISCARD]
         call_handlers(logger, record)
-        if isinstance(run, Context) and run._write_log is not None:
-            with suppress(Exception):  # The handlers have reported that it cannot be formatted.
-                run._write_log(_history_line(record, run.secrets))
+        if isinstance(run, Context):
+            _keep_for_history(record, run)
 
     def _root_handlers(self, is_worker: bool) -> list[logging.Handler]:
         """Return the application's handlers, unless the caller's own attempt has replaced them."""
@@ -249,6 +248,41 @@ def _spelled_out(record: logging.LogRecord) -> logging.LogRecord:
     return spelled
 
 
+@contextmanager
+def completing_own_records() -> Generator[None]:
+    """Make raftq's own records readable and safe in a process whose logging it does not configure.
+
+    The worker's messages get their fields. Those of `current().logger` are masked, and kept in the
+    attempt's log. No handler, level or other logger changes.
+    """
+
+    def complete(record: logging.LogRecord) -> bool:
+        if record.name != _TASK.name and "event" not in vars(record):
+            vars(record).update(vars(_spelled_out(record)))
+        if isinstance(run := current_run.get(), Context) and "_is_complete" not in vars(record):
+            vars(record)["_is_complete"] = True  # Another worker in this process has a filter too.
+            if run.secrets:
+                _mask(record, run.secrets)
+            _add_attempt(record, run)
+            _keep_for_history(record, run)
+        return True
+
+    loggers = _own_loggers()
+    for logger in loggers:
+        logger.addFilter(complete)
+    try:
+        yield
+    finally:
+        for logger in loggers:
+            logger.removeFilter(complete)
+
+
+def _keep_for_history(record: logging.LogRecord, run: Context) -> None:
+    if run._write_log is not None:
+        with suppress(Exception):  # The handlers report that it cannot be formatted.
+            run._write_log(_history_line(record, run.secrets))
+
+
 def _default_handler(level: Level, style: Style, process: str) -> logging.Handler:
     """Return a handler that writes to stderr.
 
@@ -297,9 +331,16 @@ def _default_handler(level: Level, style: Style, process: str) -> logging.Handle
 
 def _enable_worker_loggers() -> None:
     """Enable raftq's loggers, which `dictConfig` and `fileConfig` disable by default."""
-    for name, logger in list(logging.root.manager.loggerDict.items()):
-        if name.partition(".")[0] == "raftq" and isinstance(logger, logging.Logger):
-            logger.disabled = False
+    for logger in _own_loggers():
+        logger.disabled = False
+
+
+def _own_loggers() -> list[logging.Logger]:
+    return [
+        logger
+        for name, logger in list(logging.root.manager.loggerDict.items())
+        if name.partition(".")[0] == "raftq" and isinstance(logger, logging.Logger)
+    ]
 
 
 def _as_text(has_colour: bool, _logger: object, _method: str, event: _Event) -> str:

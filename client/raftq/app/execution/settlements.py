@@ -1,8 +1,10 @@
 """Chooses how to end the lease of an attempt, and acts on the cluster's reply."""
 
+import asyncio
+import inspect
 import logging
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import Any, Final
 from uuid import UUID
 
 from raftq.app.errors import InvalidStep
@@ -90,13 +92,27 @@ def log_unread_signals(run: Run, reply: SettledTask) -> None:
         _log.warning("signals_unread", extra={**run._log_fields, **fields})
 
 
-def call_failed_hooks(hooks: Sequence[Hook], run: Run, item: FailItem, is_last: bool) -> None:
-    """Call the hooks in order once a failure is recorded. Their exceptions are only logged."""
+def call_failed_hooks(
+    hooks: Sequence[Hook],
+    run: Run,
+    item: FailItem,
+    is_last: bool,
+    complete: Callable[[Coroutine[Any, Any, object]], object],
+) -> None:
+    """Call the hooks in order once a failure is recorded. Their exceptions are only logged.
+
+    `complete` runs the coroutine of an async hook, and blocks until it has finished.
+    """
     task_id, name = UUID(bytes=run.task_id), run.name or ""
     failure = Failure(task_id, name, run.queue, run.attempt, item.error, item.is_crash, is_last)
     variables = isolated_context()
     for hook in hooks:
         try:
-            variables.run(hook.failed, failure)
-        except Exception:
+            if inspect.isawaitable(result := variables.run(hook.failed, failure)):
+                variables.run(complete, _awaited(result))
+        except (Exception, asyncio.CancelledError):
             _log.exception("hook_failed", extra={"task_id": str(task_id), "task_name": name})
+
+
+async def _awaited(result: Awaitable[object]) -> object:
+    return await result

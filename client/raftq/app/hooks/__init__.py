@@ -1,5 +1,7 @@
 """Hooks that run around every enqueue and every attempt: `App(hooks=[…])`."""
 
+import inspect
+from collections.abc import Awaitable
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -12,6 +14,7 @@ from uuid import UUID
 from raftq.app.context import Context
 from raftq.app.tasks.drafts import Outgoing as Outgoing
 from raftq.app.tasks.drafts import entered as entered
+from raftq.client.arguments.user_warnings import warn_caller
 
 Place: TypeAlias = Literal["worker", "child"]
 AnyContext: TypeAlias = AbstractContextManager[object] | AbstractAsyncContextManager[object]
@@ -59,6 +62,7 @@ class Hook:
     def enqueuing(self, outgoing: Outgoing) -> None:
         """Called on the caller's thread before a task is sent. It must not block.
 
+        It cannot be `async def`, because the blocking `enqueue` calls it too.
         If it raises, nothing is sent and the caller of `enqueue` receives the exception.
         """
 
@@ -77,7 +81,8 @@ class Hook:
 
         `place` is "worker" in a worker process and "child" in its child processes. An async context
         manager is entered on the event loop of the `async def` tasks; child processes have no loop
-        and skip it. If it raises, the process exits and is restarted with a growing delay.
+        and skip it. If it raises, at the start or later, the process drains and is restarted with a
+        growing delay.
         Start shared subprocesses here, because those of a task end when it is interrupted.
         """
         del place
@@ -92,9 +97,21 @@ class Hook:
         del context
         return nullcontext()
 
-    def failed(self, failure: Failure) -> None:
+    def failed(self, failure: Failure) -> Awaitable[None] | None:
         """Called after the cluster has recorded a failed or crashed attempt.
 
-        It runs on a separate thread of the worker process and may block. It is not called if the
-        whole worker process dies; the task's events report that case.
+        It runs on a separate thread of the worker process and may block. If it is `async def`, it
+        is awaited on the event loop of the async tasks. It is not called if the whole worker
+        process dies; the task's events report that case.
         """
+        del failure
+        return None
+
+
+def warn_of_async_methods(hook: object) -> None:
+    """Warn about the methods of a hook that are `async def`, but that nothing can await."""
+    for name in ("attach", "enqueuing"):
+        if inspect.iscoroutinefunction(getattr(hook, name, None)):
+            warn_caller(
+                f"{type(hook).__name__}.{name} is async def, so it never runs: make it a plain def"
+            )

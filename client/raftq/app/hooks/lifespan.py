@@ -1,7 +1,8 @@
 """Keep the hooks' `working` contexts open while a process runs tasks."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Generator, Sequence
+import logging
+from collections.abc import AsyncGenerator, Callable, Generator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import (
     AbstractAsyncContextManager,
@@ -16,12 +17,20 @@ from functools import partial
 
 from raftq.app.hooks import Hook
 
+_log = logging.getLogger(__name__)
+
 
 @asynccontextmanager
 async def open_in_worker(
-    hooks: Sequence[Hook], loop: asyncio.AbstractEventLoop
+    hooks: Sequence[Hook],
+    loop: asyncio.AbstractEventLoop,
+    on_closed: Callable[[str], None] = lambda _reason: None,
 ) -> AsyncGenerator[None]:
-    """Enter the hooks' contexts in a worker. `loop` runs its async tasks on another thread."""
+    """Enter the hooks' contexts in a worker. `loop` runs its async tasks on another thread.
+
+    `on_closed` is called on the caller's loop if an async context begins to exit by itself, for
+    example because its `TaskGroup` has failed. Its exception is logged, and raised after the block.
+    """
     # A slow hook must not stall this loop's heartbeats. The hooks have a thread of their own,
     # because resources such as an SQLite connection must be closed by the thread that opened them.
     thread = ThreadPoolExecutor(1, "raftq-working")
@@ -37,7 +46,9 @@ async def open_in_worker(
                 leave = partial(context.__exit__, None, None, None)
                 stack.push_async_callback(in_thread, partial(run, leave))
             else:
-                await stack.enter_async_context(_held(context, loop))
+                await stack.enter_async_context(
+                    _held(context, loop, type(hook).__name__, on_closed)
+                )
         yield
 
 
@@ -54,16 +65,31 @@ def open_in_child(hooks: Sequence[Hook]) -> Generator[None]:
 
 @asynccontextmanager
 async def _held(
-    context: AbstractAsyncContextManager[object], loop: asyncio.AbstractEventLoop
+    context: AbstractAsyncContextManager[object],
+    loop: asyncio.AbstractEventLoop,
+    name: str,
+    on_closed: Callable[[str], None],
 ) -> AsyncGenerator[None]:
     """Hold a context open on another loop. Some require one task to both enter and exit them."""
     entered: Future[None] = Future()
-    end = asyncio.Event()
+    end, worker_loop = asyncio.Event(), asyncio.get_running_loop()
 
     async def hold() -> None:
-        async with context:
-            entered.set_result(None)
+        try:
+            async with context:
+                entered.set_result(None)
+                await wait_for_end()
+        except Exception:
+            if entered.done() and not end.is_set():  # The drain may take long, so log it now.
+                _log.exception("hook_failed", extra={"hook": name})
+            raise
+
+    async def wait_for_end() -> None:
+        try:
             await end.wait()
+        except asyncio.CancelledError:  # No further task may start while the context exits.
+            worker_loop.call_soon_threadsafe(on_closed, f"the `working` hook of {name} has closed")
+            raise
 
     holding = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(hold(), loop))
     await asyncio.wait([asyncio.wrap_future(entered), holding], return_when=asyncio.FIRST_COMPLETED)
@@ -72,4 +98,7 @@ async def _held(
             yield
     finally:
         loop.call_soon_threadsafe(end.set)
-        await holding
+        await asyncio.wait([holding])
+        if holding.cancelled():
+            raise RuntimeError(f"the `working` hook of {name} was cancelled")
+        holding.result()

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import AsyncExitStack
 from datetime import datetime
 from functools import partial
@@ -369,7 +369,7 @@ class Testing:
             raise
         records = [self._access.run(attempt.record) for attempt in attempts]
         if self._is_realistic:
-            self._report_failures(attempts, records)
+            self._report_failures(attempts, records, self._complete)
         return records
 
     async def _arun(self, attempts: Sequence[InlineAttempt]) -> list[RunRecord]:
@@ -382,17 +382,28 @@ class Testing:
             raise
         records = [await attempt.record(client) for attempt in attempts]
         if self._is_realistic:
-            await asyncio.to_thread(self._report_failures, attempts, records)
+            complete = partial(_complete_on, asyncio.get_running_loop())
+            await asyncio.to_thread(self._report_failures, attempts, records, complete)
         return records
 
     def _report_failures(
-        self, attempts: Sequence[InlineAttempt], records: Sequence[RunRecord]
+        self,
+        attempts: Sequence[InlineAttempt],
+        records: Sequence[RunRecord],
+        complete: Callable[[Coroutine[Any, Any, object]], object],
     ) -> None:
         """Call the `failed` hooks, except for attempts that lost their lease and have no state."""
         for attempt, record in zip(attempts, records, strict=True):
             if attempt.failure is not None and record.state is not None:
                 is_last = record.state is TaskState.DEAD
-                call_failed_hooks(self._app.hooks, attempt.run, attempt.failure, is_last)
+                call_failed_hooks(self._app.hooks, attempt.run, attempt.failure, is_last, complete)
+
+    def _complete(self, call: Coroutine[Any, Any, object]) -> object:
+        """Await an async `failed` hook for a blocking method."""
+        if self._runner is None or running_loop() is not None:
+            call.close()
+            raise InvalidRequest("a `failed` hook is async def: await arun_one or arun_pending")
+        return self._runner.run(call)
 
     def _calls(self, attempts: Sequence[InlineAttempt]) -> Iterator[InlineCall]:
         """Decode the attempts, inject the faults that the test asked for, and plan the calls."""
@@ -451,6 +462,10 @@ def _victim(attempt: InlineAttempt | None) -> InlineAttempt:
     attempt.read()
     attempt.is_forced = True
     return attempt
+
+
+def _complete_on(loop: asyncio.AbstractEventLoop, call: Coroutine[Any, Any, object]) -> object:
+    return asyncio.run_coroutine_threadsafe(call, loop).result()
 
 
 async def _requeue(client: AsyncClient, attempts: Sequence[InlineAttempt]) -> None:

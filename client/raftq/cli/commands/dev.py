@@ -10,6 +10,7 @@ import typer
 
 from raftq.cli import output
 from raftq.cli.dev_worker import DevWorker
+from raftq.cli.options import Debug
 from raftq.client import AsyncClient
 from raftq.common.paths import expand_home
 from raftq.local_cluster import (
@@ -51,6 +52,7 @@ def dev(
         str | None,
         typer.Argument(help="Also run a worker for this App, such as mail:app for mail.py."),
     ] = None,
+    debug: Debug = False,
 ) -> None:
     """Start a local cluster, and optionally a worker, and run them until Ctrl-C.
 
@@ -59,6 +61,8 @@ def dev(
     """
     if nodes not in (1, 3, 5):
         output.abort(f"--nodes is {nodes}; expected 1, 3 or 5")
+    if debug and app is None:
+        output.abort("--debug needs an App", "use `raftq dev mail:app --debug`")
     raise_keyboard_interrupts()
     with tempfile.TemporaryDirectory(prefix="raftq-dev-") as temporary:
         directory = expand_home(data_dir or temporary)
@@ -74,7 +78,7 @@ def dev(
             output.abort(
                 f"port {port} is taken; choose others with --base-port", code=output.EXIT_FAILED
             )
-        worker = None if app is None else DevWorker(app, clusters[0].addresses, as_json)
+        worker = None if app is None else DevWorker(app, clusters[0].addresses, as_json, debug)
         try:
             for cluster in clusters:
                 cluster.start()
@@ -164,6 +168,8 @@ Connect from another shell:
 
 
 def _worker_summary(worker: DevWorker) -> str:
+    if worker.is_debugged:
+        return f"A worker runs {worker.target}, and stops at breakpoints. It does not reload."
     if worker.reloads:
         return f"A worker runs {worker.target}, and restarts when a Python file changes."
     return (

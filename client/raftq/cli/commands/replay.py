@@ -31,7 +31,7 @@ from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.fields import TERMINAL_STATES, TaskState
 from raftq.protocol.replies import Finding
 from raftq.worker.loop.settings import WorkerSettings
-from raftq.worker.supervision.process import load_and_validate
+from raftq.worker.supervision.validation import load_and_validate
 
 _NEXT_STAGES: Final = {
     "patches": "delete the `if` and move the name to retired_patches",

@@ -9,13 +9,14 @@ import typer
 
 from raftq.app.execution.logs import Level, LogRouting, Style
 from raftq.cli import output
-from raftq.cli.options import option
+from raftq.cli.options import Debug, option
 from raftq.client.arguments.sizes import size_bytes
 from raftq.client.arguments.task_options import read_option
 from raftq.client.arguments.times import seconds
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest
 from raftq.worker.loop.settings import (
+    CONCURRENCY_DEFAULT,
     DRAIN_SECONDS_DEFAULT,
     UNREAD_SECONDS_DEFAULT,
     WorkerSettings,
@@ -64,8 +65,14 @@ def worker(
     ] = None,
     include: Includes = None,
     concurrency: Annotated[
-        int, typer.Option("--concurrency", "-c", min=1, help="Concurrent tasks per process.")
-    ] = 16,
+        int | None,
+        typer.Option(
+            "--concurrency",
+            "-c",
+            min=1,
+            help="Concurrent tasks per process. Defaults to 16, or to 1 with --debug.",
+        ),
+    ] = None,
     processes: Annotated[int, typer.Option(min=1, help="Worker processes.")] = 1,
     threads: Annotated[
         int | None,
@@ -157,6 +164,11 @@ def worker(
         bool,
         typer.Option("--declare-only", help="Store schedules, bindings and limits, and exit."),
     ] = False,
+    burst: Annotated[
+        bool,
+        typer.Option("--burst", help="Exit once the queues have no task that is ready or running."),
+    ] = False,
+    debug: Debug = False,
 ) -> None:
     """Run the tasks of an App until stopped by a signal.
 
@@ -168,13 +180,20 @@ def worker(
     if not target or (app and app_option):
         problem = "the App is given twice" if target else "missing argument 'app'"
         output.abort(problem, "use `raftq worker mail:app` or `raftq worker -A mail:app`")
+    if burst and reload:
+        output.abort("--burst exits, so it cannot be combined with --reload")
+    needs_supervisor = processes > 1 or reload or process_tasks_max or process_memory_max
+    if debug and needs_supervisor:
+        problem = "--debug runs a single process, and does not replace it"
+        output.abort(problem, "omit --processes, --reload and the --max-process options")
+    queues = [parse_queue(text) for text in _listed(queue)]
     settings = WorkerSettings(
         target=with_modules(target, include),
-        queues=[parse_queue(text) for text in _listed(queue)],
-        concurrency=concurrency,
+        queues=queues,
+        concurrency=concurrency or (_slots_needed(queues) if debug else CONCURRENCY_DEFAULT),
         threads=threads,
         children=children,
-        prefetch=prefetch,
+        prefetch=(prefetch or 0) if debug else prefetch,
         lease_seconds=read_option("--lease", lease, seconds),
         drain_seconds=read_option("--drain", drain, seconds),
         unread_seconds=read_option("--unread", unread, seconds),
@@ -186,6 +205,9 @@ def worker(
         log_style=cast(Style, log_style.value),
         log_runs=log_runs,
         health_file=health_file,
+        is_burst=burst,
+        is_embedded=debug,
+        is_debugged=debug,
     )
     raise typer.Exit(_declare(settings) if declare_only else _run(settings, processes, reload))
 
@@ -197,6 +219,11 @@ def with_modules(target: str, include: list[str] | None) -> str:
 def _listed(given: list[str] | None) -> list[str]:
     """Split a repeatable option whose values may also be separated by commas, as in Celery."""
     return [name.strip() for text in given or [] for name in text.strip(", ").split(",")]
+
+
+def _slots_needed(queues: list[tuple[str, int | None]]) -> int:
+    """Return the least concurrency: a slot for each queue with a limit, and one for the others."""
+    return len({name if limit else None for name, limit in queues}) or 1
 
 
 def _memory_limit(flag: str, text: str | None) -> int | None:
@@ -211,7 +238,8 @@ def _memory_bytes(text: str) -> int:
 
 
 def _declare(settings: WorkerSettings) -> int:
-    from raftq.worker.supervision.process import declare_once, load_and_validate
+    from raftq.worker.supervision.registration import declare_once
+    from raftq.worker.supervision.validation import load_and_validate
 
     logs = LogRouting(settings.log_level, settings.log_style, "parent")
     app, plan = load_and_validate(settings)
@@ -220,6 +248,10 @@ def _declare(settings: WorkerSettings) -> int:
 
 
 def _run(settings: WorkerSettings, processes: int, reload: bool) -> int:
+    if settings.is_debugged:
+        from raftq.worker.supervision.debugging import run_for_debugger
+
+        return run_for_debugger(settings)
     if reload:
         require_watchfiles()
     # `manage.py` may have configured logging already.

@@ -6,7 +6,9 @@ for the worker, which decides when attempts are stopped.
 """
 
 import _thread
+import atexit
 import json
+import logging
 import os
 import signal
 import socket
@@ -44,9 +46,14 @@ from raftq.protocol.commands import RunEnd, WaitItem
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.options import NewTask
 from raftq.worker.executors import child_messages
+from raftq.worker.executors.breakpoints import explain_breakpoints
 from raftq.worker.executors.fork_signals import reset_handlers_on_fork
 from raftq.worker.executors.memory import memory_bytes
 
+_log = logging.getLogger("raftq.worker.executors.child")  # `__name__` is "__main__".
+_THREADS_SECONDS: Final = 2.0
+"""How long threads that are still running after the `working` hooks may delay the exit."""
+_EXIT_THREADS_LEFT: Final = 1
 _EXIT_ORPHANED: Final = 1
 _EXIT_STARTUP_FAILED: Final = 2
 
@@ -310,6 +317,26 @@ def _ignore(_signal: int, _frame: FrameType | None) -> None:
     """Ignore a signal. Unlike SIG_IGN, this is not inherited by a task's subprocesses."""
 
 
+def _limit_wait_for_threads() -> None:
+    """Keep a thread that a task has left from using up the time for clean-up.
+
+    The interpreter first joins the threads, and then calls the exit handlers, newest first.
+    """
+    joined = _thread.allocate_lock()
+    joined.acquire()
+    atexit.register(joined.release)
+
+    def exit_unless_joined() -> None:
+        if not joined.acquire(timeout=_THREADS_SECONDS):
+            left = [x.name for x in threading.enumerate() if x.is_alive() and not x.daemon]
+            advice = "threads kept it from exiting: join them in their task or in a `working` hook"
+            fields = {"pid": os.getpid(), "threads": left, "advice": advice}
+            _log.warning("child_process_killed", extra=fields)
+            os._exit(_EXIT_THREADS_LEFT)
+
+    _thread.start_new_thread(exit_unless_joined, ())
+
+
 def main() -> None:
     settings = json.loads(sys.argv[1])
     log_fd = settings.get("log")  # An older worker passes none.
@@ -318,6 +345,7 @@ def main() -> None:
     shared_views.attach(settings.get("views"))
     child = Child(socket.socket(fileno=settings["socket"]), settings["orders"], log_fd)
     child.listen()
+    explain_breakpoints()
     logs = LogRouting(settings["level"], settings["style"], settings["process"])
     try:
         app = load_app(settings["target"])
@@ -331,7 +359,9 @@ def main() -> None:
             child.send(child_messages.StartupFailed(failed(error).text))
             sys.exit(_EXIT_STARTUP_FAILED)
         logs.finish_startup()
+        explain_breakpoints()
         child.serve(app)
+    _limit_wait_for_threads()
 
 
 if __name__ == "__main__":

@@ -8,6 +8,7 @@ by itself, the attempt counts as a crash rather than a failure.
 import asyncio
 import json
 import logging
+import math
 import os
 import signal
 import socket
@@ -56,7 +57,9 @@ _SLOW_START_SECONDS: Final = 30.0
 _SAMPLE_SECONDS: Final = 2.0
 _POLL_SECONDS: Final = 0.005
 _EXIT_SECONDS: Final = 2.0
-"""How long an idle child may take to exit."""
+"""The least time that a child has to exit. One that has run tasks gets the drain time."""
+_STOPPING_PER_SLOT_MAX: Final = 8
+"""No child starts while this many per slot are cleaning up, because each of them costs memory."""
 _FINAL_OUTPUT_SECONDS: Final = 0.2
 """How long a child's last messages may take to arrive after it has exited."""
 _STDOUT: Final = 1
@@ -151,6 +154,10 @@ class ChildProcess:
         self._tasks = 0
         self._memory_bytes = 0
         self._was_signalled = False
+        self._is_ready = False
+        self._stopped_at: float | None = None
+        """When the wait for the process's exit began."""
+        self._clean_up_by: Callable[[], float] = lambda: 0.0
         self._startup_error: str | None = None
         """Why the child cannot import the App."""
         self.has_exited = False
@@ -260,9 +267,13 @@ class ChildProcess:
             or (memory is not None and self._memory_bytes > memory)
         )
 
-    async def stop(self, grace_seconds: float) -> None:
-        """Let the process exit, or kill it. The subprocesses of an interrupted attempt are stopped
-        too."""
+    async def stop(self, grace_seconds: float, clean_up_by: Callable[[], float]) -> None:
+        """Let the process exit, or kill it at the time that `clean_up_by` returns.
+
+        The subprocesses of an interrupted attempt are stopped too.
+        """
+        if self._is_ready:
+            self._clean_up_by = clean_up_by
         self.has_exited = True
         if self._writer is not None:
             self._writer.close()
@@ -291,7 +302,7 @@ class ChildProcess:
                 body = await reader.readexactly(*child_messages.LENGTH.unpack(head))
                 match child_messages.decode_message(body):
                     case child_messages.ChildReady(can_sample=can_sample):
-                        self._can_sample = can_sample
+                        self._can_sample, self._is_ready = can_sample, True
                         on_ready(None)
                     case child_messages.Sampled(samples=samples):
                         assert self._sampling is not None
@@ -359,22 +370,26 @@ class ChildProcess:
             started_programs.send_group(self._process.pid, signal.SIGKILL)
 
     async def _wait_or_kill(self, process: "subprocess.Popen[bytes]") -> int:
-        deadline = time.monotonic() + _EXIT_SECONDS
+        self._stopped_at = stopped_at = self._stopped_at or time.monotonic()
         while (code := process.poll()) is None:
-            if time.monotonic() > deadline:
+            if (now := time.monotonic()) > max(stopped_at + _EXIT_SECONDS, self._clean_up_by()):
+                self._log_kill(process.pid, now - stopped_at)
                 self.force_stop()
             await asyncio.sleep(_POLL_SECONDS)
         return code
+
+    def _log_kill(self, pid: int, seconds: float) -> None:
+        if self._is_ready:
+            self._is_ready = False
+            advice = "its clean-up took too long: shorten its `working` hooks, or raise --drain"
+            fields = {"pid": pid, "seconds": round(seconds, 1), "advice": advice}
+            _log.warning("child_process_killed", extra=fields)
 
     async def _describe_exit(self) -> str:
         """Wait for the process to exit, and describe how it did."""
         assert self._process is not None
         code = await self._wait_or_kill(self._process)
-        if code >= 0:
-            return f"child process {self._process.pid} ended with code {code}"
-        text = f"child process {self._process.pid} was ended by {signal.Signals(-code).name}"
-        hint = "; did it run out of memory?" if code == -signal.SIGKILL else ""
-        return text + hint
+        return f"child process {self._process.pid} {started_programs.exit_text(code)}"
 
 
 def _failure(failure: child_messages.RunFailure | None) -> Exception | None:
@@ -397,10 +412,14 @@ class ProcessExecutor(TaskExecutor):
     Args:
         size: The size of the pool. Waiting for a child does not count against a time limit.
         grace_seconds: How long an attempt may take to finish after SIGTERM.
+        clean_up_seconds: How long a child may take to exit, for example to leave its hooks.
+        clean_up_by: Returns the `time.monotonic` time at which a stopping worker cuts that short.
     """
 
     size: int
     _options: ChildOptions
+    clean_up_seconds: float = _EXIT_SECONDS
+    clean_up_by: Callable[[], float] = lambda: math.inf
 
     def __post_init__(self) -> None:
         self._slots = asyncio.Semaphore(self.size)
@@ -482,6 +501,8 @@ class ProcessExecutor(TaskExecutor):
             if not child.has_exited:
                 return child
             self._retire(child)
+        while len(self._stopping) >= _STOPPING_PER_SLOT_MAX * self.size:
+            await asyncio.wait(self._stopping, return_when=asyncio.FIRST_COMPLETED)
         left = self._next_try_at - time.monotonic()
         if left > 0 and self._startup_error:
             raise ChildStartupFailed(self._startup_error)
@@ -522,7 +543,9 @@ class ProcessExecutor(TaskExecutor):
         return self._backoff_seconds
 
     def _retire(self, child: ChildProcess) -> asyncio.Task[None]:
-        task = asyncio.create_task(child.stop(self.grace_seconds))
+        deadline = time.monotonic() + self.clean_up_seconds
+        stopping = child.stop(self.grace_seconds, lambda: min(deadline, self.clean_up_by()))
+        task = asyncio.create_task(stopping)
         self._stopping.add(task)
         task.add_done_callback(self._stopping.discard)
         return task

@@ -3,8 +3,7 @@
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -25,8 +24,6 @@ from raftq.app.execution.app_attempts import (
 )
 from raftq.app.execution.outcomes import ChildStartupFailed, RequeueTask, RunStopped, failed
 from raftq.app.execution.run import Run
-from raftq.app.execution.settlements import call_failed_hooks
-from raftq.app.hooks import Hook
 from raftq.app.hooks.lifespan import open_in_worker
 from raftq.app.serialization import envelope
 from raftq.app.serialization.envelope import Envelope
@@ -46,6 +43,7 @@ from raftq.worker.executors.processes import ProcessExecutor
 from raftq.worker.executors.thread_bridge import LoopBridge
 from raftq.worker.executors.threads import ThreadExecutor
 from raftq.worker.loop.batch_runner import run_item
+from raftq.worker.loop.failed_hooks import FailedHooks
 from raftq.worker.loop.queue_discovery import OpenQueueApp, QueueDiscovery
 from raftq.worker.loop.secret_marks import mark_secrets, unmarked_places
 from raftq.worker.loop.settings import QueuePlan, WorkerSettings
@@ -59,7 +57,6 @@ UNREADABLE_DELAY_SECONDS: Final = 10.0
 """The delay of an unreadable task. During a deployment, a newer worker is usually up by then."""
 _UNREADABLE_TRACKED_MAX: Final = 100_000
 """How many unreadable tasks are tracked. The timeout of an evicted one restarts."""
-_HOOKS_CLOSE_SECONDS: Final = 5.0
 
 
 class AppWorker:
@@ -75,20 +72,25 @@ class AppWorker:
         self._settings = settings
         self._plan = plan
         worker_loop = LoopBridge(asyncio.get_running_loop())
-        self._loops = LoopExecutor(worker_loop, close=app.aclose)
-        self._threads = ThreadExecutor(worker_loop, settings.threads_max)
-        self._processes = ProcessExecutor(worker_loop, settings.children_max, settings)
+        is_debugged = settings.is_debugged
+        self._loops = LoopExecutor(worker_loop, app.aclose, self._give_up, is_debugged=is_debugged)
+        self._threads = ThreadExecutor(worker_loop, settings.threads_max, is_debugged=is_debugged)
+        self._processes = ProcessExecutor(
+            worker_loop,
+            settings.children_max,
+            settings,
+            settings.drain_seconds,
+            lambda: self.worker._clean_up_by,
+        )
         self._first_seen_at: dict[bytes, float] = {}
         """When this worker first failed to decode each unreadable task."""
         self._executors = {
             "async": self._loops.run,
             "thread": self._threads.run,
-            "process": self._processes.run,
+            "process": self._threads.run if settings.is_embedded else self._processes.run,
         }
         self._passed_on = PassedOn()
-        self._failed_hooks = [hook for hook in app.hooks if type(hook).failed is not Hook.failed]
-        self._hook_thread = ThreadPoolExecutor(1, "raftq-hooks")
-        """Calls the `failed` hooks in order. They may block on a network."""
+        self._failed_hooks = FailedHooks(app.hooks, self._loops.loop)
         self.worker: Final = Worker(
             client,
             plan.queues[: limits.QUEUES_PER_LEASE_MAX] if plan.is_open else plan.queues,
@@ -106,13 +108,16 @@ class AppWorker:
             spread=app.spread,
         )
         self.worker._acks_in_background = True
+        self._discovery: QueueDiscovery | None = None
+        if plan.is_open and isinstance(app, OpenQueueApp):
+            self._discovery = QueueDiscovery(app, client, plan.queues, self.worker.follow)
 
     async def run(self, on_started: Callable[[], Awaitable[None]] | None = None) -> None:
         """Run tasks until the worker stops.
 
         `on_started` is awaited after the App's lifespan hooks have started, before the first lease.
         """
-        lifespan = open_in_worker(self._app.hooks, self._loops.loop)
+        lifespan = open_in_worker(self._app.hooks, self._loops.loop, self._give_up)
         async with self._loops, lifespan, self._processes:
             is_required = any(task.is_async and task.version for task in self._app.tasks.values())
             check = check_asyncio(is_required=is_required)
@@ -122,25 +127,32 @@ class AppWorker:
             samplers = self._loops.sample, self._processes.sample
             reports = StackReports(self._client, self.worker, self._app._codecs, samplers)
             helpers = [asyncio.create_task(reports.run())]
-            if self._plan.is_open and isinstance(self._app, OpenQueueApp):
-                declared = self._plan.queues
-                discovery = QueueDiscovery(self._app, self._client, declared, self.worker.follow)
-                helpers.append(asyncio.create_task(discovery.run()))
+            if self._discovery is not None:
+                helpers.append(asyncio.create_task(self._discovery.run()))
             try:
                 await self.worker.run()
             finally:
                 await cancel_and_wait(*helpers)
                 self._threads.close()
-                closing = asyncio.create_task(asyncio.to_thread(self._hook_thread.shutdown))
-                await asyncio.wait([closing], timeout=_HOOKS_CLOSE_SECONDS)
-                await asyncio.to_thread(self._app.close)
+                await self._failed_hooks.close()
+                if not self._settings.is_embedded:  # Otherwise its caller still uses the App.
+                    await asyncio.to_thread(self._app.close)
+
+    async def served_queues(self) -> Sequence[str]:
+        """Return the queues of this worker, after searching for new ones if it discovers them."""
+        if self._discovery is None:
+            return self._plan.queues
+        await self._discovery.search()
+        return self._discovery.served
+
+    def _give_up(self, reason: str) -> None:
+        self.worker.give_up(reason)
 
     def _on_failed(self, run: Run, item: FailItem, is_dead: bool) -> None:
         if is_dead:
             first_line = item.error.partition("\n")[0]
             _log.warning("task_dead", extra={**run._log_fields, "error": first_line})
-        if self._failed_hooks:
-            self._hook_thread.submit(call_failed_hooks, self._failed_hooks, run, item, is_dead)
+        self._failed_hooks.report(run, item, is_dead)
 
     async def _run(self, run: Run) -> bytes | None:
         run.pause_ms = self._app._pause_ms

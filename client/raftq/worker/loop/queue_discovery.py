@@ -55,7 +55,7 @@ class QueueDiscovery:
         self._client = client.group(HOME)
         self._declared = frozenset(declared)
         self._follow = follow
-        self._served = list(declared)
+        self.served = list(declared)
         self._skipped_until: dict[str, float] = {}
         self._may_list = True
         self._registry = QueueRegistry(client)
@@ -84,7 +84,7 @@ class QueueDiscovery:
         ready = await self._ready_counts()
         now = time.monotonic()
         self._skipped_until = {name: at for name, at in self._skipped_until.items() if at > now}
-        served = [name for name in self._served if name in ready or name in self._declared]
+        served = [name for name in self.served if name in ready or name in self._declared]
         known = {*served, *self._skipped_until}
         for name, count in ready.items():
             if count and name not in known and await self._has_own_task(name):
@@ -93,8 +93,8 @@ class QueueDiscovery:
         # A lease request names a limited number of queues, in order of preference. The queues with
         # ready tasks come first, and the first one moves to the end, so that none of them starves.
         busy = [name for name in served if ready.get(name)]
-        self._served = [*busy[1:], *busy[:1], *(name for name in served if not ready.get(name))]
-        self._follow(self._served[: limits.QUEUES_PER_LEASE_MAX])
+        self.served = [*busy[1:], *busy[:1], *(name for name in served if not ready.get(name))]
+        self._follow(self.served[: limits.QUEUES_PER_LEASE_MAX])
         return len(ready)
 
     async def _ready_counts(self) -> dict[str, int]:

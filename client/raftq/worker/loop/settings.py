@@ -20,6 +20,7 @@ from raftq.worker.executors.processes import ChildOptions
 from raftq.worker.loop.queue_discovery import OpenQueueApp
 from raftq.worker.loop.slots import BatchQueue
 
+CONCURRENCY_DEFAULT: Final = 16
 DRAIN_SECONDS_DEFAULT: Final = 30.0
 UNREAD_SECONDS_DEFAULT: Final = 86_400.0
 
@@ -29,7 +30,7 @@ class WorkerSettings(ChildOptions, frozen=True, kw_only=True):
 
     queues: list[tuple[str, int | None]] = field(default_factory=lambda: [])
     """Queues with their optional limits. Empty means all queues of the App's tasks."""
-    concurrency: int = 16
+    concurrency: int = CONCURRENCY_DEFAULT
     threads: int | None = None
     """The number of threads for `def` tasks. Defaults to `concurrency`."""
     children: int | None = None
@@ -45,6 +46,12 @@ class WorkerSettings(ChildOptions, frozen=True, kw_only=True):
     """With `process_tasks_max`, the limits at which the worker process itself is replaced."""
     log_runs: bool = False
     health_file: str | None = None
+    is_burst: bool = False
+    """Whether the worker stops once its queues have nothing ready or running."""
+    is_embedded: bool = False
+    """Whether the worker runs in its caller's process, and so uses threads instead of children."""
+    is_debugged: bool = False
+    """Whether a debugger may pause a task, so that no time limit applies."""
 
     @property
     def threads_max(self) -> int:

@@ -7,8 +7,10 @@ requeues the rest, which uses up no attempt. The client hides leader changes.
 
 import asyncio
 import logging
+import math
 import os
 import signal
+import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from contextvars import copy_context
@@ -80,6 +82,8 @@ _SETTLE_SECONDS: Final = 5.0
 """The minimum time that a stopping worker spends recording outcomes, and again on requeueing."""
 _TRIES_SECONDS: Final = 4.0
 """How much of the time for outcomes it may first spend on recording the interrupted steps."""
+_CLEAN_UP_SECONDS: Final = 10.0
+"""How long after the drain timeout child processes may still clean up."""
 
 
 @released_names("crash_reason prefetched", struck_by="_crash_reason", unbegun="_prefetched")
@@ -191,6 +195,8 @@ class Worker:
         """Set once the drain timeout applies. A retired worker stops leasing before that."""
         self._abandoning = asyncio.Event()
         self._is_retired = False
+        self._clean_up_by = math.inf
+        """For `raftq worker`: the `time.monotonic` time by which its children must exit."""
 
         self._terms = LeaseTerms(self.name, lease_seconds, takes_steps, clock, takes_failures)
         shared = frozenset(strings("spread", spread or ()))
@@ -213,6 +219,8 @@ class Worker:
         """By Raft group."""
         self._on_activity: Callable[[], None] | None = None
         """For `raftq worker`: called whenever an attempt starts or finishes."""
+        self._on_giving_up: Callable[[], object] | None = None
+        """For `raftq worker`: called when this worker stops by itself."""
         self._acks_in_background = False
         """For `raftq worker`: whether the leader may delay acks for which no one waits."""
         self.runs_total = 0
@@ -233,6 +241,11 @@ class Worker:
     def is_stopping(self) -> bool:
         """Whether the worker was asked to stop or has stopped by itself."""
         return (self._draining if self._is_retired else self._stopping).is_set()
+
+    @property
+    def _is_busy(self) -> bool:
+        """For `raftq worker`: whether an attempt is running."""
+        return bool(self._running)
 
     def follow(self, queues: Sequence[str]) -> None:
         """Lease from these queues from now on. Tasks that are already leased still run.
@@ -274,12 +287,15 @@ class Worker:
         """Stop leasing, cancel running handlers and requeue their tasks immediately."""
         self._drain()
         self._abandoning.set()
+        self._clean_up_by = 0.0
 
     def give_up(self, reason: str) -> None:
         """Stop because of a problem that only a new process can fix, and log `reason`."""
         if self.given_up is None:
             self.given_up = reason
             _log.error("worker_gives_up", extra={"reason": reason})
+            if self._on_giving_up is not None:
+                self._on_giving_up()
         self._drain()
 
     async def run(self) -> None:
@@ -668,6 +684,8 @@ class Worker:
     def _drain(self) -> None:
         self._stopping.set()
         self._draining.set()
+        deadline = time.monotonic() + self._drain_seconds + _CLEAN_UP_SECONDS
+        self._clean_up_by = min(self._clean_up_by, deadline)
 
     async def _wait_unless_abandoned(self, work: "asyncio.Future[Any]", timeout: float) -> None:
         """Wait for `work` for up to `timeout` seconds, or until `abandon` is called."""

@@ -30,6 +30,7 @@ from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.protocol.errors import InvalidRequest
 from raftq.worker.loop.settings import WorkerSettings
 from raftq.worker.supervision import link
+from raftq.worker.supervision.crash_reports import CrashReports
 from raftq.worker.supervision.releases import Release, Releases
 from raftq.worker.supervision.worker_process import WorkerProcess
 
@@ -57,6 +58,7 @@ class Supervisor:
     ) -> None:
         self._settings = settings
         self._waits_for_changes = waits_for_changes
+        self._crashes = CrashReports(settings.lease_seconds)
         self._releases = Releases()
         self._release = self._releases.current()
         self._processes = [
@@ -75,7 +77,15 @@ class Supervisor:
         self._timers: list[asyncio.TimerHandle] = []
 
     def _new_process(self, number: int, on_loaded: Callable[[], None]) -> WorkerProcess:
-        return WorkerProcess(number, self._settings, on_loaded, self._on_retired)
+        return WorkerProcess(
+            number,
+            self._settings,
+            on_loaded,
+            self._on_retired,
+            _on_gave_up=self._report_health,
+            _on_idle=self._stop_with,
+            _on_crashed=self._crashes.add,
+        )
 
     def _call_later(self, seconds: float, function: Callable[[], None]) -> None:
         loop = asyncio.get_running_loop()
@@ -100,6 +110,7 @@ class Supervisor:
         try:
             self._start(self._processes[0])
             await self._finished.wait()
+            await self._crashes.close(may_wait=self._signals < 3)
         finally:
             await cancel_and_wait(checking)
             for timer in (*self._timers, *self._starts.values()):
@@ -123,6 +134,12 @@ class Supervisor:
             self._request_stop_all(link.STOP)
         else:
             self._kill_all()
+
+    def _stop_with(self, code: int = link.EXIT_STOPPED) -> None:
+        """Drain without a signal, and exit with this status."""
+        if not self._is_stopping:
+            self._code, self._signals = code, 1
+            self._drain()
 
     def _drain(self) -> None:
         for timer in self._starts.values():
@@ -181,6 +198,9 @@ class Supervisor:
             _log.error("reload_failed", extra={**fields, "advice": advice})
         elif code in link.PERMANENT_EXITS and not self._has_worked:
             self._on_permanent_exit(code)
+        elif self._settings.is_burst and (code == link.EXIT_UNRECORDED or not self._has_worked):
+            _log.error("worker_process_died", extra=fields)
+            self._stop_with(code if code == link.EXIT_UNRECORDED else link.EXIT_FAILED)
         elif process.was_asked_to_stop or code == link.EXIT_RECYCLE:
             _log.info("worker_process_replaced", extra=fields)
             process.follows_retirement = not process.was_asked_to_stop
@@ -200,10 +220,8 @@ class Supervisor:
         """Handle a configuration error, which every other process would also have."""
         if self._waits_for_changes:
             _log.warning("worker_waits", extra={"advice": "it restarts when a file changes"})
-            return
-        self._code = code
-        self._signals = max(self._signals, 1)
-        self._drain()
+        else:
+            self._stop_with(code)
 
     def _restart_later(self, process: WorkerProcess, fields: dict[str, object]) -> None:
         if time.monotonic() - process.started_at > _HEALTHY_SECONDS:
@@ -340,12 +358,15 @@ class Supervisor:
                     advice = "if a task holds the GIL for this long, give it execution='process'"
                     fields = {**_log_fields(process), "advice": advice}
                     _log.error("worker_process_silent", extra=fields)
-                    process.kill()
+                    process.kill(f"it was blocked for {limit:g} s")
 
     def _report_health(self) -> None:
         if not self._settings.health_file:
             return
-        is_ready = any(process.is_ready and process.is_running for process in self._all)
+        is_ready = any(
+            process.is_ready and process.is_running and not process.has_given_up
+            for process in self._all
+        )
         try:
             _overwrite(self._settings.health_file, b"ready\n" if is_ready else b"starting\n")
         except OSError as error:

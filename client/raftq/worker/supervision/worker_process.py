@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from raftq.client.consuming.keeper.handle import LeftLeases, left_leases, table_file
 from raftq.client.groups import shared_views
 from raftq.common import started_programs
 from raftq.worker.loop.settings import WorkerSettings
@@ -32,19 +33,27 @@ class WorkerProcess:
     """One of the supervisor's numbered processes. The same object is reused for restarts.
 
     `_on_loaded` is called when the process has imported the App, and `_on_retired` when it has
-    reached a limit and stopped leasing.
+    reached a limit and stopped leasing. `_on_gave_up` and `_on_idle` are called for the messages
+    `link.GAVE_UP` and `link.IDLE`. `_on_crashed` gets the leases that it left, and how it ended.
     """
 
     number: int
     _settings: WorkerSettings
     _on_loaded: Callable[[], None]
     _on_retired: Callable[["WorkerProcess"], None] = lambda _: None
+    _on_gave_up: Callable[[], None] = lambda: None
+    _on_idle: Callable[[], None] = lambda: None
+    _on_crashed: Callable[[LeftLeases, str], None] = lambda _left, _reason: None
     _process: subprocess.Popen[bytes] | None = None
     _socket: socket.socket | None = None
+    _leases_fd: int | None = None
+    _kill_reason: str | None = None
+    """Why the supervisor has killed the process, if it has."""
     started_at: float = 0.0
     heartbeat_at: float | None = None
     """When the process last sent a message, or None if it has not yet."""
     is_ready: bool = False
+    has_given_up: bool = False
     was_asked_to_stop: bool = False
     follows_retirement: bool = False
     """Whether it was started in place of a retired process, and has not been ready yet."""
@@ -78,6 +87,9 @@ class WorkerProcess:
         if (views_fd := shared_views.descriptor()) is not None:
             arguments.append(f"{link.VIEWS}{views_fd}")
             descriptors.append(views_fd)
+        if (leases_fd := table_file()) is not None:
+            arguments.append(f"{link.LEASES}{leases_fd}")
+            descriptors.append(leases_fd)
         # In a session of its own, the process does not receive Ctrl-C, so the supervisor can drain
         # it. The subprocesses of tasks can also be killed together with it.
         try:
@@ -91,10 +103,13 @@ class WorkerProcess:
             )
         except OSError:
             ours.close()
+            if leases_fd is not None:
+                os.close(leases_fd)
             raise
         finally:
             theirs.close()
-        self._socket = ours
+        self._socket, self._leases_fd = ours, leases_fd
+        self.has_given_up, self._kill_reason = False, None
         self.started_at = time.monotonic()
         self.heartbeat_at, self.is_ready, self.was_asked_to_stop = None, False, False
         asyncio.get_running_loop().add_reader(ours, self._on_readable)
@@ -114,9 +129,10 @@ class WorkerProcess:
             with suppress(OSError):
                 self._socket.send(command)
 
-    def kill(self) -> None:
-        """Kill the process and its process group."""
+    def kill(self, reason: str = "it did not stop in time") -> None:
+        """Kill the process and its process group. Its tasks will show `reason`."""
         if self._process is not None:
+            self._kill_reason = reason
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self._process.pid, signal.SIGKILL)
 
@@ -125,9 +141,24 @@ class WorkerProcess:
         if self._process is None or (code := self._process.poll()) is None:
             return None
         self._kill_leftovers(self._process.pid)
+        self._report_leases(self._process.pid, code)
         self._process = None
         self._close()
         return code
+
+    def _report_leases(self, pid: int, code: int) -> None:
+        descriptor, self._leases_fd = self._leases_fd, None
+        if descriptor is None:
+            return
+        left = None
+        with suppress(OSError, ValueError, KeyError):  # The leases then expire.
+            left = left_leases(descriptor)
+        os.close(descriptor)
+        if left is not None:
+            how = started_programs.exit_text(code)
+            if self._kill_reason is not None and code == -signal.SIGKILL:
+                how = f"was ended by its supervisor with SIGKILL, because {self._kill_reason}"
+            self._on_crashed(left, f"worker process {pid} on {socket.gethostname()} {how}")
 
     def _on_readable(self) -> None:
         assert self._socket is not None
@@ -147,6 +178,11 @@ class WorkerProcess:
             self.has_pending_limits = True
         if link.LIMITS_DECLARED in received:
             self.has_pending_limits = False
+        if link.GAVE_UP in received:
+            self.has_given_up = True
+            self._on_gave_up()
+        if link.IDLE in received:
+            self._on_idle()
         if link.LOADED in received:
             self._on_loaded()
         if link.RETIRED in received:

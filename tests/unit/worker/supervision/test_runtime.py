@@ -17,7 +17,7 @@ from raftq import App, AsyncClient
 from raftq.protocol.errors import Forbidden, InvalidRequest, NoLeader
 from raftq.worker import Worker
 from raftq.worker.loop.settings import WorkerSettings, plan_queues
-from raftq.worker.supervision import link, process, subscriptions
+from raftq.worker.supervision import link, process, registration, subscriptions
 
 
 class RuntimeFixture:
@@ -40,7 +40,7 @@ class RuntimeFixture:
             await self.worker.run()
 
         self.worker = Worker(client, "q", handle, concurrency=1, drain_timeout=10)
-        return Mock(worker=self.worker, run=run)
+        return Mock(worker=self.worker, run=run, served_queues=AsyncMock(return_value=["q"]))
 
     def received(self, message):
         with suppress(BlockingIOError):
@@ -74,10 +74,11 @@ def runtime(monkeypatch, caplog):
     caplog.set_level(logging.INFO, "raftq.worker")
     allow_long_virtual_time(monkeypatch)
     monkeypatch.setattr(process, "AppWorker", runtime.create_worker)
-    for name in ("reset_handlers_on_fork", "_force_exit_after"):
+    for name in ("reset_handlers_on_fork", "explain_breakpoints", "_force_exit_after"):
         monkeypatch.setattr(process, name, Mock())
-    for name in ("release_memory", "sync_limits", "sync_schedules", "left_over", "declare"):
-        monkeypatch.setattr(process, name, AsyncMock(return_value=[]))
+    monkeypatch.setattr(process, "release_memory", AsyncMock())
+    for name in ("sync_limits", "sync_schedules", "left_over", "declare"):
+        monkeypatch.setattr(registration, name, AsyncMock(return_value=[]))
     for name in ("sync_bindings", "restore_bindings"):
         monkeypatch.setattr(subscriptions, name, AsyncMock(return_value=[]))
     return runtime
@@ -150,6 +151,8 @@ async def test_process_leases_no_task_beyond_its_limit_and_asks_for_a_successor(
 async def test_worker_that_gives_up_asks_for_a_restart(runtime):
     async with runtime.running() as status:
         runtime.worker.give_up("a thread cannot be stopped")
+        await asyncio.sleep(0.1)
+        assert runtime.received(link.GAVE_UP) == 1 and not status.done()
         assert await status == link.EXIT_RECYCLE
 
 
@@ -185,7 +188,7 @@ async def test_registration_is_retried_and_delays_only_an_app_with_limits(
 
 @in_virtual_time
 async def test_rejected_declaration_stops_the_process(runtime, capsys):
-    process.declare.side_effect = InvalidRequest("too many queues")
+    registration.declare.side_effect = InvalidRequest("too many queues")
     async with runtime.running() as status:
         assert (await status, runtime.received(link.READY)) == (link.EXIT_USAGE, 0)
     assert "too many queues" in capsys.readouterr().err
@@ -195,13 +198,13 @@ async def test_rejected_declaration_stops_the_process(runtime, capsys):
 @in_virtual_time
 async def test_successor_replaces_neither_limits_nor_schedules(runtime, is_successor):
     async with runtime.running(is_registered=is_successor):
-        assert process.sync_limits.call_args.kwargs.get("replaces", True) is not is_successor
-        assert process.sync_schedules.called is not is_successor
+        assert registration.sync_limits.call_args.kwargs.get("replaces", True) is not is_successor
+        assert registration.sync_schedules.called is not is_successor
 
 
 @in_virtual_time
 async def test_leftover_schedules_and_bindings_are_logged_with_a_command(runtime, caplog):
-    process.left_over.return_value = ["nightly"]
+    registration.left_over.return_value = ["nightly"]
     subscriptions.sync_bindings.return_value = [Mock(queue="q", pattern="old.*")]
     async with runtime.running():
         assert "raftq schedule delete nightly" in logged(caplog, "schedules_left_over", "advice")[0]
@@ -224,3 +227,17 @@ async def test_bindings_are_retried_while_tasks_run_and_are_then_maintained(runt
         assert caplog.messages == ["bindings_pending", "worker_ready", "bindings_forbidden"]
         _, wanted = subscriptions.restore_bindings.call_args.args
         assert [binding.pattern for binding in wanted()] == ["orders.*"]
+
+
+@in_virtual_time
+async def test_burst_fails_after_a_minute_without_the_cluster_but_not_while_it_works(
+    runtime, monkeypatch, caplog
+):
+    monkeypatch.setattr(AsyncClient, "queue", AsyncMock(side_effect=NoLeader("down")))
+    async with runtime.running(is_burst=True) as status:
+        await asyncio.sleep(100)
+        runtime.may_finish.set()
+        await asyncio.sleep(50)
+        assert not status.done()
+        assert await status == link.EXIT_UNRECORDED
+    assert logged(caplog, "burst_failed", "error") and not runtime.received(link.IDLE)

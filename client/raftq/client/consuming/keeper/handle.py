@@ -10,8 +10,8 @@ import os
 import subprocess
 import sys
 from collections.abc import Generator
-from contextlib import contextmanager
-from typing import ClassVar, Final
+from contextlib import contextmanager, nullcontext
+from typing import Any, ClassVar, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from raftq.client.async_client import AsyncClient
@@ -32,6 +32,30 @@ _RESTART_SECONDS: Final = 5.0
 _shared: Final = WeakKeyDictionary[AsyncClient, dict[float, "LeaseKeeper"]]()
 
 
+def table_file() -> int | None:
+    """Return the descriptor of an empty file for a table, or None if none can be created."""
+    return nameless_file("raftq-leases")
+
+
+class LeftLeases(NamedTuple):
+    """The leases of a process that has died, and the arguments of a client for their cluster."""
+
+    tokens: list[int]
+    connection: dict[str, Any]
+
+
+def left_leases(descriptor: int) -> LeftLeases | None:
+    """Read the table of a process that has exited. Return None if it held no lease."""
+    if os.fstat(descriptor).st_size <= TABLE_BYTES:
+        return None
+    with mmap.mmap(descriptor, 0, access=mmap.ACCESS_READ) as shared:
+        with memoryview(shared) as content, content[:TABLE_BYTES].cast("Q") as table:
+            tokens = sorted(process.tokens_in(table))
+        if not tokens:
+            return None
+        return LeftLeases(tokens, process.connection_of(json.loads(shared[TABLE_BYTES:])))
+
+
 class LeaseKeeper:
     """The leases that a helper process renews while this process is blocked.
 
@@ -41,6 +65,8 @@ class LeaseKeeper:
 
     supervisor_pid: ClassVar[int | None] = None
     """The process that supervises this one. Defaults to the parent of a `multiprocessing` child."""
+    supervisor_file: ClassVar[int | None] = None
+    """The file in which that supervisor expects the table. The first keeper to start takes it."""
 
     def __init__(
         self, connection: dict[str, object] | None = None, lease_seconds: float = 0
@@ -114,7 +140,8 @@ class LeaseKeeper:
         }
         self._loop = asyncio.get_running_loop()
         try:
-            if (descriptor := nameless_file("raftq-leases")) is None:
+            descriptor, LeaseKeeper.supervisor_file = self.supervisor_file or table_file(), None
+            if descriptor is None:
                 raise OSError("no temporary file can be created")
             self._file = os.fdopen(descriptor, "r+b")
             self._file.seek(TABLE_BYTES)
@@ -143,12 +170,14 @@ class LeaseKeeper:
         command = [sys.executable, "-P", process.__file__]
         if not os.path.isfile(process.__file__):  # raftq is imported from a zip file.
             command = module_command(process.__name__, safe_path=True)
-        self._helper = subprocess.Popen(
-            command,
-            stdin=self._file,
-            stdout=subprocess.DEVNULL,
-            pass_fds=[*filter(None, [self._views_fd])],
-        )
+        # debugpy and PyCharm would attach to the helper, which then waits for the editor.
+        with getattr(sys.modules.get("pydevd"), "skip_subprocess_arg_patch", nullcontext)():
+            self._helper = subprocess.Popen(
+                command,
+                stdin=self._file,
+                stdout=subprocess.DEVNULL,
+                pass_fds=[*filter(None, [self._views_fd])],
+            )
 
     def _beat(self, table: memoryview, previous_at: float) -> None:
         table[HEARTBEAT] += 1

@@ -41,14 +41,28 @@ def heartbeat_seconds(lease_seconds: float) -> float:
     return min(max(lease_seconds / 20, 0.025), 0.25)
 
 
+def tokens_in(table: memoryview, offset: int = 0) -> set[int]:
+    """Return the tokens to extend, or with an `offset` of 1 those to ack."""
+    return set(table[FIRST_SLOT + offset : table[END] : 2].tolist()) - {0}
+
+
+def connection_of(settings: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments for a client of the worker's cluster."""
+    from raftq.client.transport.urls import FileToken
+
+    connection: dict[str, Any] = settings["connection"]
+    if token_file := settings.get("token_file"):
+        return connection | {"token": FileToken.of(connection["token"], *token_file)}
+    return connection
+
+
 class _Keeper:
     def __init__(self, table: memoryview, settings: dict[str, Any]) -> None:
         self._table = table
         self._worker: int = settings["worker"]
         self._lease_seconds: float = settings["lease_seconds"]
-        self._connection: dict[str, Any] = settings["connection"]
-        # After an upgrade, an older worker starts this script without the next five settings.
-        self._token_file: tuple[str, list[str]] | None = settings.get("token_file")
+        self._settings = settings
+        # After an upgrade, an older worker starts this script without the next four settings.
         self._supervisor: int | None = settings.get("supervisor")
         self._orphan_seconds: float = settings.get("orphan_seconds", math.inf)
         self._blocked_seconds_max: float = settings.get("blocked_seconds", math.inf)
@@ -117,11 +131,8 @@ class _Keeper:
         with suppress(OSError):  # The supervisor may have been the reader of stderr.
             os.write(2, f"raftq: {problem}; {consequence}\n".encode())
 
-    def _tokens(self, offset: int) -> set[int]:
-        return set(self._table[FIRST_SLOT + offset : self._table[END] : 2].tolist()) - {0}
-
     def _extend(self) -> bool:
-        if not (tokens := self._tokens(0)):
+        if not (tokens := tokens_in(self._table)):
             return False
         from raftq.protocol.commands import ExtendItem
 
@@ -130,7 +141,7 @@ class _Keeper:
 
     def _ack(self, timeout: float) -> None:
         """Send the acks that the worker could not send. It sends them again, which is harmless."""
-        tokens = self._tokens(1)
+        tokens = tokens_in(self._table, 1)
         if new := tokens - self._acked:
             from raftq.protocol.commands import AckItem
 
@@ -143,7 +154,6 @@ class _Keeper:
 
         from raftq.client import Client, RaftqError
         from raftq.client.groups import shared_views
-        from raftq.client.transport.urls import FileToken
         from raftq.protocol.limits import SETTLED_AT_ONCE
         from raftq.protocol.placement import token_group
 
@@ -161,9 +171,7 @@ class _Keeper:
             return all(await asyncio.gather(*[send_to_group(client, each) for each in groups]))
 
         shared_views.attach(self._views_fd)  # This also loads what has changed since.
-        if self._token_file:
-            self._connection["token"] = FileToken.of(self._connection["token"], *self._token_file)
-        self._client = self._client or Client(name="lease-keeper", **self._connection)
+        self._client = self._client or Client(name="lease-keeper", **connection_of(self._settings))
         return bool(self._client.run(send))
 
 
