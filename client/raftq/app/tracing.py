@@ -6,11 +6,11 @@ start with `raftq.`. Arguments and results are never recorded.
 """
 
 from collections.abc import Generator, Sequence
-from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
 
 from raftq.app.context import Context
+from raftq.app.errors.frozen import contextmanager
 from raftq.app.errors.remote_error import RemoteError, headline
 from raftq.app.hooks import Hook, Outgoing
 from raftq.app.serialization.secrets import NO_SECRETS, SecretMask

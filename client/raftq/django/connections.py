@@ -12,7 +12,7 @@ import threading
 from collections import deque
 from collections.abc import Generator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 from typing import Any, Final
 from weakref import WeakValueDictionary
@@ -24,6 +24,7 @@ from django.db import close_old_connections, connections
 from django.db.backends.signals import connection_created
 
 from raftq.app.durable.step_calls import step_thread_scope
+from raftq.app.errors.frozen import contextmanager
 from raftq.client.transport.forks import after_fork
 from raftq.common.asyncio_internals import running_loop
 from raftq.django.django_internals import is_from_test_case, open_caches, orm_context, orm_threads

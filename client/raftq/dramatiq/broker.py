@@ -5,13 +5,13 @@ import os
 import threading
 import time
 from collections.abc import Generator, Iterable, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, cast
 
 import dramatiq
 from dramatiq import Message, MessageProxy
 
+from raftq.app.errors.frozen import add_note, contextmanager
 from raftq.app.errors.remote_error import RemoteError
 from raftq.client.arguments.iterables import listed
 from raftq.client.async_client import AsyncClient
@@ -166,7 +166,7 @@ class _Delivery(MessageProxy):
         self.is_incomplete = bool(failures) and not rejections
         if rejections:
             # Another run would repeat the actor's side effects and be rejected again.
-            rejections[0].add_note("The message's result, retry or next step could not be stored.")
+            add_note(rejections[0], "The message's result, retry or next step could not be stored.")
             self.reason = RemoteError.of(rejections[0]).text
             self.stuff_exception(error or rejections[0])
             self.fail()

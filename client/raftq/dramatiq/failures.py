@@ -5,7 +5,6 @@ outage, and their failures are collected.
 """
 
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
@@ -13,6 +12,7 @@ from typing import Final, TypeVar
 from dramatiq import ConnectionFailed
 from dramatiq.middleware import Shutdown, TimeLimitExceeded
 
+from raftq.app.errors.frozen import contextmanager
 from raftq.client.consuming.follow_ups import is_rejected_as_new_task
 from raftq.client.consuming.outages import OUTAGE, until_done
 from raftq.protocol.errors import RaftqError

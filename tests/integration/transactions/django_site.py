@@ -6,6 +6,7 @@ import time
 import unittest
 import warnings
 from contextlib import suppress
+from dataclasses import dataclass
 from unittest.mock import patch
 
 import django
@@ -42,6 +43,15 @@ def create(using: str = "default") -> str:
 
 def create_and_raise() -> None:
     raise LookupError(create())
+
+
+@dataclass(frozen=True)
+class Declined(Exception):
+    name: str
+
+
+def create_and_decline() -> None:
+    raise Declined(create())
 
 
 def create_twice() -> None:
@@ -95,6 +105,7 @@ class WithRealCommits(TransactionTestCase):
 
     def test_failure_rolls_back(self):
         assert outcome(transactional(create_and_raise)) == "LookupError"
+        assert outcome(transactional(create_and_decline)) == "Declined"
         assert not Group.objects.exists()
 
     def test_write_to_another_database_warns_unless_it_is_declared(self):

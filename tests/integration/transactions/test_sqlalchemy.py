@@ -16,6 +16,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
+from tests.support.frozen_errors import Frozen
 from tests.support.mariadb import mariadb_url  # noqa: F401
 from tests.support.postgres import new_database, postgres_server  # noqa: F401
 from tests.support.replays import Down, retry, run_out
@@ -866,3 +867,35 @@ def test_prune_deletes_only_old_rows(app, testing, engine, monkeypatch):
         with engine.begin() as db:
             db.exec_driver_sql("UPDATE raftq_transactions SET written_at_ms = 1")
         assert asyncio.run(aprune(create_async_engine(engine.url, poolclass=sa.NullPool))) == 1
+
+
+def test_frozen_exception_rolls_back_and_stays_itself(app, testing, engine, source):
+    def decline(db) -> None:
+        debit(db)
+        raise Frozen([7])
+
+    @app.durable
+    def pay() -> None:
+        current().step("debit", transactional(source, decline))
+
+    pay.enqueue()
+    with pytest.raises(Frozen):
+        testing.run_pending()
+    assert entries(engine) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_sessions", [False, True])
+def test_frozen_exception_of_an_async_step_stays_itself(app, testing, async_engine, has_sessions):
+    async def decline(db) -> None:
+        await adebit(db)
+        raise Frozen([7])
+
+    @app.durable
+    async def pay() -> None:
+        source = async_sessionmaker(async_engine) if has_sessions else async_engine
+        await current().astep("debit", transactional(source, decline))
+
+    pay.enqueue()
+    with pytest.raises(Frozen):
+        testing.run_pending()

@@ -22,6 +22,7 @@ from raftq.app.durable.repair import Repair
 from raftq.app.durable.state import Stop, stop_for_upgrade
 from raftq.app.durable.turns import POLL_SECONDS, Turn
 from raftq.app.errors import CancelRequested, InvalidStep, Suspended
+from raftq.app.errors.frozen import add_note
 from raftq.app.errors.groups import leaves
 from raftq.app.tasks.arguments import CallArguments
 from raftq.app.tasks.drafts import in_parts
@@ -241,7 +242,7 @@ def _explain_retry_decision(journal: StepJournal, verdict: Verdict, error: BaseE
         "own retries: run.options(max_attempts=5)."
     )
     if text not in getattr(error, "__notes__", ()):
-        error.add_note(text)
+        add_note(error, text)
 
 
 def _repair_advice(journal: StepJournal) -> str:

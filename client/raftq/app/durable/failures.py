@@ -35,6 +35,7 @@ from raftq.app.errors import (
     UnreadableResult,
     WaitTimeout,
 )
+from raftq.app.errors.frozen import set_context
 from raftq.app.errors.groups import drop_tracebacks, leaves, paths
 from raftq.app.errors.remote_error import headline, type_name
 from raftq.app.serialization.secrets import SecretMask
@@ -274,7 +275,7 @@ class _ExceptionContexts:
     def restore(self) -> None:
         """Give each exception the context that it had in the first task that it left."""
         for error, context, _ in reversed(self.thrown):
-            error.__context__ = context or error.__context__
+            set_context(error, context or error.__context__)
 
 
 def shortened(text: str) -> str:

@@ -30,6 +30,7 @@ from raftq.app.errors import (
     TimeLimitExceeded,
     WaitTimeout,
 )
+from raftq.app.errors.frozen import set_context
 from raftq.app.errors.groups import leaves
 from raftq.common.asyncio_internals import running_loop
 from raftq.protocol import limits
@@ -392,7 +393,7 @@ def unwrap(outcome: T | BaseException) -> T:
     try:
         raise outcome
     finally:
-        outcome.__context__ = context or outcome.__context__
+        set_context(outcome, context or outcome.__context__)
 
 
 class Boundary(Struct):

@@ -7,7 +7,6 @@ complete the task.
 """
 
 from collections.abc import Awaitable, Generator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final, NoReturn, TypeAlias, TypeVar
 
@@ -15,6 +14,7 @@ from raftq.app.durable.attempt import DurableAttempt
 from raftq.app.durable.failures import shortened
 from raftq.app.durable.restart_advice import RestartAdvice
 from raftq.app.errors import CodecError, InvalidStep, Suspended
+from raftq.app.errors.frozen import contextmanager
 from raftq.app.errors.groups import leaves
 from raftq.protocol.commands import AgainItem, CancelledItem, SuspendItem
 from raftq.protocol.errors import LeaseLost, RaftqError, UnknownTask

@@ -20,6 +20,7 @@ from typing import Final, TypeAlias, cast
 from weakref import WeakValueDictionary
 
 from raftq.app.errors import LimitReached, StepTimeout
+from raftq.app.errors.frozen import entered
 from raftq.app.errors.groups import drop_tracebacks
 from raftq.app.jobs.helper_calls import CALLERS, HelperCall, running_calls
 from raftq.app.jobs.helper_calls import Call as Call
@@ -139,7 +140,7 @@ class ThreadedCall(HelperCall):
 
     def _run(self) -> None:
         try:
-            with step_thread_scope.get()():
+            with entered([step_thread_scope.get()()]):
                 if self.is_stoppable:  # An interrupt must spare the subprocesses of earlier calls.
                     earlier = started_programs.started_by_thread(threading.get_native_id(), 0)
                     self._earlier_pids = [program.pid for program in earlier]

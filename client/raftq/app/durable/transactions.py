@@ -29,6 +29,7 @@ from raftq.app.durable.state import Stop
 from raftq.app.durable.step_calls import Call
 from raftq.app.durable.steps import StepCall, StepRunner
 from raftq.app.errors import CodecError, InvalidStep, UnreadableResult
+from raftq.app.errors.frozen import replaced_by
 from raftq.client.arguments.times import Duration, milliseconds
 from raftq.client.async_client import now_ms
 from raftq.protocol.errors import RaftqError
@@ -259,7 +260,11 @@ class _Transaction:
         _, error = await self._driver.call(self._step.name, run, timeout_seconds)
         if error is None:
             self._committed = encoded[0]
-        return error
+            return None
+        # The database's own context managers replace a frozen exception. Wrapping them would put a
+        # frame of raftq below a commit that hangs, which could then no longer be interrupted.
+        original = replaced_by(error)
+        return original if isinstance(original, Exception) else error
 
     def _encode(self, value: object) -> bytes:
         """Encode a value. Whatever could fail after the commit must fail here instead."""

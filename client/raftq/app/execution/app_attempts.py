@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, NoReturn, Protocol
 from uuid import UUID
@@ -24,6 +23,7 @@ from raftq.app.errors import (
     UnreadablePayload,
 )
 from raftq.app.errors.failed_task import FailedTask
+from raftq.app.errors.frozen import contextmanager
 from raftq.app.execution.outcomes import (
     LeaseEnded,
     RequeueTask,

@@ -8,8 +8,8 @@ exception fails the attempt, except `RunStopped`, with which a durable task ends
 import asyncio
 import inspect
 import threading
-from collections.abc import Coroutine, Generator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Coroutine, Generator, Iterator, Sequence
+from contextlib import AbstractContextManager
 from types import TracebackType
 from typing import Any, Final, TypeVar
 
@@ -105,13 +105,14 @@ def _stop_if_too_old(error: Exception) -> None:
 def _task_scope(invocation: Invocation, context: Context) -> AbstractContextManager[None]:
     """Make the context current and enter the hooks."""
     hooks: Any = (context.app or invocation.task.app).hooks
-    return _with_hooks(hooks, context) if hooks else running_as(context)
+    return entered(_scopes(hooks, context)) if hooks else running_as(context)
 
 
-@contextmanager
-def _with_hooks(hooks: Sequence[Hook], context: Context) -> Generator[None]:
-    with running_as(context), entered(hook.running(context) for hook in hooks):
-        yield
+def _scopes(hooks: Sequence[Hook], context: Context) -> Iterator[AbstractContextManager[object]]:
+    """Call each hook only after the context is current and the earlier hooks have been entered."""
+    yield running_as(context)
+    for hook in hooks:
+        yield hook.running(context)
 
 
 task_loops: list[asyncio.AbstractEventLoop] = []

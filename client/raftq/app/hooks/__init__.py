@@ -12,8 +12,8 @@ from typing import Any, Literal, TypeAlias
 from uuid import UUID
 
 from raftq.app.context import Context
+from raftq.app.errors.frozen import entered as entered
 from raftq.app.tasks.drafts import Outgoing as Outgoing
-from raftq.app.tasks.drafts import entered as entered
 from raftq.client.arguments.user_warnings import warn_caller
 
 Place: TypeAlias = Literal["worker", "child"]

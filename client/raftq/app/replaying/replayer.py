@@ -10,7 +10,6 @@ import threading
 from asyncio import run_coroutine_threadsafe
 from collections import Counter
 from collections.abc import Generator
-from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final, NoReturn, cast
 
@@ -20,6 +19,7 @@ from msgspec.structs import replace
 from raftq.app.durable import added_signals, rules, step_calls
 from raftq.app.durable.operation import DurableOperation
 from raftq.app.errors import Suspended, UnknownTaskName, UnreadableResult
+from raftq.app.errors.frozen import contextmanager
 from raftq.app.errors.groups import leaves
 from raftq.app.errors.remote_error import headline
 from raftq.app.execution.app_attempts import with_results

@@ -5,8 +5,8 @@ outlines, to check that a replay spawns the same calls.
 """
 
 import threading
-from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any, Final, Generic, Protocol, TypeVar, cast
@@ -15,6 +15,7 @@ from uuid import UUID
 from msgspec import Raw, msgpack, structs
 
 from raftq._aliases import released_names
+from raftq.app.errors.frozen import entered
 from raftq.app.jobs.connections import Connections
 from raftq.app.jobs.job import Job, JobOwner, Sender, with_key
 from raftq.app.jobs.run_control import current_run
@@ -292,22 +293,6 @@ def around_sending(
         return _NO_HOOKS
     queue = queues[0] if len(set(queues)) == 1 else None
     return entered(hook.sending(queue, len(queues)) for hook in app.hooks)
-
-
-@contextmanager
-def entered(contexts: Iterable[AbstractContextManager[object]]) -> Generator[None]:
-    """Enter contexts in order, without letting any of them suppress an exception."""
-    failure: BaseException | None = None
-    with ExitStack() as stack:
-        for context in contexts:
-            stack.enter_context(context)
-        try:
-            yield
-        except BaseException as error:
-            failure = error
-            raise
-    if failure is not None:
-        raise failure
 
 
 async def send_drafts(

@@ -1,11 +1,12 @@
 """The keys that are computed from the arguments of a call, such as `"user-{user_id}"`."""
 
 from collections.abc import Callable, Collection, Container, Generator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Final, NoReturn
 
 from raftq.app.errors import AmbiguousKeyWarning, InvalidArguments, InvalidTask
+from raftq.app.errors.frozen import contextmanager
 from raftq.app.serialization.annotations import signature_of
 from raftq.app.tasks.arguments import Arguments, CallArguments
 from raftq.app.tasks.options import KeyRule, parameters_in

@@ -8,13 +8,13 @@ A *spread* task may go to any group, which its id names. All others go to the ho
 """
 
 from collections.abc import Callable, Collection, Coroutine, Generator, Iterable, Mapping, Sequence
-from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar, cast
 from uuid import UUID
 
+from raftq.app.errors.frozen import contextmanager
 from raftq.app.jobs.connections import Connections
 from raftq.app.jobs.job import Job
 from raftq.app.jobs.run_control import Running, current_run

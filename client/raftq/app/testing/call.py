@@ -8,7 +8,7 @@ import asyncio
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, Final, TypeAlias, cast
 from uuid import UUID
@@ -24,6 +24,7 @@ from raftq.app.errors import (
     UndecodableValue,
     UnreadablePayload,
 )
+from raftq.app.errors.frozen import contextmanager
 from raftq.app.errors.groups import leaves
 from raftq.app.errors.remote_error import RemoteError
 from raftq.app.execution.app_attempts import (

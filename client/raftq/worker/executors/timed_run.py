@@ -18,6 +18,7 @@ from typing import Final, Protocol
 from uuid import UUID
 
 from raftq.app.errors import RunFailed
+from raftq.app.errors.frozen import set_context
 from raftq.app.execution.logs import restore_root_logger
 from raftq.app.execution.outcomes import Interrupted as Interrupted  # Its `__module__` is this one.
 from raftq.app.execution.outcomes import (
@@ -164,7 +165,7 @@ class TimedRun:
         restore_root_logger(self._run.token)
         self._run = self._run._release()
         if error is not None:
-            error.__traceback__ = error.__context__ = None
+            set_context(error.with_traceback(None), None)
 
     def finish(self, result: bytes | None, error: BaseException | None) -> None:
         self.release(error)
