@@ -142,6 +142,9 @@ class ResultTimeout(RaftqError, TimeoutError):
         self.task_id: Final = task_id
         self.state: Final = state
 
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (self.message, self.task_id, self.state), vars(self)
+
 
 @represents_group
 class TaskFailed(RaftqError):

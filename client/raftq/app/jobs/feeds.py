@@ -29,6 +29,7 @@ from raftq.app.jobs import waiting
 from raftq.app.jobs.blocked_loop import OTHER_OUTCOME_SECONDS, without_deadlock
 from raftq.app.jobs.connections import Connections
 from raftq.app.jobs.run_control import waiting_for
+from raftq.app.jobs.timeout_reasons import Situation, explain
 from raftq.app.jobs.waiting import time_left, wait_seconds
 from raftq.app.serialization.serializer import Serializer
 from raftq.app.serialization.stored_results import item_decoder
@@ -292,7 +293,7 @@ class _FeedReader:
                 self.has_ended = not records or await self._is_at_end(client)
             if records or self.has_ended:
                 return records
-            self._check_deadline("a new item", page.state)
+            await self._check_deadline(client, "a new item", page.state)
 
     def _page(self, client: AsyncClient, wait: float, timeout: float) -> Awaitable[FeedPage]:
         wait = wait if self._follows else 0.0
@@ -342,7 +343,7 @@ class _FeedReader:
             if head.state is TaskState.DONE:
                 raise NotEmitted(f"task {self._job.id} has finished without emitting {name!r}")
             if head.state not in FINISHED_STATES:
-                self._check_deadline(repr(name), head.state)
+                await self._check_deadline(client, repr(name), head.state)
             else:
                 status = await self._status(client)
                 if status.state is head.state:  # Otherwise it has just been retried or replaced.
@@ -387,13 +388,15 @@ class _FeedReader:
                     raise
             await asyncio.sleep(time_left(self._deadline, waiting.PAUSE_SECONDS))
 
-    def _check_deadline(self, what: str, state: TaskState) -> None:
+    async def _check_deadline(self, client: AsyncClient, what: str, state: TaskState) -> None:
         if time_left(self._deadline, waiting.WAIT_SECONDS):
             return
-        text = f"task {self._job.id} did not emit {what} in time; it is {state}"
-        if not self._job._access.is_live:
+        access = self._job._access
+        situation = await explain(access, client, Situation(self._task_id, state))
+        text = f"task {self._job.id} did not emit {what} in time; {situation.text(access.is_live)}"
+        if not access.is_live:
             text += (
-                ", and nothing runs by itself while testing: use run_pending or advance, or read "
+                "; nothing runs by itself while testing: use run_pending or advance, or read "
                 "the present items with job.feed(follow=False)"
             )
         raise ResultTimeout(text, self._job.id, state)

@@ -382,7 +382,7 @@ class Job(JobFeed, Generic[R_co]):
                 else:
                     self._finished = self._access.run(Inline(waiter.poll_once))
                 if self._finished is None:
-                    if waiter.is_overdue:
+                    if waiter.has_timed_out:
                         raise waiter.timeout_error()
                     self._access.run(lambda client: self._wait(client, waiter))
         return self._outcome()

@@ -14,6 +14,7 @@ from uuid import UUID
 
 from raftq.app.errors import ResultTimeout
 from raftq.app.jobs.connections import Connections
+from raftq.app.jobs.timeout_reasons import Situation, explain
 from raftq.client.arguments.times import Duration, seconds
 from raftq.client.async_client import AsyncClient
 from raftq.client.transport.clock import monotonic
@@ -64,8 +65,10 @@ class OutcomeWaiter:
         self._answered: list[asyncio.Task[_Answer]] = []
         self._is_answered = asyncio.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._states: dict[bytes, TaskState] = {}
-        """The last known state of each unfinished task."""
+        self._situations: dict[bytes, Situation] = {}
+        """What is known about each unfinished task, or about its replacement."""
+        self._explained_id = b""
+        """Other polls can return during `_explain`, and must not change the reported task."""
         self._replacements: dict[bytes, bytes] = {}
         """The newest known replacement of each replaced call."""
         self._deadline: Final = monotonic() + wait_seconds(access, timeout)
@@ -96,6 +99,8 @@ class OutcomeWaiter:
             if ended:
                 return ended
             if self.is_overdue:
+                if problem is None:
+                    await self._explain(client)
                 raise problem or self.timeout_error()
         return []
 
@@ -143,6 +148,11 @@ class OutcomeWaiter:
     def is_overdue(self) -> bool:
         return monotonic() >= self._deadline
 
+    @property
+    def has_timed_out(self) -> bool:
+        """Whether a poll has ended after the deadline, so that `timeout_error` has its reasons."""
+        return bool(self._explained_id)
+
     async def poll_once(self, client: AsyncClient) -> TaskOutcome | None:
         """Poll the only task without needing an event loop, and return its outcome if it has one.
 
@@ -150,10 +160,12 @@ class OutcomeWaiter:
             UnavailableError, RequestError: See `next`.
         """
         answer = await self._ask(client, self._next[0], time_left(self._deadline, WAIT_SECONDS))
-        if not isinstance(answer, UnavailableError):
+        if isinstance(answer, TaskStatus | UnknownTask):
             return answer
         if self.is_overdue:
-            raise answer
+            if answer is not None:
+                raise answer
+            await self._explain(client)
         return None
 
     async def _poll(self, client: AsyncClient, task_id: bytes, wait: float) -> "_Answer":
@@ -182,28 +194,34 @@ class OutcomeWaiter:
             # Even a wait of zero seconds must reach a run that has finished, but calls that are
             # replaced faster than they can be followed must not prolong it for ever.
             if monotonic() > wait_ends_at + CALL_SECONDS_MIN:
-                self._states[task_id] = TaskState.SCHEDULED
+                situation = Situation(status.replaced_by, TaskState.SCHEDULED, status.queue)
+                self._situations[task_id] = situation
                 return None
             wait = max(wait_ends_at - monotonic(), 0.0)
         if status.state in FINISHED_STATES:
             return status
-        self._states[task_id] = status.state
+        self._situations[task_id] = Situation.of(status)
         return None
 
-    def timeout_error(self) -> ResultTimeout:
+    def _reported_id(self) -> bytes:
+        """Return the task that a timeout names: the first unfinished one whose state is known."""
         unfinished = [*self._polls.values(), *self._next]
-        with_known_state = [task_id for task_id in unfinished if task_id in self._states]
-        task_id = UUID(bytes=(with_known_state or unfinished)[0])
-        state = self._states.get(task_id.bytes)
-        text = f"task {task_id} did not finish in time; it is {state}"
+        return next(filter(self._situations.__contains__, unfinished), unfinished[0])
+
+    async def _explain(self, client: AsyncClient) -> None:
+        """Ask why that task has not finished, for `timeout_error`."""
+        task_id = self._explained_id = self._reported_id()
+        if (known := self._situations.get(task_id)) is not None:
+            self._situations[task_id] = await explain(self._access, client, known)
+
+    def timeout_error(self) -> ResultTimeout:
+        task_id = UUID(bytes=self._explained_id or self._reported_id())
+        text = f"task {task_id} did not finish in time"
+        if (situation := self._situations.get(task_id.bytes)) is not None:
+            text += f"; {situation.text(self._access.is_live)}"
         if not self._access.is_live:
-            text += ", and nothing runs by itself while testing: use run_pending or advance"
-        elif state is TaskState.READY:
-            text += (
-                ", but no worker took it: check that `raftq worker` is running for its queue, "
-                "or call job.why()"
-            )
-        return ResultTimeout(text, task_id, state)
+            text += "; nothing runs by itself while testing: use run_pending or advance"
+        return ResultTimeout(text, task_id, situation and situation.state)
 
     async def close(self) -> None:
         """Cancel the polls in progress. This is idempotent."""
