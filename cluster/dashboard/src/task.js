@@ -9,6 +9,7 @@ import {
   renderResult,
   State,
   TaskLink,
+  tone,
   withCode,
 } from "./components.js";
 import { link, whyHidden } from "./format.js";
@@ -53,11 +54,20 @@ function valueOf(owner, field) {
 }
 
 // The count that is limited restarts at each step and manual retry, but the record has all attempts.
+// Crashes have a limit of their own, so only failures are compared with `attempts_max`.
 function attemptsOf({ task, status, attempts, isFinished }) {
-  if (!status || isFinished) return Math.max(attempts.length, task.attempts);
-  const counted = `${task.attempts} of ${status.attempts_max}`;
-  if (attempts.length <= task.attempts) return counted;
-  return `${attempts.length} in all, ${counted} since the last step or manual retry`;
+  const count = (end) => attempts.filter((each) => tone(each.end) === end).length;
+  // The record may lack attempts that the status counts.
+  const failures = Math.max(count("failed"), status?.failures ?? 0);
+  const crashes = Math.max(count("crashed"), status?.crashes ?? 0);
+  const kinds = crashes > 0 ? ` (${failures} failed, ${crashes} crashed)` : "";
+  if (!status || isFinished) return `${Math.max(attempts.length, task.attempts)}${kinds}`;
+  const counted =
+    status.crashes > 0
+      ? `${status.attempts} (${status.failures} failed of ${status.attempts_max}, ${status.crashes} crashed)`
+      : `${status.attempts} of ${status.attempts_max}`;
+  if (attempts.length <= status.attempts) return counted;
+  return `${attempts.length} in all${kinds}, ${counted} since the last step or manual retry`;
 }
 
 function Summary({ record, readAt }) {

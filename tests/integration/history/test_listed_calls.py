@@ -102,3 +102,11 @@ def test_search_by_ids_has_pages_and_other_filters(shell, client):
     assert found(client, ids=ids, name="other") == found(client, ids=[]) == []
     with pytest.raises(InvalidRequest, match="not both"):
         client.search("fulfil", ids=ids)
+
+
+def test_crashes_are_listed_apart_from_the_limited_attempts(shell, client):
+    client.enqueue(shell.queue, payload("render"), max_attempts=2)
+    for is_crash in (False, True, True, True):
+        (lease,) = client.lease(shell.queue, worker="w", wait="10s")
+        client.fail(lease.token, "it broke", is_crash=is_crash, delay=0)
+    assert "1/2 +3 crashed" in shell.words("task", "list", "-q", shell.queue)

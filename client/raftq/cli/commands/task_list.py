@@ -131,15 +131,20 @@ async def _read_retrying(
     return TaskPage(shown, len(tasks), next_after)
 
 
-def _row(task: TaskStatus, call: str, now: int) -> tuple[object, ...]:
+def _attempts(task: TaskStatus) -> str:
+    """Show crashes separately, because `attempts_max` does not limit them."""
     # The API omits the attempt that a waiting task has suspended.
-    attempts = task.attempts + (task.wait is not None)
+    counted = task.attempts - task.crashes + (task.wait is not None)
+    return f"{counted}/{task.attempts_max}" + (f" +{task.crashes} crashed" if task.crashes else "")
+
+
+def _row(task: TaskStatus, call: str, now: int) -> tuple[object, ...]:
     return (
         task.uuid,
         call,
         task.queue,
         toned(task.shown_state),
-        f"{attempts}/{task.attempts_max}",
+        _attempts(task),
         _time(task, now),
         task.worker if task.state == "leased" else None,
         _detail(task, now),
