@@ -59,6 +59,7 @@ from raftq.client.consuming.reports import AttemptReports
 from raftq.client.consuming.spread_queues import SpreadQueues, SpreadRequest
 from raftq.client.methods.leases import error_text
 from raftq.common.asyncio_tasks import cancel_and_wait
+from raftq.common.platforms import require_posix
 from raftq.protocol import limits
 from raftq.protocol.commands import FailItem, RequeueItem, SuspendItem
 from raftq.protocol.errors import InvalidRequest, TaskCancelled
@@ -827,6 +828,7 @@ async def run_worker(
         InvalidRequest: An argument is out of range.
         RequestError: The cluster rejects the lease requests, for example for an invalid queue name.
     """
+    require_posix("`run_worker`")
     async with AsyncClient(addresses, name="worker", token=token, tls_ca=tls_ca) as client:
         worker = Worker(
             client,

@@ -1,7 +1,6 @@
 """The worker's side of the lease keeper: it fills the table, and starts and stops the process."""
 
 import asyncio
-import fcntl
 import json
 import logging
 import mmap
@@ -21,6 +20,7 @@ from raftq.client.groups import shared_views
 from raftq.client.transport.urls import FileToken
 from raftq.common.interpreter import module_command
 from raftq.common.nameless_files import nameless_file
+from raftq.common.platforms import not_on_windows
 
 _log = logging.getLogger(__name__)
 SILENT_SECONDS: Final = 60.0
@@ -149,7 +149,7 @@ class LeaseKeeper:
             self._file.flush()
             table = memoryview(mmap.mmap(self._file.fileno(), TABLE_BYTES)).cast("Q")
             table[END] = FIRST_SLOT
-            fcntl.lockf(self._file, fcntl.LOCK_EX)
+            _lock(self._file.fileno())
             self._spawn()
         except (OSError, TypeError) as error:  # gevent raises TypeError outside its main thread.
             self._connection = None
@@ -199,6 +199,14 @@ class LeaseKeeper:
         self._file.close()
         self._helper.kill()
         self._helper.wait()
+
+
+def _lock(descriptor: int) -> None:
+    if sys.platform == "win32":
+        raise OSError(not_on_windows("it"))
+    import fcntl
+
+    fcntl.lockf(descriptor, fcntl.LOCK_EX)
 
 
 def _multiprocessing_parent() -> int | None:

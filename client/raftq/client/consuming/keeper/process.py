@@ -4,7 +4,6 @@ This file runs as a script, with the table as its standard input. It imports raf
 needs the cluster, so that an idle keeper takes little memory.
 """
 
-import fcntl
 import importlib
 import json
 import math
@@ -180,6 +179,8 @@ def _is_worker_alive() -> bool:
 
     Unlike a pipe, its lock is not inherited by forks. Unlike its pid, it does not survive `exec`.
     """
+    import fcntl  # Windows lacks it, and imports this module for the table's layout.
+
     try:
         fcntl.lockf(sys.stdin, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except OSError:
