@@ -4,6 +4,7 @@
 Everything else goes through `raftq.cli.commands`.
 """
 
+import io
 import os
 import sys
 from typing import Final
@@ -13,6 +14,10 @@ _EXIT_INTERRUPTED: Final = 130
 
 def main() -> None:
     arguments = sys.argv[1:]
+    if sys.platform == "win32":  # Pipes and files default to a legacy code page.
+        for stream in (sys.stdout, sys.stderr):
+            if isinstance(stream, io.TextIOWrapper):
+                stream.reconfigure(encoding="utf-8", errors=stream.errors)
     try:
         if arguments[:2] == ["node", "ready"]:
             from raftq.cli.readiness import quick_ready

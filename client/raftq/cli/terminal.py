@@ -37,6 +37,8 @@ def width_of(stream: TextIO) -> int | None:
 
 def paint(text: str, tone: Tone, stream: TextIO) -> str:
     is_wanted = not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
+    if sys.platform == "win32" and "WT_SESSION" not in os.environ:
+        return text  # Unlike Windows Terminal, the old console prints escape sequences as text.
     if text and tone in _COLOURS and is_wanted and stream.isatty():
         return f"\x1b[{_COLOURS[tone]}m{text}\x1b[0m"
     return text

@@ -108,7 +108,8 @@ class DirectCalls:
     def _is_ready(self) -> bool:
         """Return whether the connection can take a call. Otherwise, open one in the background."""
         if socket.socket.__module__ != "socket" or not hasattr(select, "poll"):
-            return False  # With gevent or eventlet, switching to the event loop is cheap.
+            # With gevent or eventlet, switching to the event loop is cheap. Windows has no `poll`.
+            return False
         if self._connection is not None:
             try:
                 if self._connection.is_usable():

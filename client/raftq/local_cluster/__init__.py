@@ -19,6 +19,7 @@ from raftq._aliases import released_names
 from raftq.client.arguments.iterables import in_order
 from raftq.common.interpreter import module_command
 from raftq.common.paths import expand_home
+from raftq.common.platforms import require_posix
 
 NODE_PROGRAM: Final = ("-m", "raftq.node.main")
 _POLL_SECONDS: Final = 0.02
@@ -217,6 +218,7 @@ class LocalCluster:
         settings: dict[str, str] | None = None,
         program: Sequence[str] = NODE_PROGRAM,
     ) -> None:
+        require_posix("`LocalCluster`")
         self.directory = expand_home(folder)
         self.settings = settings or {}
         self.program: Sequence[str] = in_order("program", program)
@@ -368,7 +370,10 @@ def taken_port(cluster: LocalCluster) -> int | None:
     return next((port for port in ports if not is_free(port, reuses_address=True)), None)
 
 
-SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+if sys.platform == "win32":  # `from raftq.testing import LocalCluster` must work there.
+    SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
+else:
+    SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def raise_keyboard_interrupts() -> None:

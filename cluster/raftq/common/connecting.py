@@ -10,6 +10,7 @@ import asyncio
 import errno
 import os
 import socket
+import sys
 import threading
 import time
 from collections.abc import Sequence
@@ -68,6 +69,14 @@ def waits_for_name_server(host: str) -> bool:
 def timeout_reason(host: str) -> str:
     """Return whether the host or the DNS server caused a connection timeout, as a message."""
     return "no answer from the name server" if waits_for_name_server(host) else "no answer"
+
+
+def connection_problem(error: OSError) -> str:
+    """Describe an error that has an errno. asyncio only reports "Connect call failed"."""
+    if sys.platform == "win32":  # `os.strerror` does not know the codes of Windows' sockets.
+        is_refused = isinstance(error, ConnectionRefusedError)
+        return "Connection refused" if is_refused else error.strerror or str(error)
+    return os.strerror(error.errno or 0)
 
 
 def _last_answer(host: str) -> _Answer | None:
@@ -167,7 +176,7 @@ async def _attempt(address: str, port: int) -> socket.socket:
     except BaseException as error:
         candidate.close()
         if isinstance(error, OSError) and error.errno and error.errno in errno.errorcode:
-            error.strerror = os.strerror(error.errno)  # asyncio only reports "Connect call failed".
+            error.strerror = connection_problem(error)
         raise
     return candidate
 

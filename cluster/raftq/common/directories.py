@@ -2,10 +2,13 @@
 
 import errno
 import os
+import sys
 from pathlib import Path
 
 
 def sync_directory(directory: Path) -> None:
+    if sys.platform == "win32":  # Python cannot open a directory there.
+        return
     descriptor = os.open(directory, os.O_RDONLY)
     try:
         os.fsync(descriptor)

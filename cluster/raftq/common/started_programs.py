@@ -104,6 +104,11 @@ def send(programs: Iterable[Program], number: int) -> None:
                 os.kill(program.pid, number)
 
 
+def kill(programs: Iterable[Program]) -> None:
+    if sys.platform != "win32":  # Without /proc, no program is ever found.
+        send(programs, signal.SIGKILL)
+
+
 def log_stopped(programs: Iterable[Program], fields: Mapping[str, object]) -> None:
     """Log that subprocesses end with the attempt or step that started them."""
     advice = "if other tasks share one of them, such as a browser, start it in a `working` hook"
@@ -113,9 +118,10 @@ def log_stopped(programs: Iterable[Program], fields: Mapping[str, object]) -> No
 
 def send_group(group: int, number: int) -> bool:
     """Send a signal to a process group, and return whether the group existed."""
-    with suppress(ProcessLookupError, PermissionError):
-        os.killpg(group, number)
-        return True
+    if sys.platform != "win32":
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(group, number)
+            return True
     return False
 
 
@@ -204,7 +210,7 @@ def exit_text(code: int) -> str:
 async def wait_or_kill(programs: Sequence[Program], grace_seconds: float) -> None:
     """Wait for processes that were asked to exit, and kill those that remain."""
     await _wait(programs, grace_seconds)
-    send(programs, signal.SIGKILL)
+    kill(programs)
     await _wait(programs, _KILLED_SECONDS)
 
 

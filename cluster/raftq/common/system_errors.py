@@ -2,8 +2,9 @@
 
 import errno
 import os
-import pwd
 import shlex
+import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -29,6 +30,8 @@ def explained(error: OSError, directory: Path | None = None) -> str:
 
 
 def _permission_advice(path: Path, directory: Path | None) -> str:
+    if sys.platform == "win32":
+        return f"this process may not use {path}, or another program has it open"
     existing = next(each for each in (path, *path.parents) if os.path.exists(each))
     owner, user = _user(existing.stat().st_uid), _user(os.geteuid())
     if owner == user:
@@ -41,7 +44,9 @@ def _permission_advice(path: Path, directory: Path | None) -> str:
 
 
 def _user(number: int) -> str:
-    try:
-        return pwd.getpwuid(number).pw_name
-    except KeyError:  # Users of containers often have no name.
-        return str(number)
+    if sys.platform != "win32":
+        import pwd
+
+        with suppress(KeyError):  # Users of containers often have no name.
+            return pwd.getpwuid(number).pw_name
+    return str(number)

@@ -12,6 +12,11 @@ import signal
 import sys
 from typing import Final, NoReturn
 
+from raftq.common.platforms import not_on_windows
+
+if sys.platform == "win32":  # The imports below would fail.
+    sys.exit(f"raftqd: {not_on_windows('a node')}")
+
 from raftq.common.system_errors import explained
 from raftq.node.config import ConfigError, read_config, unknown_variables
 from raftq.node.credentials import NodeCredentials

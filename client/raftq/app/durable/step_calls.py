@@ -163,7 +163,7 @@ class ThreadedCall(HelperCall):
         if programs:
             started_programs.log_stopped(programs, {})
             time.sleep(_KILL_SECONDS)
-            started_programs.send(programs, signal.SIGKILL)
+            started_programs.kill(programs)
 
 
 def call(name: str, work: Call, timeout_seconds: float | None) -> object:

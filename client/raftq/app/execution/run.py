@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import math
+import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
@@ -28,6 +29,7 @@ from raftq.app.tasks.drafts import in_parts
 from raftq.app.tasks.retry_rules import terms
 from raftq.client.arguments.iterables import listed
 from raftq.client.methods.leases import error_text
+from raftq.client.transport.clock import monotonic
 from raftq.protocol import limits
 from raftq.protocol.commands import AckItem, FailItem
 from raftq.protocol.errors import InvalidRequest
@@ -36,14 +38,16 @@ from raftq.protocol.replies import LeasedTask
 from raftq.protocol.wire import lost_data
 
 _log = logging.getLogger(__name__)
-_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""This clock keeps running while a process is frozen or the host sleeps, and all processes on a
-host share it."""
+if sys.platform == "win32":
+    machine_seconds = monotonic
+else:
+    _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+    """This clock keeps running while a process is frozen or the host sleeps, and all processes on
+    a host share it."""
 
-
-def machine_seconds() -> float:
-    """Return the time of the clock by which this host measures leases."""
-    return time.clock_gettime(_CLOCK)
+    def machine_seconds() -> float:
+        """Return the time of the clock by which this host measures leases."""
+        return time.clock_gettime(_CLOCK)
 
 
 def default_retry_delay(_attempt: int) -> None:

@@ -11,6 +11,7 @@ import typer
 from raftq.cli import output, usage
 from raftq.cli.options import Commands
 from raftq.cli.typer_internals import CommandLineError
+from raftq.common.platforms import not_on_windows
 
 _GROUPS: Final[dict[str, dict[str, tuple[str, str]]]] = {
     "Commands": {
@@ -72,13 +73,18 @@ _COMMANDS: Final = {
     **{name: place for panel in _GROUPS.values() for name, (place, _) in panel.items()},
     **_HIDDEN,
 }
+_NOT_ON_WINDOWS: Final = frozenset(
+    {"dev", "worker", "replay", "bench", "sim", "chaos"}
+    | {"host", "certs", "backup", "restore", "recover", "inspect"}
+)
+"""These run or import nodes or workers, or need Unix file locks and permissions."""
 
 
 def build(only: str | None = None) -> typer.Typer:
     """Build the Typer application with all commands, or with just the command `only`."""
     app = _without_commands()
     for name, place in _COMMANDS.items():
-        if only is None or name == only:
+        if (only is None or name == only) and _is_available(name):
             module, _, attribute = place.partition(":")
             command: Any = getattr(import_module(f"raftq.cli.{module}"), attribute)
             if isinstance(command, typer.Typer):
@@ -88,6 +94,10 @@ def build(only: str | None = None) -> typer.Typer:
                 settings = {"ignore_unknown_options": True} if name == "call" else None
                 app.command(name, context_settings=settings, hidden=name in _HIDDEN)(command)
     return app
+
+
+def _is_available(name: str) -> bool:
+    return sys.platform != "win32" or name not in _NOT_ON_WINDOWS
 
 
 def _overview() -> typer.Typer:
@@ -135,6 +145,9 @@ def run(arguments: Sequence[str]) -> None:
     if list(arguments[:2]) == ["worker", "list"]:
         arguments = ["worker list", *arguments[2:]]  # Any other second word names an App.
     first = usage.spelling(next((word for word in arguments if word != "--"), ""))
+    if not _is_available(first):
+        output.notify(f"raftq: {not_on_windows(f'`raftq {first}`')}")
+        sys.exit(output.EXIT_FAILED)
     if first in _COMMANDS:
         app = build(first)
     else:

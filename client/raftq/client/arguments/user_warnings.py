@@ -1,11 +1,12 @@
 """Warnings about a call that raftq accepts, but that may not do what its author meant."""
 
+import os
 import traceback
 import warnings
 from pathlib import Path
 from typing import Final
 
-_PACKAGE: Final = f"{Path(__file__).parents[2]}/"
+_PACKAGE: Final = f"{Path(__file__).parents[2]}{os.sep}"
 
 
 def warn_caller(message: str, category: type[Warning] = UserWarning) -> None:

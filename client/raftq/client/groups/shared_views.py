@@ -10,6 +10,7 @@ race is repeated when the table is next read.
 
 import os
 import struct
+import sys
 import zlib
 from contextlib import suppress
 from hashlib import sha256
@@ -96,7 +97,7 @@ def attach(inherited: int | None) -> None:
 def load() -> None:
     """Take over the newer views of the other processes."""
     global _loaded_header
-    if _descriptor is None:
+    if _descriptor is None or sys.platform == "win32":  # Only workers have the file.
         return
     with suppress(OSError, msgspec.DecodeError):  # The home group has the same information.
         for _ in range(_READS_MAX):
@@ -115,7 +116,7 @@ def load() -> None:
 
 
 def _store() -> None:
-    if _descriptor is not None and _views:
+    if _descriptor is not None and _views and sys.platform != "win32":
         content = msgspec.msgpack.encode(_views.copy())
         with suppress(OSError):
             os.pwrite(_descriptor, _HEADER.pack(len(content), zlib.crc32(content)) + content, 0)

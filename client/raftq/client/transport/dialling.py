@@ -5,7 +5,6 @@ still reached even if its round trips add up to more than the timeout.
 """
 
 import asyncio
-import os
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Mapping
@@ -13,7 +12,7 @@ from typing import TypeVar
 
 from raftq.client.transport.credentials import ClientCredentials
 from raftq.common.addresses import Address, address_text
-from raftq.common.connecting import connect, resolve, timeout_reason
+from raftq.common.connecting import connect, connection_problem, resolve, timeout_reason
 from raftq.protocol.errors import ErrorReason, NoLeader, RaftqError
 
 T = TypeVar("T")
@@ -42,7 +41,7 @@ async def dial(
         elif isinstance(error, ssl.SSLError) and "WRONG_VERSION_NUMBER" in reason:
             reason = "it does not speak TLS, and this client has tls_ca"
         elif isinstance(error, ConnectionError) and error.errno:
-            reason = os.strerror(error.errno)
+            reason = connection_problem(error)
         reason = reason or "it closed the connection"
         if target != address:
             reason += f" (mapped to {address_text(target)})"

@@ -9,8 +9,9 @@ import math
 import select
 import socket
 import ssl
+import sys
 from collections.abc import Callable
-from typing import Final, cast
+from typing import Final, Protocol, cast
 
 import msgpack
 
@@ -36,6 +37,10 @@ _PING_SECONDS: Final = ATTEMPT_SECONDS / 2
 _POLL_SECONDS: Final = _PING_SECONDS / 3
 """This bounds the delay of an interrupt and of `is_closing`."""
 _BROKE: Final = "the connection to the node broke before the reply arrived"
+
+
+class _Poller(Protocol):
+    def poll(self, timeout_ms: float, /) -> list[tuple[int, int]]: ...
 
 
 class DirectConnection:
@@ -71,8 +76,7 @@ class DirectConnection:
         try:
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._socket.setblocking(False)
-            self._poller = select.poll()
-            self._poller.register(self._socket, select.POLLIN)
+            self._poller = _poller_of(self._socket)
             now = monotonic()
             error, result = self.exchange(self._hello_frame(), now, now + ATTEMPT_SECONDS)
             if error is not None:
@@ -190,7 +194,15 @@ class DirectConnection:
         self._socket.close()
 
 
-def wait_until_readable(poller: "select.poll", seconds: float) -> bool:
+def _poller_of(connected: socket.socket) -> _Poller:
+    if sys.platform == "win32":
+        raise OSError("Windows has no `poll`, so all calls use the event loop's connection")
+    poller = select.poll()
+    poller.register(connected, select.POLLIN)
+    return poller
+
+
+def wait_until_readable(poller: _Poller, seconds: float) -> bool:
     """A worker may interrupt this function at any time, like `thread_bridge.wait_for_lock`."""
     # If a signal handler outlasts the timeout, `poll` returns without checking the socket again.
     return bool(poller.poll(max(seconds, 0) * 1_000) or poller.poll(0))

@@ -4,10 +4,11 @@ A server that forks in C, such as uWSGI, skips the handlers of `os.register_at_f
 about to use a connection, a client's thread or buffered randomness therefore calls `notice_fork`.
 """
 
+import os
 import sys
 import threading
 from collections.abc import Callable
-from os import getpid, register_at_fork
+from os import getpid
 from typing import Final, Generic, TypeVar
 
 T = TypeVar("T")
@@ -68,4 +69,5 @@ def _run_handlers() -> None:
     _pid = getpid()
 
 
-register_at_fork(after_in_child=_run_handlers)
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_run_handlers)

@@ -1,6 +1,7 @@
 """Generation of task ids, and tracking of the ids that have not been sent yet."""
 
 import os
+import sys
 from collections.abc import Callable, Collection, Sequence
 from random import Random, SystemRandom
 from typing import ClassVar, Final
@@ -85,5 +86,6 @@ def clear_unsent() -> None:
     _Unsent.young, _Unsent.old = set(), set()
 
 
-os.register_at_fork(before=clear_unsent)  # Parent and child could both send an existing id.
+if sys.platform != "win32":
+    os.register_at_fork(before=clear_unsent)  # Parent and child could both send an existing id.
 after_fork(clear_unsent)

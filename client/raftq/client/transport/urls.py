@@ -104,7 +104,7 @@ def parse_url(url: str | Sequence[str], *, any_scheme: bool = False) -> UrlParts
 
 def is_url_file(text: str) -> bool:
     """Return whether a setting is the path of a URL file. A bare `host.url` is a host name."""
-    return text.endswith(".url") and "/" in text and "://" not in text
+    return text.endswith(".url") and os.path.dirname(text) != "" and "://" not in text
 
 
 def _read_url_file(name: str) -> UrlParts:
