@@ -29,11 +29,16 @@ setup: .venv/ready ## Create .venv with the pinned development tools.
 test: .venv/testable ## Run the quick tests, which need only Python; ARGS goes to pytest.
 	$(BIN)/pytest $(IN_PARALLEL) 4 --suite quick --no-skips $(ARGS)
 
+# Windows cannot run nodes, the worker's processes or the commands in `_NOT_ON_WINDOWS`.
+NOT_ON_WINDOWS := raftq/(node|consensus|history|selftest|local_cluster)/ worker/(executors|supervision)/ \
+	/(history/link|keeper/process|real_cluster|backup_[a-z]+|host_directory|commands/(host|certs))[.]py
 # Pyright is faster with a larger young generation.
 lint: setup ## Run the linters and the type checkers.
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
+	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent \
+		$(NOT_ON_WINDOWS:%=--exclude '%') client cluster
 	NODE_OPTIONS=--max-semi-space-size=128 $(BIN)/pyright
 	$(BIN)/lint-imports
 	$(BIN)/python -m tests.tidy.internals

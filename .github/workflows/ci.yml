@@ -29,6 +29,24 @@ jobs:
           python-version: ${{ matrix.python }}
       - run: make test PYTHON=python
 
+  # Nodes do not run on Windows, and the fixtures in tests/conftest.py need `fork`.
+  windows:
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.14"]
+    runs-on: windows-2025
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: python -m pip install --constraint requirements-dev.txt ".[test,django]"
+      - run: >-
+          python -m pytest --noconftest tests/support/windows/without_nodes.py tests/unit/testing
+          tests/unit/app/test_durable_steps.py tests/unit/app/test_workflows.py
+
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
