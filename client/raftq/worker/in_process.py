@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final, Self
 from raftq.app.application.app import App
 from raftq.client.arguments.iterables import strings
 from raftq.client.arguments.times import Duration, seconds
+from raftq.common.platforms import require_posix
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest
 
@@ -58,6 +59,7 @@ class InProcessWorker:
         drain_timeout: Duration = 30.0,
         debug: bool = False,
     ) -> None:
+        require_posix("`InProcessWorker`")
         from raftq.worker.loop.settings import WorkerSettings, parse_queue
 
         self._app = app

@@ -7,7 +7,6 @@ function that hangs does not keep the process from exiting.
 
 import asyncio
 import inspect
-import signal
 import threading
 import time
 from collections import deque

@@ -17,6 +17,7 @@ from raftq.app.execution.outcomes import Interrupted
 from raftq.app.jobs.helper_calls import HelperCall
 from raftq.app.jobs.run_control import RunControl, current_run
 from raftq.app.jobs.thread_contexts import call_attributed
+from raftq.common.asyncio_internals import wrap_run_in_executor
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -28,22 +29,23 @@ _INTERPRETER_POOL: Final[Any] = getattr(concurrent.futures, "InterpreterPoolExec
 
 def follow_thread_calls(loop: asyncio.AbstractEventLoop) -> None:
     """Make each call that an attempt passes to a thread pool through `loop` a `HelperCall`."""
-    run_in_executor = loop.run_in_executor
+    wrap_run_in_executor(loop, _run_and_follow)
 
-    def run_and_follow(
-        executor: Executor | None, func: Callable[..., Any], *args: object
-    ) -> "asyncio.Future[Any]":
-        # A lookup has no effect that a retry could overlap with, so no attempt waits for it.
-        is_lookup = func is socket.getaddrinfo or func is socket.getnameinfo
-        if current_run.get() is None or is_lookup or not _is_thread_pool(executor):
-            return run_in_executor(executor, func, *args)
-        call = HelperCall(Interrupted)
-        work = (func, args, dict[str, object]())
-        future = run_in_executor(executor, call_attributed, copy_context(), call.call, work)
-        future.add_done_callback(partial(_note_abandonment, call))
-        return future
 
-    loop.run_in_executor = run_and_follow  # type: ignore[method-assign]
+def _run_and_follow(
+    run_in_executor: Callable[..., "asyncio.Future[Any]"],
+    executor: Executor | None,
+    func: Callable[..., Any],
+    *args: object,
+) -> "asyncio.Future[Any]":
+    # A lookup has no effect that a retry could overlap with, so no attempt waits for it.
+    is_lookup = func is socket.getaddrinfo or func is socket.getnameinfo
+    if current_run.get() is None or is_lookup or not _is_thread_pool(executor):
+        return run_in_executor(executor, func, *args)
+    call = HelperCall(Interrupted)
+    future = run_in_executor(executor, call_attributed, copy_context(), call.call, (func, args, {}))
+    future.add_done_callback(partial(_note_abandonment, call))
+    return future
 
 
 def _is_thread_pool(executor: Executor | None) -> bool:

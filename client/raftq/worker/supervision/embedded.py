@@ -12,6 +12,7 @@ from raftq.app.application.app import App
 from raftq.app.execution.logs import LogRouting, completing_own_records
 from raftq.client.green_threads import green_threads_problem
 from raftq.common.asyncio_tasks import cancel_and_wait
+from raftq.common.debugger_internals import keep_running_at_breakpoints
 from raftq.protocol.errors import InvalidRequest
 from raftq.worker.loop.app_worker import AppWorker
 from raftq.worker.loop.settings import WorkerSettings
@@ -45,8 +46,7 @@ class EmbeddedRuntime:
             future.set_running_or_notify_cancel()  # A cancelled waiter must not cancel it.
         self._running = Future[tuple[asyncio.AbstractEventLoop, Worker]]()
         self._thread = threading.Thread(target=self._work, name="raftq-worker", daemon=True)
-        # debugpy and PyCharm suspend all other threads at a breakpoint. This one renews the leases.
-        vars(self._thread).update(pydev_do_not_trace=True)
+        keep_running_at_breakpoints(self._thread)  # It extends the leases.
         self._thread.start()
 
     @property

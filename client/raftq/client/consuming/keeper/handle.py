@@ -9,7 +9,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Generator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import Any, ClassVar, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -18,6 +18,7 @@ from raftq.client.consuming.keeper import process
 from raftq.client.consuming.keeper.process import END, FIRST_SLOT, HEARTBEAT, TABLE_BYTES
 from raftq.client.groups import shared_views
 from raftq.client.transport.urls import FileToken
+from raftq.common.debugger_internals import without_debugger
 from raftq.common.interpreter import module_command
 from raftq.common.nameless_files import nameless_file
 from raftq.common.platforms import not_on_windows
@@ -170,8 +171,7 @@ class LeaseKeeper:
         command = [sys.executable, "-P", process.__file__]
         if not os.path.isfile(process.__file__):  # raftq is imported from a zip file.
             command = module_command(process.__name__, safe_path=True)
-        # debugpy and PyCharm would attach to the helper, which then waits for the editor.
-        with getattr(sys.modules.get("pydevd"), "skip_subprocess_arg_patch", nullcontext)():
+        with without_debugger():
             self._helper = subprocess.Popen(
                 command,
                 stdin=self._file,
