@@ -22,7 +22,14 @@ _INTROSPECTION = re.compile(
     "ctypes|dis|currentframe|get_referents|get_referrers|CodeType|meta_path|__pydantic_.*|"
     "f_(locals|back|lasti)|co_(code|consts|names)|(cr|gi|ag)_frame|__closure__|__bases__|__flags__"
 )
-_SETTINGS = {"sys.argv", "sys.excepthook", "sys.stderr", "sys.stdin", "sys.stdout"}
+_SETTINGS = {
+    "sys.argv",
+    "sys.breakpointhook",
+    "sys.excepthook",
+    "sys.stderr",
+    "sys.stdin",
+    "sys.stdout",
+}
 """Attributes of modules that Python documents as assignable."""
 
 

@@ -106,12 +106,17 @@ def _problem(target: str, local_addresses: str) -> str | None:
     )
 
 
+def _debug(target: str) -> int:
+    from raftq.worker.loop.settings import WorkerSettings
+    from raftq.worker.supervision.debugging import run_for_debugger
+
+    return run_for_debugger(WorkerSettings(target, concurrency=1, log_runs=True))
+
+
 if __name__ == "__main__":
     problem = _problem(sys.argv[1], os.environ["RAFTQ_ADDRESSES"])
     if problem is not None:
         output.notify(f"raftq: {problem}")
     elif "--debug" in sys.argv[2:]:
-        from raftq.cli.commands import run
-
-        run(["worker", *sys.argv[1:], "--log-runs"])
+        sys.exit(_debug(sys.argv[1]))
     os._exit(problem is not None)  # A thread that the App has started must not delay the exit.

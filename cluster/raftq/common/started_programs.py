@@ -203,7 +203,7 @@ def exit_text(code: int) -> str:
     if code >= 0:
         return f"ended with code {code}"
     name = next((known.name for known in signal.Signals if known == -code), f"signal {-code}")
-    hint = "; did it run out of memory?" if code == -signal.SIGKILL else ""
+    hint = "; did it run out of memory?" if name == "SIGKILL" else ""
     return f"was ended by {name}{hint}"
 
 

@@ -14,7 +14,7 @@ from raftq.client import AsyncClient
 from raftq.client.arguments.user_warnings import warn_caller
 from raftq.codecs import Encrypt, Offload
 from raftq.testing import LocalCluster
-from raftq.worker import run_worker
+from raftq.worker import InProcessWorker, run_worker
 
 PUBLIC_PACKAGES = ("app", "client", "codecs", "django", "sqlalchemy", "testing", "worker")
 ADVICE = "WSL or Docker"
@@ -145,6 +145,8 @@ def test_nodes_and_djangos_worker_exit_with_one_sentence(program):
 def test_functions_that_start_nodes_or_workers_raise(tmp_path, closed_port, request):
     with pytest.raises(NotImplementedError, match=ADVICE):
         LocalCluster(tmp_path)
+    with pytest.raises(NotImplementedError, match=ADVICE):
+        InProcessWorker(shop.app)
     with pytest.raises(NotImplementedError, match=ADVICE):
         request.getfixturevalue("raftq_cluster")
     with pytest.raises(NotImplementedError, match=ADVICE):

@@ -33,7 +33,7 @@ CALLERS: Final = (_call_function.__code__,)
 
 def calls_of(control: RunControl) -> list["HelperCall"]:
     """Return the calls that are running for an attempt."""
-    return [call for call in running_calls.copy() if call.owner is control]
+    return [call for call in running_calls.copy() if call.owner and call.owner._control is control]
 
 
 class HelperCall:
@@ -45,7 +45,7 @@ class HelperCall:
     """
 
     def __init__(self, kind: type[BaseException], callers: Callers = CALLERS) -> None:
-        self.owner: Final = None if (run := current_run.get()) is None else run._control
+        self.owner: Final = current_run.get()
         self._kind = kind
         self._callers = callers
         self._lock = threading.Lock()

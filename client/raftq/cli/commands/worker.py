@@ -193,7 +193,7 @@ def worker(
         concurrency=concurrency or (_slots_needed(queues) if debug else CONCURRENCY_DEFAULT),
         threads=threads,
         children=children,
-        prefetch=(prefetch or 0) if debug else prefetch,
+        prefetch=prefetch,
         lease_seconds=read_option("--lease", lease, seconds),
         drain_seconds=read_option("--drain", drain, seconds),
         unread_seconds=read_option("--unread", unread, seconds),
@@ -206,7 +206,6 @@ def worker(
         log_runs=log_runs,
         health_file=health_file,
         is_burst=burst,
-        is_embedded=debug,
         is_debugged=debug,
     )
     raise typer.Exit(_declare(settings) if declare_only else _run(settings, processes, reload))

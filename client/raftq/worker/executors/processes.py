@@ -157,7 +157,8 @@ class ChildProcess:
         self._is_ready = False
         self._stopped_at: float | None = None
         """When the wait for the process's exit began."""
-        self._clean_up_by: Callable[[], float] = lambda: 0.0
+        self.clean_up_by: Callable[[], float] = lambda: 0.0
+        """Returns the time at which a stopping child is killed, if it had started."""
         self._startup_error: str | None = None
         """Why the child cannot import the App."""
         self.has_exited = False
@@ -267,13 +268,9 @@ class ChildProcess:
             or (memory is not None and self._memory_bytes > memory)
         )
 
-    async def stop(self, grace_seconds: float, clean_up_by: Callable[[], float]) -> None:
-        """Let the process exit, or kill it at the time that `clean_up_by` returns.
-
-        The subprocesses of an interrupted attempt are stopped too.
-        """
-        if self._is_ready:
-            self._clean_up_by = clean_up_by
+    async def stop(self, grace_seconds: float) -> None:
+        """Let the process exit, or kill it. The subprocesses of an interrupted attempt are stopped
+        too."""
         self.has_exited = True
         if self._writer is not None:
             self._writer.close()
@@ -372,7 +369,8 @@ class ChildProcess:
     async def _wait_or_kill(self, process: "subprocess.Popen[bytes]") -> int:
         self._stopped_at = stopped_at = self._stopped_at or time.monotonic()
         while (code := process.poll()) is None:
-            if (now := time.monotonic()) > max(stopped_at + _EXIT_SECONDS, self._clean_up_by()):
+            kill_at = max(stopped_at + _EXIT_SECONDS, self.clean_up_by() if self._is_ready else 0)
+            if (now := time.monotonic()) > kill_at:
                 self._log_kill(process.pid, now - stopped_at)
                 self.force_stop()
             await asyncio.sleep(_POLL_SECONDS)
@@ -544,8 +542,8 @@ class ProcessExecutor(TaskExecutor):
 
     def _retire(self, child: ChildProcess) -> asyncio.Task[None]:
         deadline = time.monotonic() + self.clean_up_seconds
-        stopping = child.stop(self.grace_seconds, lambda: min(deadline, self.clean_up_by()))
-        task = asyncio.create_task(stopping)
+        child.clean_up_by = lambda: min(deadline, self.clean_up_by())
+        task = asyncio.create_task(child.stop(self.grace_seconds))
         self._stopping.add(task)
         task.add_done_callback(self._stopping.discard)
         return task

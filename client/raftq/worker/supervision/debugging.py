@@ -9,6 +9,8 @@ from concurrent.futures import wait
 from contextlib import contextmanager
 from typing import Final
 
+from msgspec.structs import replace
+
 from raftq.app.application.loading import load_app
 from raftq.app.execution.logs import LogRouting
 from raftq.protocol.errors import RequestError
@@ -26,6 +28,8 @@ _POLL_SECONDS: Final = 0.1
 
 def run_for_debugger(settings: WorkerSettings) -> int:
     """Run a worker until a signal stops it, and return the exit status."""
+    prefetch = settings.prefetch or 0  # Other workers can take the tasks that would wait here.
+    settings = replace(settings, prefetch=prefetch, is_embedded=True, is_debugged=True)
     logs = LogRouting(settings.log_level, settings.log_style, "debug")
     with _restoring_terminal():
         try:

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final
+from typing import BinaryIO, Final
 
 import msgspec
 
@@ -46,7 +46,7 @@ class WorkerProcess:
     _on_crashed: Callable[[LeftLeases, str], None] = lambda _left, _reason: None
     _process: subprocess.Popen[bytes] | None = None
     _socket: socket.socket | None = None
-    _leases_fd: int | None = None
+    _leases: BinaryIO | None = None
     _kill_reason: str | None = None
     """Why the supervisor has killed the process, if it has."""
     started_at: float = 0.0
@@ -87,9 +87,9 @@ class WorkerProcess:
         if (views_fd := shared_views.descriptor()) is not None:
             arguments.append(f"{link.VIEWS}{views_fd}")
             descriptors.append(views_fd)
-        if (leases_fd := table_file()) is not None:
-            arguments.append(f"{link.LEASES}{leases_fd}")
-            descriptors.append(leases_fd)
+        if (leases := table_file()) is not None:
+            arguments.append(f"{link.LEASES}{leases.fileno()}")
+            descriptors.append(leases.fileno())
         # In a session of its own, the process does not receive Ctrl-C, so the supervisor can drain
         # it. The subprocesses of tasks can also be killed together with it.
         try:
@@ -103,12 +103,12 @@ class WorkerProcess:
             )
         except OSError:
             ours.close()
-            if leases_fd is not None:
-                os.close(leases_fd)
+            if leases is not None:
+                leases.close()
             raise
         finally:
             theirs.close()
-        self._socket, self._leases_fd = ours, leases_fd
+        self._socket, self._leases = ours, leases
         self.has_given_up, self._kill_reason = False, None
         self.started_at = time.monotonic()
         self.heartbeat_at, self.is_ready, self.was_asked_to_stop = None, False, False
@@ -147,13 +147,12 @@ class WorkerProcess:
         return code
 
     def _report_leases(self, pid: int, code: int) -> None:
-        descriptor, self._leases_fd = self._leases_fd, None
-        if descriptor is None:
+        file, self._leases = self._leases, None
+        if file is None:
             return
         left = None
-        with suppress(OSError, ValueError, KeyError):  # The leases then expire.
-            left = left_leases(descriptor)
-        os.close(descriptor)
+        with file, suppress(OSError, ValueError, KeyError):  # The leases then expire.
+            left = left_leases(file)
         if left is not None:
             how = started_programs.exit_text(code)
             if self._kill_reason is not None and code == -signal.SIGKILL:

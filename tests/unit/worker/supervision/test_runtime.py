@@ -240,4 +240,4 @@ async def test_burst_fails_after_a_minute_without_the_cluster_but_not_while_it_w
         await asyncio.sleep(50)
         assert not status.done()
         assert await status == link.EXIT_UNRECORDED
-    assert logged(caplog, "burst_failed", "error") and not runtime.received(link.IDLE)
+        assert logged(caplog, "burst_failed", "error") and not runtime.received(link.IDLE)

@@ -10,7 +10,7 @@ import subprocess
 import sys
 from collections.abc import Generator
 from contextlib import contextmanager
-from typing import Any, ClassVar, Final, NamedTuple
+from typing import Any, BinaryIO, ClassVar, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from raftq.client.async_client import AsyncClient
@@ -33,9 +33,10 @@ _RESTART_SECONDS: Final = 5.0
 _shared: Final = WeakKeyDictionary[AsyncClient, dict[float, "LeaseKeeper"]]()
 
 
-def table_file() -> int | None:
-    """Return the descriptor of an empty file for a table, or None if none can be created."""
-    return nameless_file("raftq-leases")
+def table_file(inherited: int | None = None) -> BinaryIO | None:
+    """Open the file for a table, which is new unless it is `inherited`. Return None on failure."""
+    descriptor = inherited or nameless_file("raftq-leases")
+    return None if descriptor is None else os.fdopen(descriptor, "r+b")
 
 
 class LeftLeases(NamedTuple):
@@ -45,11 +46,11 @@ class LeftLeases(NamedTuple):
     connection: dict[str, Any]
 
 
-def left_leases(descriptor: int) -> LeftLeases | None:
+def left_leases(file: BinaryIO) -> LeftLeases | None:
     """Read the table of a process that has exited. Return None if it held no lease."""
-    if os.fstat(descriptor).st_size <= TABLE_BYTES:
+    if os.fstat(file.fileno()).st_size <= TABLE_BYTES:
         return None
-    with mmap.mmap(descriptor, 0, access=mmap.ACCESS_READ) as shared:
+    with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as shared:
         with memoryview(shared) as content, content[:TABLE_BYTES].cast("Q") as table:
             tokens = sorted(process.tokens_in(table))
         if not tokens:
@@ -141,10 +142,10 @@ class LeaseKeeper:
         }
         self._loop = asyncio.get_running_loop()
         try:
-            descriptor, LeaseKeeper.supervisor_file = self.supervisor_file or table_file(), None
-            if descriptor is None:
+            inherited, LeaseKeeper.supervisor_file = self.supervisor_file, None
+            if (file := table_file(inherited)) is None:
                 raise OSError("no temporary file can be created")
-            self._file = os.fdopen(descriptor, "r+b")
+            self._file = file
             self._file.seek(TABLE_BYTES)
             self._file.write(json.dumps(settings).encode())
             self._file.flush()

@@ -25,7 +25,7 @@ _LINES: Final = 200
 FATAL: Final = ("end-worker", "hang", "block")
 """Tasks that break the whole worker process. No worker can prevent that, so they are faults."""
 
-_LOST: Final = "lease ran out"
+_LOST: Final = "worker process .* (ended with|was ended by)|lease ran out"
 
 
 @chaos_task("end-worker", ["thread"], dies_of=_LOST, crashes_max=1)
@@ -85,7 +85,7 @@ async def _exit_if(wanted: bool) -> None:
         sys.exit("enough")
 
 
-@chaos_task("exit-at-once", ["process"], dies_of="(code|status) 3|lease ran out", crashes_max=1)
+@chaos_task("exit-at-once", ["process"], dies_of=f"(code|status) 3|{_LOST}", crashes_max=1)
 def exit_at_once(_text: str) -> None:
     os._exit(3)
 
