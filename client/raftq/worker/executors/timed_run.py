@@ -10,6 +10,7 @@ its retry or the next task with its order key must not overlap with them.
 """
 
 import asyncio
+import logging
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -37,6 +38,7 @@ from raftq.common.started_programs import Program, log_stopped, wait_or_kill
 from raftq.protocol.options import NewTask
 from raftq.worker.executors.thread_bridge import LoopBridge
 
+_log = logging.getLogger(__name__)
 GRACE_SECONDS: Final = 5.0
 """How long code may take to finish after it was interrupted at its time limit."""
 _CANCEL_GRACE_SECONDS: Final = 1.0
@@ -209,7 +211,11 @@ class TimedRun:
             self._error = None  # Its traceback refers to this object.
 
     async def _after_helper_calls(self, failure: RunFailed, limit_seconds: float) -> RunFailed:
-        """Return a failure once the attempt's threads have ended, or else `StillRunning`."""
+        """Return a failure once the attempt's threads have ended, or else `StillRunning`.
+
+        A call that something still awaits is neither interrupted nor a reason for a restart. It may
+        be shared, for example the shielded loading of a model, which a restart would begin again.
+        """
         calls = calls_of(self)
         if calls:
             stopping = asyncio.create_task(self._stop_calls(calls))
@@ -221,8 +227,12 @@ class TimedRun:
                     await stopping
             finally:
                 await cancel_and_wait(stopping)
-        thread = next(filter(None, (call.thread for call in calls)), None)
+        thread = next(filter(None, (call.thread for call in calls if call.is_abandoned)), None)
         if thread is None:
+            if any(call.thread for call in calls):
+                advice = "an asyncio task still awaits the call, so a retry may overlap with it"
+                fields = {**self._run._log_fields, "advice": advice}
+                _log.warning("thread_outlives_attempt", extra=fields)
             return failure
         stuck = StillRunning(failure.text)
         if is_time_limit_failure(failure):
@@ -233,11 +243,7 @@ class TimedRun:
         return stuck
 
     async def _stop_calls(self, calls: Sequence[HelperCall]) -> None:
-        """Give the calls one grace period to finish, and another while they are interrupted.
-
-        A call that something still awaits is not interrupted. It may be that of a shared background
-        task, which would be dead for the life of the process.
-        """
+        """Give the calls one grace period to finish, and another while they are interrupted."""
         programs: list[Program] = []
         interrupt_at = time.monotonic() + self._executor.grace_seconds
         give_up_at = interrupt_at + self._executor.grace_seconds

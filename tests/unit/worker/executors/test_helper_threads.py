@@ -116,7 +116,7 @@ async def test_failure_waits_for_the_thread(route, blocker):
     assert not isinstance(caught.value, StillRunning)
 
 
-@pytest.mark.parametrize("route", EVERY_ROUTE)
+@pytest.mark.parametrize("route", [route for route in EVERY_ROUTE if route.id != "asyncio.wait"])
 @asynchronous
 async def test_thread_that_cannot_be_stopped_is_reported_with_its_traceback(route, blocker):
     async with executing("async", grace=SHORT_GRACE) as executor:
@@ -153,8 +153,13 @@ async def test_python_code_and_subprocesses_are_stopped_without_a_restart(route,
     assert not isinstance(caught.value, StillRunning)
 
 
+async def shielded(function):
+    await asyncio.shield(asyncio.create_task(asyncio.to_thread(function)))
+
+
+@pytest.mark.parametrize("route", [without_cancelling, shielded])
 @asynchronous
-async def test_call_that_a_background_task_awaits_is_not_interrupted():
+async def test_call_that_is_still_awaited_causes_no_interrupt_and_no_restart(route, caplog):
     stop, finished = threading.Event(), []
 
     def poll():
@@ -163,10 +168,14 @@ async def test_call_that_a_background_task_awaits_is_not_interrupted():
         finished.append(True)
 
     async with executing("async", grace=SHORT_GRACE) as executor:
-        with pytest.raises(StillRunning):
-            await start(executor, waiting_in(without_cancelling, poll))[1]
-        stop.set()
+        try:
+            with pytest.raises(RunFailed, match="time limit") as caught:
+                await start(executor, waiting_in(route, poll))[1]
+        finally:
+            stop.set()
         await until(lambda: finished)
+    assert not isinstance(caught.value, StillRunning)
+    assert "thread_outlives_attempt" in caplog.messages
 
 
 @asynchronous
