@@ -6,7 +6,7 @@ leased that task for this loop.
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Callable, Collection, Coroutine, Iterable
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 from uuid import UUID
 
@@ -20,10 +20,10 @@ from raftq.protocol.fields import TaskState
 T = TypeVar("T")
 _Wait: TypeAlias = Callable[[AsyncClient], Coroutine[Any, Any, T]]
 _CHECK_SECONDS: Final = 0.05
-REPLY_SECONDS: Final = 0.5
+_REPLY_SECONDS: Final = 0.5
 """The grace period of any wait. The cluster may have an outcome already, such as a cancellation."""
-OTHER_OUTCOME_SECONDS: Final = 10.0
-"""The grace period of a wait that something else can end: another task, or an earlier feed item."""
+EARLIER_ITEMS_SECONDS: Final = 10.0
+"""The grace period of a feed's reader. Earlier items may still be on their way."""
 
 
 class LoopAttempts(Protocol):
@@ -49,10 +49,13 @@ def blocked_attempts() -> LoopAttempts | None:
 
 def without_deadlock(
     wait: _Wait[T],
-    needed_ids: Callable[[], Collection[bytes]],
-    grace_seconds: float = REPLY_SECONDS,
+    alternatives: Callable[[], Iterable[Iterable[UUID]]],
+    grace_seconds: float = _REPLY_SECONDS,
 ) -> _Wait[T]:
-    """Make a wait raise `ResultTimeout` if this thread's event loop has one of the needed tasks."""
+    """Make a wait raise `ResultTimeout` once it cannot end while this thread's loop is blocked.
+
+    `alternatives` returns groups of tasks. The wait ends when any one group has finished.
+    """
     if (attempts := blocked_attempts()) is None:
         return wait
     attempts.report_finished()
@@ -62,9 +65,10 @@ def without_deadlock(
         waiting = asyncio.create_task(wait(client))
         try:
             while not (await asyncio.wait([waiting], timeout=_CHECK_SECONDS))[0]:
-                stuck = set(attempts.unfinished_ids()).intersection(needed_ids())
-                if stuck and monotonic() >= fails_at:
-                    raise _deadlock(UUID(bytes=min(stuck)))
+                blocked = {UUID(bytes=task_id) for task_id in attempts.unfinished_ids()}
+                stuck = [blocked.intersection(needed) for needed in alternatives()]
+                if stuck and all(stuck) and monotonic() >= fails_at:
+                    raise _deadlock(min(stuck[0]))
             return waiting.result()
         finally:
             await cancel_and_wait(waiting)

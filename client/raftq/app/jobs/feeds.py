@@ -26,7 +26,7 @@ from raftq.app.codecs.pipeline import Codecs
 from raftq.app.errors import ResultTimeout
 from raftq.app.errors.failed_task import failure_of
 from raftq.app.jobs import waiting
-from raftq.app.jobs.blocked_loop import OTHER_OUTCOME_SECONDS, without_deadlock
+from raftq.app.jobs.blocked_loop import EARLIER_ITEMS_SECONDS, without_deadlock
 from raftq.app.jobs.connections import Connections
 from raftq.app.jobs.run_control import waiting_for
 from raftq.app.jobs.timeout_reasons import Situation, explain
@@ -243,7 +243,7 @@ class _FeedReader:
         """Run a read. A task that reads another one's feed lends its slot meanwhile."""
         with waiting_for([self._job.id]):
             return self._job._access.run(
-                without_deadlock(read, lambda: [self._job.id.bytes], OTHER_OUTCOME_SECONDS)
+                without_deadlock(read, lambda: [[self._job.id]], EARLIER_ITEMS_SECONDS)
             )
 
     async def await_(self, read: Callable[[AsyncClient], Awaitable[T]]) -> T:

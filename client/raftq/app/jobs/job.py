@@ -5,7 +5,7 @@ import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeAlias, TypeVar
 from uuid import UUID
@@ -16,12 +16,7 @@ from msgspec import structs
 from raftq._aliases import released_names
 from raftq.app.codecs.pipeline import Codecs, escaped
 from raftq.app.errors.failed_task import failure_of
-from raftq.app.jobs.blocked_loop import (
-    OTHER_OUTCOME_SECONDS,
-    REPLY_SECONDS,
-    blocked_attempts,
-    without_deadlock,
-)
+from raftq.app.jobs.blocked_loop import blocked_attempts, without_deadlock
 from raftq.app.jobs.connections import Connections
 from raftq.app.jobs.feeds import JobFeed
 from raftq.app.jobs.run_control import current_run, waiting_for
@@ -127,6 +122,8 @@ class Job(JobFeed, Generic[R_co]):
         self._app: Final = app
         self._flow_ids: Sequence[UUID] = ()
         """The tasks of the workflow that this job concludes, if any."""
+        self._preceding_ids: Sequence[UUID] = ()
+        """Those that are known to finish before this job has an outcome, unlike callbacks."""
         self._is_debounced = False
         """Whether this job is known to come from a debounced call."""
 
@@ -378,7 +375,7 @@ class Job(JobFeed, Generic[R_co]):
             with waiting_for([self.id]):
                 if blocked_attempts() is not None:
                     wait = partial(self._wait, waiter=waiter)
-                    self._access.run(without_deadlock(wait, self._needed_ids))
+                    self._access.run(without_deadlock(wait, lambda: [self._needed_ids()]))
                 else:
                     self._finished = self._access.run(Inline(waiter.poll_once))
                 if self._finished is None:
@@ -405,9 +402,8 @@ class Job(JobFeed, Generic[R_co]):
         finally:
             await waiter.close()
 
-    def _needed_ids(self) -> list[bytes]:
-        """Return the ids of the tasks that must finish before this job has an outcome."""
-        return [task_id.bytes for task_id in self._flow_ids or [self.id]]
+    def _needed_ids(self) -> Sequence[UUID]:
+        return self._preceding_ids or [self.id]
 
     @property
     def has_ended(self) -> bool:
@@ -459,7 +455,7 @@ class Completing(Generic[R]):
         needs_all: bool = False,
     ) -> None:
         self._access: Final = access
-        self._grace_seconds: Final = REPLY_SECONDS if needs_all else OTHER_OUTCOME_SECONDS
+        self._needs_all: Final = needs_all
         self._ended: list[Job[R]] = []
         self._open: dict[bytes, list[Job[R]]] = {}
         for job in jobs:
@@ -489,12 +485,11 @@ class Completing(Generic[R]):
 
     def _next_blocking(self) -> list[Job[R]]:
         with waiting_for(self._shown()):
-            return self._access.run(
-                without_deadlock(self._next, self._needed_ids, self._grace_seconds)
-            )
+            return self._access.run(without_deadlock(self._next, self._alternatives))
 
-    def _needed_ids(self) -> list[bytes]:
-        return [task_id for job, *_ in self._open.values() for task_id in job._needed_ids()]
+    def _alternatives(self) -> Iterable[Iterable[UUID]]:
+        by_job = [job._needed_ids() for job, *_ in self._open.values()]
+        return [chain.from_iterable(by_job)] if self._needs_all else by_job
 
     async def _anext(self) -> list[Job[R]]:
         with waiting_for(self._shown()):

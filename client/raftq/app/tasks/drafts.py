@@ -94,6 +94,8 @@ class Draft(Generic[R_co]):
     """Whether it is a spread task whose id nobody has seen, so that any group can take it."""
     _is_far = False
     """Whether it is a spread task that starts so late that it should wait in the home group."""
+    _is_callback = False
+    """Whether `on_success` or `on_failure` has added it, so that its workflow does not await it."""
     _callback: "Draft[Any] | None" = None
     """For the internal task of `on_failure`, the call that it carries with a random id."""
     _fixed_options: TaskOptions | None = None

@@ -7,6 +7,7 @@ task.
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import compress
 from typing import Any, Final, Generic, NoReturn, Protocol, TypeVar, Unpack, overload
 from uuid import UUID
 
@@ -169,7 +170,9 @@ class Single(Flow[Job[R_co]]):
 
         def job(made: Mapping[bytes, EnqueuedTask]) -> Job[R_co]:
             end_job = end._job(made.get(end._new_task.id))
-            end_job._flow_ids = [draft.id for draft in built.drafts]
+            end_job._flow_ids = ids = [draft.id for draft in built.drafts]
+            is_awaited = (not draft._is_callback for draft in built.drafts)
+            end_job._preceding_ids = list(compress(ids, is_awaited))
             return end_job
 
         return DraftBatch(built.drafts, job)
@@ -270,6 +273,7 @@ class WithCallback(Single[R_co]):
             last = _failure_trigger(self.app, end, self._callback._draft_for_failure())
         else:
             (last,) = self._callback._build(Predecessors([end._new_task.id])).drafts
+        last._is_callback = True
         return BuiltFlow([*built.drafts, last], built.ends)
 
     def _outline(self, before: Predecessors) -> Outline:

@@ -8,7 +8,7 @@ import pytest
 from tests.support.real_nodes.clusters import wait_until
 
 from raftq import App, Jobs, ResultTimeout, TaskFailed, current
-from raftq.app.jobs import feeds, job
+from raftq.app.jobs import feeds
 from raftq.worker import InProcessWorker
 
 
@@ -78,8 +78,7 @@ DEADLOCKS = {
 
 @pytest.mark.parametrize("wait", DEADLOCKS.values(), ids=DEADLOCKS)
 def test_wait_for_a_task_of_the_same_loop_fails_with_advice(app, wait, monkeypatch):
-    for module in (job, feeds):
-        monkeypatch.setattr(module, "OTHER_OUTCOME_SECONDS", 1.0)
+    monkeypatch.setattr(feeds, "EARLIER_ITEMS_SECONDS", 1.0)
     with pytest.raises(TaskFailed, match="aresult"):
         outcome(app, wait)
 
@@ -103,12 +102,18 @@ def take_first(tasks):
     return next(iter(current().app.as_completed(jobs))).result()
 
 
+def pass_callback(tasks):
+    first = tasks["in_thread"].s().on_success(tasks["on_loop"].s())
+    return (first | tasks["in_thread"].s(1.5).without_results()).enqueue().result()
+
+
 WAITS_THAT_END = {
     "thread": lambda tasks: tasks["in_thread"].enqueue(1.5).result(),
     "in a thread": lambda tasks: asyncio.to_thread(tasks["on_loop"].enqueue(1.5).result),
     "polling": poll,
     "finished": read_finished,
     "first of several": take_first,
+    "callback in a chain": pass_callback,
 }
 
 
