@@ -57,9 +57,9 @@ _SLOW_START_SECONDS: Final = 30.0
 _SAMPLE_SECONDS: Final = 2.0
 _POLL_SECONDS: Final = 0.005
 _EXIT_SECONDS: Final = 2.0
-"""The least time that a child has to exit. One that has run tasks gets the drain time."""
+"""The least time that a child has to exit. One that has finished its tasks gets the drain time."""
 _STOPPING_PER_SLOT_MAX: Final = 8
-"""No child starts while this many per slot are cleaning up, because each of them costs memory."""
+"""Only the newest children, this many per slot, get the drain time, because each costs memory."""
 _FINAL_OUTPUT_SECONDS: Final = 0.2
 """How long a child's last messages may take to arrive after it has exited."""
 _STDOUT: Final = 1
@@ -380,6 +380,8 @@ class ChildProcess:
         if self._is_ready:
             self._is_ready = False
             advice = "its clean-up took too long: shorten its `working` hooks, or raise --drain"
+            if self._was_signalled:
+                advice = "its attempt was interrupted, so its clean-up does not get the drain time"
             fields = {"pid": pid, "seconds": round(seconds, 1), "advice": advice}
             _log.warning("child_process_killed", extra=fields)
 
@@ -427,7 +429,8 @@ class ProcessExecutor(TaskExecutor):
         """The number of lent slots to reclaim. That many releases are skipped."""
         self._idle: list[ChildProcess] = []
         self._busy: set[ChildProcess] = set()
-        self._stopping: set[asyncio.Task[None]] = set()
+        self._stopping: dict[asyncio.Task[None], ChildProcess] = {}
+        """The children that are cleaning up, oldest first."""
         self.started_total = 0
         self._backoff_seconds = 0.0
         self._next_try_at = 0.0  # After a failed start, no child is started before this time.
@@ -499,8 +502,8 @@ class ProcessExecutor(TaskExecutor):
             if not child.has_exited:
                 return child
             self._retire(child)
-        while len(self._stopping) >= _STOPPING_PER_SLOT_MAX * self.size:
-            await asyncio.wait(self._stopping, return_when=asyncio.FIRST_COMPLETED)
+        for oldest in list(self._stopping.values())[: -_STOPPING_PER_SLOT_MAX * self.size]:
+            oldest.clean_up_by = lambda: 0.0
         left = self._next_try_at - time.monotonic()
         if left > 0 and self._startup_error:
             raise ChildStartupFailed(self._startup_error)
@@ -541,9 +544,12 @@ class ProcessExecutor(TaskExecutor):
         return self._backoff_seconds
 
     def _retire(self, child: ChildProcess) -> asyncio.Task[None]:
-        deadline = time.monotonic() + self.clean_up_seconds
-        child.clean_up_by = lambda: min(deadline, self.clean_up_by())
+        """Stop a child. An interrupted one gets no extra time, because the outcome of its attempt
+        waits for the exit, and its hooks may be waiting for the very work that hangs."""
+        if not child.was_interrupted:
+            deadline = time.monotonic() + self.clean_up_seconds
+            child.clean_up_by = lambda: min(deadline, self.clean_up_by())
         task = asyncio.create_task(child.stop(self.grace_seconds))
-        self._stopping.add(task)
-        task.add_done_callback(self._stopping.discard)
+        self._stopping[task] = child
+        task.add_done_callback(self._stopping.pop)
         return task

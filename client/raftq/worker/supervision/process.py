@@ -19,6 +19,7 @@ import msgspec
 
 from raftq.app.application.app import App
 from raftq.app.execution.logs import LogRouting
+from raftq.app.jobs.helper_calls import running_calls
 from raftq.client.consuming.keeper.handle import LeaseKeeper
 from raftq.client.groups import shared_views
 from raftq.common.asyncio_tasks import cancel_and_wait
@@ -32,6 +33,7 @@ from raftq.worker.loop.settings import QueuePlan, WorkerSettings
 from raftq.worker.loop.worker import Worker
 from raftq.worker.supervision import link
 from raftq.worker.supervision.burst import Burst
+from raftq.worker.supervision.exit_internals import exit_without_joining_threads
 from raftq.worker.supervision.recycling import Recycling
 from raftq.worker.supervision.registration import Registration
 from raftq.worker.supervision.validation import check_threads, load_and_validate
@@ -52,6 +54,7 @@ class WorkerRuntime:
     _is_registered: bool
     _has_pending_limits: bool = False
     _signals: int = 0
+    has_stuck_attempts: bool = False
 
     async def run(self) -> int:
         """Run until the worker stops, and return the exit status."""
@@ -106,6 +109,7 @@ class WorkerRuntime:
                 await cancel_and_wait(*background)
                 await registration.close()
                 writer.close()
+                self.has_stuck_attempts = bool(worker._deferred_failures)
         if registration.rejection is not None:
             return report_error(registration.rejection)
         if burst.has_failed:
@@ -213,7 +217,12 @@ def main() -> None:
     is_registered = link.IS_REGISTERED in sys.argv[4:]
     has_pending_limits = link.HAS_PENDING_LIMITS in sys.argv[4:]
     runtime = WorkerRuntime(app, settings, plan, parent, logs, is_registered, has_pending_limits)
-    _exit(asyncio.run(runtime.run()))
+    code = asyncio.run(runtime.run())
+    # The failures are recorded, so a stuck thread of a pool would now overlap with their retries.
+    if runtime.has_stuck_attempts and running_calls:
+        force_exit_soon(code)
+        exit_without_joining_threads(code)
+    _exit(code)
 
 
 if __name__ == "__main__":

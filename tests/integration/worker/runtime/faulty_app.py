@@ -7,7 +7,7 @@ import signal
 import sys
 import threading
 import time
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
 from raftq import App, Hook, RetryLater, current
@@ -100,6 +100,24 @@ def in_child(leaves=""):
         threading.Thread(target=time.sleep, args=[600], name="forgotten").start()
     if leaves == "exit handler":
         atexit.register(lambda: (time.sleep(3), mark("exit-handler")))
+
+
+@app.task(execution="process", timeout="1s", max_attempts=1)
+def hang_in_child():
+    time.sleep(600)
+
+
+def ignore_interrupts():
+    while True:
+        with suppress(BaseException):
+            while True:
+                time.sleep(0.01)
+
+
+@app.task(timeout="200ms", max_attempts=1)
+async def hang_in_thread():
+    atexit.register(mark, "exit-handler")
+    await asyncio.to_thread(ignore_interrupts)
 
 
 @app.task(queue="first")

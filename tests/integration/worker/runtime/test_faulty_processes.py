@@ -101,6 +101,31 @@ def test_replaced_child_cleans_up_while_its_successor_works(worker):
     assert not worker.events("child_process_killed")
 
 
+def test_oldest_child_is_killed_when_too_many_clean_up(worker):
+    worker.environment["FLUSH_SECONDS"] = "600"
+    worker.start(TARGET, "--max-child-tasks", "1", "--children", "1", "--drain", "10m")
+    tasks.app.gather([tasks.in_child.enqueue() for _ in range(10)], "90s")
+    wait_until(lambda: worker.events("child_process_killed"))
+
+
+def test_clean_up_of_an_interrupted_child_does_not_hold_back_its_failure(worker):
+    worker.environment["FLUSH_SECONDS"] = "600"
+    worker.start(TARGET, "--drain", "10m")
+    with pytest.raises(TaskFailed, match="time limit"):
+        tasks.hang_in_child.enqueue().result("60s")
+    assert worker.events("child_process_killed")
+
+
+def test_process_with_a_stuck_thread_exits_without_waiting_for_it(worker):
+    """A process that waits for the thread is ended by force, before its exit handlers run."""
+    worker.start(TARGET)
+    with pytest.raises(TaskFailed, match="time limit"):
+        tasks.hang_in_thread.enqueue().result("60s")
+    assert tasks.query.enqueue().result("60s")
+    assert worker.events("worker_gives_up")
+    assert worker.marks("flushed-worker") and worker.marks("exit-handler")
+
+
 def test_child_that_outlasts_the_drain_time_is_killed_with_a_warning(worker):
     run_child_and_stop(worker, "--drain", "3s", flush_seconds=600)
     assert worker.wait() == 0 and worker.marks("flushed-worker")
