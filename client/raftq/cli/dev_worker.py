@@ -48,9 +48,9 @@ class DevWorker:
 
     def check(self) -> None:
         """Exit with an error if the App cannot be imported or belongs to another cluster."""
-        command = [*module_command(__name__, safe_path=True), self.target]
-        if self.is_debugged:
+        if self.is_debugged:  # The worker checks its App itself.
             return
+        command = [*module_command(__name__, safe_path=True), self.target]
         if subprocess.run(command, env=self._environment, stdout=subprocess.DEVNULL).returncode:
             raise typer.Exit(output.EXIT_USAGE)
 
@@ -71,7 +71,8 @@ class DevWorker:
         """Report once that the worker has exited. The cluster keeps running, with its tasks."""
         if self._process is not None and (status := self._process.poll()) is not None:
             self._process = None
-            advice = f"start another with `raftq worker {self.target}`"
+            flag = " --debug" if self.is_debugged else ""
+            advice = f"start another with `raftq worker {self.target}{flag}`"
             output.notify(f"the worker exited with status {status}; {advice}")
 
     def stop(self) -> None:

@@ -62,10 +62,12 @@ class InProcessWorker:
         require_posix("`InProcessWorker`")
         from raftq.worker.loop.settings import WorkerSettings, parse_queue
 
+        names = strings("queues", queues)
+        _check_types(app, names)
         self._app = app
         self._settings: Final = WorkerSettings(
             target="in-process",
-            queues=[parse_queue(text) for text in strings("queues", queues)],
+            queues=[parse_queue(text) for text in names],
             concurrency=concurrency,
             lease_seconds=seconds(lease),
             drain_seconds=seconds(drain_timeout),
@@ -116,6 +118,8 @@ class InProcessWorker:
 
         if self._runtime is not None:
             raise InvalidRequest("this worker is running already; enter it only once at a time")
+        if not self._app.tasks:
+            raise InvalidRequest("the App has no tasks; define them before you start its worker")
         self._runtime = EmbeddedRuntime(self._app, self._settings)
         return self._runtime
 
@@ -133,3 +137,11 @@ class InProcessWorker:
 
     async def _aabandon(self) -> None:
         await asyncio.to_thread(self._abandon)
+
+
+def _check_types(app: object, queues: Sequence[object]) -> None:
+    if not isinstance(app, App):
+        raise InvalidRequest(f"app is {app!r}; expected the App itself, so import it first")
+    for queue in queues:
+        if not isinstance(queue, str):
+            raise InvalidRequest(f"queues contains {queue!r}; expected names, such as 'mail'")

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Final
+from weakref import WeakSet
 
 from raftq.app.application.app import App
 from raftq.app.execution.logs import LogRouting, completing_own_records
@@ -25,6 +26,7 @@ from raftq.worker.supervision.validation import check_threads, validate
 _log = logging.getLogger(__name__)
 _JOIN_SECONDS: Final = link.EXTRA_SECONDS
 """How long a worker that was abandoned may take to stop. A hook may hang."""
+_runtimes: Final = WeakSet["EmbeddedRuntime"]()
 
 
 class EmbeddedRuntime:
@@ -46,6 +48,8 @@ class EmbeddedRuntime:
             future.set_running_or_notify_cancel()  # A cancelled waiter must not cancel it.
         self._running = Future[tuple[asyncio.AbstractEventLoop, Worker]]()
         self._thread = threading.Thread(target=self._work, name="raftq-worker", daemon=True)
+        self._warn_of_earlier_worker()
+        _runtimes.add(self)
         keep_running_at_breakpoints(self._thread)  # It extends the leases.
         self._thread.start()
 
@@ -122,6 +126,18 @@ class EmbeddedRuntime:
     async def _report_start(self, registration: Registration) -> None:
         await registration.has_tried.wait()
         self.started.set_result(None)
+
+    def _warn_of_earlier_worker(self) -> None:
+        """A notebook cell that is run again creates a new App, and leaves the old one's worker."""
+        for other in list(_runtimes):
+            is_rival = other._app is not self._app and other._app.addresses == self._app.addresses
+            shared = sorted(set(other._plan.queues) & set(self._plan.queues))
+            if is_rival and shared and other.is_working:
+                _log.warning(
+                    "another_worker_in_this_process: it serves %s for another App, whose code may "
+                    "be out of date; exit its block or close its ExitStack",
+                    ", ".join(shared),
+                )
 
     def _warn_of_process_tasks(self) -> None:
         served = [task for task in self._app.tasks.values() if task.queue in self._plan.queues]

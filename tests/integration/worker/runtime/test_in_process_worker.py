@@ -205,6 +205,25 @@ def test_worker_that_stops_by_itself_shows_it_and_raises_at_the_exit(cluster, qu
         wait_until(lambda: not worker.is_running)
 
 
+def test_arguments_of_the_wrong_type_are_rejected(app):
+    with pytest.raises(InvalidRequest, match="App itself"):
+        InProcessWorker("mail:app")
+    with pytest.raises(InvalidRequest, match="expected names"):
+        InProcessWorker(app, [app.task(name="noop")(lambda: None)])
+
+
+def test_second_app_on_the_same_queue_causes_a_warning(app, cluster, queue, caplog):
+    with App(cluster.addresses) as newer:
+        for version in (app, newer):
+            version.task(name="noop", queue=queue)(lambda: None)
+        with InProcessWorker(app), InProcessWorker(app), InProcessWorker(newer, "other"):
+            assert "another_worker_in_this_process" not in caplog.text
+        with InProcessWorker(newer):
+            assert "another_worker_in_this_process" not in caplog.text
+            with InProcessWorker(app):
+                assert "another_worker_in_this_process" in caplog.text
+
+
 def test_entry_raises_what_cannot_work(app, queue, monkeypatch):
     with pytest.raises(InvalidRequest, match="no tasks"), InProcessWorker(app):
         pass
