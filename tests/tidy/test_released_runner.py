@@ -64,6 +64,10 @@ moves.install({"raftq.old": "raftq.common"}, {"raftq.common.paths": {"left": "os
 import os, raftq.old.paths, raftq.common.paths
 assert raftq.old.paths is raftq.common.paths and raftq.old.paths.left is os.getpid
 assert not hasattr(raftq.old.paths, "other")
+original, raftq.old.paths.left = os.getpid, print
+assert os.getpid is print
+del raftq.old.paths.left
+assert os.getpid is original
 """
     ended = python(tmp_path, "-c", program)
     assert ended.returncode == 0, ended.stderr

@@ -7,14 +7,19 @@ This imports nothing from raftq in advance, since some tests check what a progra
 import sys
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import ModuleType
 
 MODULES = {}
 """Maps an old module to its new path. A package's entry also covers its submodules."""
 
 NAMES = {
     "raftq.cli.backup_download": {"OutOfSpace": None},
+    "raftq.worker.supervision.process": {
+        name: f"raftq.worker.supervision.registration:{name}"
+        for name in ("declare", "declare_once", "left_over", "sync_limits", "sync_schedules")
+    },
 }
-"""For a module of today, maps each name that has left it to "module:name".
+"""For a module of today, maps each name that has left it to "module:name". Patches go there too.
 
 None stands for a deleted name. It can be imported, so only the tests that use it fail.
 """
@@ -64,7 +69,22 @@ class _WithOldNames(SourceFileLoader):
             path, _, new_name = names[name].partition(":")
             return getattr(import_module(path), new_name)
 
-        module.__getattr__ = find
+        patches = {}
+
+        class Forwarding(ModuleType):
+            def __setattr__(self, name, value):
+                if not names.get(name):
+                    return super().__setattr__(name, value)
+                path, _, new_name = names[name].partition(":")
+                new_module = import_module(path)
+                patches.setdefault(name, (new_module, new_name, getattr(new_module, new_name)))
+                return setattr(new_module, new_name, value)
+
+            def __delattr__(self, name):
+                """pytest undoes a patch in this way, because the module did not have the name."""
+                return setattr(*patches.pop(name)) if name in patches else super().__delattr__(name)
+
+        module.__getattr__, module.__class__ = find, Forwarding
 
 
 class Deleted(Exception):
