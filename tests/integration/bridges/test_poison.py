@@ -31,11 +31,27 @@ def in_process(number: int) -> None:
     work(number, os.getppid())
 """
 _DRAMATIQ = """
-import dramatiq
+import dramatiq, logging, threading
 from raftq.dramatiq import RaftqBroker
 dramatiq.set_broker(RaftqBroker("{url}?lease=1s"))
-task = dramatiq.actor(work)
-other = dramatiq.actor(work, actor_name="other", queue_name="other")
+
+# Dramatiq runs tasks before it sets the multiprocessing.Event that reports its start. A kill during
+# that call leaves the event's lock held, and the main process then waits for it for ever.
+booted = threading.Event()
+
+class BootWatcher(logging.Handler):
+    def emit(self, record):
+        if "ready for action" in record.getMessage():
+            booted.set()
+
+logging.getLogger("dramatiq").addHandler(BootWatcher())
+
+def work_after_boot(number):
+    booted.wait()
+    work(number)
+
+task = dramatiq.actor(work_after_boot)
+other = dramatiq.actor(work_after_boot, actor_name="other", queue_name="other")
 """
 _CELERY = """
 from celery import Celery
