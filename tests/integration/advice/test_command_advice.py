@@ -15,7 +15,7 @@ from raftq.protocol.stacks import HANGING_MS, ReportStacks, SampledAttempt, Shar
 from raftq.server.admission import memory_advice
 from raftq.server.monitoring.findings import long_attempts
 from raftq.server.presence.workers import ReportedStacks
-from raftq.worker.supervision.process import _declare_app
+from raftq.worker.supervision.registration import _declare_app
 
 
 def rejection(shop, request, *args, **kwargs):

@@ -30,13 +30,17 @@ def cluster(tmp_path_factory):
 
 @pages(lambda page: page.programs)
 def test_programs_print_the_documented_output(cluster, tmp_path, monkeypatch, page):
-    """The page's first file has the App, which a worker serves while the programs run in order."""
+    """The page's first file has the App, which a worker serves while the programs run in order.
+
+    The programs of a page without files start their own workers.
+    """
     monkeypatch.setitem(ENVIRONMENT, "TASK_KEYS", Encrypt.new_key())
     page.save_files(tmp_path)
-    module = next(iter(page.files)).removesuffix(".py")
+    modules = [name.removesuffix(".py") for name in page.files]
     worker = WorkerCommand(tmp_path, cluster.addresses)
     try:
-        worker.start_and_wait(f"{module}:app", "--lease", "3s")
+        if modules:
+            worker.start_and_wait(f"{modules[0]}:app", "--lease", "3s")
         for program in page.programs:
             result = Program.run(
                 [*STRICT_PYTHON, "-c", program],
@@ -48,8 +52,9 @@ def test_programs_print_the_documented_output(cluster, tmp_path, monkeypatch, pa
             )
             assert (result.returncode, problems(result.stderr)) == (0, ""), program
             assert result.stdout.splitlines() == documented_output(program), program
-        worker.send(signal.SIGTERM)
-        assert worker.wait() == 0
+        if modules:
+            worker.send(signal.SIGTERM)
+            assert worker.wait() == 0
     finally:
         worker.end()
 

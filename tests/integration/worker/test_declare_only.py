@@ -5,7 +5,7 @@ import asyncio
 from raftq import App
 from raftq.codecs import Encrypt
 from raftq.local_cluster import LocalCluster
-from raftq.worker.supervision.process import declare_once
+from raftq.worker.supervision.registration import declare_once
 
 
 def test_arguments_of_a_declared_schedule_are_encrypted(tmp_path):

@@ -36,7 +36,7 @@ from raftq.protocol.history import AttemptReport
 from raftq.protocol.options import NewTask
 from raftq.protocol.steps import FailedStep
 from raftq.testing import LocalCluster
-from raftq.worker import Run, Worker
+from raftq.worker import InProcessWorker, Run, Worker
 from raftq.worker.loop.slots import BatchQueue
 
 pytestmark = pytest.mark.slow
@@ -301,6 +301,7 @@ CASES = {
     "Encrypt(keys)": (["a" * 32, "b" * 32], lambda w, x: len(Encrypt(x)._keys)),
     "Encrypt.verbatim(keys)": (["a" * 32, "b" * 32], lambda w, x: len(Encrypt.verbatim(x))),
     "Group(members)": (signatures, lambda w, x: raftq.Group(x, w.app).enqueue()),
+    "InProcessWorker(queues)": (NAMES, lambda w, x: InProcessWorker(w.app, x)._settings.queues),
     "LocalCluster(program)": (NAMES, lambda w, x: LocalCluster(Path(), 1, 1, program=x).program),
     "RaftqBroker(middleware)": (
         [dramatiq.Middleware()],
