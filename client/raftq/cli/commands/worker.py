@@ -186,7 +186,7 @@ def worker(
     if debug and needs_supervisor:
         problem = "--debug runs a single process, and does not replace it"
         output.abort(problem, "omit --processes, --reload and the --max-process options")
-    if debug and health_file is not None:  # It is no error, because a variable may have set it.
+    if debug and health_file is not None:  # Only warn: RAFTQ_HEALTH_FILE may have set it.
         output.notify("raftq: --debug has no supervisor, so the health file is not written")
     queues = [parse_queue(text) for text in _listed(queue)]
     settings = WorkerSettings(

@@ -159,6 +159,8 @@ class ChildProcess:
         """When the wait for the process's exit began."""
         self.clean_up_by: Callable[[], float] = lambda: 0.0
         """Returns the time at which a stopping child is killed, if it had started."""
+        self.is_surplus = False
+        """Whether so many newer children are cleaning up that this one gets no extra time."""
         self._startup_error: str | None = None
         """Why the child cannot import the App."""
         self.has_exited = False
@@ -369,7 +371,8 @@ class ChildProcess:
     async def _wait_or_kill(self, process: "subprocess.Popen[bytes]") -> int:
         self._stopped_at = stopped_at = self._stopped_at or time.monotonic()
         while (code := process.poll()) is None:
-            kill_at = max(stopped_at + _EXIT_SECONDS, self.clean_up_by() if self._is_ready else 0)
+            has_extra_time = self._is_ready and not self.is_surplus
+            kill_at = max(stopped_at + _EXIT_SECONDS, self.clean_up_by() if has_extra_time else 0)
             if (now := time.monotonic()) > kill_at:
                 self._log_kill(process.pid, now - stopped_at)
                 self.force_stop()
@@ -382,6 +385,9 @@ class ChildProcess:
             advice = "its clean-up took too long: shorten its `working` hooks, or raise --drain"
             if self._was_signalled:
                 advice = "its attempt was interrupted, so its clean-up does not get the drain time"
+            elif self.is_surplus:
+                advice = "too many children are cleaning up: shorten their `working` hooks, or "
+                advice += "raise --max-child-tasks or --max-child-memory"
             fields = {"pid": pid, "seconds": round(seconds, 1), "advice": advice}
             _log.warning("child_process_killed", extra=fields)
 
@@ -503,7 +509,7 @@ class ProcessExecutor(TaskExecutor):
                 return child
             self._retire(child)
         for oldest in list(self._stopping.values())[: -_STOPPING_PER_SLOT_MAX * self.size]:
-            oldest.clean_up_by = lambda: 0.0
+            oldest.is_surplus = True
         left = self._next_try_at - time.monotonic()
         if left > 0 and self._startup_error:
             raise ChildStartupFailed(self._startup_error)

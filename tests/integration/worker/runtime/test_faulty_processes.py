@@ -106,6 +106,7 @@ def test_oldest_child_is_killed_when_too_many_clean_up(worker):
     worker.start(TARGET, "--max-child-tasks", "1", "--children", "1", "--drain", "10m")
     tasks.app.gather([tasks.in_child.enqueue() for _ in range(10)], "90s")
     wait_until(lambda: worker.events("child_process_killed"))
+    assert "--max-child-tasks" in worker.events("child_process_killed")[0]["advice"]
 
 
 def test_clean_up_of_an_interrupted_child_does_not_hold_back_its_failure(worker):
