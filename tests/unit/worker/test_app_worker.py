@@ -12,6 +12,7 @@ from tests.support.apps import worker_tasks as tasks
 from tests.support.asyncs import asynchronous, until, within
 from tests.support.fakes.fake_node import FakeCluster, Received
 from tests.unit.worker.fake_queue import FakeQueue
+from tests.unit.worker.observing import manual_clock
 
 from raftq.app.execution.outcomes import RunCrashed
 from raftq.app.hooks import Failure
@@ -21,6 +22,7 @@ from raftq.protocol.commands import Confirm, Requeue
 from raftq.protocol.errors import UnknownMethod
 from raftq.protocol.requeue_reason import from_progress
 from raftq.worker import App, Context, DoNotRetry, Hook, RetryLater, current
+from raftq.worker.executors import processes
 from raftq.worker.executors.processes import ProcessExecutor
 from raftq.worker.loop.app_worker import AppWorker
 from raftq.worker.loop.settings import WorkerSettings, plan_queues
@@ -73,6 +75,29 @@ async def test_unknown_task_is_requeued_with_a_delay_and_uses_no_attempt() -> No
     reasons = [from_progress(each) for each in queue.progress]
     assert any("unexpected keyword argument 'currency'" in each for each in reasons)
     assert any("does another program use this queue?" in each for each in reasons)
+
+
+@asynchronous
+async def test_task_that_meets_an_earlier_import_error_waits_only_for_the_next_try(monkeypatch):
+    manual_clock(monkeypatch, processes)
+    broken = structs.replace(SETTINGS, target="tests.support.no_such:app")
+    queue = FakeQueue([tasks.echo_in_process.payload((n,), {}, {}) for n in range(2)])
+    async with working(queue, settings=broken) as (cluster, _):
+        await until(lambda: len(queue.requeued) == 2)
+        calls = [each for each in cluster.calls if isinstance(each, Requeue)]
+    # The first task has tried to start a child, and the second falls into the backoff.
+    assert sorted(item.delay_ms for call in calls for item in call.items) == [1_000, 10_000]
+    assert queue.failed == {}
+    assert [("no_such" in from_progress(each)) for each in queue.progress] == [True, True]
+
+
+@asynchronous
+async def test_task_is_dead_with_the_reason_if_no_child_can_import_the_app_for_too_long():
+    broken = structs.replace(SETTINGS, target="tests.support.no_such:app", unread_seconds=0)
+    queue = FakeQueue([tasks.echo_in_process.payload((n,), {}, {}) for n in range(2)])
+    async with working(queue, settings=broken):
+        await until(lambda: len(queue.failed) == 2)
+    assert all("no_such" in reason for reason in queue.failed.values())
 
 
 @asynchronous

@@ -49,7 +49,14 @@ class LeaseEnded(Exception):
 
 class ChildStartupFailed(Exception):
     """No child process can import the App, so the attempt never started. A newer worker may
-    succeed."""
+    succeed.
+
+    If the error is that of an earlier child, `retry_seconds` is the time until the next try.
+    """
+
+    def __init__(self, *args: object, retry_seconds: float | None = None) -> None:
+        super().__init__(*args)
+        self.retry_seconds: Final = retry_seconds
 
 
 class RequeueTask(Exception):

@@ -512,7 +512,7 @@ class ProcessExecutor(TaskExecutor):
             oldest.is_surplus = True
         left = self._next_try_at - time.monotonic()
         if left > 0 and self._startup_error:
-            raise ChildStartupFailed(self._startup_error)
+            raise ChildStartupFailed(self._startup_error, retry_seconds=left)
         if left > 0:
             raise RequeueTask(
                 "child processes cannot be started at the moment", left, is_known=True

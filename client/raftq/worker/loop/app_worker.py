@@ -226,7 +226,8 @@ class AppWorker:
             if len(self._first_seen_at) > _UNREADABLE_TRACKED_MAX:
                 del self._first_seen_at[next(iter(self._first_seen_at))]
             await self._record_reason(run, readable_reason(self._app._codecs, error))
-        return RequeueTask(str(error), UNREADABLE_DELAY_SECONDS, is_known)
+        delay = error.retry_seconds if isinstance(error, ChildStartupFailed) else None
+        return RequeueTask(str(error), delay or UNREADABLE_DELAY_SECONDS, is_known)
 
     async def _record_reason(self, run: Run, reason: str) -> None:
         try:
