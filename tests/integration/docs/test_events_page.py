@@ -87,9 +87,9 @@ def test_the_table_of_limits_has_the_real_values() -> None:
 
 
 def test_the_http_stream_starts_with_a_position_and_sends_json(cluster: LocalCluster) -> None:
-    with Client(cluster.addresses) as client:
+    with Client(cluster.addresses) as client, client.events(queue="sse") as events:
         task = client.enqueue("sse", b"x")
-        index = client.last_index
+        index = next(events).index
     url = f"http://{cluster.nodes[0].http}/v1/events?queue=sse&position={index - 1}"
     with urlopen(url, timeout=20) as response:
         *head, data = [response.readline().decode().strip() for _ in range(5)]

@@ -95,17 +95,15 @@ def test_each_transition_is_seen_once_and_in_order_though_the_leader_is_killed(
 
 def test_every_node_emits_the_same_events_at_the_same_positions(cluster: LocalCluster) -> None:
     queue = f"q-{uuid4().hex}"
-    with Client(cluster.addresses) as client:
+    with Client(cluster.addresses) as client, client.events(queue=queue, timeout=40) as events:
+        begins = events.position.log_index
         client.enqueue_many(queue, [b"x"] * 20)
-        begins = client.last_index - 1
         for lease in client.lease(queue, worker="w", count=20):
             client.ack(lease.token)
-        wanted = client.last_index
-    streams: list[list[TaskEvent]] = []
+        seen = [next(events) for _ in range(60)]
+        assert seen[-1].index == client.last_index
     for node in cluster.nodes:
-        streams.append(followed(node, queue, begins, 60))
-        assert streams[-1][-1].index == wanted
-    assert streams[0] == streams[1] == streams[2]
+        assert followed(node, queue, begins, 60) == seen
 
 
 def followed(node: NodeProcess, queue: str, after_index: int, count: int) -> list[TaskEvent]:
@@ -133,13 +131,15 @@ def test_a_subscriber_leaves_a_node_that_hangs(cluster: LocalCluster) -> None:
 
 def test_restarted_node_serves_the_events_in_its_log(cluster: LocalCluster) -> None:
     queue = f"q-{uuid4().hex}"
-    with Client(cluster.addresses) as client:
-        client.enqueue(queue, b"x", timeout=40)
-        begins = client.last_index - 1
+    with Client(cluster.addresses) as client, client.events(queue=queue, timeout=40) as events:
+        # After a retry, `last_index` is that of a later entry than the one that created the task.
+        begins = events.position.log_index
+        task = client.enqueue(queue, b"x", timeout=40)
+        event = next(events)
+    assert (event.task_id, event.state) == (task.id, READY)
     cluster.kill_all()
     for node in cluster.nodes:
         node.start()
     cluster.wait_ready(60)
     for node in cluster.nodes:
-        (event,) = followed(node, queue, begins, 1)
-        assert (event.index, event.state) == (begins + 1, READY)
+        assert followed(node, queue, begins, 1) == [event]
