@@ -55,8 +55,8 @@ NOTES: Final = {
     "POST /v1/sweeps": "Repeat the request with `after` set to `next_after`, and with the `until` "
     "of the response, until `next_after` is null.",
     "POST /v1/queues/{queue}/purge": "It is paginated like `POST /v1/sweeps`.",
-    "POST /v1/queues/{queue}/leases": "Each lease has a fencing token, which grows across all "
-    "leases of the cluster.",
+    "POST /v1/queues/{queue}/leases": "Each lease has a fencing token, which grows across the "
+    "leases of one Raft group, and so of one task.",
     "POST /v1/leases/{token}/fail": "The state in the response is `ready` or `scheduled` if the "
     "task will be retried, and `dead` otherwise.",
     "POST /v1/leases/{token}/requeue": "This does not use up an attempt.",

@@ -24,7 +24,7 @@ MemberId: TypeAlias = Annotated[str, Meta(pattern=NAME_PATTERN)]
 PeerAddress: TypeAlias = Annotated[str, Meta(min_length=3, max_length=260)]
 ClusterId: TypeAlias = Annotated[str, Meta(pattern=NAME_PATTERN)]
 Token: TypeAlias = Annotated[int, Meta(ge=1, le=limits.TOKEN_MAX)]
-"""A fencing token, which increases across all leases of the cluster."""
+"""A fencing token, which increases across the leases of one Raft group, and so of one task."""
 LeaseMs: TypeAlias = Annotated[int, Meta(ge=limits.LEASE_MS_MIN, le=limits.LEASE_MS_MAX)]
 DelayMs: TypeAlias = Annotated[int, Meta(ge=0, le=limits.DELAY_MS_MAX)]
 Priority: TypeAlias = Annotated[int, Meta(ge=0, le=limits.PRIORITY_MAX)]

@@ -70,7 +70,8 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
     """The number of this attempt, from 1. It includes crashed attempts, but not requeued ones.
     The count restarts after each durable step."""
     token: int
-    """The fencing token. Pass it to stores that can reject a smaller one."""
+    """The fencing token, with which a store can reject the writes of a stale attempt. Compare it
+    only with tokens of the same task or Raft group."""
     if TYPE_CHECKING:
         _control: RunControl
     else:

@@ -18,7 +18,7 @@ class DurableOperation(Struct, eq=False):
     name: str
     note: Note
     token: int
-    """The fencing token of the run that called it."""
+    """The fencing token of the run that called it, comparable within one task or Raft group."""
     outer: "DurableOperation | None"
     """The step whose function called it."""
     record: StepRecord | None

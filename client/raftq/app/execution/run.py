@@ -71,7 +71,8 @@ class Run:
     Attributes:
         task_id: The 16 bytes of the task's UUID.
         queue: The queue from which the task was leased.
-        token: The fencing token. Pass it to stores that can reject a smaller one.
+        token: The fencing token, with which a store can reject the writes of a stale attempt.
+            Compare it only with tokens of the same task or Raft group.
         attempt: The number of this attempt, counted from 1.
         payload: The bytes that the producer enqueued.
         lost: Set when the lease is lost. The handler is then cancelled, and its outcome is not

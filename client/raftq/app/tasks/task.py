@@ -100,7 +100,7 @@ class BatchItem(Struct, frozen=True):
     task_id: UUID
     attempt: int
     token: int
-    """The item's fencing token."""
+    """The item's fencing token. Compare it only with tokens of the same task or Raft group."""
     headers: Mapping[str, str]
 
     @property
