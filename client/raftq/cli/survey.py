@@ -256,8 +256,8 @@ def best_leader(group: GroupReport, reports: Iterable[GroupReport]) -> str | Non
 
 
 def in_group(finding: Finding, number: int) -> Finding:
-    """Name the group in a finding, and in the `raftq cluster` commands of its advice."""
-    advice = re.sub(r"(`raftq cluster [^`]*)`", rf"\1 --group {number}`", finding.advice)
+    """Name the group in a finding, and in the `cluster` and `quota` commands of its advice."""
+    advice = re.sub(r"(`raftq (?:cluster|quota) [^`]*)`", rf"\1 --group {number}`", finding.advice)
     prefix = f"group {number}: "
     return structs.replace(finding, text=prefix + finding.text.removeprefix(prefix), advice=advice)
 

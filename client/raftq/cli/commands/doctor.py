@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from raftq.cli import output, terminal, times
 from raftq.cli.options import CommonOptions
+from raftq.cli.reached_quotas import QUOTA_REACHED, quota_findings
 from raftq.cli.survey import (
     UNAVAILABLE,
     GroupReport,
@@ -46,8 +47,9 @@ async def doctor(client: AsyncClient, common: CommonOptions) -> None:
             await client.cluster()  # The handshake reports whether there are other groups.
     groups = 1
     if client._directory.has_groups:
-        if not leader:
-            findings[:] = [replace(x, text=f"home group: {x.text}") for x in findings]
+        for index, finding in enumerate(findings):
+            if not leader or finding.code == QUOTA_REACHED:  # The other groups are not affected.
+                findings[index] = replace(finding, text=f"home group: {finding.text}")
         groups = await _check_groups(client, common.address, seconds(common.timeout), home)
     is_well = leader is not None and all(finding.is_note for finding in findings)
     if common.as_json:
@@ -95,10 +97,11 @@ async def _check_groups(client: AsyncClient, address: str, timeout: float, home:
 
 async def _work_findings(client: AsyncClient) -> list[Finding]:
     try:
-        findings = [x for queue in await client.queues() for x in _queue_findings(queue)]
+        queues = await client.queues()
     except RaftqError as error:
         return [Finding(error.code, f"cannot list the queues: {error}", "")]
-    return findings + await _task_findings(client)
+    findings = [finding for queue in queues for finding in _queue_findings(queue)]
+    return findings + await quota_findings(client, queues) + await _task_findings(client)
 
 
 async def _task_findings(client: AsyncClient) -> list[Finding]:
