@@ -21,7 +21,7 @@ from tests.peers.record import Record
 from tests.peers.tables import MISSING, machine_line, markdown, page_tables
 
 from raftq.selftest.bench.report import short
-from raftq.selftest.bench.results import BenchRecord, Figure, read_record
+from raftq.selftest.bench.results import RATE_TO_SEPARATE, BenchRecord, Figure, read_record
 from raftq.selftest.bench.scaling import CHARTS
 from raftq.selftest.bench.task_memory import KEY_KINDS
 
@@ -36,7 +36,8 @@ RUNS: Final = {
     "task_memory": "--case task-memory --nodes 1 --rounds 1",
     "history": "--case history --case history-cost --seconds 1 --rounds 1",
     "feeds": "--case feeds --tasks 300",
-    "groups": "--case groups-batching --rounds 2",
+    "groups": "--case groups-throughput",
+    "groups_cost": "--case groups-batching --rounds 2",
     "curves": " ".join(f"--case {chart.name}" for chart in CHARTS) + " --seconds 1 --rounds 1",
 }
 """The arguments of `raftq bench` for each saved run."""
@@ -81,6 +82,15 @@ _ROWS: Final = {
         "p50 of an enqueue, relative to idle": ("feeds", "enqueue, relative to idle"),
     },
     "groups": {
+        f"{load}, {RATE_TO_SEPARATE}": ("groups-throughput", f"{load}: {RATE_TO_SEPARATE}")
+        for load in (
+            "1 group, batches",
+            "2 groups, batches",
+            "4 groups, batches",
+            "4 groups, single calls",
+        )
+    },
+    "groups_cost": {
         "nodes' CPU for a light load in 4 groups, relative to 1": (
             "groups-batching",
             "4 groups: CPU per task, nodes, relative to 1 group",

@@ -1,6 +1,7 @@
 """`raftq bench` on real clusters: every case runs and reports its figures. No timing is checked."""
 
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -13,7 +14,7 @@ from typing import Any
 
 import pytest
 from tests.support.benchmarks.bench_program import bench_inside
-from tests.support.processes import children_of, exists
+from tests.support.processes import children_of, command_line, descendants, exists, is_running
 from tests.support.real_nodes.clusters import raftq_inside, start_raftq, wait_until
 
 from raftq.client import AsyncClient, LeasedTask
@@ -49,6 +50,11 @@ GROUP_CPU = {
     *(f"{groups}: {what}" for groups in GROUPS for what in (*GROUP_COSTS, *GROUP_LOAD)),
     *(f"2 groups: {what}, relative to 1 group" for what in GROUP_COSTS),
 }
+COMPARED_LOADS = ("2 groups, batches", "2 groups, single calls")
+SIDE_FIGURES = (
+    *("life cycles", "CPU of the busiest node", "CPU of the least busy node"),
+    *("CPU of the workers and producers", "a producer waiting for a CPU"),
+)
 FIGURES = {
     "enqueue-1": TIMED_RATES,
     "enqueue-128": TIMED_RATES,
@@ -88,12 +94,12 @@ FIGURES = {
         *("single enqueue, p50", "its time, relative to no history"),
     },
     "groups-throughput": {
-        "2 groups: relative to linear",
-        *(f"{groups}: callers waiting for a CPU" for groups in GROUPS),
+        *(f"{load}: relative to separate clusters" for load in COMPARED_LOADS),
         *(
-            f"{groups}: {what}"
-            for groups in GROUPS
-            for what in ("life cycles", "CPU of a group's busiest node", "elections", *GROUP_LOAD)
+            f"{load}, {side}: {what}"
+            for load in COMPARED_LOADS
+            for side in ("joined", "separate")
+            for what in SIDE_FIGURES
         ),
     },
     "groups-cpu": {f"{load}, {what}" for load in ("single tasks", "batches") for what in GROUP_CPU},
@@ -154,8 +160,8 @@ SMALLER = {
     "history._PAIRS": 1,
     "history._READS": 10,
     "groups.GROUP_COUNTS": (1, 2),
-    "groups.CALLERS": 16,
-    "groups.CORE_SHARE": 0.5,
+    "groups_throughput.LOADS_BY_GROUP_COUNT": {2: ("batches", "single calls")},
+    "groups_throughput.CORE_SHARE": 0.5,
 }
 
 
@@ -263,6 +269,31 @@ def test_interrupted_run_stops_its_nodes_and_removes_their_data(tmp_path: Path) 
     _, stderr = process.communicate(timeout=60)
     assert (process.returncode, stderr.splitlines()[-1]) == (130, "interrupted")
     assert [each for each in nodes if exists(each)] == []
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("victim", "status", "message"),
+    [("benchmark", 130, "interrupted"), ("producer", 1, "a producer exited")],
+)
+def test_comparison_of_groups_that_ends_early_leaves_no_process(
+    victim: str, status: int, message: str, tmp_path: Path
+) -> None:
+    words = ("bench", "--case", "groups-throughput", "--nodes", "1", "--seconds", "2")
+    process = start_raftq(*words, "--folder", str(tmp_path))
+
+    def children_running(module: str) -> list[int]:
+        return [pid for pid in children_of(process.pid) if f"-m {module} " in command_line(pid)]
+
+    wait_until(lambda: children_running("raftq.selftest.bench.throttle"), 60)
+    started = descendants(process.pid)
+    producer = children_running("raftq.selftest.bench.groups_app")[0]
+    os.kill(process.pid if victim == "benchmark" else producer, signal.SIGTERM)
+    _, stderr = process.communicate(timeout=60)
+    assert process.returncode == status and message in stderr.splitlines()[-1]
+    assert "Traceback" not in stderr
+    wait_until(lambda: not any(map(is_running, started)))
     assert list(tmp_path.iterdir()) == []
 
 
@@ -499,7 +530,7 @@ def test_group_that_times_out_is_reported_without_a_traceback(tmp_path, monkeypa
         raise CommitTimeout("n1 did not answer in time")
 
     monkeypatch.setattr("raftq.selftest.bench.groups.spread_load", time_out)
-    options = ("--case", "groups-throughput", "--nodes", "1", "--folder", str(tmp_path))
+    options = ("--case", "groups-cpu", "--nodes", "1", "--folder", str(tmp_path))
     ended = bench_inside(*TINY, *options)
     assert ended.code == 1
     assert "n1 did not answer in time; this machine may be too slow" in ended.err

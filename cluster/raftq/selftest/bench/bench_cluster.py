@@ -6,7 +6,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from multiprocessing.connection import wait
 from pathlib import Path
@@ -156,10 +156,9 @@ class BenchCluster:
     def perform(self, *loads: LoadSpec) -> Performance:
         """Run the loads concurrently, each in its own process."""
         leader = self.cluster.wait_leader()
-        with self._started(loads) as started:
+        with self.connected_loads([(self.cluster.addresses, load) for load in loads]) as started:
             before = self.cpu_of_nodes()
-            for process in started:
-                print("go", file=process.stdin, flush=True)
+            begin_loads(started)
             outcomes = [_outcome(process) for process in started]
             after = self.cpu_of_nodes()
         used = {node: after[node] - before[node] for node in after if node in before}
@@ -199,12 +198,15 @@ class BenchCluster:
         return {node: 100 * (after[node] - before[node]) / seconds for node in after}
 
     @contextmanager
-    def _started(self, loads: Sequence[LoadSpec]) -> Generator[list[Popen[str]]]:
-        """Start the load processes, wait until they are connected, and kill them afterwards."""
+    def connected_loads(self, loads: Sequence[tuple[str, LoadSpec]]) -> Generator[list[Popen[str]]]:
+        """Start a process for each pair of addresses and load, and kill them all afterwards.
+
+        The processes are yielded once they are connected. They then wait for `begin_loads`.
+        """
         started: list[Popen[str]] = []
         try:
-            for load in loads:
-                words = [self.cluster.addresses, json.dumps(asdict(load))]
+            for addresses, load in loads:
+                words = [addresses, json.dumps(asdict(load))]
                 command = [*module_command(load.module), *words]
                 with interrupts_held():
                     started.append(Popen(command, stdin=PIPE, stdout=PIPE, text=True))
@@ -218,6 +220,12 @@ class BenchCluster:
             for process in started:
                 process.kill()
                 process.communicate()
+
+
+def begin_loads(processes: Sequence[Popen[str]]) -> None:
+    for process in processes:
+        with suppress(BrokenPipeError):  # The caller reports the exit status of a failed process.
+            print("go", file=process.stdin, flush=True)
 
 
 def _outcome(process: Popen[str]) -> LoadResult:

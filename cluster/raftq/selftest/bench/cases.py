@@ -10,7 +10,8 @@ from raftq.selftest.bench.bench_cluster import BenchCluster
 from raftq.selftest.bench.failover import failovers
 from raftq.selftest.bench.feeds import endless_task, many_feeds
 from raftq.selftest.bench.framework import blocking_enqueue, worker_backlog, worker_end_to_end
-from raftq.selftest.bench.groups import equal_load_per_group, equal_total_load, throttled_throughput
+from raftq.selftest.bench.groups import equal_load_per_group, equal_total_load
+from raftq.selftest.bench.groups_throughput import joined_and_separate
 from raftq.selftest.bench.heavy import heavy_calls
 from raftq.selftest.bench.history import history_cost, large_history
 from raftq.selftest.bench.results import Sample
@@ -127,8 +128,8 @@ _OPTIONAL_CASES: Final = (
     ),
     Case(
         "groups-throughput",
-        "life cycles in 1, 2 and 4 groups, with each node throttled to 4% of a core",
-        throttled_throughput,
+        "1, 2 and 4 groups of one node with 4% of a core, relative to as many separate clusters",
+        joined_and_separate,
     ),
     Case(
         "groups-cpu",

@@ -1,34 +1,26 @@
-"""The cases of scaling out: throughput and CPU per task with 1, 2 and 4 Raft groups."""
+"""The cases of the cost of scaling out: CPU per task with 1, 2 and 4 Raft groups."""
 
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from random import Random
-from statistics import mean
 from typing import Any, Final, TypeVar
 
 from raftq.app.errors.groups import leaves
 from raftq.client import AckItem, AsyncClient, Client, RaftqError
 from raftq.protocol.errors import CommitTimeout
 from raftq.protocol.replies import SettledTask
-from raftq.selftest.bench import machine
 from raftq.selftest.bench.bench_cluster import BenchCluster, opened_cluster
 from raftq.selftest.bench.load import CALL_SECONDS, wait_until
-from raftq.selftest.bench.results import PER_SECOND, RATE_TO_LINEAR, Pick, Sample
-from raftq.selftest.bench.throttle import CpuMeter, throttled
+from raftq.selftest.bench.results import Sample
+from raftq.selftest.bench.throttle import CpuMeter
 from raftq.worker import Run, Worker
 
 T = TypeVar("T")
 
 GROUP_COUNTS: Final = (1, 2, 4)
-CORE_SHARE: Final = 0.04
-"""Twelve nodes then need half a core. With less, one group is too slow for client timeouts."""
-CALLERS: Final = 4_096
-"""Enough to saturate four groups. With fewer, each group writes smaller log entries."""
-_THROTTLED_SETTINGS: Final = {"election-timeout-ms": "3000"}
-"""A throttled leader takes 25 times as long for everything, and must not be voted out for it."""
 QUEUE: Final = "spread"
 PRODUCERS: Final = 8
 WORKERS: Final = 4
@@ -78,35 +70,9 @@ class SpreadLoad:
         """The number of completed life cycles."""
         self._payload = b"x" * payload_bytes
         self._enqueued = 0
-        self._acks = asyncio.Semaphore(0)
-        self._is_closed_loop = False
 
     def on_acked(self) -> None:
         self.acked += 1
-        if self._is_closed_loop:
-            self._acks.release()
-
-    async def wait_acked(self, tasks: int) -> None:
-        await wait_until(lambda: self.acked >= tasks, "the workers to finish their tasks")
-
-    @asynccontextmanager
-    async def saturating(self, callers: int) -> AsyncGenerator[None]:
-        """Keep `callers` tasks unfinished: a caller enqueues its next task after an ack."""
-
-        async def caller(client: AsyncClient) -> None:
-            while self._is_closed_loop:
-                await self._enqueue(client, 1)
-                await self._acks.acquire()
-
-        async with asyncio.TaskGroup() as tasks:
-            self._is_closed_loop = True
-            for number in range(callers):
-                tasks.create_task(caller(self.producers[number % PRODUCERS]))
-            yield
-            self._is_closed_loop = False
-            for _ in range(callers):
-                self._acks.release()
-        await self.wait_acked(self._enqueued)
 
     async def offer(self, arrivals: Arrivals, seconds: float) -> None:
         """Enqueue without waiting for responses, and return when every task is acked."""
@@ -118,7 +84,7 @@ class SpreadLoad:
                 for client in random.choices(self.producers, k=arrivals.calls):
                     calls.create_task(self._enqueue(client, arrivals.tasks_per_call))
         await asyncio.sleep(began_at + seconds - time.monotonic())
-        await self.wait_acked(self._enqueued)
+        await wait_until(lambda: self.acked >= self._enqueued, "the workers to finish their tasks")
 
     async def _enqueue(self, client: AsyncClient, tasks: int) -> None:
         self._enqueued += tasks
@@ -165,53 +131,9 @@ class _Usage:
 
     seconds: float = 0.0
     tasks: int = 0
-    cpu_by_node: list[list[float]] = field(default_factory=list[list[float]])
-    """One list for each group."""
+    nodes_cpu: float = 0.0
     callers_cpu: float = 0.0
-    callers_waiting: float = 0.0
     entries: int = 0
-    elections: int = 0
-
-    @property
-    def nodes_cpu(self) -> float:
-        return sum(map(sum, self.cpu_by_node))
-
-
-def throttled_throughput(bench: BenchCluster) -> Iterator[Sample]:
-    """Saturate groups of throttled nodes with the same number of callers."""
-    seconds = bench.scale.seconds
-    bench.scale = replace(bench.scale, settings={**_THROTTLED_SETTINGS, **bench.scale.settings})
-    bench.cluster.stop()
-    bench.cluster.settings = bench.scale.settings
-    bench.cluster.start()
-
-    async def measure(groups: list[BenchCluster], load: SpreadLoad) -> _Usage:
-        await load.offer(_TOTAL_LOAD, seconds / 8)  # A node's first tasks cost more.
-        with ExitStack() as throttle:
-            nodes = [process for group in groups for _, process in group.running()]
-            throttle.enter_context(throttled(nodes, CORE_SHARE))
-            async with load.saturating(CALLERS):
-                await asyncio.sleep(seconds / 2)
-                async with _metered(groups, load) as usage:
-                    acked = load.acked
-                    await asyncio.sleep(2 * seconds)
-                    await load.wait_acked(acked + 1)
-                throttle.close()
-        return usage
-
-    usages = _with_each_count(bench, measure)
-    for count, usage in usages.items():
-        rate, label = usage.tasks / usage.seconds, _label(count)
-        yield Sample(f"{label}: life cycles", PER_SECOND, rate)
-        if count > 1:
-            linear = count * usages[1].tasks / usages[1].seconds
-            yield Sample(f"{label}: {RATE_TO_LINEAR}", "x", rate / linear)
-        busiest = mean(map(max, usage.cpu_by_node)) / usage.seconds
-        waiting = usage.callers_waiting / usage.seconds
-        yield Sample(f"{label}: CPU of a group's busiest node", "%", 100 * busiest)
-        yield from _load_samples(label, usage)
-        yield Sample(f"{label}: callers waiting for a CPU", "%", 100 * waiting)
-        yield Sample(f"{label}: elections", "", usage.elections, Pick.WORST)
 
 
 def equal_load_per_group(bench: BenchCluster) -> Iterator[Sample]:
@@ -274,7 +196,7 @@ def _with_each_count(
 @asynccontextmanager
 async def _metered(groups: list[BenchCluster], load: SpreadLoad) -> AsyncGenerator[_Usage]:
     """Yield a record that is filled in at the end of the block."""
-    meters = [[CpuMeter(process) for _, process in group.running()] for group in groups]
+    meters = [CpuMeter(process) for group in groups for _, process in group.running()]
 
     async def read() -> _Usage:
         client = load.producers[0]
@@ -282,11 +204,9 @@ async def _metered(groups: list[BenchCluster], load: SpreadLoad) -> AsyncGenerat
         return _Usage(
             time.monotonic(),
             load.acked,
-            [[meter.seconds() for meter in group] for group in meters],
+            sum(meter.seconds() for meter in meters),
             time.process_time(),
-            machine.waiting_seconds(),
             sum(each.commit_index for each in statuses),
-            sum(each.term for each in statuses),
         )
 
     usage, before = _Usage(), await read()
@@ -294,14 +214,9 @@ async def _metered(groups: list[BenchCluster], load: SpreadLoad) -> AsyncGenerat
     after = await read()
     usage.seconds = after.seconds - before.seconds
     usage.tasks = after.tasks - before.tasks
-    usage.cpu_by_node = [
-        [end - start for start, end in zip(*group, strict=True)]
-        for group in zip(before.cpu_by_node, after.cpu_by_node, strict=True)
-    ]
+    usage.nodes_cpu = after.nodes_cpu - before.nodes_cpu
     usage.callers_cpu = after.callers_cpu - before.callers_cpu
-    usage.callers_waiting = after.callers_waiting - before.callers_waiting
     usage.entries = after.entries - before.entries
-    usage.elections = after.elections - before.elections
 
 
 def _cost_samples(prefix: str, usages: dict[int, _Usage]) -> Iterator[Sample]:
@@ -310,7 +225,7 @@ def _cost_samples(prefix: str, usages: dict[int, _Usage]) -> Iterator[Sample]:
         for count, each in usages.items()
     }
     for count, usage in usages.items():
-        label = prefix + _label(count)
+        label = prefix + groups_label(count)
         for role, seconds in costs[count].items():
             yield Sample(f"{label}: CPU per task, {role}", "µs", seconds * 1e6)
             if count > 1:
@@ -326,5 +241,5 @@ def _load_samples(label: str, usage: _Usage) -> Iterator[Sample]:
     yield Sample(f"{label}: log entries", "/1,000 tasks", 1_000 * usage.entries / usage.tasks)
 
 
-def _label(count: int) -> str:
+def groups_label(count: int) -> str:
     return "1 group" if count == 1 else f"{count} groups"

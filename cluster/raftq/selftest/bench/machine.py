@@ -76,10 +76,10 @@ def cpu_seconds(process: int) -> float:
     return sum(int(ticks) for ticks in fields[11:15]) / _CLOCK_TICKS
 
 
-def waiting_seconds() -> float:
-    """Return how long this process has been runnable without a core, or 0 if that is unknown."""
+def waiting_seconds(process: int) -> float:
+    """Return how long a process has been runnable without a core, or 0 if that is unknown."""
     with suppress(FileNotFoundError):
-        return int(Path("/proc/self/schedstat").read_text().split()[1]) / 1e9
+        return int(Path(f"/proc/{process}/schedstat").read_text().split()[1]) / 1e9
     return 0.0
 
 

@@ -11,10 +11,10 @@ from typing import Any, Final
 import msgspec
 
 PER_SECOND: Final = "/s"
-RATE_TO_LINEAR: Final = "relative to linear"
+RATE_TO_SEPARATE: Final = "relative to separate clusters"
 RATE_TO_OFFERED: Final = "share of the offered items"
 RATE_TO_NO_HISTORY: Final = "the same, relative to no history"
-_RELATIVE_RATES: Final = (RATE_TO_LINEAR, RATE_TO_OFFERED, RATE_TO_NO_HISTORY)
+_RELATIVE_RATES: Final = (RATE_TO_SEPARATE, RATE_TO_OFFERED, RATE_TO_NO_HISTORY)
 """These figures have the same units as costs, so a saved record identifies them only by name."""
 
 

@@ -92,9 +92,9 @@ def throttled(nodes: Sequence[int], share: float) -> Generator[None]:
         )
     with process:
         assert process.stdout is not None
-        if not process.stdout.readline():
-            raise RuntimeError("the throttle did not start; its message is above")
         try:
+            if not process.stdout.readline():
+                raise RuntimeError("the throttle did not start; its message is above")
             yield
         finally:
             if has_failed := process.poll() is not None:

@@ -99,7 +99,7 @@ def test_differences_in_machine_and_settings_are_reported() -> None:
 @pytest.mark.parametrize(
     ("what", "unit", "verdict"),
     [
-        ("4 groups: relative to linear", "x", "better"),
+        ("4 groups, batches: relative to separate clusters", "x", "better"),
         ("share of the offered items", "%", "better"),
         ("the same, relative to no history", "x", "better"),
         ("its time, relative to no history", "x", "worse"),
