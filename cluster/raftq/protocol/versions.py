@@ -111,6 +111,8 @@ class Since:
     TENANT_LIMITS: Final = 12
     """Limits for each fair key and by task name do not apply, and fair keys do not take turns
     behind a limit. Setting an override raises `Conflict`."""
+    FOLLOW_UPS_BEFORE_SETTINGS: Final = 12
+    """An extra group rejects a follow-up or a child on a spread queue that it does not have yet."""
 
     # The manual omits the following rules and formats. `storage/DESIGN.md` has their details.
     IDEMPOTENCY: Final = 3  # Responses are stored for retries.

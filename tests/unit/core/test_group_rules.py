@@ -2,18 +2,20 @@
 
 import pytest
 from msgspec.structs import astuple, replace
-from tests.support.state_machine.machines import LEASE_MS, Driver, task_id
+from tests.support.state_machine.machines import LEASE_MS, Driver, task_id, use_entry_version
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits
 from raftq.protocol.commands import (
     Ack,
     AckItem,
+    AgainItem,
     Cancel,
     Checkpoint,
     Confirm,
     DeleteQueue,
     Edit,
+    EndRuns,
     Enqueue,
     EnqueuePart,
     EnqueueParts,
@@ -56,10 +58,11 @@ from raftq.protocol.options import (
     TaskFilter,
     TaskOptions,
 )
-from raftq.protocol.placement import in_group, token_group
+from raftq.protocol.placement import first_token, in_group, token_group
 from raftq.protocol.replies import Enqueued, Rejected
 from raftq.protocol.topics import Bind, Publish
 from raftq.protocol.values import AddToValue, SetResult, SetValue
+from raftq.protocol.versions import Since
 
 OPEN = GroupEntry(1, "extra", ["127.0.0.1:1"], GroupState.OPEN)
 JOIN = JoinGroup("installation", 1)
@@ -289,7 +292,6 @@ def test_an_extra_group_has_only_tasks(extra, command):
         ("q", NewTask(task_id(3), b""), "needs the home group"),
         ("q", new(3, group=0), "needs the home group"),
         ("q", new(3, group=2), "needs the home group"),
-        ("other", new(3), TAKES_NO_TASKS),
         *(("q", new(3, options=each), "needs the home group") for each in HOME_OPTIONS),
     ],
 )
@@ -304,6 +306,59 @@ def test_no_command_brings_a_foreign_task_into_an_extra_group(extra, queue, task
         Checkpoint(lease.token, "spawn", b"", parts),
     ):
         assert text in extra.rejection(command)
+
+
+def with_follow_up(kind, token, queue, number):
+    parts = [EnqueuePart(queue, [new(number)])]
+    if kind is Checkpoint:
+        return Checkpoint(token, "spawn", b"", parts)
+    return kind([AckItem(token, None, parts) if kind is Ack else AgainItem(token, b"x", parts)])
+
+
+def test_an_enqueue_needs_the_settings_of_its_queue(extra):
+    parts = [EnqueuePart("q", [new(1)]), EnqueuePart("other", [new(2)])]
+    for command in (Enqueue("other", [new(2)]), EnqueueParts(parts)):
+        assert TAKES_NO_TASKS in extra.rejection(command)
+
+
+@pytest.mark.parametrize("was_deleted", [False, True])
+@pytest.mark.parametrize("kind", [Ack, Checkpoint, EndRuns])
+def test_a_follow_up_waits_for_the_settings_of_its_queue(extra, kind, was_deleted):
+    if was_deleted:
+        extra.accept(spread("other"), GroupDeleteQueue("other"))
+    extra.accept(Enqueue("q", [new(1)]))
+    (lease,) = extra.lease()
+    extra.accept(with_follow_up(kind, lease.token, "other", 2))
+    assert extra.machine.queue("other").counts["ready"] == 1
+    assert not extra.request("r1", 1, queues=["other"]).leases and extra.spread("other") is None
+    assert TAKES_NO_TASKS in extra.rejection(Enqueue("other", [new(3)]))
+    extra.accept(spread("other"))
+    assert [lease.task_id for lease in extra.request("r2", 1, queues=["other"]).leases] == [
+        new(2).id
+    ]
+
+
+def test_acks_that_share_an_entry_pause_only_the_queue_without_settings(extra):
+    extra.accept(Enqueue("q", [new(1), new(2)]))
+    first, second = extra.lease(count=2)
+    acks = with_follow_up(Ack, first.token, "q", 3), with_follow_up(Ack, second.token, "other", 4)
+    extra.apply(*acks)
+    assert extra.machine.queue("other").counts["ready"] == 1
+    assert [lease.task_id for lease in extra.request("r", 2, queues=["q", "other"]).leases] == [
+        new(3).id
+    ]
+
+
+def test_a_stale_ack_creates_no_queue(extra):
+    extra.one(with_follow_up(Ack, first_token(1) + 1, "other", 1))
+    assert not extra.machine.has_queue("other")
+
+
+def test_an_earlier_entry_version_still_rejects_a_follow_up_without_settings(monkeypatch):
+    use_entry_version(monkeypatch, Since.FOLLOW_UPS_BEFORE_SETTINGS - 1)
+    extra = Group(JOIN, spread(), Enqueue("q", [new(1)]))
+    (lease,) = extra.lease()
+    assert TAKES_NO_TASKS in extra.rejection(with_follow_up(Ack, lease.token, "other", 2))
 
 
 def test_a_rejected_command_does_not_affect_its_neighbours_in_an_entry(home, extra):

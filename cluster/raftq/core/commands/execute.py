@@ -132,7 +132,10 @@ def _batch_key(command: Command) -> str | bool:
 
 def _execute_together(table: Table, commands: Sequence[Command], applied: Applied) -> int:
     """Execute a prefix of a group as one batch, and return the length of that prefix."""
-    if table.groups.installation and any([group_rules.rejection_of(table, x) for x in commands]):
+    if table.groups.installation and any(
+        group_rules.rejection_of(table, x) or group_rules.queues_without_settings(table, x)
+        for x in commands
+    ):
         return 0
     replies: Sequence[AppliedReply]
     try:
@@ -191,7 +194,10 @@ def _execute_shielded(table: Table, command: Command, applied: Applied) -> Appli
         has_rules = table.groups.installation or table.groups.revisions
         if has_rules and (rejection := group_rules.rejection_of(table, command)):
             return rejection
-        return execute(table, command)
+        reply = execute(table, command)
+        if table.groups.number:
+            group_rules.pause_queues_without_settings(table, command)
+        return reply
     except MemoryError:
         raise  # This is a local problem. A rejection would make this replica diverge.
     except Exception as error:

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 from uuid import UUID
 
+from raftq.core.commands import settings
 from raftq.core.state.groups import Groups
 from raftq.core.state.table import Table
 from raftq.protocol.commands import (
@@ -35,11 +36,13 @@ from raftq.protocol.errors import Conflict, InvalidRequest
 from raftq.protocol.fields import SweepAction
 from raftq.protocol.groups import NEEDS_ALL_GROUPS, OTHER_GROUP, TAKES_NO_TASKS, GroupState
 from raftq.protocol.history import Erase, RetryTask
+from raftq.protocol.options import QueueChanges
 from raftq.protocol.placement import home_option, spread_group
 from raftq.protocol.replies import Rejected
 from raftq.protocol.task_limits import DeclareLimit, SetOverride, WithdrawLimit
 from raftq.protocol.topics import Bind, Publish
 from raftq.protocol.values import AddToValue, SetValue
+from raftq.protocol.versions import Since
 
 _HOME_ONLY: Final = (
     SetSchedule,
@@ -64,6 +67,32 @@ def rejection_of(table: Table, command: Command) -> Rejected | None:
     return _check_in_home_group(table, command) if groups.extra else None
 
 
+def queues_without_settings(table: Table, command: Command) -> list[str]:
+    """Return the queues of a command's follow-ups whose settings this extra group lacks."""
+    if not (table.groups.number and _may_precede_settings(table, command)):
+        return []
+    return [part.queue for part in _parts(command) if part.queue not in table.groups.revisions]
+
+
+def pause_queues_without_settings(table: Table, command: Command) -> None:
+    """Keep the follow-ups of an executed command waiting until their queues' settings arrive.
+
+    The home group may have paused such a queue. The first copy of its settings replaces this pause.
+    """
+    for name in queues_without_settings(table, command):
+        if (queue := table.queues.get(name)) is not None and not queue.is_deleted:
+            settings.change_settings(table, SetQueue(name, QueueChanges(paused=True)))
+
+
+def _may_precede_settings(table: Table, command: Command) -> bool:
+    """Return whether a command's tasks are accepted on a queue that this group does not have yet.
+
+    A producer can use another group. A follow-up cannot, and its parent has already had its effect.
+    """
+    is_follow_up = isinstance(command, Ack | EndRuns | Checkpoint)
+    return is_follow_up and table.entry_version >= Since.FOLLOW_UPS_BEFORE_SETTINGS
+
+
 def other_group_error(task_id: bytes, group: int) -> InvalidRequest:
     return InvalidRequest(
         f"task {UUID(bytes=task_id)} {OTHER_GROUP}: ask group {group}, or upgrade this client, "
@@ -76,8 +105,9 @@ def _check_in_extra_group(table: Table, command: Command) -> Rejected | None:
     number = groups.number
     if isinstance(command, _HOME_ONLY):
         return _needs_home(number, "a schedule, a topic, a key limit or a value")
+    needs_settings = not _may_precede_settings(table, command)
     for part in _parts(command):
-        is_closed = groups.is_retired or part.queue not in groups.revisions
+        is_closed = groups.is_retired or (needs_settings and part.queue not in groups.revisions)
         for task in part.tasks:
             if spread_group(task.id) != number:
                 return _needs_home(number, "a task whose id does not name this group")
