@@ -14,7 +14,8 @@ from raftq.client.arguments.times import Duration, seconds
 from raftq.client.event_subscriptions import SubscriptionManager, WantedEvents
 from raftq.client.events import Events
 from raftq.client.groups import shared_views
-from raftq.client.groups.directory import Directory, RaftGroup
+from raftq.client.groups.directory import Directory
+from raftq.client.groups.raft_group import RaftGroup
 from raftq.client.groups.routing import GroupTransport
 from raftq.client.methods.base import loop_time
 from raftq.client.methods.control import ControlMethods

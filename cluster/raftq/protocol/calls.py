@@ -33,7 +33,7 @@ from raftq.protocol.fields import (
     WaitMs,
     WorkerName,
 )
-from raftq.protocol.groups import GroupsCall
+from raftq.protocol.groups import AssignGroups, GroupsCall
 from raftq.protocol.history import FindingsCall, HistoryCall, HistoryRead
 from raftq.protocol.options import TaskFilter, WorkerDescription
 from raftq.protocol.stacks import ReportStacks
@@ -327,6 +327,7 @@ Call: TypeAlias = (
     | ResolveDispute
     | AnnounceWorker
     | ReportStacks
+    | AssignGroups
     | MemberCall
     | ChangesCall
     | HistoryRead

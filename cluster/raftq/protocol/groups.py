@@ -10,7 +10,15 @@ from typing import Annotated, Final, TypeAlias
 from msgspec import Meta, Struct
 
 from raftq.protocol import limits
-from raftq.protocol.fields import ClusterId, Consistency, Index, MemberId, PeerAddress, QueueName
+from raftq.protocol.fields import (
+    ClusterId,
+    Consistency,
+    Count,
+    Index,
+    MemberId,
+    PeerAddress,
+    QueueName,
+)
 from raftq.protocol.options import QueueSettings
 
 ADDRESSES_MAX: Final = 16
@@ -120,3 +128,24 @@ class GroupTable(Struct, array_like=True, frozen=True, tag=91):
     def spread(self, queue: str) -> SpreadSettings | None:
         """Return the settings of a queue, if it is spread."""
         return next((spread for spread in self.queues if spread.queue == queue), None)
+
+
+class AssignGroups(Struct, array_like=True, frozen=True, tag=38, forbid_unknown_fields=True):
+    """Ask the home group which groups a busy client should use. This does not write to the log."""
+
+    pool: Count
+    """The clients with the same number divide the groups among themselves."""
+    client: Count
+    groups: Annotated[int, Meta(ge=1, le=limits.GROUPS_MAX)]
+    """How many groups the client can use."""
+    tasks_per_second: Annotated[int, Meta(ge=1, le=2**53)] | None = None
+    """None while the client has not measured it, which counts as the pool's average."""
+
+
+class AssignedGroups(Struct, array_like=True, frozen=True, tag=38):
+    """A range of positions in the client's list of groups, which wraps around."""
+
+    first: int
+    count: int
+    rotates_in_ms: int
+    """When `first` increases by one."""

@@ -365,6 +365,10 @@ WORKER_ANNOUNCE_MS: Final = 3 * SECOND_MS
 """The interval at which a worker announces itself to the leader."""
 WORKER_LISTED_MS: Final = 10 * SECOND_MS
 """How long a worker stays listed after an announcement."""
+ASSIGNMENT_ROTATES_MS: Final = 10 * SECOND_MS
+"""The interval at which every busy client moves on to the next Raft group."""
+ASSIGNMENT_KEPT_MS: Final = 7 * SECOND_MS
+"""How long a client keeps the Raft groups that were assigned to it, unless it asks again."""
 WORKERS_LISTED_MAX: Final = 10_000
 """Workers that the leader lists. The longest idle worker is evicted first."""
 TASKS_LISTED_PER_WORKER_MAX: Final = 100

@@ -7,7 +7,7 @@ from msgspec import Struct
 from raftq.protocol.errors import RaftqError, error_from_code
 from raftq.protocol.feeds import FeedReply, LatestValue
 from raftq.protocol.fields import QueueName, TaskId, TaskState, TimeOf, UuidOf
-from raftq.protocol.groups import GroupTable
+from raftq.protocol.groups import AssignedGroups, GroupTable
 from raftq.protocol.history import HistoryReply
 from raftq.protocol.options import (
     KeyLimit,
@@ -506,7 +506,15 @@ ReadReply: TypeAlias = (
     | Resumes
     | GroupTable
 )
-Reply: TypeAlias = CommandReply | ReadReply | ClusterStatus | ChangeList | HistoryReply | FeedReply
+Reply: TypeAlias = (
+    CommandReply
+    | ReadReply
+    | ClusterStatus
+    | ChangeList
+    | HistoryReply
+    | FeedReply
+    | AssignedGroups
+)
 
 
 class HelloReply(Struct, array_like=True, frozen=True):

@@ -70,6 +70,7 @@ from raftq.protocol.wire import codec
 from raftq.server.history.in_memory import text_test
 from raftq.server.history.local import History
 from raftq.server.history.lookups import Lookups, not_found
+from raftq.server.presence.assignments import Assignments
 from raftq.server.presence.workers import Workers
 from raftq.server.waiting.keyed_waiters import complete
 from raftq.server.waiting.result_waiters import ResultWaiters, is_finished
@@ -117,6 +118,7 @@ class Queries:
         self.results = ResultWaiters(replica)
         self.values = ValueWaiters(replica)
         self.workers = Workers(lambda: int(self._loop.time() * 1_000))
+        self.assignments = Assignments(lambda: int(self._loop.time() * 1_000))
         self._is_shutting_down = False
         self._lists: LongReads[ReadReply] = LongReads(replica)
         self._spilled_reads = asyncio.Semaphore(_SPILLED_READS_MAX)

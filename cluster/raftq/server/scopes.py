@@ -20,7 +20,7 @@ from raftq.protocol.calls import Call
 from raftq.protocol.errors import Forbidden, KeyTaken, RequestError, UnknownTask
 from raftq.protocol.feeds import Emit, FeedCursor, FeedHead, FeedPart, FeedParts, FeedsCall
 from raftq.protocol.fields import Consistency
-from raftq.protocol.groups import GroupsCall, GroupTable, SpreadQueue
+from raftq.protocol.groups import AssignGroups, GroupsCall, GroupTable, SpreadQueue
 from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.operations import OPERATIONS, TASK_ID_FIELD, Scoping
 from raftq.protocol.options import KeyLimit, TaskOptions
@@ -266,7 +266,7 @@ def _queues_of(call: Call) -> Iterable[str | None]:
             return [call.filter.queue, call.to_queue or call.filter.queue]
         case SpreadQueue():
             return [call.spread.queue]
-        case GroupsCall():
+        case GroupsCall() | AssignGroups():
             return []
         case calls.QueuesCall():
             return [call.after] if call.after else []

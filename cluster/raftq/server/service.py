@@ -61,7 +61,7 @@ from raftq.protocol.errors import (
 )
 from raftq.protocol.feeds import FeedRead
 from raftq.protocol.fields import Consistency, TaskState
-from raftq.protocol.groups import PutGroup, SpreadQueue
+from raftq.protocol.groups import AssignGroups, PutGroup, SpreadQueue
 from raftq.protocol.history import (
     Coverage,
     Erase,
@@ -440,9 +440,11 @@ class Service:
             # Only `acknowledged_index` gets here; a client's ClusterCall is served locally.
             await self._replica.read_barrier(deadline)
             return self._cluster_status()
-        if isinstance(call, AnnounceWorker | ReportStacks):
+        if isinstance(call, AnnounceWorker | ReportStacks | AssignGroups):
             if not self._replica.is_leader:
                 raise NotLeader("this node is not the leader")
+            if isinstance(call, AssignGroups):
+                return self.queries.assignments.assign(call)
             if isinstance(call, ReportStacks):
                 return self.queries.workers.stacks.replace(call)
             self._expiry.use(call.about.queues)

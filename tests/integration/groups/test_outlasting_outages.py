@@ -1,24 +1,33 @@
 """What continues while a group is down, apart from the single calls of `test_outages.py`."""
 
 import asyncio
+import signal
+import time
 from concurrent.futures import ThreadPoolExecutor
 from uuid import UUID
 
 import pytest
 from celery import Celery
-from tests.support.real_nodes.installations import installation
+from tests.support.real_nodes.clusters import wait_until
+from tests.support.real_nodes.installations import installation, one_per_group
 from tests.support.real_nodes.shells import Shell
 
-from raftq import AsyncClient, Client, NoLeader
+from raftq import App, AsyncClient, Client, NoLeader, OutcomeUnknown, UnavailableError
+from raftq.client.groups.directory import Directory
 from raftq.dramatiq import RaftqBroker
 from raftq.protocol.options import NewTask
-from raftq.protocol.placement import in_group
+from raftq.protocol.placement import in_group, spread_group
 from raftq.worker.loop.queue_discovery import QueueDiscovery
 
 
 def put(client, group):
     (task,) = client.enqueue_many("q", [NewTask(in_group(client.new_id(), group), b"x")])
     return UUID(bytes=task.id)
+
+
+def enqueued(home):
+    with Client(home.addresses) as client:
+        return client.queue("q").enqueued
 
 
 def test_work_and_waits_outlast_a_restart_that_fails_a_read(tmp_path):
@@ -39,6 +48,49 @@ def test_work_and_waits_outlast_a_restart_that_fails_a_read(tmp_path):
         extra.start()
         assert (ack.result(), result.result().state) == ("done", "done")
         assert client.task(enqueue.result()).state == "ready"
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_an_enqueue_with_an_unknown_outcome_uses_its_whole_timeout(tmp_path, returns, monkeypatch):
+    with (
+        installation(tmp_path, 2, "q") as (home, extra),
+        ThreadPoolExecutor() as threads,
+        App(home.addresses, spread=["q"], timeout=60 if returns else 3, connect_timeout=0.2) as app,
+    ):
+        task = app.task(queue="q", name="nothing")(lambda: None)
+        one_per_group(task.enqueue, {1})
+        before = enqueued(home)
+        monkeypatch.setattr(Directory, "choose", lambda self, *_: self.known(1))
+        extra.nodes[0].send(signal.SIGSTOP)
+        job = threads.submit(task.enqueue)
+        wait_until(lambda: app._placement._directory.known(1).calls)
+        time.sleep(0.3)  # The request is sent, and has no reply.
+        extra.kill_all()
+        with pytest.raises(TimeoutError):
+            job.result(3.5)
+        if returns:
+            extra.start()
+            assert spread_group(job.result().id.bytes) == 1
+            assert enqueued(home) == before + 1
+        else:
+            with pytest.raises(OutcomeUnknown, match=r"^group 1: "):
+                job.result()
+
+
+def test_an_enqueue_that_reaches_no_group_fails_long_before_its_timeout(tmp_path):
+    with (
+        installation(tmp_path, 2, "q") as started,
+        App(started[0].addresses, spread=["q"], timeout="1h", connect_timeout=0.2) as app,
+    ):
+        task = app.task(queue="q", name="nothing")(lambda: None)
+        jobs = one_per_group(task.enqueue, {0, 1})
+        for cluster in started:
+            cluster.kill_all()
+        for job in jobs.values():
+            with pytest.raises(UnavailableError):  # The client has then seen its connection close.
+                job.status()
+        with pytest.raises(UnavailableError):
+            task.enqueue()
 
 
 class TestWithoutTheExtraGroup:

@@ -151,6 +151,7 @@ TABLE = [
     (history.Erase(ID), "oa!"),
     (history.HistoryCall(b""), "a!"),
     (groups.GroupsCall(), "vpwoa"),
+    (groups.AssignGroups(0, 1, 2, 100), "pwoa"),
     (calls.WatchCall(["mail.x", "none"], 1, 9_000, "w", "r"), "wa!"),
     (groups.SpreadQueue(groups.SpreadSettings("shared", 0)), "woa!"),
     (groups.CopySettings(groups.SpreadSettings("shared", 0)), "oa!"),

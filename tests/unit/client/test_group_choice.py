@@ -3,7 +3,8 @@
 from itertools import count
 from random import Random
 
-from raftq.client.groups.directory import Directory, RaftGroup
+from raftq.client.groups.directory import Directory
+from raftq.client.groups.raft_group import RaftGroup
 from raftq.client.transport.endpoints import Endpoints
 
 

@@ -6,7 +6,8 @@ from random import Random
 import pytest
 
 from raftq.client.groups import history
-from raftq.client.groups.directory import Directory, RaftGroup
+from raftq.client.groups.directory import Directory
+from raftq.client.groups.raft_group import RaftGroup
 from raftq.client.transport.endpoints import Endpoints
 from raftq.protocol.errors import NoLeader, UnknownMethod
 from raftq.protocol.groups import GroupEntry, GroupsCall, GroupState, GroupTable

@@ -6,7 +6,8 @@ from random import Random
 import pytest
 
 from raftq.client.groups import settings
-from raftq.client.groups.directory import Directory, RaftGroup
+from raftq.client.groups.directory import Directory
+from raftq.client.groups.raft_group import RaftGroup
 from raftq.client.transport.endpoints import Endpoints
 from raftq.core.machine import Machine
 from raftq.protocol.calls import QueueCall

@@ -131,6 +131,7 @@ transfer_leadership a     never  all       -      -         home
 reset_time          a     never  all       -      -         home
 resolve_dispute     a     never  all       -      -         home
 groups              vpwoa open   -         -      -         home      read safe resend
+assign_groups       pwoa  open   -         -      -         home      safe resend
 put_group           a     never  all       6:fail free      home      key
 join_group          a     never  all       6:fail free      home      key
 retire_group        a     never  all       6:fail free      home      key

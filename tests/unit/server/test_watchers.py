@@ -1,5 +1,7 @@
 """A watch call returns once its lease call could be granted, and grants nothing."""
 
+import asyncio
+
 import pytest
 from tests.support.asyncs import in_virtual_time, turns, within
 from tests.support.fakes.poll_bench import SOON, Bench
@@ -106,6 +108,23 @@ async def test_a_lingering_watch_waits_for_a_full_batch_or_an_old_task():
     assert await is_waiting(full)
     bench.enqueue()
     await within(SOON, full)
+
+
+@in_virtual_time
+async def test_lingering_watches_are_not_checked_again_until_their_time_may_have_ended(monkeypatch):
+    bench, checks = Bench(), []
+    early, late = (watch(bench, count=9, linger_ms=linger_ms) for linger_ms in (20, 50))
+    bench.enqueue()
+    await asyncio.sleep(0.001)
+    monkeypatch.setattr(bench.waiters._watchers, "_is_servable", checks.append)
+    bench.enqueue()
+    monkeypatch.undo()
+    assert not checks
+    bench.replica.wall_ms += 20
+    await within(SOON, early)
+    assert await is_waiting(late)
+    bench.replica.wall_ms += 30
+    await within(SOON, late)
 
 
 @in_virtual_time

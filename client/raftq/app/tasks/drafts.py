@@ -29,6 +29,7 @@ from raftq.protocol import limits
 from raftq.protocol.commands import EnqueuePart
 from raftq.protocol.errors import Conflict, InvalidRequest
 from raftq.protocol.options import NewTask, TaskOptions
+from raftq.protocol.placement import HOME
 from raftq.protocol.replies import EnqueuedTask
 from raftq.protocol.task_limits import without_unlimited_key
 from raftq.protocol.wire.envelope import UNREADABLE
@@ -92,6 +93,8 @@ class Draft(Generic[R_co]):
 
     _is_movable = False
     """Whether it is a spread task whose id nobody has seen, so that any group can take it."""
+    _claim: bytes | None = None
+    """Identifies the enqueue that made the id final, as long as nothing else has used that id."""
     _is_far = False
     """Whether it is a spread task that starts so late that it should wait in the home group."""
     _is_callback = False
@@ -122,17 +125,22 @@ class Draft(Generic[R_co]):
 
     @property
     def id(self) -> UUID:
-        if self._is_movable:
+        if self._is_movable or self._claim:
             self._place(group=None)
         return UUID(bytes=self._new_task.id)
 
-    def _place(self, group: int | None) -> None:
-        """Make the id final. An unsent, movable id is first rewritten to route to Raft `group`."""
+    def _place(self, group: int | None, claim: bytes | None = None) -> None:
+        """Make the id final. An unsent, movable id is first rewritten to route to Raft `group`.
+
+        `claim` is a new id, with which `make_movable_again` can undo this.
+        """
         with _placing:
             # A forked process may have a copy of the draft. Its id is then no longer unsent.
             if self._is_movable and group is not None and take_unsent([self._new_task.id]):
                 moved = moved_to(self._new_task.id, group)
-                self._new_task = structs.replace(self._new_task, id=moved)
+                self._new_task, self._claim = structs.replace(self._new_task, id=moved), claim
+            else:
+                self._claim = None
             self._is_movable = False
 
     def _with_options(self, options: TaskOptions) -> "Draft[R_co]":
@@ -262,6 +270,21 @@ class DraftBatch(Generic[R_co]):
 
     async def send(self, client: AsyncClient) -> R_co:
         return self.outcome(await send_drafts(client, self.drafts))
+
+
+def make_movable_again(drafts: Sequence[Draft[Any]], claim: bytes | None) -> bool:
+    """Release drafts that their group has rejected, unless anything else may know one of the ids.
+
+    The claim is an unsent id, so a fork, which may copy the drafts, invalidates it.
+    """
+    with _placing:
+        is_claimed = all(draft._claim == claim for draft in drafts)
+        if claim is None or not is_claimed or not take_unsent([claim]):
+            return False
+        for draft in drafts:
+            unsent = moved_to(draft._new_task.id, HOME)
+            draft._new_task, draft._is_movable = structs.replace(draft._new_task, id=unsent), True
+        return True
 
 
 def outgoing_headers(

@@ -18,14 +18,14 @@ from raftq.app.errors.frozen import contextmanager
 from raftq.app.jobs.connections import Connections
 from raftq.app.jobs.job import Job
 from raftq.app.jobs.run_control import Running, current_run
-from raftq.app.tasks.drafts import Draft, DraftBatch, send_drafts
+from raftq.app.tasks.drafts import Draft, DraftBatch, make_movable_again, send_drafts
 from raftq.app.tasks.options import Policy
 from raftq.client.arguments.error_messages import checked_name
 from raftq.client.async_client import AsyncClient
 from raftq.client.direct_calls import Inline
 from raftq.client.groups import shared_views
 from raftq.client.groups.directory import Directory
-from raftq.client.groups.spreading import ATTEMPTS_MAX, send_to
+from raftq.client.groups.spreading import SpreadEnqueue
 from raftq.client.transport.task_ids import moved_to
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest
@@ -190,33 +190,33 @@ class Spreading(Placement):
     def enqueue(self, access: Connections, calls: Sequence[Placeable], plan: Plan[J]) -> J:
         if not are_spread(calls):
             return super().enqueue(access, calls, plan)
-        for send in self._attempts(calls, plan):
+        enqueue = _new_enqueue(calls)
+        while True:
+            send = self._draft_for_a_group(calls, plan, enqueue)
             has_one_group = self._directory is None or not self._directory.has_groups
             is_inline = has_one_group and len(calls) == 1  # It can run on this thread.
             if sent := access.run(Inline(partial(send, has_loop=False)) if is_inline else send):
                 return sent[0]
-        raise AssertionError("the last attempt is never skipped")
 
     async def aenqueue(self, access: Connections, calls: Sequence[Placeable], plan: Plan[J]) -> J:
         if not are_spread(calls):
             return await super().aenqueue(access, calls, plan)
         client = await access.client()
         self._directory = client._directory
-        for send in self._attempts(calls, plan):
-            if sent := await send(client):
+        enqueue = _new_enqueue(calls)
+        while True:
+            if sent := await self._draft_for_a_group(calls, plan, enqueue)(client):
                 return sent[0]
-        raise AssertionError("the last attempt is never skipped")
 
-    def _attempts(
-        self, calls: Sequence[Placeable], plan: Plan[J]
-    ) -> Iterable[Callable[..., Coroutine[Any, Any, list[J]]]]:
-        """Draft the calls for one group after another, because a group may take no tasks."""
-        queues, is_far = {call._policy.queue for call in calls}, any(map(_is_far, calls))
-        for attempt in range(1, ATTEMPTS_MAX + 1):
-            group = HOME if is_far else self._choose(queues, len(calls))
-            with placed(group):
-                batch = plan()
-            yield partial(self._send, batch, queues, group, not is_far and attempt < ATTEMPTS_MAX)
+    def _draft_for_a_group(
+        self, calls: Sequence[Placeable], plan: Plan[J], enqueue: SpreadEnqueue
+    ) -> Callable[..., Coroutine[Any, Any, list[J]]]:
+        """Draft the calls with new ids, and return the function that sends them to their group."""
+        is_far = not enqueue.skips_outages
+        group = HOME if is_far else self._choose(enqueue.queues, len(calls))
+        with placed(group):
+            batch = plan()
+        return partial(self._send, batch, enqueue, group, lambda: not is_far)
 
     def send(self, access: Connections, draft: Draft[J]) -> Job[J]:
         if spread_group(draft._new_task.id) is None:
@@ -230,29 +230,36 @@ class Spreading(Placement):
         """Choose one group for the drafts whose ids are not final yet, and enqueue all drafts."""
         if not drafts:
             return []
-        # The drafts that can still move join the others, so that the call stays atomic if possible.
-        fixed = next((draft for draft in drafts if not draft._is_movable), None)
-        queues = {draft.queue for draft in drafts}
-        self._directory = directory = client._directory
+        self._directory = client._directory
+        enqueue = SpreadEnqueue({draft.queue for draft in drafts}, skips_outages=False)
+        while True:
+            group, can_move = self._group_for(drafts, enqueue.queues, client._directory)
+            claim = client.new_id() if can_move else None
+            for draft in dict.fromkeys(drafts):
+                draft._place(group, claim)
+            may_move = partial(make_movable_again, drafts, claim)
+            if sent := await self._send(_batch_of(drafts), enqueue, group, may_move, client):
+                return sent[0]
+
+    def _group_for(
+        self, drafts: Sequence[Draft[J]], queues: Collection[str], directory: Directory
+    ) -> tuple[int, bool]:
+        """Return the group for the drafts that can still move, and whether any group would do."""
         if any(draft._is_far and draft._is_movable for draft in drafts):
-            group = HOME  # A task with a long delay would keep an extra group from draining.
-        elif fixed is None:
-            group = self._choose(queues, len(drafts))
-        else:
-            group = spread_group(fixed._new_task.id) or HOME
-            if group != HOME and directory.known(group) not in directory.candidates(queues):
-                group = HOME  # The fixed draft's group takes no new tasks for these queues.
-        for draft in drafts:
-            draft._place(group)
-        (jobs,) = await self._send(_batch_of(drafts), queues, group, may_skip=False, client=client)
-        return jobs
+            return HOME, False  # A task with a long delay would keep an extra group from draining.
+        if (fixed := next((draft for draft in drafts if not draft._is_movable), None)) is None:
+            return self._choose(queues, len(drafts)), True
+        # The drafts that can still move join the others, so that the call stays atomic if possible.
+        group = spread_group(fixed._new_task.id) or HOME
+        takes_tasks = directory.known(group) in directory.candidates(queues)
+        return group if takes_tasks else HOME, False
 
     async def _send(
         self,
         batch: DraftBatch[J],
-        queues: Collection[str],
+        enqueue: SpreadEnqueue,
         number: int,
-        may_skip: bool,
+        may_move: Callable[[], bool],
         client: AsyncClient,
         *,
         has_loop: bool = True,
@@ -263,14 +270,16 @@ class Spreading(Placement):
         """
         self._directory = directory = client._directory
         if not (has_loop and directory.has_groups) or (group := directory.known(number)) is None:
-            return [await batch.send(client)]
+            send_all = partial(send_drafts, client, batch.drafts)
+            replies = await enqueue.send_home(directory, send_all, may_move)
+            return [] if replies is None else [batch.outcome(replies)]
         ids = [draft._new_task.id for draft in batch.drafts]
 
         async def send(timeout: float | None) -> list[EnqueuedTask]:
             replies = await send_drafts(client, batch.drafts, timeout)
             return [replies[task_id] for task_id in ids]
 
-        made = await send_to(directory, group, queues, send, may_skip)
+        made = await enqueue.send_to(directory, group, send, client._timeout, may_move)
         return [] if made is None else [batch.outcome(dict(zip(ids, made, strict=True)))]
 
     # ------------------------------------------------------------ in a running task
@@ -302,6 +311,11 @@ class Spreading(Placement):
 
 def are_spread(calls: Sequence[Placeable]) -> bool:
     return bool(calls) and all(call._is_spread for call in calls)
+
+
+def _new_enqueue(calls: Sequence[Placeable]) -> SpreadEnqueue:
+    queues = {call._policy.queue for call in calls}
+    return SpreadEnqueue(queues, skips_outages=not any(map(_is_far, calls)))
 
 
 def _is_far(call: Placeable) -> bool:

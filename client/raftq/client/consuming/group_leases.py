@@ -11,6 +11,10 @@ long poll on each group that has recently had tasks.
 
 The worker's queues form *tiers* in its order of preference. Each tier of each group is watched on
 its own, and only the earliest tier that may have tasks takes turns. One queue is one tier.
+
+A busy worker is assigned some of the groups, and leaves the others to their own workers. Its watch
+on such a *foreign* group lingers, so that it reports only tasks that are overdue. This applies only
+to the last tier that has tasks, because an earlier one must be empty everywhere before that.
 """
 
 import asyncio
@@ -25,6 +29,7 @@ from typing import Any, Final
 from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.leases import LeaseTerms
 from raftq.client.consuming.outages import OUTAGE
+from raftq.client.consuming.own_groups import OwnGroups
 from raftq.protocol import limits
 from raftq.protocol.commands import RequeueItem
 from raftq.protocol.errors import RaftqError, RequestError
@@ -79,6 +84,11 @@ class _Source:
     """Whether its previous lease call was granted any tasks."""
     has_backlog: bool = False
     """Whether its previous lease call was granted as many tasks as it asked for."""
+    is_foreign: bool = False
+    """Whether it is left to other workers until its tasks are overdue."""
+    is_lingering: bool = False
+    """Whether its call is a watch for overdue tasks."""
+    asked_at: float = -math.inf
     call: asyncio.Task[None] | None = None
     turn_ends_at: float = -math.inf
     reserved: int = 0
@@ -115,18 +125,21 @@ class GroupLeases:
         wanted_sources: Returns the queues to lease from in each group, by the group's number.
         tiers: All of the queues in order of preference. Neighbors that only one group has may share
             a tier. By default there is one tier.
+        own: Selects the groups that this worker serves first. By default, those are all.
     """
 
     _client: AsyncClient
     _terms: LeaseTerms
     _wanted_sources: Callable[[], Mapping[int, Sequence[str]]]
     _tiers: Sequence[Sequence[str]] = ()
+    _own: OwnGroups = field(default_factory=OwnGroups)
 
     def __post_init__(self) -> None:
         self._last_tier = max(len(self._tiers) - 1, 0)
         self._groups: Mapping[int, Sequence[str]] = {}  # The last result of `_wanted_sources`.
         self._sources: dict[tuple[int, int], _Source] = {}
         """By group and tier, in the order of their turns."""
+        self._busy_tier = 0  # The last tier that may have tasks, or that had some most recently.
         self._demand: Demand | None = None  # The request that `lease` is serving.
         self._changed = asyncio.Event()  # Wakes `lease`, for example when a call has ended.
         self._demanded = asyncio.Event()  # Wakes calls whose leases wait for the next demand.
@@ -165,6 +178,7 @@ class GroupLeases:
         for source in self._sources.values():
             if source.call is not None:
                 source.call.cancel()
+        await self._own.close()
         for tasks in (self._calls, self._requeues):  # A call that ends may start a requeue.
             if pending := set(tasks):
                 _, late = await asyncio.wait(pending, timeout=_CLOSE_SECONDS)
@@ -177,6 +191,9 @@ class GroupLeases:
         self._update_sources()
         if not (sources := self._sources.values()):
             return None
+        self._mark_foreign_sources(now)
+        if self._end_lingering():
+            return now + TURN_SECONDS
         if self._last_tier:
             self._enforce_tier_order(now)
         free = self._start_waiting_calls(demand, now)
@@ -186,17 +203,54 @@ class GroupLeases:
         ready = self._ready(now)
         if not ready or free <= 0:
             return None
+        ready = self._without_yielding(ready, now)
         source = min(ready, key=_TIER)
         if any([x.tier < source.tier and x.has_backlog and x.holds_slots(now) for x in sources]):
             return None  # The leases of an earlier tier are about to be delivered.
         key = source.group, source.tier
         self._sources[key] = self._sources.pop(key)  # Its next turn comes after all others.
-        stays = demand.may_wait and len(ready) == 1 and not demand.linger_ms
         source.reserved = free
         source.reserved_until = source.turn_ends_at = now + TURN_SECONDS
         prefetch = min(demand.prefetch, free)
-        self._start(source, self._lease(source, demand, prefetch, _STAY_SECONDS if stays else 0))
+        wait = max(_STAY_SECONDS, self._own.poll_seconds if self._is_only_own(source) else 0)
+        is_helping = any([each.is_foreign and now - each.asked_at < wait for each in sources])
+        stays = demand.may_wait and len(ready) == 1 and not (demand.linger_ms or is_helping)
+        self._start(source, self._lease(source, demand, prefetch, wait if stays else 0))
         return source.turn_ends_at
+
+    def _mark_foreign_sources(self, now: float) -> None:
+        """Mark the other groups' sources in the last tier with tasks, if an own group has it."""
+        sources = self._sources.values()
+        self._own.update(sorted(self._groups), now)
+        with_tasks = [source.tier for source in sources if source.may_have_tasks]
+        tier = self._busy_tier = max(with_tasks, default=self._busy_tier)
+        is_divided = any([source.tier == tier and self._is_own(source) for source in sources])
+        for source in sources:
+            source.is_foreign = is_divided and source.tier == tier and not self._is_own(source)
+
+    def _end_lingering(self) -> bool:
+        """Cancel the watches that could hide this worker's own tasks. Return whether any exist."""
+        ended = [x for x in self._sources.values() if x.is_lingering and not x.is_foreign]
+        for source in ended:
+            source.may_have_tasks, source.was_productive, source.is_drained = True, True, False
+            if source.call is not None:
+                source.call.cancel()
+        return bool(ended)
+
+    def _is_own(self, source: _Source) -> bool:
+        return source.group in self._own.numbers
+
+    def _is_only_own(self, source: _Source) -> bool:
+        return len(self._own.numbers) == 1 < len(self._groups) and self._is_own(source)
+
+    def _without_yielding(self, ready: list[_Source], now: float) -> list[_Source]:
+        """Omit other groups' sources in a tier with an own backlog, but for one turn a second."""
+        backlog_tiers = [x.tier for x in ready if x.has_backlog and self._is_own(x)]
+        return [
+            x
+            for x in ready
+            if x.tier not in backlog_tiers or self._is_own(x) or now - x.asked_at >= TURN_SECONDS
+        ]
 
     def _start_waiting_calls(self, demand: Demand, now: float) -> int:
         """Start a call on idle sources, and return the number of slots that remain unreserved.
@@ -207,11 +261,12 @@ class GroupLeases:
         sources = self._sources.values()
         free = demand.count - sum([x.reserved for x in sources if x.reserved_until > now])
         # The slots are divided evenly among each group's long poll and the group whose turn it is.
-        poll_slots = (demand.count - demand.prefetch) // (len(self._groups) + 1)
+        poll_slots = (demand.count - demand.prefetch) // (len(self._own.numbers) + 1)
         may_split_slots = demand.may_wait and not demand.linger_ms  # A batch uses one group.
         may_long_poll = may_split_slots and not any([each.has_backlog for each in sources])
         for source in [each for each in sources if each.call is None]:
-            can_spare_slots = 1 < poll_slots < free - demand.prefetch
+            needs_poll = not (source.is_foreign or self._is_only_own(source))  # Turns serve these.
+            can_spare_slots = needs_poll and 1 < poll_slots < free - demand.prefetch
             if not source.may_have_tasks:
                 self._start(source, self._watch(source, demand))
             elif may_long_poll and source.was_productive and can_spare_slots:
@@ -270,6 +325,7 @@ class GroupLeases:
         def on_done(task: "asyncio.Task[None]") -> None:
             self._calls.discard(task)
             source.call, source.turn_ends_at, source.reserved = None, -math.inf, 0
+            source.is_lingering = False
             if not task.cancelled():
                 self._error = self._error or task.exception()
             self._changed.set()
@@ -280,15 +336,21 @@ class GroupLeases:
 
     async def _watch(self, source: _Source, demand: Demand) -> None:
         while True:
+            count, linger = max(demand.count - demand.prefetch, 1), demand.linger_ms / 1_000
+            if source.is_foreign:
+                # A full call's worth of ready tasks ends the linger early.
+                count, linger = limits.LEASES_PER_CALL_MAX, self._own.overdue_seconds
+                source.is_lingering = True
             try:
                 await source.client.watch(
                     source.watched,
                     worker=self._terms.worker,
-                    count=max(demand.count - demand.prefetch, 1),
+                    count=count,
                     wait=_WATCH_SECONDS,
-                    linger=demand.linger_ms / 1_000,
+                    linger=linger,
                 )
             except RaftqError as error:
+                source.is_lingering = False
                 await _after_failure(error)
             else:
                 source.may_have_tasks, source.is_drained = True, False
@@ -296,7 +358,8 @@ class GroupLeases:
 
     async def _lease(self, source: _Source, demand: Demand, prefetch: int, wait: float) -> None:
         lease, count = self._terms.new_call(source.client), source.reserved
-        requested_at = self._terms.clock()
+        requested_at, loop = self._terms.clock(), asyncio.get_running_loop()
+        source.asked_at = loop.time()
         while True:  # A failed call may have been granted, so it is repeated until it is answered.
             try:
                 leases = await lease(source.queues, count=count, prefetch=prefetch, wait=wait)
@@ -305,8 +368,10 @@ class GroupLeases:
                 source.has_backlog = False
                 await _after_failure(error)
         source.has_backlog = len(leases) >= count
+        if not demand.linger_ms:  # Batches need no assignment, as their calls are large anyway.
+            self._own.record_leases(source.group, len(leases), loop.time())
         try:
-            is_in_time = asyncio.get_running_loop().time() < source.reserved_until
+            is_in_time = loop.time() < source.reserved_until
             if leases and is_in_time and (self._demand is None or self._demand.leases):
                 await self._wait_for_demand()
         except asyncio.CancelledError:
@@ -323,6 +388,8 @@ class GroupLeases:
         source.was_productive = bool(leases)
         # A batch must fill up again, which only a watch waits for.
         source.may_have_tasks = bool(leases) and not demand.linger_ms
+        if source.is_foreign:  # Only a watch shows whether its next task is overdue.
+            source.may_have_tasks = source.has_backlog = False
         # An earlier tier is watched even while no slot is free, so that it gets the next one.
         keeps_watching = source.tier < self._last_tier and not leases
         if was_useless or keeps_watching:

@@ -20,6 +20,7 @@ from raftq.client.arguments.times import milliseconds
 from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.isolation import Isolation
 from raftq.client.consuming.outages import OUTAGE
+from raftq.client.methods.base import loop_time
 from raftq.client.transport.slow_transfers import allow_slow_transfers
 from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.protocol import limits
@@ -405,6 +406,7 @@ class Settlements:
         on_settled: Called with each item and the cluster's response to it.
         batch_size: The maximum number of items in one request.
         leases: The leases whose progress is recorded before their outcomes. None by default.
+        on_answered: Called with the duration of each request in seconds. None by default.
     """
 
     client: AsyncClient
@@ -412,6 +414,7 @@ class Settlements:
     on_error: ErrorReporter = _log_error
     batch_size: int = limits.SETTLEMENTS_PER_CALL_MAX
     leases: HeldLeases[Any] | None = None
+    on_answered: Callable[[float], None] | None = None
 
     def __post_init__(self) -> None:
         self._outboxes: dict[tuple[_Send, int, bool, int], _Outbox] = {}
@@ -503,6 +506,7 @@ class Settlements:
         try:
             if outbox.has_progress and self.leases is not None:
                 await self.leases.flush_progress([item.token for item in batch])
+            sent_at = loop_time()
             with allow_slow_transfers():
                 settled = await outbox.send(batch)
         except OUTAGE as error:
@@ -520,6 +524,8 @@ class Settlements:
                 while not await self._send_batch(outbox, [item]):
                     await asyncio.sleep(_SETTLE_RETRY_SECONDS)
             return True
+        if self.on_answered is not None:
+            self.on_answered(loop_time() - sent_at)
         for item, outcome in zip(batch, settled, strict=True):
             self.on_settled(item, outcome)
         return True

@@ -17,9 +17,11 @@ from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.group_leases import TURN_SECONDS, Demand, GroupLeases
 from raftq.client.consuming.isolation import Isolation
 from raftq.client.consuming.leases import LeaseRequest, LeaseTerms
+from raftq.client.consuming.own_groups import OwnGroups
 from raftq.client.consuming.presence import announced
+from raftq.client.groups.assignment import worker_pool
 from raftq.client.groups.by_task import from_all
-from raftq.client.groups.directory import RaftGroup
+from raftq.client.groups.raft_group import Latency, RaftGroup
 from raftq.client.methods.base import is_unknown_call
 from raftq.client.transport.clock import wait_at_most
 from raftq.protocol.errors import ErrorReason, Forbidden, RaftqError, RequestError
@@ -74,6 +76,7 @@ class SpreadQueues:
         self._has_news = asyncio.Event()
         """Set to make `run` look for new groups at once."""
         self._has_prepared = asyncio.Event()
+        self.ack_latency = Latency()
         self.may_use_home: Callable[[], bool] = lambda: True
         """Whether the home group's tasks may be leased."""
 
@@ -100,7 +103,8 @@ class SpreadQueues:
 
             runs = groupby(key, lambda queue: queue if queue in self._queues else None)
             tiers = [list(names) for _, names in runs]
-            poller = self._pollers[key] = GroupLeases(self.client, self.terms, sources, tiers)
+            own = OwnGroups(self._directory.new_assignment(worker_pool(key)), self.ack_latency)
+            poller = self._pollers[key] = GroupLeases(self.client, self.terms, sources, tiers, own)
         return poller
 
     async def find_groups(self, queues: Sequence[str]) -> None:

@@ -9,7 +9,8 @@ from uuid import UUID
 
 from msgspec import structs
 
-from raftq.client.groups.directory import Directory, RaftGroup
+from raftq.client.groups.directory import Directory
+from raftq.client.groups.raft_group import RaftGroup
 from raftq.protocol.calls import Call, ResumesCall, TaskCall
 from raftq.protocol.commands import (
     Cancel,

@@ -11,7 +11,7 @@ until the home group has answered this client, and is used only if the home grou
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -19,13 +19,14 @@ from random import Random
 from typing import Final, cast
 
 from raftq.client.groups import abandoned, shared_views
+from raftq.client.groups.assignment import PRODUCERS, Assignment
+from raftq.client.groups.choice import STAY_SECONDS, Stay, least_busy
+from raftq.client.groups.raft_group import RaftGroup
 from raftq.client.groups.shared_views import Health, SharedView
 from raftq.client.transport.endpoints import Endpoints, parse_addresses
-from raftq.client.transport.fail_fast import is_outage
 from raftq.client.transport.identity import ClusterIdentity
 from raftq.client.transport.retries import CallTransport
 from raftq.common.asyncio_tasks import cancel_and_wait
-from raftq.protocol.calls import Call
 from raftq.protocol.errors import InvalidRequest, RaftqError, RequestError
 from raftq.protocol.fields import Consistency
 from raftq.protocol.groups import GroupEntry, GroupsCall, GroupState, GroupTable
@@ -36,63 +37,10 @@ _RECHECK_SECONDS: Final = 1.0
 """How soon a group is read again if it failed, or lacks a spread queue."""
 _PROBE_SECONDS: Final = 2.0
 _STALE_SECONDS: Final = 3 * REFRESH_SECONDS
-_STAY_SECONDS: Final = 0.1
-"""How long a producer keeps to one group, so that its calls share log entries."""
-_STAY_TASKS: Final = 256
 _CONFIRM_SECONDS: Final = 1.0
 """How long a client with a borrowed table waits for the home group, once."""
 _CONFIRM_FAILING_SECONDS: Final = 0.25
 """The same if another client has just found that the home group is down."""
-
-
-class RaftGroup:
-    """One Raft group as a client sees it. Several threads may share it."""
-
-    def __init__(self, number: int, endpoints: Endpoints, transport: CallTransport) -> None:
-        self.number: Final = number
-        self.endpoints: Final = endpoints
-        self.transport: Final = transport
-        self.state = GroupState.OPEN
-        self.view: GroupTable | None = None
-        """The group's own latest answer to `GroupsCall`."""
-        self.queues: Collection[str] = ()
-        """The spread queues for which it takes tasks."""
-        self.seen_at = self.probe_at = -math.inf
-        self.probe: asyncio.Task[None] | None = None
-        self.is_failing = False
-        self.health_at = -math.inf
-        """When this client or another one last set `is_failing`."""
-        self.calls: Final[dict[object, None]] = {}
-        """The enqueues in progress."""
-        self.listed_id: str | None = None
-        """The cluster id in its entry."""
-        self.is_abandoned: Callable[[float], Awaitable[bool]] | None = None
-        """Set for a listed extra group; see `Directory._is_abandoned`."""
-
-    @property
-    def holds_tasks(self) -> bool:
-        return self.state is GroupState.OPEN or self.state is GroupState.DRAINING
-
-    async def call(self, call: Call, timeout: float) -> object:
-        """Execute a call in this group. An error names the group."""
-        try:
-            if self.is_abandoned is not None and abandoned.adds_work(call):
-                return await abandoned.call_unless_abandoned(
-                    self.transport.call, self.is_abandoned, call, timeout
-                )
-            return await self.transport.call(call, timeout)
-        except RaftqError as error:
-            raise self.named(error) from error.__cause__
-
-    def named(self, error: RaftqError) -> RaftqError:
-        """Return an error that names this group, if that helps the caller.
-
-        The home group is named only if there are others, and only for an outage.
-        """
-        if self.number == HOME and not (self.endpoints.is_one_of_several and is_outage(error)):
-            return error
-        name = "home group" if self.number == HOME else f"group {self.number}"
-        return type(error)(f"{name}: {error.message}", **{**error.facts, "group": self.number})
 
 
 @dataclass(eq=False, repr=False)
@@ -110,8 +58,8 @@ class Directory:
 
     def __post_init__(self) -> None:
         self._groups: dict[int, RaftGroup] = {HOME: self.home}
-        self._chosen, self._stay_until, self._stay_tasks = self.home, -math.inf, 0
-        """The group that receives new tasks, until when, and how many it has received so far."""
+        self._stay = Stay(self.home)
+        self._assignment = self.new_assignment(PRODUCERS)
         self._shared: SharedView | None = None
         """The shared view that was last taken over or published."""
         self._borrowed: str | None = None
@@ -132,6 +80,11 @@ class Directory:
         return self.home.endpoints.has_groups or self._borrowed is not None
 
     @property
+    def is_bound(self) -> bool:
+        """Whether the client sees only one group, even if there are others."""
+        return self._connect is None
+
+    @property
     def all(self) -> list[RaftGroup]:
         """Every known group, in order of their numbers, beginning with the home group."""
         return [group for _, group in sorted(self._groups.items())]
@@ -140,6 +93,13 @@ class Directory:
     def live(self) -> list[RaftGroup]:
         """The known groups that may hold unfinished tasks."""
         return [group for group in self.all if group.holds_tasks]
+
+    def now(self) -> float:
+        return self._clock()
+
+    def new_assignment(self, pool: int) -> Assignment:
+        """Return an assignment of groups, which the caller closes."""
+        return Assignment(self.home, pool, self._random, self._clock)
 
     def known(self, number: int) -> RaftGroup | None:
         return self._groups.get(number)
@@ -170,6 +130,11 @@ class Directory:
     ) -> GroupTable:
         """Read the home group's table."""
         return await self.read(self.home, timeout, consistency)
+
+    async def learn_groups(self, timeout: float) -> None:
+        """Read the table if the home group answers soon. Otherwise the old one stays in use."""
+        with suppress(RaftqError):
+            await self.refresh(min(timeout, _PROBE_SECONDS))
 
     async def read(
         self, group: RaftGroup, timeout: float, consistency: Consistency = Consistency.LINEARIZABLE
@@ -409,31 +374,50 @@ class Directory:
         )
 
     def choose(self, queues: Collection[str], tasks: int = 1) -> RaftGroup:
-        """Return the group for new tasks: the previous one for a while, then the least busy one."""
+        """Return the group for new tasks: the previous one for a while, then the least busy one.
+
+        With `tasks=0`, the group is for a draft, whose id may become final before it is sent.
+        """
         self._catch_up()
-        now = self._clock()
+        now, is_final = self._clock(), tasks == 0
         if self.home.endpoints.have_groups_changed and not self.home.is_failing:
             # Sending the tasks reads the table again. Until then, any extra group may be retired.
-            self._chosen, self._stay_until, self._stay_tasks = self.home, now + _STAY_SECONDS, 0
-        group = self._chosen
-        has_stay_ended = now >= self._stay_until or self._stay_tasks >= _STAY_TASKS
-        if has_stay_ended or not self._takes(group, queues):
-            groups = self.candidates(queues) or [self.home]
-            # After an idle period, only the home group is certain to exist.
-            if not self.home.is_failing:
-                recent = [group for group in groups if now - group.seen_at < _STALE_SECONDS]
-                groups = recent or [self.home]
-            loads = {group: len(group.calls) for group in groups}  # Other threads change them.
-            fewest = min(loads.values())
-            group = self._random.choice([group for group in groups if loads[group] == fewest])
-            self._chosen, self._stay_until, self._stay_tasks = group, now + _STAY_SECONDS, 0
-        self._stay_tasks += tasks
-        return group
+            self._stay = Stay(self.home, now + STAY_SECONDS)
+        stay = self._stay
+        is_usable = self._takes(stay.group, queues) and not stay.group.is_full(now, is_final)
+        if stay.has_ended(now) or not is_usable:
+            usable, assigned = self._usable(queues, now, is_final), self._assignment.own(self._open)
+            group = least_busy(usable, assigned, now, self._random)
+            stay = self._stay = Stay(group, now + STAY_SECONDS)
+        stay.tasks += tasks
+        self._assignment.count(tasks)
+        return stay.group
+
+    def _usable(self, queues: Collection[str], now: float, is_final: bool) -> list[RaftGroup]:
+        """Return the groups that are most likely to accept new tasks, and at least one."""
+        candidates = self.candidates(queues) or [self.home]
+        groups = [group for group in candidates if not group.is_full(now, is_final)]
+        if not groups:
+            return [min(candidates, key=lambda group: group.full_at)]
+        if self.home not in groups:
+            return groups
+        # After an idle period, only the home group is certain to exist.
+        return [group for group in groups if now - group.seen_at < _STALE_SECONDS] or [self.home]
+
+    @property
+    def _open(self) -> list[RaftGroup]:
+        return [group for group in self.all if group.state is GroupState.OPEN]
+
+    def renew_assignment(self) -> None:
+        """Keep the groups of a busy producer up to date. Call this on an event loop."""
+        if self._assignment.is_due:
+            self._assignment.renew(len(self._open))
 
     async def close(self) -> None:
         """Close the connections to the extra groups."""
         loop = asyncio.get_running_loop()
         self.home.endpoints.on_groups_changed = None
+        await self._assignment.close()
         for group in [*self.all, *self._dropped]:
             if group.probe is not None and group.probe.get_loop() is loop:
                 await cancel_and_wait(group.probe)

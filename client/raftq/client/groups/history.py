@@ -13,7 +13,8 @@ from typing import Any, Final, cast
 from msgspec import structs
 
 from raftq.client.groups.by_task import Handler
-from raftq.client.groups.directory import Directory, RaftGroup
+from raftq.client.groups.directory import Directory
+from raftq.client.groups.raft_group import RaftGroup
 from raftq.client.groups.totals import added, by_key
 from raftq.presentation.group_statistics import (
     SILENT,

@@ -9,7 +9,8 @@ from msgspec import structs
 
 from raftq.client.groups import abandoned
 from raftq.client.groups.by_task import from_all
-from raftq.client.groups.directory import Directory, RaftGroup
+from raftq.client.groups.directory import Directory
+from raftq.client.groups.raft_group import RaftGroup
 from raftq.client.groups.settings import copy_settings, delete_leftover_queues
 from raftq.common.addresses import address_text
 from raftq.protocol import limits

@@ -10,7 +10,8 @@ from typing import Final, cast
 from msgspec import structs
 
 from raftq.client.groups.by_task import SEQUENCE_BITS, Handler, localized
-from raftq.client.groups.directory import Directory, RaftGroup
+from raftq.client.groups.directory import Directory
+from raftq.client.groups.raft_group import RaftGroup
 from raftq.client.groups.settings import copy_settings
 from raftq.protocol.calls import NewestTasksCall, TasksCall
 from raftq.protocol.commands import GroupSweep, Sweep

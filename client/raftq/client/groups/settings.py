@@ -10,7 +10,8 @@ from contextlib import suppress
 from typing import Final, cast
 
 from raftq.client.groups.by_task import Handler, from_all
-from raftq.client.groups.directory import Directory, RaftGroup
+from raftq.client.groups.directory import Directory
+from raftq.client.groups.raft_group import RaftGroup
 from raftq.protocol.calls import QueueCall, QueuesCall
 from raftq.protocol.commands import DeleteQueue, GroupDeleteQueue, GroupSetQueue, SetQueue
 from raftq.protocol.errors import CommitTimeout, Conflict, ErrorReason, RaftqError, UnavailableError

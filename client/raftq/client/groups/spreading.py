@@ -1,60 +1,148 @@
-"""Sends new spread tasks to a group, and gives up early on a group that is down.
+"""Sends new spread tasks to a group, and gives up early on a group that is down or full.
 
 The caller may then make new ids for another group, but only if this one has certainly created
 nothing. After an unknown outcome, the tasks stay with their group, so that none exists twice.
 """
 
+import math
 from collections.abc import Awaitable, Callable, Collection
-from typing import Final
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, TypeVar
 
-from raftq.client.groups.directory import Directory, RaftGroup
-from raftq.protocol.errors import (
-    Conflict,
-    ErrorReason,
-    OutcomeUnknown,
-    QueueFull,
-    RateLimited,
-    UnavailableError,
-)
+from raftq.client.groups.directory import Directory
+from raftq.client.groups.raft_group import RaftGroup
+from raftq.client.transport.fail_fast import FULL, WaitingWhenFull, is_outage, resending
+from raftq.protocol.errors import Conflict, ErrorReason, OutcomeUnknown, UnavailableError
+from raftq.protocol.placement import HOME
 from raftq.protocol.replies import EnqueuedTask
 
+T = TypeVar("T")
 _Send = Callable[[float | None], Awaitable[list[EnqueuedTask]]]
-ATTEMPTS_MAX: Final = 8
-"""The number of groups that one call tries."""
+_SKIPS_MAX: Final = 7
+"""The number of groups that one call skips because they are down or closed."""
 _FIRST_TRY_SECONDS: Final = 2.0
 """This is longer than an election, and the most that a call waits for a group that is down."""
+_FULL_WAIT_SECONDS: Final = 1.0
+"""How long a call waits in one group while all are full, before it tries the others again."""
 
 
-async def send_to(
-    directory: Directory,
-    group: RaftGroup,
-    queues: Collection[str],
-    send: _Send,
-    may_skip: bool,
-) -> list[EnqueuedTask] | None:
-    """Send tasks whose ids name `group`. With `may_skip`, None means to try another group.
+def can_always_move() -> bool:
+    return True
 
-    `send` takes a timeout, or None for the caller's own. `may_skip` needs ids that nobody has seen.
+
+@dataclass(eq=False, repr=False, slots=True)
+class SpreadEnqueue:
+    """One enqueue call, which may try several groups.
+
+    Args:
+        queues: The queues of its tasks.
+        skips_outages: Whether it leaves a group that is down or closed. This needs unseen ids.
     """
-    directory.keep_fresh()
-    is_impatient = may_skip and any(other is not group for other in directory.candidates(queues))
-    call = object()
-    group.calls[call] = None
-    try:
-        return await (_send_impatiently(directory, group, send) if is_impatient else send(None))
-    except Conflict as error:
-        if not error.has_reason(ErrorReason.GROUP_CLOSED):
-            raise
-        directory.failed(group)
-        if not may_skip:
-            raise
-        return None
-    except (UnavailableError, OutcomeUnknown) as error:
-        if not isinstance(error, QueueFull | RateLimited):
+
+    queues: Collection[str]
+    skips_outages: bool
+    _skips: int = 0
+    _full_until: float = math.inf
+    """When it stops looking for a group with capacity."""
+
+    async def send_to(
+        self,
+        directory: Directory,
+        group: RaftGroup,
+        send: _Send,
+        timeout: float,
+        may_move: Callable[[], bool] = can_always_move,
+    ) -> list[EnqueuedTask] | None:
+        """Send tasks whose ids name `group`. None means to send them to another group with new ids.
+
+        Args:
+            send: Takes a timeout, or None for the caller's own.
+            timeout: The caller's timeout.
+            may_move: Called just before the tasks leave a full group, which it can forbid.
+        """
+        if not directory.has_groups:
+            return await self.send_home(directory, partial(send, None), may_move)
+        try:
+            with WaitingWhenFull(0.0):
+                return await self._try(directory, group, send)
+        except FULL:
+            group.full_at = directory.now()
+        self._full_until = min(self._full_until, directory.now() + timeout)
+        if len(directory.all) == 1:  # The groups have been announced, but not read yet.
+            await directory.learn_groups(timeout)
+        has_waited = False
+        while True:
+            now = directory.now()
+            others = self._other_groups(directory, group) if now < self._full_until else []
+            if any(has_waited or not other.is_full(now) for other in others) and may_move():
+                return None
+            wait_seconds = min(_FULL_WAIT_SECONDS, self._full_until - now)
+            try:
+                with WaitingWhenFull(wait_seconds):
+                    return await self._try(directory, group, send, is_responsive=True)
+            except FULL:
+                group.full_at, has_waited = directory.now(), True
+                # An early error means that the group asks for a longer wait than the timeout.
+                if not now + wait_seconds <= group.full_at < self._full_until:
+                    raise
+
+    async def send_home(
+        self,
+        directory: Directory,
+        send: Callable[[], Awaitable[T]],
+        may_move: Callable[[], bool],
+    ) -> T | None:
+        """Send tasks while no other group is known. This may run without an event loop.
+
+        None means that the home group is full, and has announced other groups during the call.
+        """
+        try:
+            with WaitingWhenFull(math.inf if directory.is_bound else 0.0):
+                return await send()
+        except FULL as error:
+            if not directory.has_groups:
+                raise
+            if error.facts.get("group", HOME) == HOME:
+                directory.home.full_at = directory.now()
+        return None if may_move() else await send()
+
+    def _other_groups(self, directory: Directory, group: RaftGroup) -> list[RaftGroup]:
+        return [other for other in directory.candidates(self.queues) if other is not group]
+
+    async def _try(
+        self, directory: Directory, group: RaftGroup, send: _Send, is_responsive: bool = False
+    ) -> list[EnqueuedTask] | None:
+        """Send the tasks once, and record what that shows about the group."""
+        directory.keep_fresh()
+        directory.renew_assignment()
+        may_skip = self.skips_outages and self._skips < _SKIPS_MAX
+        is_impatient = may_skip and not is_responsive and self._other_groups(directory, group)
+        call = object()
+        began_at = group.calls[call] = directory.now()
+        try:
+            tasks = await (
+                _send_impatiently(directory, group, send) if is_impatient else send(None)
+            )
+        except Conflict as error:
+            if not error.has_reason(ErrorReason.GROUP_CLOSED):
+                raise
             directory.failed(group)
-        raise
-    finally:
-        del group.calls[call]
+            if not may_skip:
+                raise
+            tasks = None
+        except (UnavailableError, OutcomeUnknown) as error:
+            if is_outage(error):
+                directory.failed(group)
+            raise
+        finally:
+            del group.calls[call]
+        if tasks is None:
+            self._skips += 1
+        else:
+            group.full_at = -math.inf
+            group.latency.record(directory.now() - began_at)
+        return tasks
 
 
 async def _send_impatiently(
@@ -62,15 +150,16 @@ async def _send_impatiently(
 ) -> list[EnqueuedTask] | None:
     try:
         return await send(_FIRST_TRY_SECONDS)
-    except (QueueFull, RateLimited):  # A quota slows the producer down, as with one group.
-        return await send(None)
+    except FULL:
+        raise
     except UnavailableError:
         directory.failed(group)
         return None
     except OutcomeUnknown as unknown:
         directory.failed(group)
         try:
-            tasks = await send(None)
+            with resending():
+                tasks = await send(None)
         except (UnavailableError, Conflict):
             raise unknown from None
     return [EnqueuedTask(task.id, task.state, True) for task in tasks]

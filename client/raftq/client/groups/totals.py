@@ -11,8 +11,9 @@ from typing import Any, Final, TypeVar
 from msgspec import Struct, structs
 
 from raftq.client.groups.by_task import Handler, from_all, group_of
-from raftq.client.groups.directory import Directory, RaftGroup
+from raftq.client.groups.directory import Directory
 from raftq.client.groups.paging import groups_with
+from raftq.client.groups.raft_group import RaftGroup
 from raftq.client.transport.fail_fast import RECHECK_SECONDS
 from raftq.protocol import limits
 from raftq.protocol.calls import NamesCall, QueueCall, QueuesCall, ResumesCall, WorkersCall

@@ -7,7 +7,8 @@ from msgspec import structs
 
 from raftq.client.arguments.task_options import new_tasks
 from raftq.client.arguments.times import Duration
-from raftq.client.groups import membership, spreading
+from raftq.client.groups import membership
+from raftq.client.groups.spreading import SpreadEnqueue
 from raftq.client.methods.enqueue import EnqueueMethods
 from raftq.client.transport.task_ids import moved_to
 from raftq.client.transport.urls import parse_url
@@ -101,16 +102,12 @@ class GroupMethods(EnqueueMethods):
             shortest = limit and min(limit, self._seconds(timeout))
             return await self.enqueue_many(queue, placed, timeout=shortest or timeout)
 
-        directory, attempts = self._directory, 0
+        directory, call = self._directory, SpreadEnqueue([queue], skips_outages=True)
         while True:
-            attempts += 1
             group = directory.choose([queue], len(new))
             placed = [structs.replace(x, id=moved_to(self.new_id(), group.number)) for x in new]
-            if not directory.has_groups:
-                return await send(placed, None)
-            may_skip = attempts < spreading.ATTEMPTS_MAX
-            made = await spreading.send_to(
-                directory, group, [queue], partial(send, placed), may_skip
+            made = await call.send_to(
+                directory, group, partial(send, placed), self._seconds(timeout)
             )
             if made is not None:
                 return made

@@ -1,9 +1,10 @@
-"""Decides which calls give up before their deadline when their Raft group is down.
+"""Decides which calls give up before their deadline when their Raft group is down or full.
 
 This applies only to an installation with several groups, whose callers can use the other groups
 meanwhile. See docs/decisions/groups.md.
 """
 
+import math
 from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -32,12 +33,15 @@ RECHECK_SECONDS: Final = 0.5
 _CARRIES_WORK: Final = calls_with(Work.WAITS, Work.ADDS)
 _ANY_NODE_SERVES: Final = calls_with(Execution.STATUS, Execution.HISTORY)
 _uses_full_timeout: Final = ContextVar("raftq_uses_full_timeout", default=False)
+_full_wait_seconds: Final = ContextVar("raftq_full_wait_seconds", default=math.inf)
+_is_resent: Final = ContextVar("raftq_is_resent", default=False)
+FULL: Final = (QueueFull, RateLimited, DiskFull)
+"""The errors of a group that answers, but has no capacity."""
 
 
 def is_outage(error: RaftqError) -> bool:
     """Return whether a group could not answer, as opposed to rejecting a call or being full."""
-    is_full = isinstance(error, QueueFull | RateLimited | DiskFull)
-    return isinstance(error, UnavailableError | OutcomeUnknown) and not is_full
+    return isinstance(error, UnavailableError | OutcomeUnknown) and not isinstance(error, FULL)
 
 
 def may_fail_fast(call: Call) -> bool:
@@ -62,3 +66,33 @@ def full_timeout() -> Generator[None]:
         yield
     finally:
         _uses_full_timeout.reset(token)
+
+
+class WaitingWhenFull:
+    """Limits how long the enqueues in a block wait for capacity, if there are several groups.
+
+    Every spread enqueue enters such a block, and a class costs less than a generator.
+    """
+
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+
+    def __enter__(self) -> None:
+        self._token = _full_wait_seconds.set(self._seconds)
+
+    def __exit__(self, *_: object) -> None:
+        _full_wait_seconds.reset(self._token)
+
+
+@contextmanager
+def resending() -> Generator[None]:
+    """Declare that an earlier call may have executed the enqueues in a block."""
+    token = _is_resent.set(True)
+    try:
+        yield
+    finally:
+        _is_resent.reset(token)
+
+
+full_wait_seconds: Final = _full_wait_seconds.get
+is_resent: Final = _is_resent.get

@@ -27,7 +27,15 @@ from raftq.client.transport.connection import ATTEMPT_SECONDS, Connection, open_
 from raftq.client.transport.credentials import ClientCredentials
 from raftq.client.transport.dialling import cluster_unreachable, unreachable
 from raftq.client.transport.endpoints import Address, Endpoints
-from raftq.client.transport.fail_fast import RECHECK_SECONDS, is_outage, may_fail_fast, needs_leader
+from raftq.client.transport.fail_fast import (
+    FULL,
+    RECHECK_SECONDS,
+    full_wait_seconds,
+    is_outage,
+    is_resent,
+    may_fail_fast,
+    needs_leader,
+)
 from raftq.client.transport.pending_calls import WRONG_ITEM_COUNT
 from raftq.client.transport.priority_connection import PRIORITY_CALLS, PriorityConnection
 from raftq.client.transport.slow_transfers import IdleTimeout, idle_timeout
@@ -208,7 +216,7 @@ class ClusterTransport:
         began_at = dialling_since - (0 if first is None else monotonic() - first.began_at)
         wait_ends_at = began_at + (call.wait_ms / 1_000 if may_wait(call) else 0)
         deadline = wait_ends_at + timeout
-        may_have_happened = False
+        may_have_happened = is_resent() and type(call) in _NEW_TASKS
         # The purpose of a stale read is to take load off the leader.
         is_stale = getattr(call, "consistency", None) is Consistency.STALE
         if first is None:
@@ -253,6 +261,8 @@ class ClusterTransport:
                 if ticket is not None and error.has_reason(ErrorReason.OVERLOADED):
                     self._window.back_off(ticket)
                 if not may_have_happened:
+                    if self._leaves_full_group(call, error, began_at):
+                        raise
                     self._endpoints.reject_http_ports(address, error)
                     if key_source is not None and isinstance(error, QueueFull | RateLimited):
                         # The cluster may have stored this rejection as the response to the key.
@@ -314,6 +324,12 @@ class ClusterTransport:
         except BaseException:
             self._window.leave(ticket, self._loop.time(), has_succeeded=False)
             raise
+
+    def _leaves_full_group(self, call: Call, error: RaftqError, began_at: float) -> bool:
+        """Return whether an enqueue stops waiting for capacity, in order to try another group."""
+        is_full = type(call) in _NEW_TASKS and isinstance(error, FULL)
+        has_waited = self._loop.time() - began_at >= full_wait_seconds()
+        return is_full and has_waited and self._endpoints.is_one_of_several
 
     def _give_up_at(self, call: Call, began_at: float) -> float:
         """Return when a call fails early because its group is down, or infinity for never."""

@@ -214,6 +214,8 @@ class Worker:
         """Failures of attempts that cannot be stopped. They are recorded last, at shutdown."""
         self._is_requeueing = False
         self._settlements = Settlements(client, self._on_settled, leases=self._leases)
+        if self._spread is not None:
+            self._settlements.on_answered = self._spread.ack_latency.record
         self._feeds = FeedSender(client, self._leases)
         self._upgrades = UpgradeWaits(machine_seconds)
         self._reports = defaultdict[int, AttemptReports](lambda: AttemptReports(client))

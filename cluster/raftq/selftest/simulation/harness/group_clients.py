@@ -53,7 +53,7 @@ class GroupClients:
     home_only: set[bytes] = field(default_factory=set[bytes])
     """The ids of the tasks that have an option that needs the home group."""
 
-    async def produce(self, mean_pause: float, context: ClientContext) -> None:
+    async def produce(self, mean_pause: float, batch: int, context: ClientContext) -> None:
         """Enqueue spread tasks, each with a payload of its own."""
         random, client, number = context.random, context.client, 0
         while not context.is_stopping():
@@ -65,7 +65,7 @@ class GroupClients:
                     delay=random.choice((0, 0, 0, 0, 0.3)),
                     attempts_max=_ATTEMPTS_MAX,
                 )
-                for at in range(random.choice((1, 1, 1, 3)))
+                for at in range(batch * random.choice((1, 1, 1, 3)))
             ]
             with suppress(UnavailableError, OutcomeUnknown):
                 made = await client.enqueue_spread(QUEUE, tasks)

@@ -48,6 +48,8 @@ class GroupPlan:
     producers: int = 2
     pause: float = 0.1
     """The mean time between two enqueues of one producer, in seconds."""
+    batch: int = 1
+    """Each enqueue has this many tasks, or sometimes three times as many."""
     wall_error_ms: float = RIGHT_CLOCKS_MS
 
 
@@ -73,7 +75,7 @@ class SimInstallation:
         self._observers = GroupObservers(home)
         self._observers.add(home)
 
-        produce = partial(self.programs.produce, plan.pause)
+        produce = partial(self.programs.produce, plan.pause, plan.batch)
         self.producers = [self.machine(f"producer{n + 1}", produce) for n in range(plan.producers)]
         self.narrow_worker = self.machine("narrow", partial(self.programs.work, 1))
         self.wide_worker = self.machine("wide", partial(self.programs.work, 16))

@@ -90,6 +90,35 @@ async def any_outage(installation: SimInstallation) -> None:
     await sudden_outage(installation.random.randrange(len(installation.groups)), installation)
 
 
+async def busy_outage(installation: SimInstallation) -> None:
+    """Any group loses its majority after the groups have been divided among busy clients."""
+    installation.machine("second", partial(installation.programs.work, 16)).start()
+    await asyncio.sleep(2.5)
+    await any_outage(installation)
+
+
+async def full_groups(installation: SimInstallation) -> None:
+    """Some or all groups are full while responses are lost, and no task may be created twice."""
+    random, numbers = installation.random, range(len(installation.groups))
+
+    async def set_quotas(groups: Sequence[int], max_tasks: int | None) -> None:
+        for number in groups:
+            await installation.operate(partial(_set_quota, number, max_tasks))
+
+    async def fill_in_turns() -> None:
+        for _ in range(3):
+            full = random.sample(numbers, random.randint(1, len(numbers)))
+            await set_quotas(full, 0)
+            await asyncio.sleep(random.uniform(0.5, 2.5))
+            await set_quotas(full, None)
+
+    await asyncio.gather(fill_in_turns(), lost_answers(installation))
+
+
+async def _set_quota(number: int, max_tasks: int | None, client: AsyncClient) -> None:
+    await client.group(number).set_quota(max_tasks=max_tasks)
+
+
 async def suspect_in_outage(installation: SimInstallation) -> None:
     """A worker must isolate a crashed task while it cannot record an outcome in another group."""
 
@@ -269,6 +298,12 @@ SCENARIOS: Final[dict[str, GroupScenario]] = {
         partial(sudden_outage, HOME),
         _OUTAGE,
     ),
+    "group-busy": GroupScenario(
+        "any group loses its majority while busy clients keep to their own groups",
+        busy_outage,
+        replace(_OUTAGE, batch=6),
+    ),
+    "group-full": GroupScenario("groups are full while responses are lost", full_groups),
     "group-suspect": GroupScenario(
         "a worker isolates a crashed task while another group is down", suspect_in_outage, _OUTAGE
     ),

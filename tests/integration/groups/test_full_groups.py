@@ -1,0 +1,166 @@
+"""A producer tries another group if one is full, and waits only if all of them are."""
+
+import asyncio
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from tests.support.real_nodes.clusters import wait_until
+from tests.support.real_nodes.installations import clusters, installation
+
+from raftq import App, Client, Hook
+from raftq.app.tasks.placement import placed
+from raftq.client.groups import shared_views
+from raftq.protocol.errors import QueueFull, RateLimited
+from raftq.protocol.placement import spread_group
+
+GROUPS = (0, 1, 2)
+ROUTES = {
+    "enqueue": lambda app, task: task.enqueue(),
+    "aenqueue": lambda app, task: asyncio.run(task.aenqueue()),
+    "draft": lambda app, task: task.draft().enqueue(),
+    "enqueue_many": lambda app, task: app.enqueue_many([task.draft(), *[task.draft()] * 2])[-1],
+    "workflow": lambda app, task: app.chain(task.s(), task.s()).enqueue(),
+    "client": lambda app, task: app._access.run(lambda x: x.enqueue_spread("q", [b"x"]))[0],
+}
+each_route = pytest.mark.parametrize("route", ROUTES.values(), ids=ROUTES)
+
+
+def group_of(job):
+    return spread_group(getattr(job.id, "bytes", job.id))
+
+
+def declare(app):
+    (queue,) = app.spread
+    return app.task(queue=queue, name="resize")(lambda previous=None: None)
+
+
+@pytest.fixture(scope="module")
+def addresses(tmp_path_factory):
+    with installation(tmp_path_factory.mktemp("groups"), len(GROUPS), "q") as started:
+        yield started[0].addresses
+
+
+@pytest.fixture
+def client(addresses):
+    with Client(addresses, timeout=30) as client:
+        yield client
+        fill(client)
+
+
+def fill(client, *full):
+    for number in GROUPS:
+        client.group(number).set_quota(max_tasks=0 if number in full else None)
+
+
+@each_route
+@pytest.mark.parametrize("free", GROUPS)
+def test_every_route_finds_the_only_group_with_capacity(addresses, client, route, free):
+    fill(client, *set(GROUPS) - {free})
+    before = client.queue("q").enqueued
+    with App(addresses, spread=["q"], timeout=30) as app:
+        task = declare(app)
+        assert {group_of(route(app, task)) for _ in range(5)} == {free}
+    assert client.queue("q").enqueued - before in (5, 10)
+
+
+@each_route
+def test_a_programs_first_call_leaves_a_full_home_group(addresses, client, route, monkeypatch):
+    fill(client, 0)
+    monkeypatch.setattr(shared_views, "latest", lambda key: None)
+    with App(addresses, spread=["q"], timeout=30) as app:
+        assert group_of(route(app, declare(app))) != 0
+
+
+@each_route
+def test_a_call_waits_for_its_timeout_and_raises_if_all_groups_are_full(addresses, client, route):
+    fill(client, *GROUPS)
+    before, began_at = client.queue("q").enqueued, time.monotonic()
+    with App(addresses, spread=["q"], timeout=2) as app, pytest.raises(QueueFull):
+        route(app, declare(app))
+    assert time.monotonic() - began_at > 1.5
+    assert client.queue("q").enqueued == before
+
+
+@pytest.mark.parametrize("freed", GROUPS)
+def test_a_waiting_call_uses_whichever_group_is_freed(addresses, client, freed):
+    fill(client, *GROUPS)
+    with App(addresses, spread=["q"], timeout=30) as app, ThreadPoolExecutor() as threads:
+        job = threads.submit(declare(app).enqueue)
+        with pytest.raises(TimeoutError):
+            job.result(0.5)
+        client.group(freed).set_quota(max_tasks=None)
+        assert group_of(job.result()) == freed
+
+
+def test_the_limits_of_a_queue_apply_to_each_group(addresses, client):
+    client.spread_queue("limited")
+    client.set_queue("limited", enqueue_rate="1/h")
+    with App(addresses, spread=["limited"], timeout=30) as app:
+        task = declare(app)
+        assert {group_of(task.enqueue()) for _ in GROUPS} == set(GROUPS)
+        with pytest.raises(RateLimited):
+            task.enqueue()
+
+
+def test_tasks_that_need_one_group_stay_there(addresses, client):
+    fill(client, 0, 1)
+    with App(addresses, spread=["q"], timeout=1) as app:
+        task = declare(app)
+        with placed(1):
+            seen = task.draft()
+        seen_id = seen.id
+        far, not_spread = task.options(delay="2h"), task.options(spread=False)
+        for enqueue in (seen.enqueue, far.enqueue, far.draft().enqueue, not_spread.enqueue):
+            with pytest.raises(QueueFull):
+                enqueue()
+        with pytest.raises(QueueFull):
+            client.group(0).enqueue_spread("q", [b"x"], timeout=1)
+        fill(client)
+        assert seen.enqueue().id == seen_id
+
+
+def test_a_draft_keeps_an_id_that_is_read_while_it_waits(addresses, client):
+    fill(client, *GROUPS)
+    with App(addresses, spread=["q"], timeout=30) as app, ThreadPoolExecutor() as threads:
+        draft = declare(app).draft()
+        job = threads.submit(draft.enqueue)
+        wait_until(lambda: draft._claim)
+        seen_id = draft.id
+        fill(client, spread_group(seen_id.bytes))
+        with pytest.raises(TimeoutError):
+            job.result(1.5)
+        fill(client)
+        assert job.result().id == seen_id
+
+
+def test_the_drafts_of_an_app_with_hooks_avoid_a_group_that_was_full(addresses, client):
+    fill(client, 0, 1)
+    with App(addresses, spread=["q"], timeout=0.5, hooks=[Hook()]) as app:
+        task, rejected = declare(app), 0
+        for _ in range(30):
+            try:
+                task.draft().enqueue()
+            except QueueFull:
+                rejected += 1
+            time.sleep(0.1)
+    assert rejected <= 2
+
+
+def test_a_call_that_waits_in_a_single_group_moves_to_an_added_one(tmp_path):
+    with (
+        clusters(tmp_path, 2) as (home, extra),
+        Client(home.addresses) as client,
+        App(home.addresses, spread=["q"], timeout=60) as app,
+        ThreadPoolExecutor() as threads,
+    ):
+        task = declare(app)
+        client.spread_queue("q")
+        for _ in range(20):  # A blocking caller then has its direct connection.
+            task.enqueue()
+        client.set_quota(max_tasks=20)
+        job = threads.submit(task.enqueue)
+        with pytest.raises(TimeoutError):
+            job.result(0.5)
+        client.add_group(extra.addresses)
+        assert group_of(job.result()) == 1
