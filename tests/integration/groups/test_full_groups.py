@@ -6,12 +6,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from tests.support.real_nodes.clusters import wait_until
-from tests.support.real_nodes.installations import clusters, installation
+from tests.support.real_nodes.installations import clusters, installation, one_per_group
 
 from raftq import App, Client, Hook
 from raftq.app.tasks.placement import placed
 from raftq.client.groups import shared_views
-from raftq.protocol.errors import QueueFull, RateLimited
+from raftq.protocol.errors import OutcomeUnknown, QueueFull, RateLimited
 from raftq.protocol.placement import spread_group
 
 GROUPS = (0, 1, 2)
@@ -76,9 +76,9 @@ def test_a_programs_first_call_leaves_a_full_home_group(addresses, client, route
 def test_a_call_waits_for_its_timeout_and_raises_if_all_groups_are_full(addresses, client, route):
     fill(client, *GROUPS)
     before, began_at = client.queue("q").enqueued, time.monotonic()
-    with App(addresses, spread=["q"], timeout=2) as app, pytest.raises(QueueFull):
+    with App(addresses, spread=["q"], timeout=2.5) as app, pytest.raises(QueueFull):
         route(app, declare(app))
-    assert time.monotonic() - began_at > 1.5
+    assert time.monotonic() - began_at > 1.4  # It skips a pause that would outlast the timeout.
     assert client.queue("q").enqueued == before
 
 
@@ -145,6 +145,57 @@ def test_the_drafts_of_an_app_with_hooks_avoid_a_group_that_was_full(addresses, 
                 rejected += 1
             time.sleep(0.1)
     assert rejected <= 2
+
+
+def test_a_call_that_spans_groups_waits_for_the_full_one(addresses, client):
+    fill(client, 1)
+    with App(addresses, spread=["q"], timeout=30) as app, ThreadPoolExecutor() as threads:
+        task = declare(app)
+        with placed(1):
+            seen = task.draft()
+        assert spread_group(seen.id.bytes) == 1
+        jobs = threads.submit(app.enqueue_many, [task.options(spread=False).draft(), seen])
+        with pytest.raises(TimeoutError):
+            jobs.result(1.5)
+        fill(client)
+        assert [group_of(job) for job in jobs.result()] == [None, 1]
+
+
+def test_new_drafts_avoid_the_full_group_of_a_call_that_spanned_groups(addresses, client):
+    fill(client, 1)
+    with App(addresses, spread=["q"], timeout=0.5) as app:
+        task = declare(app)
+        with placed(1):
+            seen = task.draft()
+        assert seen.id
+        with pytest.raises(OutcomeUnknown, match="group 1"):
+            app.enqueue_many([task.options(spread=False).draft(), seen])
+        assert len(one_per_group(task.draft, {0, 2})) == 2
+
+
+def test_a_group_that_asks_for_too_long_a_wait_does_not_end_the_call(addresses, client):
+    fill(client, 1, 2)
+    client.set_quota(enqueue_rate="1/h")
+    with App(addresses, spread=["q"], timeout=30) as app, ThreadPoolExecutor() as threads:
+        task = declare(app)
+        assert group_of(task.enqueue()) == 0
+        job = threads.submit(task.enqueue)
+        with pytest.raises(TimeoutError):
+            job.result(3.5)
+        client.group(2).set_quota(max_tasks=None)
+        assert group_of(job.result()) == 2
+    client.set_quota(enqueue_rate=None)
+
+
+@pytest.mark.parametrize("freed", [0, 1])
+def test_drafts_that_all_groups_have_rejected_can_still_go_to_any(addresses, client, freed):
+    fill(client, *GROUPS)
+    with App(addresses, spread=["q"], timeout=1.5) as app:
+        drafts = [declare(app).draft()]
+        with pytest.raises(QueueFull):
+            app.enqueue_many(drafts)
+        client.group(freed).set_quota(max_tasks=None)
+        assert [group_of(job) for job in app.enqueue_many(drafts)] == [freed]
 
 
 def test_a_call_that_waits_in_a_single_group_moves_to_an_added_one(tmp_path):

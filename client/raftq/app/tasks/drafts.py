@@ -24,12 +24,11 @@ from raftq.app.serialization.stored_results import encode_signal
 from raftq.client.arguments.task_options import read_option
 from raftq.client.arguments.user_warnings import warn_caller
 from raftq.client.async_client import AsyncClient
-from raftq.client.transport.task_ids import moved_to, take_unsent
+from raftq.client.transport.task_ids import moved_to, record_unsent, take_unsent
 from raftq.protocol import limits
 from raftq.protocol.commands import EnqueuePart
 from raftq.protocol.errors import Conflict, InvalidRequest
 from raftq.protocol.options import NewTask, TaskOptions
-from raftq.protocol.placement import HOME
 from raftq.protocol.replies import EnqueuedTask
 from raftq.protocol.task_limits import without_unlimited_key
 from raftq.protocol.wire.envelope import UNREADABLE
@@ -282,8 +281,8 @@ def make_movable_again(drafts: Sequence[Draft[Any]], claim: bytes | None) -> boo
         if claim is None or not is_claimed or not take_unsent([claim]):
             return False
         for draft in drafts:
-            unsent = moved_to(draft._new_task.id, HOME)
-            draft._new_task, draft._is_movable = structs.replace(draft._new_task, id=unsent), True
+            draft._is_movable = True
+        record_unsent([draft._new_task.id for draft in drafts])
         return True
 
 

@@ -26,6 +26,7 @@ from raftq.client.direct_calls import Inline
 from raftq.client.groups import shared_views
 from raftq.client.groups.directory import Directory
 from raftq.client.groups.spreading import SpreadEnqueue
+from raftq.client.transport.fail_fast import FULL
 from raftq.client.transport.task_ids import moved_to
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest
@@ -238,8 +239,12 @@ class Spreading(Placement):
             for draft in dict.fromkeys(drafts):
                 draft._place(group, claim)
             may_move = partial(make_movable_again, drafts, claim)
-            if sent := await self._send(_batch_of(drafts), enqueue, group, may_move, client):
-                return sent[0]
+            try:
+                if sent := await self._send(_batch_of(drafts), enqueue, group, may_move, client):
+                    return sent[0]
+            except FULL:
+                make_movable_again(drafts, claim)  # The caller's retry may use any group.
+                raise
 
     def _group_for(
         self, drafts: Sequence[Draft[J]], queues: Collection[str], directory: Directory

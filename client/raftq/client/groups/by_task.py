@@ -1,8 +1,9 @@
 """Sends a call about particular tasks to the groups that their ids or fencing tokens name."""
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from itertools import groupby
 from typing import Any, Final, TypeVar, cast
 from uuid import UUID
@@ -11,6 +12,7 @@ from msgspec import structs
 
 from raftq.client.groups.directory import Directory
 from raftq.client.groups.raft_group import RaftGroup
+from raftq.client.transport.fail_fast import FULL, WaitingWhenFull
 from raftq.protocol.calls import Call, ResumesCall, TaskCall
 from raftq.protocol.commands import (
     Cancel,
@@ -200,7 +202,11 @@ async def _split(
             for place in places[group]:
                 results[place] = SettledTask(None, gone_code)
             return
-        reply: Any = await group.call(part(places[group]), timeout)
+        try:
+            reply: Any = await group.call(part(places[group]), timeout)
+        except FULL:  # The caller may get an error that no longer shows this.
+            group.full_at = directory.now()
+            raise
         indexes[group.number] = reply.index
         group_results = getattr(reply, "tasks", None) or getattr(reply, "items", ())
         for place, result in zip(places[group], group_results, strict=False):
@@ -275,7 +281,9 @@ async def _enqueue(directory: Directory, call: Enqueue | EnqueueParts, timeout: 
 
     async def send() -> Enqueued:
         numbers = [group_number(queue, task) for queue, task in tasks]
-        return Enqueued(*await _split(directory, numbers, timeout, part))
+        # A call that spans groups cannot move, and must not stop halfway while it has time left.
+        with WaitingWhenFull(math.inf) if len(set(numbers)) > 1 else nullcontext():
+            return Enqueued(*await _split(directory, numbers, timeout, part))
 
     if directory.home.view is None:
         await directory.refresh(timeout)

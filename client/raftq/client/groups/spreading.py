@@ -13,7 +13,13 @@ from typing import Final, TypeVar
 from raftq.client.groups.directory import Directory
 from raftq.client.groups.raft_group import RaftGroup
 from raftq.client.transport.fail_fast import FULL, WaitingWhenFull, is_outage, resending
-from raftq.protocol.errors import Conflict, ErrorReason, OutcomeUnknown, UnavailableError
+from raftq.protocol.errors import (
+    Conflict,
+    ErrorReason,
+    OutcomeUnknown,
+    RaftqError,
+    UnavailableError,
+)
 from raftq.protocol.placement import HOME
 from raftq.protocol.replies import EnqueuedTask
 
@@ -45,6 +51,8 @@ class SpreadEnqueue:
     _skips: int = 0
     _full_until: float = math.inf
     """When it stops looking for a group with capacity."""
+    _too_late: tuple[RaftGroup, ...] = ()
+    """The full groups that have asked for a longer wait than that."""
 
     async def send_to(
         self,
@@ -63,29 +71,30 @@ class SpreadEnqueue:
         """
         if not directory.has_groups:
             return await self.send_home(directory, partial(send, None), may_move)
+        began_at = directory.now()
         try:
             with WaitingWhenFull(0.0):
                 return await self._try(directory, group, send)
-        except FULL:
-            group.full_at = directory.now()
-        self._full_until = min(self._full_until, directory.now() + timeout)
+        except FULL as error:
+            rejection = error
+        self._full_until = min(self._full_until, began_at + timeout)
         if len(directory.all) == 1:  # The groups have been announced, but not read yet.
             await directory.learn_groups(timeout)
         has_waited = False
-        while True:
-            now = directory.now()
-            others = self._other_groups(directory, group) if now < self._full_until else []
+        while (now := directory.now()) < self._full_until:
+            others = [x for x in self._other_groups(directory, group) if x not in self._too_late]
             if any(has_waited or not other.is_full(now) for other in others) and may_move():
                 return None
-            wait_seconds = min(_FULL_WAIT_SECONDS, self._full_until - now)
+            if has_waited and group in self._too_late:
+                break
             try:
-                with WaitingWhenFull(wait_seconds):
-                    return await self._try(directory, group, send, is_responsive=True)
-            except FULL:
-                group.full_at, has_waited = directory.now(), True
-                # An early error means that the group asks for a longer wait than the timeout.
-                if not now + wait_seconds <= group.full_at < self._full_until:
-                    raise
+                with WaitingWhenFull(_FULL_WAIT_SECONDS):
+                    return await self._try(directory, group, send, self._full_until - now)
+            except FULL as error:
+                rejection, has_waited = error, True
+                if directory.now() < now + _FULL_WAIT_SECONDS:
+                    self._too_late += (group,)
+        raise rejection
 
     async def send_home(
         self,
@@ -103,26 +112,28 @@ class SpreadEnqueue:
         except FULL as error:
             if not directory.has_groups:
                 raise
-            if error.facts.get("group", HOME) == HOME:
-                directory.home.full_at = directory.now()
+            _record_failure(directory, error)
         return None if may_move() else await send()
 
     def _other_groups(self, directory: Directory, group: RaftGroup) -> list[RaftGroup]:
         return [other for other in directory.candidates(self.queues) if other is not group]
 
     async def _try(
-        self, directory: Directory, group: RaftGroup, send: _Send, is_responsive: bool = False
+        self, directory: Directory, group: RaftGroup, send: _Send, timeout: float | None = None
     ) -> list[EnqueuedTask] | None:
-        """Send the tasks once, and record what that shows about the group."""
+        """Send the tasks once, and record what that shows about the group.
+
+        A `timeout` is the time left to wait in a group that has just responded.
+        """
         directory.keep_fresh()
         directory.renew_assignment()
         may_skip = self.skips_outages and self._skips < _SKIPS_MAX
-        is_impatient = may_skip and not is_responsive and self._other_groups(directory, group)
+        is_impatient = may_skip and timeout is None and self._other_groups(directory, group)
         call = object()
         began_at = group.calls[call] = directory.now()
         try:
             tasks = await (
-                _send_impatiently(directory, group, send) if is_impatient else send(None)
+                _send_impatiently(directory, group, send) if is_impatient else send(timeout)
             )
         except Conflict as error:
             if not error.has_reason(ErrorReason.GROUP_CLOSED):
@@ -132,8 +143,7 @@ class SpreadEnqueue:
                 raise
             tasks = None
         except (UnavailableError, OutcomeUnknown) as error:
-            if is_outage(error):
-                directory.failed(group)
+            _record_failure(directory, error)
             raise
         finally:
             del group.calls[call]
@@ -143,6 +153,16 @@ class SpreadEnqueue:
             group.full_at = -math.inf
             group.latency.record(directory.now() - began_at)
         return tasks
+
+
+def _record_failure(directory: Directory, error: RaftqError) -> None:
+    """Avoid the group that an error names. Drafts with final ids may have gone to several."""
+    number = error.facts.get("group", HOME)
+    if isinstance(number, int) and (group := directory.known(number)) is not None:
+        if is_outage(error) and not group.is_full(directory.now()):
+            directory.failed(group)
+        else:
+            group.full_at = directory.now()
 
 
 async def _send_impatiently(

@@ -20,13 +20,13 @@ class TaskIds:
     def new(self) -> bytes:
         notice_fork()
         made = self._next()
-        _record_unsent((made,))
+        record_unsent((made,))
         return made
 
     def many(self, count: int) -> list[bytes]:
         notice_fork()
         made = self._next.many(count)
-        _record_unsent(made)
+        record_unsent(made)
         return made
 
 
@@ -48,7 +48,7 @@ class _Unsent:
     old: ClassVar[set[bytes]] = set()
 
 
-def _record_unsent(ids: Collection[bytes]) -> None:
+def record_unsent(ids: Collection[bytes]) -> None:
     if len(_Unsent.young) >= _GENERATION:
         _Unsent.young, _Unsent.old = set(), _Unsent.young
     _Unsent.young.update(ids)
@@ -58,7 +58,7 @@ def moved_to(made: bytes, group: int) -> bytes:
     """Return a spread id for a group, in place of a new id that nobody has seen."""
     _take(made)
     moved = in_group(made, group)
-    _record_unsent((moved,))
+    record_unsent((moved,))
     return moved
 
 
