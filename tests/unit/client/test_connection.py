@@ -20,9 +20,11 @@ from tests.support.fakes.fake_node import (
     success,
 )
 
+from raftq.client.transport import connection as connection_module
 from raftq.client.transport.connection import Connection, open_connection
+from raftq.client.transport.standby import standby
 from raftq.protocol import limits
-from raftq.protocol.calls import Call, ClusterCall, QueueCall
+from raftq.protocol.calls import Call, ClusterCall, QueueCall, WatchCall
 from raftq.protocol.commands import Ack, AckItem, Enqueue
 from raftq.protocol.errors import (
     ConnectionLost,
@@ -281,6 +283,25 @@ def test_node_that_answers_pings_keeps_its_long_poll() -> None:
         await until(lambda: node.hellos >= greeted + 2)
         assert not connection.is_lost
         connection.abandon(call)
+
+    connected(body)
+
+
+def test_a_standby_watch_alone_is_pinged_at_its_own_interval(monkeypatch) -> None:
+    async def body(node: FakeNode, connection: Connection) -> None:
+        node.fallback, greeted = Silent(), node.hellos
+        monkeypatch.setattr(connection_module, "STANDBY_PING_SECONDS", 3_600.0)
+        with standby():
+            watch = connection.call(WatchCall(["q"], 1, 30_000, "w", "watch", 60_000), 1_000)
+        await until(lambda: node.hellos > greeted)  # The node must show that it has the request.
+        await asyncio.sleep(2)
+        assert node.hellos == greeted + 1
+        call = connection.call(QueueCall("q"), 1_000)
+        await until(lambda: node.hellos >= greeted + 3)
+        connection.abandon(call)
+        monkeypatch.setattr(connection_module, "STANDBY_PING_SECONDS", 0.1)
+        await until(lambda: node.hellos >= greeted + 5)
+        connection.abandon(watch)
 
     connected(body)
 

@@ -30,6 +30,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.leases import LeaseTerms
 from raftq.client.consuming.outages import OUTAGE
 from raftq.client.consuming.own_groups import OwnGroups
+from raftq.client.transport.standby import standby
 from raftq.protocol import limits
 from raftq.protocol.commands import RequeueItem
 from raftq.protocol.errors import RaftqError, RequestError
@@ -342,13 +343,14 @@ class GroupLeases:
                 count, linger = limits.LEASES_PER_CALL_MAX, self._own.overdue_seconds
                 source.is_lingering = True
             try:
-                await source.client.watch(
-                    source.watched,
-                    worker=self._terms.worker,
-                    count=count,
-                    wait=_WATCH_SECONDS,
-                    linger=linger,
-                )
+                with standby(source.is_lingering):
+                    await source.client.watch(
+                        source.watched,
+                        worker=self._terms.worker,
+                        count=count,
+                        wait=_WATCH_SECONDS,
+                        linger=linger,
+                    )
             except RaftqError as error:
                 source.is_lingering = False
                 await _after_failure(error)

@@ -19,8 +19,9 @@ from raftq.client.transport.dialling import dial, handshake_error
 from raftq.client.transport.frames import call_bytes, frame_of
 from raftq.client.transport.identity import ClusterIdentity
 from raftq.client.transport.pending_calls import BULK_BYTES, PendingBatch, PendingCall, item_at
+from raftq.client.transport.standby import STANDBY_PING_SECONDS, is_standby
 from raftq.protocol import limits
-from raftq.protocol.calls import GIVE_UP, Call, GiveUp, may_wait
+from raftq.protocol.calls import GIVE_UP, Call, GiveUp, WatchCall, may_wait
 from raftq.protocol.errors import ConnectionLost, InternalError, NoLeader, RateLimited
 from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.operations import CHANGES_NOTHING, METHOD_OF, REPLY_OF, Admission, calls_with
@@ -106,6 +107,8 @@ class Connection(asyncio.Protocol):
         """The first bytes received, which identify the peer if it is not a node."""
         self._watched_since = self.last_received_at
         self._pinged_at: float | None = None
+        self._standby: set[asyncio.Future[object]] = set()
+        """The replies to the open calls that were made within `standby`."""
         self._watch: asyncio.TimerHandle | None = None
 
     @property
@@ -183,6 +186,9 @@ class Connection(asyncio.Protocol):
             if len(raw) > _LARGE_REQUEST_BYTES:
                 self._grace_periods[future] = _grace_period_seconds(len(raw), given_up)
                 future.add_done_callback(self._grace_periods.pop)
+            if type(call) is WatchCall and is_standby():
+                self._standby.add(future)
+                future.add_done_callback(self._standby.discard)
             if type(call) in CHANGES_NOTHING and may_wait(call) and call.wait_ms:
                 future.add_done_callback(partial(self._on_long_poll_done, self._last_id))
             if len(self._outbox) >= _REQUESTS_PER_WRITE_MAX:
@@ -276,7 +282,9 @@ class Connection(asyncio.Protocol):
         if self._pinged_at is not None and self.last_received_at > self._pinged_at:
             self._pinged_at = None
         if self._pinged_at is None:
-            if now - max(self.last_received_at, self._watched_since) >= ATTEMPT_SECONDS:
+            is_urgent = self._is_reply_owed or len(self._open) > len(self._standby)
+            quiet_seconds = ATTEMPT_SECONDS if is_urgent else STANDBY_PING_SECONDS
+            if now - max(self.last_received_at, self._watched_since) >= quiet_seconds:
                 self._pinged_at = now
                 self.ping()
         elif now - self._pinged_at >= ATTEMPT_SECONDS + self.grace_seconds:
