@@ -21,8 +21,7 @@ from tests.support.fakes.fake_node import (
 )
 
 from raftq.client.transport import connection as connection_module
-from raftq.client.transport.connection import Connection, open_connection
-from raftq.client.transport.standby import standby
+from raftq.client.transport.connection import Connection, open_connection, standby
 from raftq.protocol import limits
 from raftq.protocol.calls import Call, ClusterCall, QueueCall, WatchCall
 from raftq.protocol.commands import Ack, AckItem, Enqueue

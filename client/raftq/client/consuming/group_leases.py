@@ -30,7 +30,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.leases import LeaseTerms
 from raftq.client.consuming.outages import OUTAGE
 from raftq.client.consuming.own_groups import OwnGroups
-from raftq.client.transport.standby import standby
+from raftq.client.transport.connection import standby
 from raftq.protocol import limits
 from raftq.protocol.commands import RequeueItem
 from raftq.protocol.errors import RaftqError, RequestError

@@ -11,7 +11,7 @@ until the home group has answered this client, and is used only if the home grou
 
 import asyncio
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -20,7 +20,6 @@ from typing import Final, cast
 
 from raftq.client.groups import abandoned, shared_views
 from raftq.client.groups.assignment import PRODUCERS, Assignment
-from raftq.client.groups.choice import STAY_SECONDS, Stay, least_busy
 from raftq.client.groups.raft_group import RaftGroup
 from raftq.client.groups.shared_views import Health, SharedView
 from raftq.client.transport.endpoints import Endpoints, parse_addresses
@@ -37,10 +36,42 @@ _RECHECK_SECONDS: Final = 1.0
 """How soon a group is read again if it failed, or lacks a spread queue."""
 _PROBE_SECONDS: Final = 2.0
 _STALE_SECONDS: Final = 3 * REFRESH_SECONDS
+_STAY_SECONDS: Final = 0.1
+"""How long a choice holds, so that a producer's calls share log entries."""
+_STAY_TASKS: Final = 256
+_SLOW_FACTOR: Final = 8
+"""A group is slow if its enqueues take this many times as long as those of the fastest group."""
 _CONFIRM_SECONDS: Final = 1.0
 """How long a client with a borrowed table waits for the home group, once."""
 _CONFIRM_FAILING_SECONDS: Final = 0.25
 """The same if another client has just found that the home group is down."""
+
+
+class _Stay:
+    """The group that receives new tasks, until a time or a number of tasks is reached."""
+
+    def __init__(self, group: RaftGroup, ends_at: float = -math.inf) -> None:
+        self.group: Final = group
+        self.ends_at: Final = ends_at
+        self.tasks = 0
+
+    def has_ended(self, now: float) -> bool:
+        return now >= self.ends_at or self.tasks >= _STAY_TASKS
+
+
+def _least_busy(
+    usable: Sequence[RaftGroup], assigned: Sequence[RaftGroup], now: float, random: Random
+) -> RaftGroup:
+    """Return the usable group with the fewest enqueues in progress, if possible an assigned one."""
+    groups = usable
+    if any(group not in assigned for group in usable):
+        latencies = [group.latency.seconds for group in usable if group.latency.seconds]
+        slow_seconds = max(_SLOW_FACTOR * min(latencies, default=0.0), _STAY_SECONDS)
+        own = [group for group in usable if group in assigned]
+        groups = [group for group in own if group.delay_seconds(now) <= slow_seconds] or usable
+    loads = {group: len(group.calls) for group in groups}  # Other threads change them.
+    fewest = min(loads.values())
+    return random.choice([group for group in groups if loads[group] == fewest])
 
 
 @dataclass(eq=False, repr=False)
@@ -58,7 +89,7 @@ class Directory:
 
     def __post_init__(self) -> None:
         self._groups: dict[int, RaftGroup] = {HOME: self.home}
-        self._stay = Stay(self.home)
+        self._stay = _Stay(self.home)
         self._assignment = self.new_assignment(PRODUCERS)
         self._shared: SharedView | None = None
         """The shared view that was last taken over or published."""
@@ -382,13 +413,13 @@ class Directory:
         now, is_final = self._clock(), tasks == 0
         if self.home.endpoints.have_groups_changed and not self.home.is_failing:
             # Sending the tasks reads the table again. Until then, any extra group may be retired.
-            self._stay = Stay(self.home, now + STAY_SECONDS)
+            self._stay = _Stay(self.home, now + _STAY_SECONDS)
         stay = self._stay
         is_usable = self._takes(stay.group, queues) and not stay.group.is_full(now, is_final)
         if stay.has_ended(now) or not is_usable:
             usable, assigned = self._usable(queues, now, is_final), self._assignment.own(self._open)
-            group = least_busy(usable, assigned, now, self._random)
-            stay = self._stay = Stay(group, now + STAY_SECONDS)
+            group = _least_busy(usable, assigned, now, self._random)
+            stay = self._stay = _Stay(group, now + _STAY_SECONDS)
         stay.tasks += tasks
         self._assignment.count(tasks)
         return stay.group

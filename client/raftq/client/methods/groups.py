@@ -8,7 +8,6 @@ from msgspec import structs
 from raftq.client.arguments.task_options import new_tasks
 from raftq.client.arguments.times import Duration
 from raftq.client.groups import membership
-from raftq.client.groups.spreading import SpreadEnqueue
 from raftq.client.methods.enqueue import EnqueueMethods
 from raftq.client.transport.task_ids import moved_to
 from raftq.client.transport.urls import parse_url
@@ -93,6 +92,8 @@ class GroupMethods(EnqueueMethods):
         Raises:
             InvalidRequest: A task has parents, or an option that needs the home group.
         """
+        from raftq.client.groups.spreading import SpreadEnqueue  # Commands start sooner without it.
+
         new = new_tasks(tasks, self._ids.many)
         for options in [task.options for task in new if task.options is not None]:
             if option := home_option(options) or (options.depends_on and "depends_on"):

@@ -8,7 +8,9 @@ the node count as a response, because a proxy can accept our writes and deliver 
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import partial
 from typing import Final, cast
 
@@ -19,7 +21,6 @@ from raftq.client.transport.dialling import dial, handshake_error
 from raftq.client.transport.frames import call_bytes, frame_of
 from raftq.client.transport.identity import ClusterIdentity
 from raftq.client.transport.pending_calls import BULK_BYTES, PendingBatch, PendingCall, item_at
-from raftq.client.transport.standby import STANDBY_PING_SECONDS, is_standby
 from raftq.protocol import limits
 from raftq.protocol.calls import GIVE_UP, Call, GiveUp, WatchCall, may_wait
 from raftq.protocol.errors import ConnectionLost, InternalError, NoLeader, RateLimited
@@ -46,6 +47,22 @@ _SLOW_REPLY_SECONDS: Final = 0.25
 _OPEN_MAX_FOR_WAITS: Final = limits.NATIVE_CALLS_IN_FLIGHT_MAX * 9 // 10
 """Above this many pending calls, long polls are rejected. A node stops reading from a connection
 with too many calls in flight, and the other calls must still get through."""
+STANDBY_PING_SECONDS: Final = 5.0
+_is_standby: Final = ContextVar("raftq_is_standby", default=False)
+
+
+@contextmanager
+def standby(is_enabled: bool = True) -> Generator[None]:
+    """Mark the watches in a block as a precaution, so that their connection is pinged less often.
+
+    A busy worker keeps one on every other Raft group. Pinging all of them every second would cost
+    the leaders a few percent of their throughput.
+    """
+    token = _is_standby.set(is_enabled)
+    try:
+        yield
+    finally:
+        _is_standby.reset(token)
 
 
 class Connection(asyncio.Protocol):
@@ -186,7 +203,7 @@ class Connection(asyncio.Protocol):
             if len(raw) > _LARGE_REQUEST_BYTES:
                 self._grace_periods[future] = _grace_period_seconds(len(raw), given_up)
                 future.add_done_callback(self._grace_periods.pop)
-            if type(call) is WatchCall and is_standby():
+            if type(call) is WatchCall and _is_standby.get():
                 self._standby.add(future)
                 future.add_done_callback(self._standby.discard)
             if type(call) in CHANGES_NOTHING and may_wait(call) and call.wait_ms:
