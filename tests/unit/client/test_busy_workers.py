@@ -66,7 +66,7 @@ class Group:
 
 
 class Installation:
-    """One worker, to which the home group assigns group 1 for good. Nobody serves the others."""
+    """One worker, to which the home group assigns group 1 for good. The others have none."""
 
     def __init__(self, queues, ack_seconds):
         self.granted = []
