@@ -1,14 +1,12 @@
 """A watch call returns once its lease call could be granted, and grants nothing."""
 
-import asyncio
-
 import pytest
 from tests.support.asyncs import in_virtual_time, turns, within
 from tests.support.fakes.poll_bench import SOON, Bench
 
 from raftq.protocol import limits
 from raftq.protocol.calls import WatchCall
-from raftq.protocol.commands import Ack, AckItem, SetQueue
+from raftq.protocol.commands import Ack, AckItem, Requeue, RequeueItem, SetQueue
 from raftq.protocol.errors import NotLeader, RateLimited
 from raftq.protocol.options import QueueChanges, Rate
 from raftq.server.waiting import lease_waiters
@@ -111,20 +109,16 @@ async def test_a_lingering_watch_waits_for_a_full_batch_or_an_old_task():
 
 
 @in_virtual_time
-async def test_lingering_watches_are_not_checked_again_until_their_time_may_have_ended(monkeypatch):
-    bench, checks = Bench(), []
-    early, late = (watch(bench, count=9, linger_ms=linger_ms) for linger_ms in (20, 50))
+async def test_a_requeued_task_does_not_linger_again_behind_a_newer_one():
+    bench = Bench()
     bench.enqueue()
-    await asyncio.sleep(0.001)
-    monkeypatch.setattr(bench.waiters._watchers, "_is_servable", checks.append)
+    (old,) = (await within(SOON, bench.lease())).leases
+    bench.replica.wall_ms += 20_000
     bench.enqueue()
-    monkeypatch.undo()
-    assert not checks
-    bench.replica.wall_ms += 20
-    await within(SOON, early)
-    assert await is_waiting(late)
-    bench.replica.wall_ms += 30
-    await within(SOON, late)
+    watching = watch(bench, count=9, linger_ms=20_000)
+    assert await is_waiting(watching)
+    bench.apply(Requeue([RequeueItem(old.token)]))
+    await within(SOON, watching)
 
 
 @in_virtual_time

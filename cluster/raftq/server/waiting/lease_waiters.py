@@ -14,10 +14,9 @@ waiting, and it never waits for leases that were already granted.
 
 import asyncio
 import contextlib
-import math
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -95,7 +94,7 @@ class LeaseWaiters:
         self._proposed: dict[tuple[str, str], _Proposals] = {}
         self._waiting: dict[tuple[str, str], _Waiter] = {}
         self._linger_timers: dict[QueueName, asyncio.TimerHandle] = {}
-        self._watchers = Watchers(self._free, self._is_servable, self._linger_timers)
+        self._watchers = Watchers(self._free, self._is_servable)
         self.waiting = 0
 
     def lease(
@@ -399,19 +398,14 @@ class Watchers(KeyedWaiters[str, LeaseCall]):
     Args:
         free: Returns the number of a queue's tasks that a lease call could take now.
         is_servable: Returns whether a lease call like this one would be granted now.
-        linger_timers: The timer of each queue that calls `on_ready` when a linger may have ended.
     """
 
     def __init__(
-        self,
-        free: Callable[[str], int],
-        is_servable: Callable[[LeaseCall], bool],
-        linger_timers: Mapping[str, asyncio.TimerHandle],
+        self, free: Callable[[str], int], is_servable: Callable[[LeaseCall], bool]
     ) -> None:
         super().__init__("watch calls are already waiting")
         self._free = free
         self._is_servable = is_servable
-        self._linger_timers = linger_timers
         self._timers: dict[str, asyncio.TimerHandle] = {}
 
     def watch(self, call: LeaseCall, wait_ends_at: float) -> "asyncio.Future[Reply]":
@@ -428,8 +422,6 @@ class Watchers(KeyedWaiters[str, LeaseCall]):
         left = self._free(queue)
         if left <= 0:
             return
-        timer = self._linger_timers.get(queue)
-        check_in_ms = math.inf if timer is None else (timer.when() - self._loop.time()) * 1_000
         for future, call in self.by_key.get(queue, {}).items():
             if left <= 0:
                 if queue not in self._timers:
@@ -437,11 +429,6 @@ class Watchers(KeyedWaiters[str, LeaseCall]):
                         _WAKE_NEXT_SECONDS, self._wake_next, queue
                     )
                 return
-            # Busy workers keep a lingering watch on each other's groups. Checking the age of the
-            # tasks for each of them after every entry would cost a few percent of the throughput.
-            is_short = left < call.count and len(call.queues) == 1
-            if is_short and 0 < check_in_ms <= linger_ms_of(call):
-                continue
             if future.done() or self._is_servable(call):
                 left -= call.count
                 complete(future, Leased([]))
