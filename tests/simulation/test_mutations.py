@@ -196,6 +196,8 @@ SEEDS: dict[str, tuple[str, int, int]] = {
     "group-joining": ("group-joins", 3, 0),
     "group-retire-empty": ("group-retires", 3, 9),
     "group-retire-closed": ("group-retires", 3, 0),
+    "group-early-pause": ("group-new-queue", 3, 0),
+    "group-early-follow-up": ("group-new-queue", 3, 0),
     "group-tokens": ("group-hosts", 3, 0),
     "group-resume": ("group-work-hosts", 3, 0),
     "group-join": ("group-work-hosts", 3, 0),

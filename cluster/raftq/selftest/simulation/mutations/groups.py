@@ -104,6 +104,26 @@ def _retired_takes_tasks(check: Inside, table: Inside, command: object) -> objec
 
 
 @mutation(
+    "group-early-pause",
+    "a group runs follow-ups before it has their queue's settings",
+    "group-new-queue",
+    rule="follow-up-early",
+)
+def _runs_early_follow_ups() -> list[Patch]:
+    return returning(group_rules, "pause_queues_without_settings", None)
+
+
+@mutation(
+    "group-early-follow-up",
+    "a group rejects follow-ups until it has their queue's settings",
+    "group-new-queue",
+    rule="follow-up-stuck",
+)
+def _rejects_early_follow_ups() -> list[Patch]:
+    return returning(group_rules, "_may_precede_settings", False)
+
+
+@mutation(
     "group-step-routing",
     "a step is sent to the home group",
     "group-work-hosts",

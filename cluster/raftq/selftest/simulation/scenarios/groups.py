@@ -21,6 +21,7 @@ from raftq.selftest.simulation.harness.installation import (
 from raftq.selftest.simulation.harness.restores import back_up, restore
 from raftq.selftest.simulation.scenarios import connections, group_settings
 from raftq.selftest.simulation.scenarios.cluster_faults import kept, require_leader, separate
+from raftq.selftest.simulation.scenarios.group_follow_ups import with_early_follow_ups
 from raftq.selftest.simulation.scenarios.group_work import with_work
 
 _NOTICE_SECONDS: Final = 4.5
@@ -314,6 +315,11 @@ SCENARIOS: Final[dict[str, GroupScenario]] = {
         "adding a group is interrupted and repeated, while settings change",
         group_settings.joining,
         GroupPlan(groups=1),
+    ),
+    "group-new-queue": GroupScenario(
+        "follow-ups precede the settings of a new spread queue while hosts fail",
+        partial(with_early_follow_ups, partial(host_failures, 2)),
+        replace(_LIGHT, groups=2),
     ),
     "group-deletion": GroupScenario(
         "a spread queue is purged and deleted while hosts fail", deletion, _LIGHT
