@@ -2,11 +2,12 @@
 
 import json
 import sys
+import time
 from contextlib import ExitStack, contextmanager
 
 import pytest
 from tests.support.apps import spread_kinds as tasks
-from tests.support.compatibility.released import SECOND_COMMIT, UpgradableNode, unpack
+from tests.support.compatibility.released import FIFTH_COMMIT, SECOND_COMMIT, UpgradableNode, unpack
 from tests.support.documentation.manual import ROOT
 from tests.support.fork_server import Program
 from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
@@ -214,3 +215,29 @@ def test_an_app_with_spread_queues_works_on_released_nodes(release, tmp_path):
         cluster.nodes[0].upgrade()
         with Client(cluster.addresses, timeout=30) as client:
             wait_until(lambda: client.groups().spread(QUEUE))
+
+
+def test_busy_clients_use_all_groups_of_released_nodes_and_of_upgraded_ones(tmp_path):
+    def keep_busy():
+        """Finish tasks in both groups for longer than clients take to ask for an assignment."""
+        groups, until = set(), time.monotonic() + 2
+        while time.monotonic() < until or groups != {0, 1}:
+            assert time.monotonic() < until + 60, f"only the groups {groups} received tasks"
+            jobs = tasks.app.enqueue_many([tasks.quick.draft() for _ in range(100)])
+            assert tasks.app.gather(jobs, 60) == [1] * 100
+            groups |= {spread_group(job.id.bytes) for job in jobs}
+
+    with ExitStack() as stack:
+        started = []
+        for name in ("home", "extra"):
+            cluster = LocalCluster(tmp_path / name, 1)
+            cluster.nodes[:] = [UpgradableNode(cluster, 1, unpack(FIFTH_COMMIT))]
+            started.append(stack.enter_context(cluster))
+        home, extra = started
+        client = stack.enter_context(Client(home.addresses, timeout=60))
+        client.spread_queue(QUEUE)
+        client.add_group(extra.addresses)
+        with working(home.addresses):
+            keep_busy()
+            home.nodes[0].upgrade()
+            keep_busy()

@@ -1,5 +1,6 @@
 """A deployment that adds a spread queue loses no follow-up, even while the home group is down."""
 
+import json
 import signal
 import sys
 from contextlib import contextmanager
@@ -8,6 +9,7 @@ import pytest
 from tests.support.fork_server import Program
 from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
 from tests.support.real_nodes.installations import installation
+from tests.support.real_nodes.shells import Shell
 
 from raftq import App, Client
 from raftq.app.tasks.placement import placed
@@ -83,3 +85,30 @@ def test_follow_ups_and_children_wait_for_the_settings_of_a_new_queue(tmp_path, 
         assert (receipts.counts["ready"], receipts.settings.attempts_max) == (2, 9)
         client.resume("receipts")
         wait_until(lambda: group.queue("receipts").counts["done"] == 2, 60)
+
+
+@pytest.mark.parametrize("remedy", ["deploy", "purge"])
+def test_doctor_reports_follow_ups_that_a_rollback_left_without_a_queue(tmp_path, remedy):
+    def findings():
+        found = json.loads(Shell(home)("doctor", "--json").out)["findings"]
+        return [each for each in found if each["code"] == "group_queue"]
+
+    with (
+        installation(tmp_path, 2, "orders") as (home, extra),
+        Client(extra.addresses, timeout=60) as group,
+    ):
+        with shop(tmp_path, home) as (reload, charge):
+            home.kill_all()
+            reload()
+            wait_until(charge, 60)
+        home.start()
+        (finding,) = findings()
+        assert "queue receipts has 2 tasks here" in finding["text"]
+        if remedy == "deploy":
+            with shop(tmp_path, home) as (reload, _):
+                reload()
+                wait_until(lambda: group.queue("receipts").counts["done"] == 2, 60)
+        else:
+            _, *words = finding["advice"].split("`")[-2].split()
+            Shell(home).words(*words, "--yes")
+        assert not findings()
