@@ -9,7 +9,7 @@ from raftq.client.transport import task_ids
 
 
 def test_an_id_is_new_once() -> None:
-    task_ids.record_unsent((b"a", b"b"))
+    task_ids._record_unsent((b"a", b"b"))
     assert task_ids.take_unsent((b"a",))
     assert not task_ids.take_unsent((b"a", b"b"))
     assert not task_ids.take_unsent((b"b",))
@@ -23,7 +23,7 @@ def test_concurrent_sends_never_make_a_foreign_id_count_as_new(
 
     def send_own() -> int:
         for each in own:
-            task_ids.record_unsent((each,))
+            task_ids._record_unsent((each,))
             task_ids.take_unsent((each,))
         return 0
 

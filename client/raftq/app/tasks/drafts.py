@@ -24,7 +24,7 @@ from raftq.app.serialization.stored_results import encode_signal
 from raftq.client.arguments.task_options import read_option
 from raftq.client.arguments.user_warnings import warn_caller
 from raftq.client.async_client import AsyncClient
-from raftq.client.transport.task_ids import moved_to, record_unsent, take_unsent
+from raftq.client.transport.task_ids import moved_to, restore_unsent, take_unsent
 from raftq.protocol import limits
 from raftq.protocol.commands import EnqueuePart
 from raftq.protocol.errors import Conflict, InvalidRequest
@@ -282,7 +282,7 @@ def make_movable_again(drafts: Sequence[Draft[Any]], claim: bytes | None) -> boo
             return False
         for draft in drafts:
             draft._is_movable = True
-        record_unsent([draft._new_task.id for draft in drafts])
+        restore_unsent([draft._new_task.id for draft in drafts])
         return True
 
 

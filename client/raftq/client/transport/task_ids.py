@@ -20,13 +20,13 @@ class TaskIds:
     def new(self) -> bytes:
         notice_fork()
         made = self._next()
-        record_unsent((made,))
+        _record_unsent((made,))
         return made
 
     def many(self, count: int) -> list[bytes]:
         notice_fork()
         made = self._next.many(count)
-        record_unsent(made)
+        _record_unsent(made)
         return made
 
 
@@ -48,7 +48,7 @@ class _Unsent:
     old: ClassVar[set[bytes]] = set()
 
 
-def record_unsent(ids: Collection[bytes]) -> None:
+def _record_unsent(ids: Collection[bytes]) -> None:
     if len(_Unsent.young) >= _GENERATION:
         _Unsent.young, _Unsent.old = set(), _Unsent.young
     _Unsent.young.update(ids)
@@ -58,7 +58,7 @@ def moved_to(made: bytes, group: int) -> bytes:
     """Return a spread id for a group, in place of a new id that nobody has seen."""
     _take(made)
     moved = in_group(made, group)
-    record_unsent((moved,))
+    _record_unsent((moved,))
     return moved
 
 
@@ -69,6 +69,11 @@ def take_unsent(ids: Sequence[bytes]) -> bool:
     """
     notice_fork()
     return sum(map(_take, ids)) == len(ids)
+
+
+def restore_unsent(ids: Collection[bytes]) -> None:
+    """Undo `take_unsent` for ids whose call has certainly created nothing."""
+    _record_unsent(ids)
 
 
 def _take(made: bytes) -> bool:
