@@ -753,7 +753,11 @@ def waits_of(item: SuspendItem) -> list[OpenWait]:
 
 
 def follow_ups_of(command: Ack | EndRuns) -> list[EnqueuePart]:
-    items = [item for item in command.items if isinstance(item, AckItem | AgainItem)]
+    items: Sequence[AckItem | AgainItem] = (
+        command.items
+        if isinstance(command, Ack)
+        else [item for item in command.items if isinstance(item, AckItem | AgainItem)]
+    )
     return [part for item in items for part in item.follow_ups]
 
 

@@ -26,7 +26,7 @@ class Installation:
 
     def __init__(self):
         self.groups, self.assign_error, self.assign_calls = 4, None, 0
-        self.latencies, self.errors = {}, {}
+        self.latencies, self.errors, self.assign_seconds = {}, {}, 0
         self.enqueues, self.producers = [], []
         self.began_at = now()
         self._assignments = Assignments(lambda: int((now() - self.began_at) * 1_000))
@@ -36,7 +36,9 @@ class Installation:
             self.assign_calls += 1
             if self.assign_error:
                 raise self.assign_error
-            return self._assignments.assign(call)
+            reply = self._assignments.assign(call)
+            await asyncio.sleep(self.assign_seconds)
+            return reply
         entries = [GroupEntry(n, f"c{n}", ["h:1"], GroupState.OPEN) for n in range(1, self.groups)]
         return GroupTable(0, "installation", entries, [SpreadSettings("q", 1)])
 
@@ -77,9 +79,10 @@ class Installation:
 
 
 @asynccontextmanager
-async def producing(producers=4, tasks=10):
-    world = Installation()
-    directories = [await world.connect() for _ in range(producers)]
+async def producing(producers=4, tasks=10, world=None):
+    """Run new producers, or resume those of an earlier `world`."""
+    world = world or Installation()
+    directories = world.producers or [await world.connect() for _ in range(producers)]
     running = [asyncio.create_task(world.produce(directory, tasks)) for directory in directories]
     try:
         yield world
@@ -97,6 +100,24 @@ async def test_each_producer_has_its_own_group_and_visits_all_in_turn():
     for producer in world.producers:
         visited = [number for number, _ in groupby(world.used(producer, 3))]
         assert sorted(visited) == [0, 1, 2, 3]
+
+
+@in_virtual_time
+async def test_producers_divide_the_groups_again_soon_after_a_pause():
+    async with producing(tasks=50) as world:
+        await asyncio.sleep(4)
+    await asyncio.sleep(16.5)
+    async with producing(tasks=50, world=world):
+        await asyncio.sleep(3)
+    assert sorted([*set(world.used(x, 22))] for x in world.producers) == [[0], [1], [2], [3]]
+
+
+@in_virtual_time
+async def test_slow_replies_do_not_keep_producers_from_learning_of_each_other():
+    async with producing() as world:
+        world.assign_seconds = 1.6
+        await asyncio.sleep(5)
+    assert sorted([*set(world.used(x, 4))] for x in world.producers) == [[0], [1], [2], [3]]
 
 
 @pytest.mark.parametrize(("producers", "tasks"), [(1, 300), (4, 1)], ids=["alone", "not busy"])

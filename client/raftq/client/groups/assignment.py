@@ -90,7 +90,12 @@ class Assignment:
     @property
     def is_due(self) -> bool:
         has_become_busy = not self._renewals and self._tasks >= BUSY_TASKS_PER_SECOND
-        return has_become_busy or self._clock() >= self._renew_at
+        return (has_become_busy or self._clock() >= self._renew_at) and not self._is_asking
+
+    @property
+    def _is_asking(self) -> bool:
+        request = self._request
+        return not (request is None or request.done() or request.get_loop().is_closed())
 
     def renew(self, groups: int) -> None:
         """End the current measurement, and report it in the background if the client is busy."""
@@ -98,7 +103,8 @@ class Assignment:
         seconds = max(now - self._measured_at, _EARLY_RENEWAL_SECONDS[0])
         rate = int(tasks / seconds)
         self._tasks, self._measured_at = 0, now
-        if rate < BUSY_TASKS_PER_SECOND and seconds >= _MEASURE_SECONDS:
+        has_paused = seconds >= _KEPT_SECONDS  # The home group has forgotten this client.
+        if has_paused or (rate < BUSY_TASKS_PER_SECOND and seconds >= _MEASURE_SECONDS):
             self._renewals, self._renew_at = 0, now + _MEASURE_SECONDS
             self._assigned = self._rate = None
             return
@@ -109,9 +115,7 @@ class Assignment:
             self._rate = rate
         elif renewals > len(_EARLY_RENEWAL_SECONDS):  # A shorter measurement is too noisy.
             self._rate = (rate + (self._rate or rate)) // 2
-        request = self._request
-        is_idle = request is None or request.done() or request.get_loop().is_closed()
-        if is_idle and groups > 1 and now >= self._rejected_until:
+        if groups > 1 and now >= self._rejected_until:
             self._request = asyncio.create_task(self._ask(groups, self._rate))
 
     async def _ask(self, groups: int, rate: int | None) -> None:
