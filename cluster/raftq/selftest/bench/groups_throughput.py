@@ -30,9 +30,9 @@ LOADS_BY_GROUP_COUNT: Final = {1: ("batches",), 2: ("batches",), 4: ("batches", 
 """The roles of `groups_app` to measure. One group is the control, whose two sides are identical."""
 _TASKS_PER_LOOP: Final = {"batches": 100, "single calls": 50}
 _LOOPS_PER_PRODUCER: Final = 4
-_WARM_UP_FACTOR: Final = 0.75
+_WARM_UP_FACTOR: Final = 2
 _WINDOW_FACTOR: Final = 3
-"""With the default `--seconds`, the warm-up lasts 3 s and the window 12 s. The window must cover
+"""With the default `--seconds`, the warm-up lasts 8 s and the window 12 s. The window must cover
 the 10 s after which busy clients change groups."""
 _RETRY_SECONDS: Final = 0.1
 
