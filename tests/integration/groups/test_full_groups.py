@@ -82,6 +82,16 @@ def test_a_call_waits_for_its_timeout_and_raises_if_all_groups_are_full(addresse
     assert client.queue("q").enqueued == before
 
 
+@pytest.mark.parametrize("route", [*ROUTES][:-1])
+def test_groups_that_lack_the_queue_count_as_full(addresses, client, route, monkeypatch):
+    client.group(0).spread_queue("uncopied")
+    assert not client.group(1).groups().spread("uncopied")
+    fill(client, 0)
+    monkeypatch.setattr(shared_views, "latest", lambda key: None)
+    with App(addresses, spread=["uncopied"], timeout=1) as app, pytest.raises(QueueFull):
+        ROUTES[route](app, declare(app))
+
+
 @pytest.mark.parametrize("freed", GROUPS)
 def test_a_waiting_call_uses_whichever_group_is_freed(addresses, client, freed):
     fill(client, *GROUPS)

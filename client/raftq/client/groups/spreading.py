@@ -43,7 +43,7 @@ class SpreadEnqueue:
 
     Args:
         queues: The queues of its tasks.
-        skips_outages: Whether it leaves a group that is down or closed. This needs unseen ids.
+        skips_outages: Whether it leaves a group that is down. This needs unseen ids.
     """
 
     queues: Collection[str]
@@ -67,14 +67,14 @@ class SpreadEnqueue:
         Args:
             send: Takes a timeout, or None for the caller's own.
             timeout: The caller's timeout.
-            may_move: Called just before the tasks leave a full group, which it can forbid.
+            may_move: Called before the tasks leave a full or closed group, which it can forbid.
         """
         if not directory.has_groups:
             return await self.send_home(directory, partial(send, None), may_move)
         began_at = directory.now()
         try:
             with WaitingWhenFull(0.0):
-                return await self._try(directory, group, send)
+                return await self._try(directory, group, send, may_move)
         except FULL as error:
             rejection = error
         self._full_until = min(self._full_until, began_at + timeout)
@@ -89,7 +89,7 @@ class SpreadEnqueue:
                 break
             try:
                 with WaitingWhenFull(_FULL_WAIT_SECONDS):
-                    return await self._try(directory, group, send, self._full_until - now)
+                    return await self._try(directory, group, send, may_move, self._full_until - now)
             except FULL as error:
                 rejection, has_waited = error, True
                 if directory.now() < now + _FULL_WAIT_SECONDS:
@@ -119,7 +119,12 @@ class SpreadEnqueue:
         return [other for other in directory.candidates(self.queues) if other is not group]
 
     async def _try(
-        self, directory: Directory, group: RaftGroup, send: _Send, timeout: float | None = None
+        self,
+        directory: Directory,
+        group: RaftGroup,
+        send: _Send,
+        may_move: Callable[[], bool],
+        timeout: float | None = None,
     ) -> list[EnqueuedTask] | None:
         """Send the tasks once, and record what that shows about the group.
 
@@ -127,7 +132,8 @@ class SpreadEnqueue:
         """
         directory.keep_fresh()
         directory.renew_assignment()
-        may_skip = self.skips_outages and self._skips < _SKIPS_MAX
+        has_skips_left = self._skips < _SKIPS_MAX
+        may_skip = self.skips_outages and has_skips_left
         is_impatient = may_skip and timeout is None and self._other_groups(directory, group)
         call = object()
         began_at = group.calls[call] = directory.now()
@@ -139,7 +145,7 @@ class SpreadEnqueue:
             if not error.has_reason(ErrorReason.GROUP_CLOSED):
                 raise
             directory.failed(group)
-            if not may_skip:
+            if not (may_skip or (has_skips_left and may_move())):
                 raise
             tasks = None
         except (UnavailableError, OutcomeUnknown) as error:
