@@ -5,14 +5,20 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
-DOCUMENTS = sorted(
-    path
-    for path in ROOT.rglob("*.md")
-    if not any(
-        part.startswith(".") or part in ("node_modules", "build")
-        for part in path.relative_to(ROOT).parts
-    )
-)
+
+
+def _documents_in(directory):
+    """Yield the Markdown files, without entering directories that an installer may be changing."""
+    for path in directory.iterdir():
+        if path.name.startswith(".") or path.name in ("node_modules", "build"):
+            continue
+        if path.suffix == ".md":
+            yield path
+        elif path.is_dir() and not path.is_symlink():
+            yield from _documents_in(path)
+
+
+DOCUMENTS = sorted(_documents_in(ROOT))
 EXCERPTS = {
     "integrations/fastapi-flask.md": "mailing",
     "recipes/pydantic-ai.md": "assistant",
