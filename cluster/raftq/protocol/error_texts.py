@@ -74,6 +74,11 @@ def for_people(code: str, message: str) -> str:
     return re.sub(_ADVICE_FOR_PROGRAMS.get(code, ""), "", message)
 
 
+def group_lacks_queue(message: str) -> bool:
+    """Return whether a `Conflict` lasts only until the group gets the queue's settings."""
+    return re.search(r" is not spread here \(group \d+\)", message) is not None
+
+
 def conflicting_task(message: str) -> bytes | None:
     """Return the id that a `Conflict` names as taken by a task with another payload or queue."""
     match = re.search(r"task ([0-9a-f-]{36}) exists with another payload", message)

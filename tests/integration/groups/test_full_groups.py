@@ -3,6 +3,7 @@
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 from tests.support.real_nodes.clusters import wait_until
@@ -11,8 +12,19 @@ from tests.support.real_nodes.installations import clusters, installation, one_p
 from raftq import App, Client, Hook
 from raftq.app.tasks.placement import placed
 from raftq.client.groups import shared_views
-from raftq.protocol.errors import OutcomeUnknown, QueueFull, RateLimited
-from raftq.protocol.placement import spread_group
+from raftq.client.groups.directory import Directory
+from raftq.client.transport.retries import ClusterTransport
+from raftq.protocol.commands import Enqueue
+from raftq.protocol.errors import (
+    Conflict,
+    ConnectionLost,
+    ErrorReason,
+    OutcomeUnknown,
+    QueueFull,
+    RateLimited,
+)
+from raftq.protocol.options import NewTask
+from raftq.protocol.placement import in_group, spread_group
 
 GROUPS = (0, 1, 2)
 ROUTES = {
@@ -21,7 +33,7 @@ ROUTES = {
     "draft": lambda app, task: task.draft().enqueue(),
     "enqueue_many": lambda app, task: app.enqueue_many([task.draft(), *[task.draft()] * 2])[-1],
     "workflow": lambda app, task: app.chain(task.s(), task.s()).enqueue(),
-    "client": lambda app, task: app._access.run(lambda x: x.enqueue_spread("q", [b"x"]))[0],
+    "client": lambda app, task: app._access.run(lambda x: x.enqueue_spread(*app.spread, [b"x"]))[0],
 }
 each_route = pytest.mark.parametrize("route", ROUTES.values(), ids=ROUTES)
 
@@ -90,6 +102,73 @@ def test_groups_that_lack_the_queue_count_as_full(addresses, client, route, monk
     monkeypatch.setattr(shared_views, "latest", lambda key: None)
     with App(addresses, spread=["uncopied"], timeout=1) as app, pytest.raises(QueueFull):
         ROUTES[route](app, declare(app))
+
+
+@pytest.fixture
+def delayed(monkeypatch):
+    """Hold back the first enqueue for group 1 like a slow network, and record the rejections."""
+    attempt, seen = ClusterTransport._attempt, SimpleNamespace(call=None, rejections=0)
+
+    async def delaying(transport, address, call, *rest):
+        if not isinstance(call, Enqueue) or spread_group(call.tasks[0].id) != 1:
+            return await attempt(transport, address, call, *rest)
+        if seen.call is None:
+            seen.call = call
+            raise ConnectionLost("the request is still in transit")
+        try:
+            return await attempt(transport, address, call, *rest)
+        except Conflict:
+            seen.rejections += 1
+            raise
+
+    monkeypatch.setattr(ClusterTransport, "_attempt", delaying)
+    # A client assumes that a group which it has not read yet has every queue.
+    monkeypatch.setattr(Directory, "_takes", lambda _, group, queues: not group.is_failing)
+    return seen
+
+
+@pytest.mark.parametrize("route", ["enqueue", "aenqueue", "draft", "client"])
+def test_a_delayed_request_makes_no_duplicate_once_its_queue_arrives(
+    addresses, client, delayed, route
+):
+    queue = f"late-{route}"
+    client.group(0).spread_queue(queue)
+    fill(client, 0, 2)
+    with App(addresses, spread=[queue], timeout=30) as app, ThreadPoolExecutor() as threads:
+        job = threads.submit(ROUTES[route], app, declare(app))
+        wait_until(lambda: delayed.rejections)
+        client.set_queue(queue, max_attempts=3)  # This copies the queue to every group.
+        fill(client)
+        job.result()
+    client.group(1).enqueue_many(queue, delayed.call.tasks)
+    assert client.queue(queue).enqueued == 1
+
+
+def test_a_delayed_request_leaves_the_outcome_unknown_while_its_queue_is_missing(
+    addresses, client, delayed
+):
+    client.group(0).spread_queue("missing")
+    fill(client, 0, 2)
+    with (
+        App(addresses, spread=["missing"], timeout=1) as app,
+        pytest.raises(OutcomeUnknown, match="missing is not spread here"),
+    ):
+        declare(app).enqueue()
+
+
+def test_the_rejection_by_a_retired_group_is_final_despite_a_delayed_request(tmp_path, delayed):
+    with (
+        installation(tmp_path, 2, "q") as (home, extra),
+        Client(home.addresses) as client,
+        Client(extra.addresses) as direct,
+    ):
+        client.drain_group(1)
+        client.retire_group(1)
+        assert direct.groups().is_retired
+        task = NewTask(in_group(client.new_id(), 1), b"x")
+        with pytest.raises(Conflict, match="it is retired") as raised:
+            direct.enqueue_many("q", [task])
+        assert delayed.call and raised.value.has_reason(ErrorReason.GROUP_CLOSED)
 
 
 @pytest.mark.parametrize("freed", GROUPS)

@@ -44,8 +44,10 @@ from raftq.common.connecting import timeout_reason, waits_for_name_server
 from raftq.protocol import limits
 from raftq.protocol.calls import Call, may_wait
 from raftq.protocol.commands import Enqueue, EnqueueParts, new_tasks
+from raftq.protocol.error_texts import group_lacks_queue
 from raftq.protocol.errors import (
     CommitTimeout,
+    Conflict,
     ConnectionLost,
     ErrorReason,
     Forbidden,
@@ -288,6 +290,11 @@ class ClusterTransport:
                 if not may_have_happened:
                     raise
                 raise _retry_rejected(error) from error
+            except Conflict as error:
+                is_enqueue = type(call) in _NEW_TASKS
+                if not (may_have_happened and is_enqueue and group_lacks_queue(error.message)):
+                    raise
+                last = _retry_rejected(error)  # The earlier request may arrive after the queue.
             else:
                 self._endpoints.succeeded(address)
                 if self._endpoints.outage is not None and self._has_leader():
@@ -581,8 +588,9 @@ def closed_error(may_have_happened: bool) -> RaftqError:
 def _retry_rejected(error: RaftqError) -> CommitTimeout:
     """Return the error for a retry that was rejected after an attempt with an unknown outcome.
 
-    Every node rejects an invalid call, but tokens and versions can differ between nodes, so this
-    rejection does not prove that the earlier attempt failed.
+    Every node rejects an invalid call, but tokens and versions can differ between nodes, and a
+    group can get a queue that it lacked. Such a rejection does not prove that the earlier attempt
+    has failed.
     """
     return CommitTimeout(f"an earlier attempt may have succeeded; the retry was rejected: {error}")
 
