@@ -81,6 +81,7 @@ def test_uwsgi_serves_requests_without_lazy_apps(environment, tmp_path):
     (tmp_path / "shop.py").write_text(APP)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         options = f"--http-socket fd://{listener.fileno()} --module shop --master -p 2 --threads 4"
+        options += " --py-call-uwsgi-fork-hooks"  # The manual requires it for enqueues at import.
         server = subprocess.Popen(
             [Path(sys.executable).with_name("uwsgi"), *options.split()],
             cwd=tmp_path,
