@@ -3,6 +3,7 @@
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
@@ -13,8 +14,9 @@ from raftq import App, Client, Hook
 from raftq.app.tasks.placement import placed
 from raftq.client.groups import shared_views
 from raftq.client.groups.directory import Directory
+from raftq.client.transport.fail_fast import is_resent
 from raftq.client.transport.retries import ClusterTransport
-from raftq.protocol.commands import Enqueue
+from raftq.protocol.commands import Enqueue, EnqueueParts, new_tasks
 from raftq.protocol.errors import (
     Conflict,
     ConnectionLost,
@@ -107,18 +109,21 @@ def test_groups_that_lack_the_queue_count_as_full(addresses, client, route, monk
 @pytest.fixture
 def delayed(monkeypatch):
     """Hold back the first enqueue for group 1 like a slow network, and record the rejections."""
-    attempt, seen = ClusterTransport._attempt, SimpleNamespace(call=None, rejections=0)
+    attempt = ClusterTransport._attempt
+    seen = SimpleNamespace(call=None, key=None, rejections=[], is_arriving=False)
 
-    async def delaying(transport, address, call, *rest):
-        if not isinstance(call, Enqueue) or spread_group(call.tasks[0].id) != 1:
-            return await attempt(transport, address, call, *rest)
+    async def delaying(transport, address, call, deadline, shared, key):
+        if not isinstance(call, Enqueue | EnqueueParts) or spread_group(new_tasks(call)[0].id) != 1:
+            return await attempt(transport, address, call, deadline, shared, key)
         if seen.call is None:
-            seen.call = call
+            seen.call, seen.key = call, key
             raise ConnectionLost("the request is still in transit")
+        if seen.is_arriving:
+            call, key = seen.call, seen.key
         try:
-            return await attempt(transport, address, call, *rest)
+            return await attempt(transport, address, call, deadline, shared, key)
         except Conflict:
-            seen.rejections += 1
+            seen.rejections.append("resent" if is_resent() else "first call")
             raise
 
     monkeypatch.setattr(ClusterTransport, "_attempt", delaying)
@@ -127,21 +132,26 @@ def delayed(monkeypatch):
     return seen
 
 
-@pytest.mark.parametrize("route", ["enqueue", "aenqueue", "draft", "client"])
+@pytest.mark.parametrize(
+    ("route", "phase"),
+    [*[(route, "first call") for route in ROUTES], ("enqueue", "resent"), ("client", "resent")],
+)
 def test_a_delayed_request_makes_no_duplicate_once_its_queue_arrives(
-    addresses, client, delayed, route
+    addresses, client, delayed, route, phase
 ):
-    queue = f"late-{route}"
+    queue = f"late-{route}-{phase[0]}"
     client.group(0).spread_queue(queue)
     fill(client, 0, 2)
     with App(addresses, spread=[queue], timeout=30) as app, ThreadPoolExecutor() as threads:
         job = threads.submit(ROUTES[route], app, declare(app))
-        wait_until(lambda: delayed.rejections)
+        wait_until(lambda: phase in delayed.rejections)
         client.set_queue(queue, max_attempts=3)  # This copies the queue to every group.
         fill(client)
         job.result()
-    client.group(1).enqueue_many(queue, delayed.call.tasks)
-    assert client.queue(queue).enqueued == 1
+    delayed.is_arriving, tasks = True, new_tasks(delayed.call)
+    with suppress(Conflict):  # A request with an idempotency key gets the stored rejection.
+        client.group(1).enqueue_many(queue, tasks)
+    assert client.queue(queue).enqueued == len(tasks)
 
 
 def test_a_delayed_request_leaves_the_outcome_unknown_while_its_queue_is_missing(
@@ -154,6 +164,14 @@ def test_a_delayed_request_leaves_the_outcome_unknown_while_its_queue_is_missing
         pytest.raises(OutcomeUnknown, match="missing is not spread here"),
     ):
         declare(app).enqueue()
+
+
+def test_a_rejection_that_is_stored_for_the_delayed_request_too_is_final(client, delayed):
+    client.group(0).spread_queue("keyed")
+    task = NewTask(in_group(bytes(16), 1), b"x")  # A caller's own id gives the call a key.
+    with pytest.raises(Conflict, match="keyed is not spread here"):
+        client.group(1).enqueue_many("keyed", [task], timeout=5)
+    assert delayed.rejections == ["first call"]
 
 
 def test_the_rejection_by_a_retired_group_is_final_despite_a_delayed_request(tmp_path, delayed):

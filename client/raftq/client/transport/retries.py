@@ -144,7 +144,11 @@ def identify(
     is_new = type(call) is Enqueue and task_ids.take_unsent([task.id for task in call.tasks])
     if is_new or type(call) not in _NEEDS_IDEMPOTENCY_KEY:
         return is_new, None
-    return False, IdempotencyKeySource(new_idempotency_key(random.getrandbits), clock)
+    return False, _new_key_source(random, clock)
+
+
+def _new_key_source(random: Random, clock: Callable[[], float]) -> IdempotencyKeySource:
+    return IdempotencyKeySource(new_idempotency_key(random.getrandbits), clock)
 
 
 @dataclass(eq=False, repr=False)
@@ -268,9 +272,7 @@ class ClusterTransport:
                     self._endpoints.reject_http_ports(address, error)
                     if key_source is not None and isinstance(error, QueueFull | RateLimited):
                         # The cluster may have stored this rejection as the response to the key.
-                        key_source = IdempotencyKeySource(
-                            new_idempotency_key(self._random.getrandbits), loop.time
-                        )
+                        key_source = _new_key_source(self._random, loop.time)
                 if waits_for_name_server(address[0]):
                     dialling_since = loop.time()
             except OutcomeUnknown as error:
@@ -291,10 +293,14 @@ class ClusterTransport:
                     raise
                 raise _retry_rejected(error) from error
             except Conflict as error:
+                # A rejection is stored under the call's key, so it is final for attempts with it.
+                is_in_doubt = may_have_happened if key_source is None else is_resent()
                 is_enqueue = type(call) in _NEW_TASKS
-                if not (may_have_happened and is_enqueue and group_lacks_queue(error.message)):
+                if not (is_in_doubt and is_enqueue and group_lacks_queue(error.message)):
                     raise
                 last = _retry_rejected(error)  # The earlier request may arrive after the queue.
+                if key_source is not None:
+                    key_source = _new_key_source(self._random, loop.time)
             else:
                 self._endpoints.succeeded(address)
                 if self._endpoints.outage is not None and self._has_leader():
