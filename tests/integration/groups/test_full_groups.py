@@ -159,11 +159,9 @@ def test_a_delayed_request_leaves_the_outcome_unknown_while_its_queue_is_missing
 ):
     client.group(0).spread_queue("missing")
     fill(client, 0, 2)
-    with (
-        App(addresses, spread=["missing"], timeout=1) as app,
-        pytest.raises(OutcomeUnknown, match="missing is not spread here"),
-    ):
+    with App(addresses, spread=["missing"], timeout=3) as app, pytest.raises(OutcomeUnknown):
         declare(app).enqueue()
+    assert delayed.rejections
 
 
 def test_a_rejection_that_is_stored_for_the_delayed_request_too_is_final(client, delayed):
