@@ -49,7 +49,8 @@ def tab(browser):
 
 
 @pytest.fixture
-def page(tab):
+def page(tab, proxy):
+    """Leave the site before its proxy stops: a failed reload would interrupt the next test."""
     yield tab
     tab.goto("about:blank")
 
@@ -176,7 +177,9 @@ def test_the_dashboard_waits_for_its_proxy_until_the_login_expires(page, proxy, 
     assert page.url == f"{proxy.url}/#/topics"
 
     proxy.serve('@expired not path /login\nredir @expired /login\nrespond "Please log in"')
-    expect(page.get_by_text("Please log in")).to_be_visible()
+    # Until it reloads, the dashboard can quote the login page in an error message.
+    expect(page).to_have_url(f"{proxy.url}/login#/topics")
+    expect(page.locator("body")).to_have_text("Please log in")
 
 
 @pytest.mark.parametrize(
