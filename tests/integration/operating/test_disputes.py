@@ -213,9 +213,10 @@ def test_extra_group_is_resolved_while_the_home_group_is_disputed_too(tmp_path):
         client.spread_queue("right")
         client.add_group(extra.addresses)
         group = client.group(1)
-        put(client, 1, "right")
         state_hash(extra)
         extra.nodes[0].kill()
+        put(client, 1, "right")  # The killed node's last report would decide at an earlier index.
+        state_hash(extra)
         extra.nodes[1].send(signal.SIGALRM)
         wait_for_dispute(*extra.nodes[1:])
         command = suggested_command(home.addresses, lambda: group.queues(timeout=1))
