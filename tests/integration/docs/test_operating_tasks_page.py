@@ -43,7 +43,7 @@ def test_commands_of_the_page_print_the_documented_output(tmp_path: Path) -> Non
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=100,
+            timeout=240,  # The commands need 13 s of CPU time, and compete with other tests.
         )
     assert (finished.returncode, finished.stderr) == (0, "")
     (documented,) = PAGE.blocks("text")
