@@ -450,6 +450,15 @@ class Finding(Struct, array_like=True, frozen=True):
     is_note: bool = False
 
 
+class PeerCertificates(Struct, array_like=True, frozen=True):
+    """The certificates that a node uses with its peers now, as SHA-256 fingerprints in hex."""
+
+    own: str
+    issuer: str
+    """The trusted CA that signed the node's own certificate, or empty if none did directly."""
+    trusted: list[str]
+
+
 class ClusterStatus(Struct, array_like=True, frozen=True, tag=105):
     """The responding node's view of the cluster."""
 
@@ -465,6 +474,10 @@ class ClusterStatus(Struct, array_like=True, frozen=True, tag=105):
     """How far the cluster's time is ahead of the members' clocks. Only the leader reports it."""
     findings: list[Finding] = []
     disk_free_bytes: int | None = None
+    started_at_ms: int | None = None
+    """When the node last started, by its own clock. Nodes before 0.4.0 do not report it."""
+    certificates: PeerCertificates | None = None
+    """None if the node has no peer TLS, or is older than 0.4.0."""
 
 
 class Change(Struct, array_like=True, frozen=True):
