@@ -72,7 +72,8 @@ class Host(ExitStack):
     def start(self, network, address, directory):
         directory.mkdir()
         self._network = network
-        self._port = network.connect(self._boot(directory), address)
+        self._namespace = self._boot(directory)
+        self._port = network.connect(self._namespace, address)
         copy_working_tree(self.path("/usr/src/raftq"))
         shutil.copytree(fetch_wheels(), self.path(_WHEELS), dirs_exist_ok=True)
         self.path("/srv/shop").mkdir()
@@ -97,6 +98,12 @@ class Host(ExitStack):
         done = self.try_shell(script)
         assert done.returncode == 0, f"{script}\n{done.stdout[-3_000:]}{done.stderr[-3_000:]}"
         return done.stdout
+
+    def change_address(self, new):
+        """Replace the address of eth0. With None, the host has no address."""
+        run("ip", "-n", self._namespace, "-4", "address", "flush", "dev", "eth0")
+        if new is not None:
+            run("ip", "-n", self._namespace, "address", "add", f"{new}/24", "dev", "eth0")
 
     def kill(self):
         """Disconnect the host first, so that no other machine is notified of its end."""
