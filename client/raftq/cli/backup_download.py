@@ -158,6 +158,7 @@ def _attempt(
     left = deadline - time.monotonic()
     if left <= 0:
         raise _NoResponse("there was no time left")
+    credentials.reread_blocking()
     try:
         connection = _NodeConnection(http, min(_READ_TIMEOUT_SECONDS, left), credentials)
     except (ValueError, HTTPException) as error:

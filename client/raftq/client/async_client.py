@@ -116,6 +116,7 @@ class AsyncClient(
         token: An API token from `raftq token new`, if the nodes require one.
         tls_ca: The file of the CA that signed the nodes' certificates, or "system" for the system's
             trust store. It enables TLS with host name verification, which is off by default.
+            The file is reloaded for new connections.
         random: The generator for node selection, jitter and ids. Defaults to the system's. A client
             with its own generator does not share its view of the Raft groups with other clients.
         wall_ms: The clock for new ids, in milliseconds since 1970. Defaults to the system's.
@@ -177,8 +178,13 @@ class AsyncClient(
         self._manager.endpoints.identity = endpoints.identity
         # A client of some of a file's nodes, such as a health check, must keep to those.
         if isinstance(secrets.token, FileToken) and tuple(secrets.token.hosts) == url.hosts:
-            endpoints.reread_seeds = secrets.current_addresses
-            self._manager.endpoints.reread_seeds = secrets.current_addresses
+            is_resumed = secrets.token.followed is not None
+            secrets.follow_addresses(endpoints.identity)
+            for nodes in (endpoints, self._manager.endpoints):
+                nodes.reread_seeds = secrets.current_addresses
+                nodes.unconfirmed_seeds = secrets.unconfirmed_addresses
+                if is_resumed:
+                    nodes.update_seeds()
 
     @classmethod
     def _over(

@@ -220,6 +220,7 @@ class SubscriptionManager:
             self.endpoints.seeds = known.known
             self.endpoints.identity = known.identity
             self.endpoints.reread_seeds = known.reread_seeds
+            self.endpoints.unconfirmed_seeds = known.unconfirmed_seeds
 
     async def link(
         self, address: Address, timeout: float, request: Subscribe
@@ -235,14 +236,16 @@ class SubscriptionManager:
         """
         endpoints, timeout = self.endpoints, min(timeout, ATTEMPT_SECONDS)
         open_streams = partial(asyncio.open_connection, limit=_READ_BYTES)
-        link = EventConnection(*await dial(address, self._credentials, timeout, open_streams))
+        credentials = await self._credentials.for_connection(address)
+        link = EventConnection(*await dial(address, credentials, timeout, open_streams))
         try:
             try:
                 async with asyncio.timeout(timeout):
-                    handshake = link.hello(self._credentials.hello_params(self._name))
+                    handshake = link.hello(credentials.hello_params(self._name))
                     hello = await endpoints.identity.verify(address, handshake, link.read_table)
             except (TimeoutError, ConnectionLost) as error:
-                raise handshake_error(address, self._credentials, link.first_bytes, error) from None
+                raise handshake_error(address, credentials, link.first_bytes, error) from None
+            credentials.on_admitted(hello.cluster_id)
             endpoints.learn(hello.nodes, None)
             link.on_member = partial(endpoints.on_notification, address, "member")
             try:

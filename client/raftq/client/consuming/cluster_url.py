@@ -8,7 +8,7 @@ from typing import Final, Self
 from raftq.client.arguments.times import Duration
 from raftq.client.blocking_client import Client
 from raftq.client.transport.credentials import default_addresses, first_ca, url_credentials
-from raftq.client.transport.urls import parse_url
+from raftq.client.transport.urls import FileToken, parse_url
 from raftq.protocol.result_keys import prefixed_name
 
 _CONNECT_SECONDS: Final = 3.0
@@ -59,7 +59,8 @@ class ClusterUrl:
         key = (os.getpid(), self)
         if (client := _clients.get(key)) is None:
             url = parse_url(self.addresses or default_addresses(os.environ))
-            token, tls_ca = url_credentials(replace(url, token=self.token or url.token), os.environ)
+            url = replace(url, token=self._inherited_token() or url.token)
+            token, tls_ca = url_credentials(url, os.environ)
             if self.address_map:
                 url = replace(url, options={"address_map": self.address_map})
             made = Client(
@@ -71,6 +72,16 @@ class ClusterUrl:
             )
             client = _clients.setdefault(key, made)
         return client
+
+    def _inherited_token(self) -> str:
+        """Return the token, with the changes of its URL file that a parent process has followed."""
+        token = self.token
+        for (_, url), client in reversed(list(_clients.items())):
+            route = client._client._cluster_route
+            if url == self and route is not None and isinstance(token, FileToken):
+                followed = route.credentials.followed_url()
+                return FileToken.of(token, token.path, token.hosts, token.address_map, followed)
+        return token
 
     def name(self, text: str) -> str:
         """Return a valid, prefixed queue or key name."""

@@ -462,7 +462,7 @@ async def open_connection(
         Forbidden: The node does not accept the token.
         RaftqError: The node rejected the client for another reason.
     """
-    credentials = credentials or ClientCredentials()
+    credentials = await (credentials or ClientCredentials()).for_connection(address)
     identity = identity or ClusterIdentity([address])
     loop = asyncio.get_running_loop()
     kind = _PlainConnection if credentials.tls is None else Connection
@@ -472,7 +472,9 @@ async def open_connection(
     try:
         async with asyncio.timeout(timeout):
             read = partial(connection.call, timeout_ms=limits.TIMEOUT_MS_DEFAULT)
-            return connection, await identity.verify(address, connection.hello(), read)
+            hello = await identity.verify(address, connection.hello(), read)
+        credentials.on_admitted(hello.cluster_id)
+        return connection, hello
     except (TimeoutError, ConnectionLost, InternalError) as error:
         connection.close()
         raise handshake_error(address, credentials, connection.first_bytes, error) from None

@@ -8,7 +8,7 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from raftq.client.transport.credentials import ClientCredentials
 from raftq.common.addresses import Address, address_text
@@ -16,6 +16,9 @@ from raftq.common.connecting import connect, connection_problem, resolve, timeou
 from raftq.protocol.errors import ErrorReason, NoLeader, RaftqError
 
 T = TypeVar("T")
+# These are OpenSSL's X509_V_ERR codes.
+_OUTSIDE_VALIDITY: Final = (9, 10)
+_WRONG_HOST: Final = (62, 64)
 
 
 class HttpPort(NoLeader):
@@ -45,7 +48,37 @@ async def dial(
         reason = reason or "it closed the connection"
         if target != address:
             reason += f" (mapped to {address_text(target)})"
+        if isinstance(error, ssl.SSLCertVerificationError):
+            raise _unverified(address, reason, error, credentials) from None
         raise unreachable(address, reason) from None
+
+
+def _unverified(
+    address: Address,
+    reason: str,
+    error: ssl.SSLCertVerificationError,
+    credentials: ClientCredentials,
+) -> NoLeader:
+    """Return the error for a node whose certificate failed verification, with what to do."""
+    code = getattr(error, "verify_code", None)
+    if code in _OUTSIDE_VALIDITY:
+        advice = "check the clocks, and renew the certificate of the node or the CA if it expired"
+    elif code in _WRONG_HOST:
+        advice = "use an address that the node's certificate lists, or issue one for this address"
+    elif credentials.ca_file is None:
+        advice = "set tls_ca to the file with the cluster's CA certificate"
+    else:
+        advice = (
+            f"add the cluster's current CA certificate to {credentials.ca_file.path}, which "
+            "running clients reload"
+        )
+    failure = unreachable(address, f"{reason}; {advice}")
+    return NoLeader(failure.message, **failure.facts, is_unverified=True)
+
+
+def is_unverified(error: RaftqError) -> bool:
+    """Return whether a node, or every node, was rejected because of its certificate."""
+    return error.facts.get("is_unverified") is True
 
 
 async def _dial(
@@ -98,11 +131,11 @@ def cluster_unreachable(seeds: list[Address], errors: Mapping[Address, RaftqErro
     """Summarize the last error of each node. A problem that all nodes share is stated once."""
     problems = {str(error.facts.get("problem", error.message)) for error in errors.values()}
     details = "; ".join(problems if len(problems) == 1 else sorted(map(str, errors.values())))
-    return NoLeader(
-        f"no node can be reached at {', '.join(map(address_text, seeds))} ({details}); "
-        "check the addresses and that the nodes are running",
-        reason=ErrorReason.UNREACHABLE.value,
-    )
+    text = f"no node can be reached at {', '.join(map(address_text, seeds))} ({details})"
+    reason = ErrorReason.UNREACHABLE.value
+    if errors and all(map(is_unverified, errors.values())):  # The details have the advice.
+        return NoLeader(text, reason=reason, is_unverified=True)
+    return NoLeader(f"{text}; check the addresses and that the nodes are running", reason=reason)
 
 
 def handshake_error(

@@ -1,10 +1,12 @@
 """Node selection, based on the configured addresses and on what the cluster has reported."""
 
+import logging
 import math
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Final
 
+from raftq.client.transport.credentials import REREAD_SECONDS
 from raftq.client.transport.dialling import HttpPort
 from raftq.client.transport.fail_fast import DOWN_AFTER_SECONDS
 from raftq.client.transport.identity import ClusterIdentity
@@ -13,9 +15,10 @@ from raftq.common.addresses import Address as Address
 from raftq.protocol.errors import InvalidRequest, RaftqError
 from raftq.protocol.replies import NodeStatus
 
+_log = logging.getLogger(__name__)
 FORGIVEN_AFTER_SECONDS: Final = 5.0
 """Failures expire after this time, so that a leader that was slow once is used again."""
-_REREAD_SECONDS: Final = 0.25
+_WARNING_INTERVAL_SECONDS: Final = 60.0
 
 
 def parse_addresses(addresses: str | Sequence[str]) -> list[Address]:
@@ -47,7 +50,10 @@ class Endpoints:
         """Whether another client, or an id, indicates extra groups before any node has answered."""
         self.reread_seeds: Callable[[], list[Address]] = list
         """Returns the addresses that are configured now, which may include new members."""
+        self.unconfirmed_seeds: Callable[[], list[Address]] = list
+        """Returns configured addresses whose nodes must first report the cluster's id."""
         self._reread_at = -math.inf
+        self._warn_at = -math.inf
         self.seeds = seeds
         self._random = random
         self._clock = clock
@@ -73,6 +79,7 @@ class Endpoints:
         The handshake carries no term and may be stale, so its leader is used only if no healthy
         leader is known.
         """
+        self.update_seeds()  # The handshake may have confirmed new ones.
         if (cluster_id := self.identity.cluster_id) != self._learned_id:
             for advertised in {*self._nodes.values()} - {*self.seeds}:
                 self.succeeded(advertised)  # It may have been rejected for having this id.
@@ -85,7 +92,8 @@ class Endpoints:
             if address is not None:
                 found[node.id] = address
         self._nodes, self.has_answered = found, True
-        known = {*found.values(), *self.seeds}
+        self.identity.advertised = frozenset(found.values())
+        known = set(self.known)
         # Iterate over atomic copies, because other loops may run on other threads.
         self._failures = {
             at: failure for at, failure in list(self._failures.items()) if at in known
@@ -111,6 +119,7 @@ class Endpoints:
                 self.set_leader(leader, term)
             case "member", [str(node), str(native)] if advertised := host_and_port(native):
                 self._nodes = {**self._nodes, node: advertised}
+                self.identity.advertised |= {advertised}
             case "groups", _:
                 self.has_groups = self.have_groups_changed = True
             case "shutting_down", _:  # The node still answers its pending calls.
@@ -169,9 +178,18 @@ class Endpoints:
         now = self._clock()
         self._failures[address] = (self._failures_of(address) + 1, now)
         if now >= self._reread_at:  # Many calls can fail at once.
-            self._reread_at = now + _REREAD_SECONDS
-            if seeds := self.reread_seeds():
-                self.identity.given = self.seeds = seeds
+            self._reread_at = now + REREAD_SECONDS
+            self.update_seeds()
+
+    def update_seeds(self) -> None:
+        if seeds := self.reread_seeds():
+            self.identity.given = self.seeds = seeds
+
+    def warn_of_cut_off(self, error: RaftqError) -> None:
+        """Log, at most once a minute, that TLS verification leaves no node to connect to."""
+        if (now := self._clock()) >= self._warn_at:
+            self._warn_at = now + _WARNING_INTERVAL_SECONDS
+            _log.warning("tls_verification_failed: cut off from the cluster: %s", error.message)
 
     def reject_http_ports(self, address: Address, error: RaftqError) -> None:
         """Record an error; raise InvalidRequest if all seeds are HTTP ports and no node is
@@ -185,7 +203,7 @@ class Endpoints:
 
     @property
     def known(self) -> list[Address]:
-        return list(dict.fromkeys([*self._nodes.values(), *self.seeds]))
+        return list(dict.fromkeys([*self._nodes.values(), *self.seeds, *self.unconfirmed_seeds()]))
 
     @property
     def needs_cluster_id(self) -> bool:

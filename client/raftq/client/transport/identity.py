@@ -37,6 +37,8 @@ class ClusterIdentity:
         """The number of the extra group that the nodes must belong to."""
         self.installation = ""
         """If set, a restored cluster of this installation may take the extra group's place."""
+        self.advertised: frozenset[Address] = frozenset()
+        """The addresses of the members that the cluster last reported."""
         self._reported_ids: set[str] = set()
 
     def accepts(self, address: Address, cluster_id: str) -> bool:

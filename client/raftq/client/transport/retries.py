@@ -25,7 +25,7 @@ from raftq.client.transport.attempt_timeout import EARLY_SECONDS, AttemptTimeout
 from raftq.client.transport.clock import monotonic, wait_at_most
 from raftq.client.transport.connection import ATTEMPT_SECONDS, Connection, open_connection
 from raftq.client.transport.credentials import ClientCredentials
-from raftq.client.transport.dialling import cluster_unreachable, unreachable
+from raftq.client.transport.dialling import cluster_unreachable, is_unverified, unreachable
 from raftq.client.transport.endpoints import Address, Endpoints
 from raftq.client.transport.fail_fast import (
     FULL,
@@ -264,6 +264,8 @@ class ClusterTransport:
                     last = error  # A timeout caused by the deadline is less informative.
                     errors[address] = error
                 self._learn_from(address, error)
+                if is_unverified(error) and _is_long_poll(call):
+                    self._warn_if_cut_off(errors)
                 if ticket is not None and error.has_reason(ErrorReason.OVERLOADED):
                     self._window.back_off(ticket)
                 if not may_have_happened:
@@ -337,6 +339,11 @@ class ClusterTransport:
         except BaseException:
             self._window.leave(ticket, self._loop.time(), has_succeeded=False)
             raise
+
+    def _warn_if_cut_off(self, errors: dict[Address, RaftqError]) -> None:
+        """Warn once every node has failed. A long poll would otherwise retry in silence."""
+        if not self.connections and errors.keys() >= set(self._endpoints.known):
+            self._endpoints.warn_of_cut_off(cluster_unreachable(self._endpoints.seeds, errors))
 
     def _leaves_full_group(self, call: Call, error: RaftqError, began_at: float) -> bool:
         """Return whether an enqueue stops waiting for capacity, in order to try another group."""

@@ -9,12 +9,14 @@ contains it, such as `secrets/host.url`.
 In a malformed URL any part can be a piece of the token, so no error of this module quotes a URL.
 """
 
+import errno
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlencode
 
 from raftq.client.arguments.error_messages import did_you_mean
@@ -28,7 +30,10 @@ DEFAULT_PORT: Final = 7601
 SYSTEM_CA: Final = "system"
 """The value of `tls_ca` that selects the system's trust store."""
 _OPTIONS: Final = ("tls_ca", "timeout", "lease", "address_map")
-_FILE_BYTES_MAX: Final = 65_536
+FILE_MIB_MAX: Final = 1
+"""The size limit of a token file or a URL file."""
+_URL_HEAD_BYTES: Final = 65_536
+_SYMLINKS_MAX: Final = 40
 _EXPECTED: Final = (
     "expected raftq://:TOKEN@HOST:PORT,HOST:PORT, such as raftq://127.0.0.1:7601, with / ? @ ; in "
     "the token written as %2F %3F %40 %3B"
@@ -43,18 +48,47 @@ _BRACKETED: Final = re.compile(r"\[(?P<host>[0-9A-Fa-f:.]+(%\w+)?)\](:(?P<port>[
 _BARE_IPV6: Final = re.compile(r"(?P<host>[0-9A-Fa-f.]*:[0-9A-Fa-f:.]*:[0-9A-Fa-f.]*)(?P<port>)\Z")
 
 
+class FollowedUrl(NamedTuple):
+    """The last content of its URL file that a client accepted, and the id of that cluster."""
+
+    token: str
+    hosts: Sequence[str]
+    address_map: str
+    cluster_id: str
+
+    def __repr__(self) -> str:
+        return f"<followed URL of {','.join(self.hosts)}>"  # The token is a secret.
+
+
 class FileToken(str):
     """A token that records its file, so that a client can read it again after a rotation."""
 
     path: str
     hosts: Sequence[str]
     """The hosts of a URL file. A plain token file has none."""
+    address_map: str
+    """That option of a URL file."""
+    followed: FollowedUrl | None
+    """How far another client has followed the file since, so that a new one continues there."""
 
     @classmethod
-    def of(cls, token: str, path: str | Path, hosts: Sequence[str] = ()) -> "FileToken":
+    def of(
+        cls,
+        token: str,
+        path: str | Path,
+        hosts: Sequence[str] = (),
+        address_map: str = "",
+        followed: FollowedUrl | None = None,
+    ) -> "FileToken":
         made = cls(token)
         made.path, made.hosts = str(Path(path).absolute()), hosts
+        made.address_map, made.followed = address_map, followed
         return made
+
+    @property
+    def url(self) -> "UrlParts":
+        """The token, hosts and address map that the URL file had."""
+        return UrlParts(tuple(self.hosts), self, "", {"address_map": self.address_map})
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,20 +145,72 @@ def _read_url_file(name: str) -> UrlParts:
     """Parse the URL in a file. Its `tls_ca` is relative to the file's directory."""
     try:
         path = expand_home(name)
-        with path.open("rb") as file:
-            lines = content_lines(decode_text(file.read(_FILE_BYTES_MAX)))
-        url = parse_url_text([line for _, line in lines])
+        url = parse_url_text(read_lines(path, _URL_HEAD_BYTES, _is_url))
         url.addresses()  # Validates the hosts here, so that the error names the file.
     except (OSError, NotUtf8) as error:
         reason = error.strerror if isinstance(error, OSError) else error
         raise InvalidRequest(f"the URL file {name!r} cannot be read: {reason}") from None
     except InvalidRequest as error:
         raise InvalidRequest(f"the URL file {name!r}: {error.message}") from None
-    url = replace(url, token=FileToken.of(url.token, path, url.hosts))
+    address_map = url.options.get("address_map", "")
+    url = replace(url, token=FileToken.of(url.token, path, url.hosts, address_map))
     if not url.tls_ca or url.tls_ca == SYSTEM_CA:
         return url
-    tls_ca = path.resolve().parent / os.path.expanduser(url.tls_ca)
+    tls_ca = _next_to(path, os.path.expanduser(url.tls_ca))
     return replace(url, options={**url.options, "tls_ca": str(tls_ca)})
+
+
+def _is_url(lines: list[str]) -> bool:
+    with suppress(InvalidRequest):
+        return bool(parse_url_text(lines).hosts)
+    return False
+
+
+def _next_to(file: Path, name: str) -> Path:
+    """Return the path of `name`, which is relative to the directory of the file's final target.
+
+    The path keeps as many symlinks as possible. Kubernetes updates a mounted secret by swapping one
+    of them, and then deletes the directory that the resolved path leads to.
+    """
+    resolved = file.resolve().parent / name
+    link = Path(os.path.abspath(file))
+    with suppress(OSError):  # The end of the chain is not a symlink.
+        for _ in range(_SYMLINKS_MAX):
+            if os.path.realpath(link.parent / name) == os.path.realpath(resolved):
+                return link.parent / name
+            link = link.parent / link.readlink()
+    return resolved
+
+
+def read_lines(path: Path, head_bytes: int, is_valid: Callable[[list[str]], bool]) -> list[str]:
+    """Return the lines of a token file or a URL file, without comments and empty lines.
+
+    Earlier releases read only the first `head_bytes`. So if a file is too large or invalid, but
+    that part is valid and does not end within a value, the rest is still ignored.
+
+    Raises:
+        OSError, NotUtf8: The file cannot be read, is too large, or is not text.
+    """
+    bytes_max = FILE_MIB_MAX * 2**20
+    with path.open("rb") as file:
+        content = file.read(bytes_max + 1)
+    if len(content) > head_bytes:
+        with suppress(NotUtf8):
+            if len(content) <= bytes_max and is_valid(lines := _lines(decode_text(content))):
+                return lines
+        with suppress(NotUtf8):
+            head = decode_text(content[:head_bytes])
+            ends_within_value = not head[-1:].isspace() and _lines(f"{head}x") != _lines(head)
+            if not ends_within_value and is_valid(_lines(head)):
+                return _lines(head)
+    if len(content) > bytes_max:
+        problem = f"it is larger than {FILE_MIB_MAX} MiB; check the path, or remove its comments"
+        raise OSError(errno.EFBIG, problem)
+    return _lines(decode_text(content))
+
+
+def _lines(text: str) -> list[str]:
+    return [line for _, line in content_lines(text)]
 
 
 def parse_url_text(url: str | Sequence[str], *, any_scheme: bool = False) -> UrlParts:

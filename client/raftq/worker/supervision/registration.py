@@ -17,6 +17,7 @@ from raftq.app.tasks.limits import (
 )
 from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.spread_queues import declare
+from raftq.client.transport.dialling import is_unverified
 from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.protocol.errors import RaftqError, RequestError
 from raftq.worker.loop.settings import QueuePlan, WorkerSettings
@@ -106,6 +107,8 @@ class Registration:
             except RaftqError as error:
                 advice = "is the cluster running? `raftq dev` starts a local one; check the App's "
                 advice += "addresses or RAFTQ_ADDRESSES"
+                if is_unverified(error):
+                    advice = "the nodes are running, but their certificates failed verification"
                 _log.warning("cluster_unreachable", extra={"error": str(error), "advice": advice})
                 self.has_tried.set()
                 await asyncio.sleep(_PROBE_SECONDS)

@@ -8,8 +8,8 @@ import multiprocessing
 import os
 import subprocess
 import sys
-from collections.abc import Generator
-from contextlib import contextmanager
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
 from typing import Any, BinaryIO, ClassVar, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -17,7 +17,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.keeper import process
 from raftq.client.consuming.keeper.process import END, FIRST_SLOT, HEARTBEAT, TABLE_BYTES
 from raftq.client.groups import shared_views
-from raftq.client.transport.urls import FileToken
+from raftq.client.transport.urls import FileToken, FollowedUrl
 from raftq.common.debugger_internals import without_debugger
 from raftq.common.interpreter import module_command
 from raftq.common.nameless_files import nameless_file
@@ -74,6 +74,8 @@ class LeaseKeeper:
         self, connection: dict[str, object] | None = None, lease_seconds: float = 0
     ) -> None:
         self._connection = connection
+        self._followed_url: Callable[[], FollowedUrl | None] = lambda: None
+        """Returns how far the client has followed its URL file since it was created."""
         self._lease_seconds = lease_seconds
         self._users = 0
         self._table: memoryview | None = None
@@ -85,6 +87,8 @@ class LeaseKeeper:
     def of(cls, client: AsyncClient, lease_seconds: float) -> "LeaseKeeper":
         """Return the keeper that all users of a client with this lease duration share."""
         made = cls(client._connection_arguments, lease_seconds)
+        if client._cluster_route is not None:
+            made._followed_url = client._cluster_route.credentials.followed_url
         return _shared.setdefault(client, {}).setdefault(lease_seconds, made)
 
     @contextmanager
@@ -129,7 +133,7 @@ class LeaseKeeper:
     def _start(self) -> None:
         token = self._connection and self._connection["token"]
         self._views_fd = shared_views.descriptor()
-        settings = {
+        self._settings: dict[str, object] = {
             "worker": os.getpid(),
             "supervisor": self.supervisor_pid or _multiprocessing_parent(),
             "orphan_seconds": max(SILENT_SECONDS, 2 * self._lease_seconds),
@@ -137,6 +141,8 @@ class LeaseKeeper:
             "lease_seconds": self._lease_seconds,
             "connection": self._connection,
             "token_file": (token.path, token.hosts) if isinstance(token, FileToken) else None,
+            "file_address_map": token.address_map if isinstance(token, FileToken) else "",
+            "followed_url": self._followed_url(),
             "views": self._views_fd,
             "path": [str(each) for each in sys.path],
         }
@@ -146,9 +152,7 @@ class LeaseKeeper:
             if (file := table_file(inherited)) is None:
                 raise OSError("no temporary file can be created")
             self._file = file
-            self._file.seek(TABLE_BYTES)
-            self._file.write(json.dumps(settings).encode())
-            self._file.flush()
+            self._write_settings(self._settings)
             table = memoryview(mmap.mmap(self._file.fileno(), TABLE_BYTES)).cast("Q")
             table[END] = FIRST_SLOT
             _lock(self._file.fileno())
@@ -163,6 +167,14 @@ class LeaseKeeper:
         else:
             self._table = table
             self._beat(table, self._loop.time())
+
+    def _write_settings(self, settings: dict[str, object]) -> None:
+        """Replace the settings in one write. Spaces cover the rest of longer ones."""
+        previous_bytes = self._file.seek(0, os.SEEK_END) - TABLE_BYTES
+        self._file.seek(TABLE_BYTES)
+        self._file.write(json.dumps(settings).encode().ljust(previous_bytes))
+        self._file.flush()
+        self._settings = settings
 
     def _spawn(self) -> None:
         self._spawned_at = self._loop.time()
@@ -185,6 +197,9 @@ class LeaseKeeper:
         now = self._loop.time()
         interval = process.heartbeat_seconds(self._lease_seconds)
         self._timer = self._loop.call_later(interval, self._beat, table, now)
+        if (followed := self._followed_url()) != self._settings["followed_url"]:
+            with suppress(OSError):  # The next heartbeat tries again.
+                self._write_settings({**self._settings, "followed_url": followed})
         if now - previous_at > self._lease_seconds:
             _log.warning("process_blocked", extra={"seconds": round(now - previous_at, 1)})
         if now - self._spawned_at > _RESTART_SECONDS and self._helper.poll() is not None:

@@ -47,11 +47,15 @@ def tokens_in(table: memoryview, offset: int = 0) -> set[int]:
 
 def connection_of(settings: dict[str, Any]) -> dict[str, Any]:
     """Return the arguments for a client of the worker's cluster."""
-    from raftq.client.transport.urls import FileToken
+    from raftq.client.transport.urls import FileToken, FollowedUrl
 
     connection: dict[str, Any] = settings["connection"]
     if token_file := settings.get("token_file"):
-        return connection | {"token": FileToken.of(connection["token"], *token_file)}
+        path, hosts = token_file
+        address_map, followed = settings.get("file_address_map", ""), settings.get("followed_url")
+        followed = FollowedUrl(*followed) if followed else None
+        token = FileToken.of(connection["token"], path, hosts, address_map, followed)
+        return connection | {"token": token}
     return connection
 
 
@@ -151,7 +155,7 @@ class _Keeper:
         """Return whether the cluster answered. The worker itself reports errors and lost leases."""
         import asyncio
 
-        from raftq.client import Client, RaftqError
+        from raftq.client import RaftqError
         from raftq.client.groups import shared_views
         from raftq.protocol.limits import SETTLED_AT_ONCE
         from raftq.protocol.placement import token_group
@@ -170,8 +174,32 @@ class _Keeper:
             return all(await asyncio.gather(*[send_to_group(client, each) for each in groups]))
 
         shared_views.attach(self._views_fd)  # This also loads what has changed since.
-        self._client = self._client or Client(name="lease-keeper", **connection_of(self._settings))
-        return bool(self._client.run(send))
+        return self._has_client() and bool(self._client.run(send))
+
+    def _has_client(self) -> bool:
+        """Create a client unless there is one for the worker's current URL."""
+        from raftq.client import Client, InvalidRequest
+
+        settings = _current_settings() or self._settings
+        if self._client is None or settings != self._settings:
+            try:
+                client = Client(name="lease-keeper", **connection_of(settings))
+            except InvalidRequest:  # The CA file is being replaced, so the next attempt may work.
+                return self._client is not None
+            if self._client is not None:
+                self._client.close()
+            self._client, self._settings = client, settings
+        return True
+
+
+def _current_settings() -> dict[str, Any] | None:
+    """Return the settings, which the worker rewrites when it follows a change of its URL file."""
+    with suppress(OSError, ValueError):  # The worker may be writing them.
+        descriptor = sys.stdin.fileno()
+        size_bytes = os.fstat(descriptor).st_size - TABLE_BYTES
+        settings: dict[str, Any] = json.loads(os.pread(descriptor, size_bytes, TABLE_BYTES))
+        return settings
+    return None
 
 
 def _is_worker_alive() -> bool:
