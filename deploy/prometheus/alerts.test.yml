@@ -388,3 +388,67 @@ tests:
       - alertname: RaftqBackupOverdue
         eval_time: 21m
         exp_alerts: []
+
+  - name: tokens that differ for an hour fire once, across groups and despite a failed scrape
+    interval: 1m
+    input_series:
+      - {series: 'raftq_tokens_fingerprint{job="raftq", installation="a", instance="n1"}', values: 281474976710655x80}
+      - {series: 'raftq_tokens_fingerprint{job="raftq", installation="a", instance="n2"}', values: 281474976710655x80}
+      - {series: 'raftq_tokens_fingerprint{job="raftq", installation="a", instance="g1-n1", group="1"}', values: 281474976710654x30 stale 281474976710654x38 281474976710655x9}
+    alert_rule_test:
+      - alertname: RaftqTokensDiffer
+        eval_time: 59m
+        exp_alerts: []
+      - alertname: RaftqTokensDiffer
+        eval_time: 61m
+        exp_alerts:
+          - exp_labels: {job: raftq, installation: a, severity: ticket}
+            exp_annotations:
+              summary: Nodes have had different API tokens for an hour; run raftq token list.
+      - alertname: RaftqTokensDiffer
+        eval_time: 72m
+        exp_alerts: []
+
+  - name: a rotation of 50 minutes, and a second cluster with other tokens, raise nothing
+    interval: 1m
+    input_series:
+      - {series: 'raftq_tokens_fingerprint{job="raftq", installation="a", instance="n1"}', values: 7x80}
+      - {series: 'raftq_tokens_fingerprint{job="raftq", installation="a", instance="n2"}', values: 5x50 7x29}
+      - {series: 'raftq_tokens_fingerprint{job="raftq", installation="b", instance="b1"}', values: 9x80}
+      - {series: 'raftq_tokens_fingerprint{job="raftq", installation="b", instance="b2"}', values: 9x80}
+    promql_expr_test:
+      - expr: count(max_over_time(ALERTS{alertstate="firing"}[80m]))
+        eval_time: 80m
+        exp_samples: []
+
+  - name: a tokens file stays malformed
+    interval: 1m
+    input_series:
+      - {series: 'raftq_tokens_file_rejected{job="raftq", instance="n1"}', values: 1x15}
+      - {series: 'raftq_tokens_file_rejected{job="raftq", instance="n2"}', values: 1x5 0x9}
+    alert_rule_test:
+      - alertname: RaftqTokensFileRejected
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {job: raftq, instance: n1, severity: ticket}
+            exp_annotations: {summary: n1 rejected its tokens file and accepts its previous tokens.}
+
+  - name: a token fires once, from two weeks before its expiry until every node has replaced it
+    interval: 1m
+    input_series:
+      - {series: 'raftq_token_expiry_seconds{job="raftq", installation="a", instance="n1", token="mailer"}', values: 1209900-60x9 7776000x20}
+      - {series: 'raftq_token_expiry_seconds{job="raftq", installation="a", instance="n2", token="mailer"}', values: 1209900-60x19 7776000x10}
+      - {series: 'raftq_token_expiry_seconds{job="raftq", installation="a", instance="n1", token="backup"}', values: 7776000x30}
+    alert_rule_test:
+      - alertname: RaftqTokenExpires
+        eval_time: 4m
+        exp_alerts: []
+      - alertname: RaftqTokenExpires
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {job: raftq, installation: a, token: mailer, severity: ticket}
+            exp_annotations:
+              summary: The token mailer expires soon or has expired; replace it, and remove its old line from every node.
+      - alertname: RaftqTokenExpires
+        eval_time: 21m
+        exp_alerts: []

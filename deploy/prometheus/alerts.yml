@@ -242,6 +242,33 @@ groups:
         annotations:
           summary: No scheduled backup has been saved in time.
 
+  - name: raftq-tokens
+    # All groups of an installation need the same tokens. The label `installation` separates the
+    # clusters of one job, and the ranges bridge a failed scrape or a restart.
+    rules:
+      - alert: RaftqTokensDiffer
+        expr: >-
+          max by (job, installation) (last_over_time(raftq_tokens_fingerprint[5m]))
+          != min by (job, installation) (last_over_time(raftq_tokens_fingerprint[5m]))
+        for: 1h
+        labels:
+          severity: ticket
+        annotations:
+          summary: Nodes have had different API tokens for an hour; run raftq token list.
+      - alert: RaftqTokensFileRejected
+        expr: raftq_tokens_file_rejected == 1
+        for: 10m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.instance }} rejected its tokens file and accepts its previous tokens."
+      - alert: RaftqTokenExpires
+        expr: min by (job, installation, token) (last_over_time(raftq_token_expiry_seconds[5m])) < 14 * 86400
+        labels:
+          severity: ticket
+        annotations:
+          summary: The token {{ $labels.token }} expires soon or has expired; replace it, and remove its old line from every node.
+
   - name: raftq-history
     rules:
       - alert: RaftqResultsCut

@@ -56,6 +56,7 @@ def exposition(tmp_path_factory: pytest.TempPathFactory) -> str:
 def page(exposition: str) -> Page:
     # A healthy cluster has no samples of the findings.
     found: Page = {f"raftq_{code}": {"queue", *labels} for code, (labels, _) in _FINDINGS.items()}
+    found["raftq_token_expiry_seconds"] = {"installation", "token"}  # This node has no tokens.
     for family in text_string_to_metric_families(exposition):
         for sample in family.samples:
             found.setdefault(sample.name, set()).update(sample.labels)

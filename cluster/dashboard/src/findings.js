@@ -1,5 +1,5 @@
 // The problems at the top of the Overview. It reports health only if every check has succeeded.
-import { get, useRead } from "./api.js";
+import { get, may, useRead } from "./api.js";
 import { html, Notice, withCode } from "./components.js";
 import { link, number, pluralize, sum } from "./format.js";
 import { addRows, askGroups, coverageOf, groupsWith, hasGroups, named } from "./groups.js";
@@ -95,6 +95,15 @@ const notesOf = ({ notes, group }) =>
     isWarning: true,
   }));
 
+const readTokenNotes = async () => (may("list_tokens") ? (await get("page/tokens")).notes : []);
+
+// The text may start with the id of a node, which is case-sensitive.
+const tokenNote = ({ text, advice }) => ({
+  text: text.replace(/^(the|further) /, capitalized),
+  advice: withCode(advice),
+  isWarning: true,
+});
+
 const Finding = ({ text, advice, isWarning }) =>
   html`<p class="finding ${isWarning ? "warning" : ""}"><b>${text}</b><span>${advice}</span></p>`;
 
@@ -108,6 +117,7 @@ export function Findings({ live }) {
     everyMs: 10000,
     isCostly: true,
   });
+  const tokenNotes = useRead(readTokenNotes, "", { everyMs: 5000 });
   const findings = findingsOf(checks.value?.values ?? []);
   const error = leader && (checks.error ?? statistics.error);
   const ofTasks = findings.map((each) => {
@@ -153,5 +163,6 @@ export function Findings({ live }) {
     ${isQuiet && !isChecked && html`<p class="finding pending dim">Checking…</p>`}
     ${isQuiet && isChecked && isComplete && coverage.is_available && html`<p class="finding healthy"><b>Healthy</b>${summary}</p>`}
     ${render((checks.value?.values ?? []).flatMap(notesOf))}
+    ${render((tokenNotes.value ?? []).map(tokenNote))}
   </section>`;
 }

@@ -16,7 +16,7 @@ from raftq.consensus.peers.network import listen_on
 from raftq.node.runtime import GrowthCollector
 from raftq.protocol.replies import ClusterStatus, HelloReply
 from raftq.protocol.versions import NATIVE_PROTOCOL_VERSION
-from raftq.server.access.authentication import Access, Authenticator
+from raftq.server.access.authentication import Access, Authenticator, node_tokens
 from raftq.server.admission.reserve import Reserve
 from raftq.server.backups import Backups
 from raftq.server.dashboard.overview import Dashboard
@@ -61,15 +61,16 @@ class Server:
     ) -> None:
         self._replica = replica
         self._cluster_status = cluster_status
-        self.service = Service(replica, cluster_status, reserve, random, history)
+        access = access or Access()
+        tokens = partial(node_tokens, access.tokens)
+        self.service = Service(replica, cluster_status, reserve, random, history, tokens)
         self._upkeep = Upkeep(
             replica, self.service.history, self.service.queries.results.until_applied
         )
         self._background: list[asyncio.Task[None]] = []
         self.metrics = Metrics(
-            replica, version, self.service.queries.workers, self.service.problems
+            replica, version, self.service.queries.workers, self.service.problems, tokens
         )
-        access = access or Access()
         authenticator = Authenticator(access, self.metrics.count_rejection)
         native_timeouts = native_timeouts or NativeTimeouts()
         self.native = NativeServer(

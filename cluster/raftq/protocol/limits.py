@@ -474,6 +474,8 @@ FEED_PAGES_BYTES_MAX: Final = 8 * MIB
 """Unread responses and unfinished requests above which readers of feeds receive small pages."""
 TOKENS_MAX: Final = 1_000
 """API tokens in a node's tokens file."""
+TOKEN_WARNING_MS: Final = 14 * DAY_MS
+"""How long an API token is reported before it expires, and after its expiry or last use."""
 CERTIFICATE_WARNING_MS: Final = 14 * DAY_MS
 """How long before a certificate expires a node starts to warn."""
 HTTP_HEADER_BYTES_MAX: Final = 16 * KIB

@@ -454,9 +454,45 @@ class PeerCertificates(Struct, array_like=True, frozen=True):
     """The certificates that a node uses with its peers now, as SHA-256 fingerprints in hex."""
 
     own: str
-    issuer: str
-    """The trusted CA that signed the node's own certificate, or empty if none did directly."""
+    issuer_key_id: str
+    """The authority key identifier of the node's own certificate in hex, or empty."""
     trusted: list[str]
+    """The CAs by which the node verifies new connections."""
+    formerly_trusted: list[str]
+    """The other CAs that it has trusted since its start. Their connections may still be open."""
+
+
+class ListedToken(Struct, array_like=True, frozen=True):
+    """An API token in a node's tokens file. `id` is the first 8 hex digits of its hash."""
+
+    name: str
+    id: str
+    roles: tuple[str, ...]
+    queues: tuple[str, ...]
+    """The patterns to which it is restricted, or none if it covers all queues."""
+    expires_at_ms: int | None
+
+    def is_valid_at(self, at_ms: int) -> bool:
+        return self.expires_at_ms is None or at_ms < self.expires_at_ms
+
+
+class NodeTokens(Struct, array_like=True, frozen=True):
+    """The API tokens that a node has loaded, at the time `now_ms` of its own clock."""
+
+    now_ms: int = 0
+    fingerprint: int = 0
+    """This is equal on nodes with equal tokens, and 0 on a node without a tokens file."""
+    tokens: tuple[ListedToken, ...] = ()
+    presented_at_ms: dict[str, int] = {}
+    """When a client last presented each expired token, by its id."""
+    file_error: str = ""
+    """Why the node rejected the current content of its file, and kept the previous tokens."""
+    is_hidden: bool = False
+    """Whether the other fields are empty because the caller is restricted to some queues."""
+
+    @property
+    def has_file(self) -> bool:
+        return self.fingerprint != 0
 
 
 class ClusterStatus(Struct, array_like=True, frozen=True, tag=105):
@@ -474,10 +510,10 @@ class ClusterStatus(Struct, array_like=True, frozen=True, tag=105):
     """How far the cluster's time is ahead of the members' clocks. Only the leader reports it."""
     findings: list[Finding] = []
     disk_free_bytes: int | None = None
-    started_at_ms: int | None = None
-    """When the node last started, by its own clock. Nodes before 0.4.0 do not report it."""
     certificates: PeerCertificates | None = None
     """None if the node has no peer TLS, or is older than 0.4.0."""
+    tokens: NodeTokens | None = None
+    """Only the reply to `member` has this, and only from 0.4.0."""
 
 
 class Change(Struct, array_like=True, frozen=True):

@@ -1,5 +1,6 @@
 """The messages of the key-value store, which holds replicated bytes and counters with a TTL."""
 
+import re
 from typing import Annotated, Final, TypeAlias
 
 from msgspec import DecodeError, Meta, Struct, json
@@ -11,9 +12,16 @@ BACKUP_DEADLINE_KEY: Final = "raftq:backup-deadline"
 """Holds the milliseconds from its write until the next scheduled backup is overdue."""
 BACKUP_SHORTAGE_KEY: Final = "raftq:backup-shortage"
 """Holds a `BackupShortage` in JSON, until a backup to its directory has enough space."""
+BACKUP_KEYS: Final = frozenset({BACKUP_DEADLINE_KEY, BACKUP_SHORTAGE_KEY})
+"""Every client can change these and so silence an alert. The audit log records such changes."""
 NUMBER_MAX: Final = 2**53
 Number: TypeAlias = Annotated[int, Meta(ge=-NUMBER_MAX, le=NUMBER_MAX)]
 Keys: TypeAlias = Annotated[list[Key], Meta(min_length=1, max_length=limits.VALUES_PER_CALL_MAX)]
+
+
+def backup_interval_ms(value: bytes) -> int | None:
+    """Parse the value of `BACKUP_DEADLINE_KEY`. Any other value turns the alert off."""
+    return int(value) if re.fullmatch(rb"\d{1,18}", value) else None
 
 
 class BackupShortage(Struct, frozen=True):

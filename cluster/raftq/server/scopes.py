@@ -349,6 +349,8 @@ def _visible_reply(
             return structs.replace(reply, cause=None)
         case replies.Leased():  # A reused request id may have been another worker's.
             return structs.replace(reply, leases=[x for x in reply.leases if grant.covers(x.queue)])
+        case replies.ClusterStatus(tokens=replies.NodeTokens()):
+            return structs.replace(reply, tokens=replies.NodeTokens(is_hidden=True))
         case GroupTable():
             return structs.replace(reply, queues=[x for x in reply.queues if grant.covers(x.queue)])
         case replies.Why():

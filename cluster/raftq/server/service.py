@@ -78,7 +78,15 @@ from raftq.protocol.operations import (
     Execution,
     calls_with,
 )
-from raftq.protocol.replies import ClusterStatus, Done, Leased, Reply, Settled, TaskStatus
+from raftq.protocol.replies import (
+    ClusterStatus,
+    Done,
+    Leased,
+    NodeTokens,
+    Reply,
+    Settled,
+    TaskStatus,
+)
 from raftq.protocol.stacks import ReportStacks
 from raftq.protocol.upgrades import naming_nodes_behind
 from raftq.protocol.values import ValuesCall
@@ -130,6 +138,7 @@ class Service:
         reserve: Reports and rations the node's remaining disk space and memory.
         random: The source of retry jitter and idempotency keys.
         history_config: Where and how long finished tasks are kept. None keeps no history.
+        tokens: Returns the API tokens of this node.
     """
 
     def __init__(
@@ -139,9 +148,11 @@ class Service:
         reserve: Reserve,
         random: Random,
         history_config: HistoryConfig | None = None,
+        tokens: Callable[[], NodeTokens] = NodeTokens,
     ) -> None:
         self._replica = replica
         self._cluster_status = cluster_status
+        self._tokens = tokens
         self._reserve = reserve
         self._random = random
         self._loop = asyncio.get_running_loop()
@@ -315,7 +326,9 @@ class Service:
             return await self._replica.resolve_dispute(call.id, deadline) or self._cluster_status()
         status = self._cluster_status()
         if call.id == status.node:
-            return status if isinstance(call, MemberCall) else self.audit.after(call.after)
+            if isinstance(call, MemberCall):  # Unlike `ClusterCall`, it needs the role `view`.
+                return structs.replace(status, tokens=self._tokens())
+            return self.audit.after(call.after)
         # A node that reports no version is too old to support these calls.
         if not any(node.id == call.id and node.reachable and node.version for node in status.nodes):
             raise Conflict(f"{call.id} is not a member, is unreachable, or runs an older version")

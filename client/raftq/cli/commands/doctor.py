@@ -22,13 +22,16 @@ from raftq.cli.survey import (
     survey,
     survey_groups,
 )
+from raftq.cli.token_survey import survey_tokens
 from raftq.client import AsyncClient, QueueStatus, RaftqError, RequestError
 from raftq.client.arguments.times import seconds
+from raftq.protocol.auth.token_notes import token_notes
 from raftq.protocol.groups import GroupState
 from raftq.protocol.placement import HOME
 from raftq.protocol.replies import Finding
 
 _LATE_MS: Final = 5 * 60_000
+_TOKENS_STEP_SECONDS: Final = 2.0
 
 
 async def doctor(client: AsyncClient, common: CommonOptions) -> None:
@@ -38,7 +41,8 @@ async def doctor(client: AsyncClient, common: CommonOptions) -> None:
     of its Raft groups, and 1 for any other problem, which includes dead tasks and tasks that hang,
     fail often or have slowed down sharply.
     """
-    answers, findings = home = await survey(common.address)
+    home, about_tokens = await asyncio.gather(survey(common.address), _token_notes(common.address))
+    answers, findings = home
     leader = next((answer.leader for answer in answers if answer.leader), None)
     if leader:
         findings.extend(await _work_findings(client.group(HOME)))
@@ -51,6 +55,7 @@ async def doctor(client: AsyncClient, common: CommonOptions) -> None:
             if not leader or finding.code == QUOTA_REACHED:  # The other groups are not affected.
                 findings[index] = replace(finding, text=f"home group: {finding.text}")
         groups = await _check_groups(client, common.address, seconds(common.timeout), home)
+    findings.extend(about_tokens)
     is_well = leader is not None and all(finding.is_note for finding in findings)
     if common.as_json:
         output.print_json({"is_well": is_well, "findings": [output.json_of(x) for x in findings]})
@@ -63,6 +68,13 @@ async def doctor(client: AsyncClient, common: CommonOptions) -> None:
     if not is_well:
         is_available = leader and all(finding.code != UNAVAILABLE for finding in findings)
         raise typer.Exit(output.EXIT_FAILED if is_available else output.EXIT_UNAVAILABLE)
+
+
+async def _token_notes(address: str) -> list[Finding]:
+    try:
+        return token_notes((await survey_tokens(address, _TOKENS_STEP_SECONDS)).nodes)
+    except RaftqError:  # The other checks report silent nodes, and a role is not a problem.
+        return []
 
 
 async def _check_groups(client: AsyncClient, address: str, timeout: float, home: Survey) -> int:

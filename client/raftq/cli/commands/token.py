@@ -1,4 +1,4 @@
-"""`raftq token`: create API tokens."""
+"""`raftq token`: create API tokens, and show where they are accepted."""
 
 from datetime import UTC, datetime, timedelta
 from typing import Annotated
@@ -6,14 +6,14 @@ from typing import Annotated
 import typer
 
 from raftq.cli import output
-from raftq.cli.options import AsJson, Commands, option, require_name
+from raftq.cli.options import AsJson, Commands, CommonOptions, option, require_name
 from raftq.client.arguments.times import seconds
 from raftq.protocol.auth.credentials import new_token, token_hash
 from raftq.protocol.auth.grants import Grant, Role, patterns_of, roles_of
 
 _SECONDS_MAX = 100 * 365 * 86_400
 
-app = Commands(help="Create API tokens for clients.")
+app = Commands(help="Create and list API tokens.")
 
 
 @app.command()
@@ -47,3 +47,23 @@ def new(
     grant = Grant(name, token_hash(secret), roles, queues, until)
     fields = {"name": name, "token": secret, "line": grant.line}
     output.print_result(fields, fields, as_json)
+
+
+@app.command("list")
+def list_tokens(
+    common: CommonOptions,
+    name: Annotated[str | None, typer.Argument(help="Show only the tokens with this name.")] = None,
+) -> None:
+    """Show which nodes accept each API token. This asks every node of every Raft group.
+
+    Needs the role view for all queues, but no leader. Exits with status 4 if the tokens of a node
+    are unknown, and with 1 if a node has no tokens file. With status 0 the list is complete, even
+    if it is empty.
+    """
+    from raftq.cli.token_survey import survey_tokens
+    from raftq.cli.token_table import print_tokens
+
+    if name is not None:
+        require_name("name", name)
+    survey = output.run(lambda: survey_tokens(common.address, seconds(common.timeout)))
+    raise typer.Exit(print_tokens(survey, name, as_json=common.as_json))

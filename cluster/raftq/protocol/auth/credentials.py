@@ -12,6 +12,10 @@ NODE_URI_PREFIX: Final = "raftq://node/"
 """This prefix and the node id form a subject alternative name of the node's certificate."""
 TOKEN_PREFIX: Final = "rq_"
 """Every generated token starts with this prefix, so that secret scanners can detect leaks."""
+RENEWAL_ADVICE: Final = (
+    "run `raftq host renew` on that node's host, or `raftq certs new` if `raftq host` did not set "
+    "it up; the node loads the new files by itself"
+)
 _TOKEN_BYTES: Final = 32
 
 

@@ -15,9 +15,10 @@ from raftq.protocol.calls import Call
 from raftq.protocol.commands import Signal, SignalWithStart
 from raftq.protocol.errors import Forbidden, InvalidRequest
 from raftq.protocol.fields import NAME_PATTERN
-from raftq.protocol.operations import OPERATIONS, Auditing, Roles, Scoping
+from raftq.protocol.operations import METHODS, OPERATIONS, Auditing, Roles, Scoping
 from raftq.protocol.operations import Role as Role
-from raftq.protocol.steps import REPAIR_SIGNAL
+from raftq.protocol.steps import RELEASE_SIGNAL, REPAIR_SIGNAL
+from raftq.protocol.values import BACKUP_KEYS, AddToValue, DeleteValues, SetValue
 from raftq.protocol.vocabulary import one_of
 
 _TIMESTAMP_FORMAT: Final = "%Y%m%dT%H%M%SZ"
@@ -28,6 +29,7 @@ _RULES: Final = {
     # These requests are not calls, so they have no rows.
     "events": (Roles.ANY, Scoping.QUEUES, Auditing.NEVER),
     "metrics": (Roles.VIEW, Scoping.CLUSTER, Auditing.NEVER),
+    "list_tokens": (Roles.VIEW, Scoping.CLUSTER, Auditing.NEVER),
     "backup": (Roles.ADMIN, Scoping.CLUSTER, Auditing.ALWAYS),
 }
 """The source of each role's permissions. A request that is not declared is forbidden to all."""
@@ -45,11 +47,30 @@ CLUSTER_WIDE_OPERATIONS: Final = _names_with(Scoping.CLUSTER)
 AUDITED: Final = _names_with(Auditing.ALWAYS)
 """The operations that the audit log records for every token."""
 AUDITED_FOR_OPERATORS: Final = _names_with(Auditing.ALWAYS, Auditing.OPERATORS)
+_AUDITED_BY_CONTENT: Final = frozenset(
+    name
+    for name, kind in METHODS.items()
+    if issubclass(kind, (Signal, SignalWithStart, SetValue, AddToValue, DeleteValues))
+)
+"""The operations that are ordinary traffic, unless `_has_audited_content` applies."""
 
 
 def is_repair(call: Call) -> bool:
     """Return whether a call sends the repair signal, with or without a key or a new task."""
     return isinstance(call, (Signal, SignalWithStart)) and call.name == REPAIR_SIGNAL
+
+
+def is_release(call: Call) -> bool:
+    """Return whether a call sends the signal of `raftq task release`, in any of its forms."""
+    return isinstance(call, (Signal, SignalWithStart)) and call.name == RELEASE_SIGNAL
+
+
+def _has_audited_content(call: Call) -> bool:
+    if isinstance(call, (SetValue, AddToValue)):
+        return call.key in BACKUP_KEYS
+    if isinstance(call, DeleteValues):
+        return not BACKUP_KEYS.isdisjoint(call.keys)
+    return is_release(call)
 
 
 @dataclass(frozen=True)
@@ -72,6 +93,12 @@ class Grant:
         """The operations that the audit log records when this token requests them."""
         is_operator = Role.OPERATE in self.roles or Role.ADMIN in self.roles
         return AUDITED_FOR_OPERATORS if is_operator else AUDITED
+
+    def audits(self, operation: str, call: Call) -> bool:
+        """Return whether the audit log records this call of an operation by this token."""
+        return operation in self.audited or (
+            operation in _AUDITED_BY_CONTENT and _has_audited_content(call)
+        )
 
     @cached_property
     def _pattern(self) -> re.Pattern[str]:

@@ -67,8 +67,11 @@ _OMITTED: Final = {
     "TaskStatus.divergence",
     "TaskStatus.code",
     "Settings.quota",
+    "ClusterStatus.certificates",
+    "ClusterStatus.tokens",
 }
-"""A retry looks like the first response, notes are secret, and the quota has its own route."""
+"""A retry looks like the first response, notes are secret, the quota has its own route, and only
+the command line needs a node's credentials."""
 _ONLY_BASE64: Final = {"LeasedTask.payload"}
 _ONLY_IF_SET: Final = {
     "TaskStatus.cause",

@@ -4,13 +4,14 @@ import asyncio
 import logging
 import re
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 from uuid import UUID
 
 import msgspec
 from msgspec import structs
 
-from raftq.protocol.auth.grants import is_repair
+from raftq.protocol import limits
+from raftq.protocol.auth.grants import is_release, is_repair
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import (
     Cancel,
@@ -29,6 +30,15 @@ from raftq.protocol.options import QueueChanges
 from raftq.protocol.replies import Change, ChangeList, Done, Reply, Swept
 from raftq.protocol.task_limits import DeclareLimit, WithdrawLimit, without_opt_out
 from raftq.protocol.topics import Bind, Unbind
+from raftq.protocol.values import (
+    BACKUP_DEADLINE_KEY,
+    BACKUP_KEYS,
+    AddToValue,
+    DeleteValues,
+    SetValue,
+    Sum,
+    backup_interval_ms,
+)
 from raftq.server.access.audit_entries import AuditEntries, AuditEntry
 from raftq.server.history.local import History
 
@@ -40,6 +50,10 @@ _STORED_PER_KEPT: Final = 2
 """The history misses evictions while it is down, and its own bound evicts the oldest entry."""
 _CHARACTERS_MAX: Final = 500
 _COPY_MS: Final = 600_000
+_RENEWAL_MS: Final = limits.DAY_MS
+"""How often the routine renewal of the backup deadline is listed."""
+_RENEWAL_TOLERANCE: Final = 1.1
+"""The interval that a backup stores varies with the time that the backup took."""
 _TRANSIENT_QUEUE: Final = re.compile(
     r"\.pidbox(-[0-9a-f]{20})?$"  # A reply queue or mailbox of Celery's remote control.
     r"|\.subscriber-[0-9a-f]{16}$"  # One connection's subscription to a fanout exchange.
@@ -50,6 +64,14 @@ _RPC_QUEUE: Final = re.compile(r"(^|\.)[0-9a-f]{8}-[0-9a-f]{4}-[35][0-9a-f-]{21}
 _CELERY_PATTERN: Final = re.compile(r"kombu\.([^.]*:)?(pidbox(-[0-9a-f]{20})?|celeryev)\.")
 
 
+class _Renewal(NamedTuple):
+    """A write of the backup deadline that the audit log lists."""
+
+    who: str
+    interval_ms: int
+    at_ms: int
+
+
 class Audit:
     def __init__(self, wall_ms: Callable[[], int], history: History) -> None:
         self._wall_ms = wall_ms
@@ -57,6 +79,7 @@ class Audit:
         self._changes = AuditEntries(_CHANGES_MAX)
         self._signals = AuditEntries(_SIGNALS_MAX, is_one_series=True)
         self._number = 0
+        self._renewal: _Renewal | None = None
 
     async def restore(self) -> None:
         """Load the changes from before this start."""
@@ -80,12 +103,11 @@ class Audit:
         note = kept.add(change).stored_form()
         evicted = [entry.stored_form() for entry in kept.take_evicted()]
         self._history.add_note(topic, note, _STORED_PER_KEPT * kept.count_max, replaces=evicted)
-        details = {"who": who, "client": host, "operation": operation, "what": what}
-        _log.info("changed", extra={**details, "outcome": outcome})
+        _log_change(who, host, operation, what, outcome)
 
     def on_answer(self, who: str, host: str, call: Call, answer: "asyncio.Future[Reply]") -> None:
         """Record a call that changed something or may have, even if its client disconnected."""
-        operation = "repair" if is_repair(call) else METHOD_OF[type(call)]
+        operation = _operation_of(call)
         if isinstance(call, HistoryCall):
             self._record_copy(who, host, operation)
         elif _is_housekeeping(call):
@@ -95,18 +117,63 @@ class Audit:
             self.record(who, host, operation, _describe(call), OutcomeUnknown.code)
         elif answer.exception() is None:
             match answer.result():
-                case Done(is_changed=False) | Swept(tasks=0):
+                case Done(is_changed=False) | Swept(tasks=0) | Sum(number=None):
                     pass
                 case Swept(tasks=tasks):
                     self.record(who, host, operation, f"{_describe(call)} tasks={tasks}")
+                case _ if self._repeats_renewal(who, call):
+                    _log_change(who, host, operation, _describe(call), "ok")
                 case _:
                     self.record(who, host, operation, _describe(call))
+
+    def _repeats_renewal(self, who: str, call: Call) -> bool:
+        """Return whether a call only repeats the latest listed write of the backup deadline.
+
+        Every scheduled backup writes it. Another writer or a longer interval is always listed.
+        """
+        if BACKUP_DEADLINE_KEY not in _backup_keys_of(call):
+            return False
+        interval_ms = None
+        if type(call) is SetValue and not call.ttl_ms:
+            interval_ms = backup_interval_ms(call.value)
+        listed, now_ms = self._renewal, self._wall_ms()
+        if interval_ms is None:
+            self._renewal = None
+            return False
+        if (
+            listed is not None
+            and listed.who == who
+            and interval_ms <= listed.interval_ms * _RENEWAL_TOLERANCE
+            and now_ms - listed.at_ms < _RENEWAL_MS
+        ):
+            return True
+        self._renewal = _Renewal(who, interval_ms, now_ms)
+        return False
 
     def _record_copy(self, who: str, host: str, operation: str) -> None:
         """Record a copy of the history once, instead of each of its pages."""
         last_at_ms = self._changes.newest_at_ms(who, operation)
         if last_at_ms is None or last_at_ms <= self._wall_ms() - _COPY_MS:
             self.record(who, host, operation, "")
+
+
+def _log_change(who: str, host: str, operation: str, what: str, outcome: str) -> None:
+    details = {"who": who, "client": host, "operation": operation, "what": what}
+    _log.info("changed", extra={**details, "outcome": outcome})
+
+
+def _operation_of(call: Call) -> str:
+    if is_repair(call):
+        return "repair"
+    return "release" if is_release(call) else METHOD_OF[type(call)]
+
+
+def _backup_keys_of(call: Call) -> list[str]:
+    if isinstance(call, DeleteValues):
+        return sorted(BACKUP_KEYS.intersection(call.keys))
+    if isinstance(call, SetValue | AddToValue):
+        return sorted(BACKUP_KEYS & {call.key})
+    return []
 
 
 def _is_housekeeping(call: Call) -> bool:
@@ -144,6 +211,13 @@ def _describe(call: Call) -> str:
     elif isinstance(call, SignalWithStart):
         part = call.parts[0]
         fields = {"queue": part.queue, "id": UUID(bytes=part.tasks[0].id), "name": call.name}
+    elif isinstance(call, SetValue):
+        interval_ms = backup_interval_ms(call.value)
+        fields = {"key": call.key, "value": interval_ms, "ttl_ms": call.ttl_ms or None}
+    elif isinstance(call, AddToValue):
+        fields = {"key": call.key, "amount": call.amount, "ttl_ms": call.ttl_ms or None}
+    elif isinstance(call, DeleteValues):  # Other keys could push these out of the entry.
+        fields = {"keys": _backup_keys_of(call)}
     elif isinstance(call, SetSchedule):
         schedule = structs.replace(without_opt_out(call.schedule), payload=b"")
         fields = {"name": call.name, "schedule": schedule}

@@ -9,15 +9,18 @@ so unauthenticated clients cannot make any table grow.
 """
 
 import asyncio
+import hashlib
 import hmac
 import logging
 import ssl
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
+import msgspec
 from tornado.httputil import HTTPHeaders, parse_cookie
 
 from raftq.common.text_files import NotUtf8, content_lines, decode_text
@@ -25,6 +28,7 @@ from raftq.protocol import limits
 from raftq.protocol.auth.credentials import token_hash
 from raftq.protocol.auth.grants import ANYBODY, Grant, parse_grant
 from raftq.protocol.errors import Forbidden
+from raftq.protocol.replies import ListedToken, NodeTokens
 from raftq.server.access.cross_site import CrossSitePolicy
 
 _log = logging.getLogger(__name__)
@@ -37,6 +41,9 @@ _OPEN_PATHS: Final = _PROBE_PATHS | _STATIC_PATHS | {"/page/session"}
 _METRICS_PATH: Final = "/metrics"
 _SCHEME: Final = "bearer "
 _FILE_BYTES_MAX: Final = 1 * limits.MIB
+_ID_DIGITS: Final = 8
+_FINGERPRINT_BYTES: Final = 6
+"""A metric's value is a float, which holds an integer of this size exactly."""
 MISSING: Final = "this node requires an API token, and none was given"
 UNKNOWN: Final = "the token is not known on this node"
 _ADVICE: Final = "; create one with `raftq token new` (see docs/operating/security.md)"
@@ -68,9 +75,25 @@ class TokenFile:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._seen = file_version(path)
-        self._grants = _read(path)
+        self._presented_at_ms: dict[str, int] = {}
+        self._load()
         self._expired = 0
         self.on_change: list[Callable[[], None]] = []
+
+    def _load(self) -> None:
+        # If a token has several lines, the last one applies.
+        by_hash = {grant.hash: grant for grant in _read(self._path)}
+        listed = {digest: _listed(by_hash[digest]) for digest in sorted(by_hash)}
+        self._grants = tuple(by_hash.values())
+        self._listed = tuple(listed.values())
+        self._fingerprint = _fingerprint(listed)
+        self._error = ""
+        ids = {token.id for token in self._listed}
+        self._presented_at_ms = {id: at for id, at in self._presented_at_ms.items() if id in ids}
+
+    def report(self) -> NodeTokens:
+        presented_at_ms = dict(self._presented_at_ms)
+        return NodeTokens(_now_ms(), self._fingerprint, self._listed, presented_at_ms, self._error)
 
     def check(self, token: str | None) -> Grant:
         """Return a token's grant, or raise `Forbidden` if it is missing, unknown or expired."""
@@ -85,6 +108,7 @@ class TokenFile:
         if matched is None:
             raise Forbidden(UNKNOWN + _ADVICE)
         if _has_expired(matched):
+            self._presented_at_ms[matched.hash[:_ID_DIGITS]] = _now_ms()
             raise Forbidden(f"the token expired on {matched.expires:%Y-%m-%d %H:%M} UTC{_ADVICE}")
         return matched
 
@@ -95,8 +119,8 @@ class TokenFile:
     def refresh(self, *, force: bool = False) -> None:
         """Reload the file if it has changed, or unconditionally with `force`.
 
-        A missing or malformed file is only logged, so that an editing mistake does not lock out
-        every client.
+        A missing or malformed file is only logged and reported, so that an editing mistake does not
+        lock out every client.
         """
         if self._expired != sum(map(_has_expired, self._grants)):
             self._notify_change()
@@ -105,8 +129,9 @@ class TokenFile:
             return
         self._seen = stamp
         try:
-            self._grants = _read(self._path)
+            self._load()
         except BadTokensFile as error:
+            self._error = str(error)
             _log.error("tokens_file_refused", extra={"path": str(self._path), "error": str(error)})
             return
         _log.info("tokens_file_read", extra={"tokens": len(self._grants)})
@@ -116,6 +141,32 @@ class TokenFile:
         self._expired = sum(map(_has_expired, self._grants))
         for callback in self.on_change:
             callback()
+
+
+def node_tokens(file: TokenFile | None) -> NodeTokens:
+    """Return what a node reports about its tokens file, or about having none."""
+    return NodeTokens(_now_ms()) if file is None else file.report()
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+def _listed(grant: Grant) -> ListedToken:
+    return ListedToken(
+        grant.name,
+        grant.hash[:_ID_DIGITS],
+        tuple(sorted({role.value for role in grant.roles})),
+        tuple(sorted(set(grant.queues))),
+        None if grant.expires is None else int(grant.expires.timestamp()) * 1_000,
+    )
+
+
+def _fingerprint(by_hash: Mapping[str, ListedToken]) -> int:
+    """Return a positive digest of tokens. Nodes of different releases compare it."""
+    rows = [(digest, x.name, x.roles, x.queues, x.expires_at_ms) for digest, x in by_hash.items()]
+    digest = hashlib.sha256(msgspec.json.encode(rows)).digest()
+    return 1 + int.from_bytes(digest[:_FINGERPRINT_BYTES])
 
 
 def file_version(path: Path) -> tuple[int, int, int] | None:

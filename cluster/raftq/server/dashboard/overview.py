@@ -17,7 +17,7 @@ from raftq.protocol.auth.grants import Grant
 from raftq.protocol.calls import MemberCall
 from raftq.protocol.diagnosis import combined_findings
 from raftq.protocol.errors import NotReady, RaftqError
-from raftq.protocol.replies import ClusterStatus, QueueStatus
+from raftq.protocol.replies import ClusterStatus, NodeTokens, QueueStatus
 from raftq.protocol.wire.json_form import to_json
 from raftq.server.dashboard.charts import Charts
 from raftq.server.dashboard.relay import Relay
@@ -25,6 +25,7 @@ from raftq.server.service import Service
 
 _CACHE_SECONDS: Final = 0.9
 _MEMBER_TIMEOUT_SECONDS: Final = 0.5
+_TOKENS_TIMEOUT_SECONDS: Final = 2.0
 _QUEUES_PER_STEP: Final = 200
 
 
@@ -54,7 +55,15 @@ class Dashboard:
                 self._cache[grant.queues] = await self._gather(grant, now + _MEMBER_TIMEOUT_SECONDS)
             return self._cache[grant.queues]
 
-    async def _gather(self, grant: Grant, deadline: float) -> bytes:
+    async def tokens(self) -> dict[str, NodeTokens]:
+        """Return the API tokens of the members that report them in time."""
+        deadline = asyncio.get_running_loop().time() + _TOKENS_TIMEOUT_SECONDS
+        answers = await self._ask_members(self.status(), deadline)
+        return {node: answer.tokens for node, answer in sorted(answers.items()) if answer.tokens}
+
+    async def _ask_members(
+        self, status: ClusterStatus, deadline: float
+    ) -> dict[str, ClusterStatus]:
         answers: dict[str, ClusterStatus] = {}
 
         async def ask(member: str) -> None:
@@ -62,8 +71,12 @@ class Dashboard:
                 answer = await self._service.execute(MemberCall(member), deadline)
                 answers[member] = cast(ClusterStatus, answer)
 
-        status = self.status()
         await asyncio.gather(*(ask(node.id) for node in status.nodes))
+        return answers
+
+    async def _gather(self, grant: Grant, deadline: float) -> bytes:
+        status = self.status()
+        answers = await self._ask_members(status, deadline)
         # The page shows the findings of every status, so only one carries the combined list.
         findings = combined_findings([*({status.node: status} | answers).values()])
         status = replace(status, findings=findings)

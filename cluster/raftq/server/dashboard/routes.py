@@ -24,6 +24,7 @@ from raftq.presentation.group_statistics import (
     merged_statistics,
 )
 from raftq.protocol import limits
+from raftq.protocol.auth.token_notes import TOKENS_DIFFER, node_label, token_notes
 from raftq.protocol.calls import SchedulesCall
 from raftq.protocol.commands import GroupSetQueue, Sweep
 from raftq.protocol.errors import (
@@ -38,7 +39,7 @@ from raftq.protocol.fields import QueueName
 from raftq.protocol.groups import CopySettings, GroupEntry, GroupState, SpreadSettings
 from raftq.protocol.history import Histograms, HistogramsCall
 from raftq.protocol.options import QueueChanges
-from raftq.protocol.replies import ScheduleList, Swept
+from raftq.protocol.replies import Finding, NodeTokens, ScheduleList, Swept
 from raftq.protocol.wire.codec import MALFORMED
 from raftq.protocol.wire.json_form import to_json
 from raftq.server.access.authentication import COOKIE, DASHBOARD_HEADER
@@ -91,6 +92,8 @@ def routes(dashboard: Dashboard) -> list[Route]:
         "/page/(tasks|dead)": _SearchHandler,
         "/page/mend": _BulkActionHandler,
         "/page/status": _StatusHandler,
+        "/page/tokens": _TokenNotesHandler,
+        "/page/group-tokens": _GroupTokensHandler,
         "/page/settings": _SpreadSettingsHandler,
         f"/page/groups/([0-9]{{1,2}})/({_RELAYED})": _RelayHandler,
     }
@@ -229,6 +232,38 @@ class _StatusHandler(_DashboardHandler):
         self.grant.require("queues")
         overview = msgspec.Raw(await self.dashboard.overview(self.grant))
         self.reply(overview, 200 if self.dashboard.status().leader else 503)
+
+
+class _TokenNotesHandler(_DashboardHandler):
+    """Compares the tokens of all groups. The overview does not wait for this request."""
+
+    async def get(self) -> None:
+        self.grant.require("list_tokens")
+        listed = sorted(self.context.service.machine.groups.extra.items())
+        extra = {number: x for number, x in listed if x.state is not GroupState.RETIRED}
+        reads = [
+            self.relay(group, "GET", "page/group-tokens", b"", _STATUS_SECONDS)
+            for group in extra.values()
+        ]
+        nodes, responses = await asyncio.gather(self.dashboard.tokens(), asyncio.gather(*reads))
+        notes: list[Finding] = []
+        for number, (status, body) in zip(extra, responses, strict=True):
+            if status == 200:
+                members = msgspec.json.decode(body, type=dict[str, NodeTokens])
+                nodes |= {node_label(number, node): tokens for node, tokens in members.items()}
+            elif status in (401, 403):
+                text = f"the API tokens of group {number} differ: a node there rejects your token"
+                advice = "give every node of every group the same tokens file"
+                notes.append(Finding(TOKENS_DIFFER, text, advice, is_note=True))
+        self.reply({"notes": [to_json(note) for note in (*notes, *token_notes(nodes))]})
+
+
+class _GroupTokensHandler(_DashboardHandler):
+    """Serves the home group's node. The tokens are the native arrays, in JSON."""
+
+    async def get(self) -> None:
+        self.grant.require("list_tokens")
+        self.reply(await self.dashboard.tokens())
 
 
 class _RelayHandler(_DashboardHandler):

@@ -223,7 +223,7 @@ class Handler(RequestHandler):
             raise truthful(rejection, may_have_happened=has_key) from None
         execute = execute_hiding_opt_outs if type(call) in ABOUT_SAVED_CALLS else execute_as
         answer: Awaitable[Reply] = execute(grant, service, call, deadline, idempotency_key)
-        if name in grant.audited:
+        if grant.audits(name, call):
             answer = asyncio.ensure_future(answer)
             answer.add_done_callback(partial(service.audit.on_answer, grant.name, self.host, call))
         task = self._running = asyncio.current_task()

@@ -6,7 +6,6 @@ counts them once.
 """
 
 import asyncio
-import re
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
 from typing import Final
@@ -18,8 +17,8 @@ from prometheus_client.registry import Collector
 from raftq.consensus.background.long_reads import LongReads
 from raftq.consensus.contract import Replica
 from raftq.protocol.history import TaskFinding
-from raftq.protocol.replies import NameStatus
-from raftq.protocol.values import BACKUP_DEADLINE_KEY
+from raftq.protocol.replies import NameStatus, NodeTokens
+from raftq.protocol.values import BACKUP_DEADLINE_KEY, backup_interval_ms
 from raftq.server.history.local import History
 from raftq.server.monitoring.demand import (
     demand,
@@ -29,6 +28,7 @@ from raftq.server.monitoring.demand import (
 )
 from raftq.server.monitoring.findings import TaskProblems, are_results_cut
 from raftq.server.monitoring.ranking import STATES, QueueCensus, interleave, largest
+from raftq.server.monitoring.token_metrics import token_metrics
 from raftq.server.presence.workers import Workers
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
@@ -50,6 +50,7 @@ class Metrics:
         version: str,
         workers: Workers | None = None,
         problems: TaskProblems | None = None,
+        tokens: Callable[[], NodeTokens] = NodeTokens,
     ) -> None:
         self._registry = CollectorRegistry()
         self._new_gauge = partial(Gauge, registry=self._registry)
@@ -81,6 +82,7 @@ class Metrics:
         self._reads: LongReads[dict[str, int]] = LongReads(replica)
         self._workers = workers
         self._problems = problems
+        self._tokens = tokens
         self._findings: list[TaskFinding] = []
 
     def count_call(self, op: str, code: str, seconds: float) -> None:
@@ -185,6 +187,8 @@ class Metrics:
             )
             info.add_metric([str(machine.groups.number)], 1)
             yield info
+        installation = machine.groups.installation or machine.cluster_id or ""
+        yield from token_metrics(self._tokens(), installation)
         yield from _by_queue(census if view.is_leader else None)
         yield from _backlogs(self._replica, queues if view.is_leader else [], stalls)
         yield from _by_name(machine.names() if view.is_leader else [])
@@ -321,7 +325,7 @@ def backup_overdue_ms(replica: Replica) -> int:
 
     After each backup, `raftq backup take --keep` stores the milliseconds until the next deadline.
     """
-    interval = replica.machine.values.by_key.get(BACKUP_DEADLINE_KEY)
-    if interval is None or not re.fullmatch(rb"\d{1,18}", bytes(interval.value)):
+    stored = replica.machine.values.by_key.get(BACKUP_DEADLINE_KEY)
+    if stored is None or (interval_ms := backup_interval_ms(bytes(stored.value))) is None:
         return 0
-    return max(replica.wall_ms - interval.written_at_ms - int(bytes(interval.value)), 0)
+    return max(replica.wall_ms - stored.written_at_ms - interval_ms, 0)

@@ -423,7 +423,7 @@ class NativeConnection:
         self._memory.call_bytes -= running.size_bytes
         self._active_at = self._loop.time()
         self._resume_reading()
-        if running.name in self.grant.audited:
+        if self.grant.audits(running.name, running.call):
             self._service.audit.on_answer(self.grant.name, self._host, running.call, answer)
         if answer.cancelled():
             return
