@@ -9,6 +9,7 @@ ARG PIP_NO_INDEX
 ARG PIP_FIND_LINKS
 WORKDIR /src
 # The wheels are built here because PySyncObj has none, and so that the final image needs no pip.
+# An application's image installs the two in /opt/raftq/wheels, which suit every version of Python.
 COPY deploy/offline/wheels/ /offline/
 COPY pyproject.toml README.md hatch_build.py deploy/requirements.txt ./
 COPY cluster/raftq/ cluster/raftq/
@@ -20,7 +21,9 @@ RUN python3 -m venv /tools \
         --constraint requirements.txt . \
     && python3 -m venv --without-pip /opt/raftq \
     && /tools/bin/pip --python /opt/raftq/bin/python install \
-        --no-cache-dir --no-index --find-links /wheels raftq
+        --no-cache-dir --no-index --find-links /wheels raftq \
+    && mkdir /opt/raftq/wheels \
+    && cp /wheels/raftq-*.whl /wheels/pysyncobj-*.whl /opt/raftq/wheels/
 
 FROM ${BASE}
 LABEL org.opencontainers.image.title="raftq" \

@@ -45,6 +45,8 @@ x-node: &node
   restart: unless-stopped
   # Longer than RAFTQ_DRAIN_TIMEOUT_MS (10 s): a node that is told to stop hands over first.
   stop_grace_period: 30s
+  # 0 is no limit. See docs/operating/sizing.md.
+  mem_limit: ${RAFTQ_MEMORY_LIMIT:-0}
   healthcheck:
     test: ["CMD", "sh", "-c", *check-secrets, "raftq node ready"]
     interval: 2s

@@ -42,6 +42,8 @@ services:
     environment:
       RAFTQ_CONFIG: /etc/raftq/node/node.toml
       RAFTQ_STARTED_FILE: /var/lib/raftq-started/node
+      # Docker would restart a corrupt node, and would never retry a start that a full disk prevents.
+      RAFTQ_WAIT_AFTER: full-disk,storage-error
       # The health check uses TLS, like every client.
       RAFTQ_TLS_CA: /etc/raftq/node/ca.crt
     ports:
@@ -56,6 +58,8 @@ services:
     tmpfs: [/tmp]
     restart: unless-stopped
     stop_grace_period: 30s
+    # Set it in .env; 0 is no limit. See docs/operating/sizing.md.
+    mem_limit: ${RAFTQ_MEMORY_LIMIT:-0}
 
   # The backups are not in a volume, which `docker compose down --volumes` would delete.
   raftq-backup:
@@ -91,9 +95,27 @@ services:
     environment:
       RAFTQ_ADDRESSES: /etc/raftq/admin/compose.url
       RAFTQ_COMPOSE: "true"
+    # Keys and backups must not get into the application's image, nor keys among the hourly backups.
+    working_dir: /root/raftq-files
     volumes:
       - /etc/raftq:/etc/raftq
-      - /var/backups/raftq:/var/backups/raftq:ro
+      - /root/raftq-files:/root/raftq-files
+      - /var/backups/raftq:/var/backups/raftq
+
+  # The commands that import the App: docker compose run --rm --build raftq-app replay shop:app
+  raftq-app:
+    extends:
+      service: worker
+    profiles: [tools]
+    entrypoint: [raftq]
+    command: [--help]
+    user: "0:0"
+    restart: "no"
+    environment:
+      RAFTQ_ADDRESSES: /etc/raftq/admin/compose.url
+    volumes:
+      - /etc/raftq/admin:/etc/raftq/admin:ro
+      - /root/raftq-files:/root/raftq-files
 
 volumes:
   raftq-data:

@@ -1,9 +1,11 @@
 #!/bin/sh
 # Install or upgrade raftq in /opt/raftq, with its user and its systemd units. Nothing is started.
 #
-#     deploy/systemd/install.sh [USER…]
+#     [RAFTQ_MEMORY_LIMIT=1G] deploy/systemd/install.sh [USER…]
 #
 # Each USER runs an application, and is allowed to read the credentials in /etc/raftq/app.
+# RAFTQ_MEMORY_LIMIT sets the memory limit of each node, also of a running one, and 0 removes it.
+# Without the variable, the limit stays as it is.
 set -eu
 umask 022
 
@@ -14,6 +16,12 @@ fi
 for user in "$@"; do
     id "$user" >/dev/null
 done
+limit=$(printf %s "${RAFTQ_MEMORY_LIMIT:-}" | tr mg MG)
+# systemd would ignore a misspelled limit, and read a number without a unit as bytes.
+if [ -n "$limit" ] && ! echo "$limit" | grep -Eqx '0|[1-9][0-9]*[MG]'; then
+    echo "RAFTQ_MEMORY_LIMIT is '$RAFTQ_MEMORY_LIMIT'; expected a size such as 1G or 1536M, or 0" >&2
+    exit 2
+fi
 here=$(cd "$(dirname "$0")" && pwd)
 
 # The units cannot read home directories, which is where pyenv and uv keep their Pythons.
@@ -29,4 +37,11 @@ done
 install --directory --owner=root --group=raftq --mode=0750 /etc/raftq
 install --directory --owner=raftq --group=raftq --mode=0700 /var/lib/raftq /var/backups/raftq
 install --mode=0644 "$here"/*.service "$here"/*.timer /etc/systemd/system/
+drop_in=/etc/systemd/system/raftqd@.service.d/memory-limit.conf
+if [ "$limit" = 0 ]; then
+    rm -f "$drop_in"
+elif [ -n "$limit" ]; then
+    mkdir -p "$(dirname "$drop_in")"
+    printf '[Service]\nMemoryMax=%s\n' "$limit" >"$drop_in"
+fi
 systemctl daemon-reload

@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 from tests.support.deployment.files import DEPLOY, ROOT, installed, load_yaml, passes, started_with
 
 from raftq.node.settings import SETTINGS
@@ -102,3 +103,10 @@ def test_the_example_program_is_where_compose_looks_for_it() -> None:
 def test_docker_compose_reads_the_same_project_in_the_root_and_in_deploy() -> None:
     command = (installed("docker-compose"), "--profile=groups", "config")
     assert passes(*command, cwd=ROOT) == passes(*command, cwd=DEPLOY)
+
+
+@pytest.mark.parametrize(("limit", "expected"), [("", {"0"}), ("1G", {"1G", "1073741824"})])
+def test_nodes_have_a_memory_limit_only_if_it_is_set(limit: str, expected: set[str]) -> None:
+    command = ("env", f"RAFTQ_MEMORY_LIMIT={limit}", installed("docker-compose"), "config")
+    services = yaml.safe_load(passes(*command, cwd=DEPLOY))["services"]
+    assert {str(services[node].get("mem_limit", 0)) for node in NODES} <= expected

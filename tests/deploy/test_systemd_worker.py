@@ -40,7 +40,8 @@ def test_a_stop_signals_only_the_supervisor_and_waits_for_the_drain(worker_setti
     assert int(unit["TimeoutStopSec"]) > worker_settings.drain_seconds + link.EXTRA_SECONDS
 
 
-def test_a_worker_is_restarted_unless_its_error_is_permanent():
+def test_a_worker_is_restarted_after_every_error_and_later_after_a_lasting_one():
     unit = settings_of(UNIT)
-    assert unit["Restart"] == "on-failure"
-    assert tuple(map(int, unit["RestartPreventExitStatus"].split())) == link.PERMANENT_EXITS
+    assert (unit["Restart"], unit["StartLimitIntervalSec"]) == ("on-failure", "0")
+    assert "RestartPreventExitStatus" not in unit
+    assert f" in {'|'.join(map(str, link.PERMANENT_EXITS))}) " in unit["ExecStopPost"]

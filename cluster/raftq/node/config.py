@@ -22,9 +22,11 @@ from raftq.server.access.cross_site import CrossSitePolicy
 
 _KEYS: Final = {setting.key: setting for setting in SETTINGS}
 _CONFIG_VARIABLE: Final = "RAFTQ_CONFIG"
+WAIT_VARIABLE: Final = "RAFTQ_WAIT_AFTER"
 _OTHER_PROGRAMS: Final = re.compile(
     "RAFTQ_(ADDRESSES|TOKEN|TOKEN_FILE|TLS_CA|APP|HEALTH_FILE|COMPOSE"  # Clients and workers.
     "|IMAGE|BASE|PUBLISH|SECRETS|PORT_PREFIX|BACKUPS|BACKUP_EVERY|BACKUP_KEEP"  # Docker Compose.
+    "|MEMORY_LIMIT"  # Docker Compose and install.sh.
     "|MUTATION|CHAOS_.*"  # `raftq chaos`.
     "|(.*_)?(SERVICE_(HOST|PORT.*)|PORT(_[0-9].*)?))"  # Kubernetes services named raftq….
 )
@@ -71,6 +73,8 @@ def read_config(arguments: Sequence[str], environment: Mapping[str, str]) -> Nod
             raise ConfigError(
                 f"{setting.key} is {mask_url_tokens(text)!r} ({source}); expected {error}"
             ) from None
+    if path:
+        values.setdefault("restart_file", Path(f"{expand_home(path).resolve()}.restart"))
     config = NodeConfig(**values)
     _validate(config)
     return config
@@ -101,7 +105,7 @@ def _validate(config: NodeConfig) -> None:
 
 def unknown_variables(environment: Mapping[str, str]) -> list[str]:
     """Return the `RAFTQ_` variables that are neither settings nor used by a known program."""
-    known = {_CONFIG_VARIABLE, *(setting.variable for setting in SETTINGS)}
+    known = {_CONFIG_VARIABLE, WAIT_VARIABLE, *(setting.variable for setting in SETTINGS)}
     ours = (name for name in environment if name.startswith("RAFTQ_"))
     return [name for name in ours if name not in known and not _OTHER_PROGRAMS.fullmatch(name)]
 

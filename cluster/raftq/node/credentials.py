@@ -5,6 +5,7 @@ the node keeps its previous credentials.
 """
 
 import asyncio
+import hashlib
 import logging
 import ssl
 import stat
@@ -15,11 +16,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from msgspec import structs
+
 from raftq.consensus.peers.tls import PeerTls, load_peer_tls
 from raftq.node.config import ConfigError
 from raftq.node.settings import NodeConfig
 from raftq.protocol import limits
-from raftq.protocol.auth.credentials import NODE_URI_PREFIX, node_uri
+from raftq.protocol.auth.credentials import NODE_URI_PREFIX, RENEWAL_ADVICE, node_uri
+from raftq.protocol.replies import PeerCertificates
 from raftq.server.access.authentication import BadTokensFile, TokenFile, file_version
 
 _log = logging.getLogger(__name__)
@@ -38,6 +42,7 @@ class Certificates:
     peer: PeerTls | None
     client: ssl.SSLContext | None
     expire_at: dict[str, float]
+    fingerprints: PeerCertificates | None = None
 
 
 def load_certificates(config: NodeConfig) -> Certificates:
@@ -45,12 +50,14 @@ def load_certificates(config: NodeConfig) -> Certificates:
     peer: PeerTls | None = None
     client: ssl.SSLContext | None = None
     expire_at: dict[str, float] = {}
+    fingerprints: PeerCertificates | None = None
     if config.peer_tls_ca and config.peer_tls_cert and config.peer_tls_key:
         _warn_if_world_readable(config.peer_tls_key)
         expire_at["peer"] = _expiry("peer_tls_cert", config.peer_tls_cert, config.node_id)
         try:
             peer = load_peer_tls(config.peer_tls_ca, config.peer_tls_cert, config.peer_tls_key)
-        except OSError as error:
+            fingerprints = _fingerprints(config.peer_tls_cert, peer.accepting)
+        except (OSError, ValueError) as error:
             raise _unusable("peer_tls_ca, peer_tls_cert and peer_tls_key", error) from None
     if config.client_tls_cert and config.client_tls_key:
         _warn_if_world_readable(config.client_tls_key)
@@ -61,7 +68,22 @@ def load_certificates(config: NodeConfig) -> Certificates:
             client.load_cert_chain(config.client_tls_cert, config.client_tls_key)
         except OSError as error:
             raise _unusable("client_tls_cert and client_tls_key", error) from None
-    return Certificates(peer, client, expire_at)
+    return Certificates(peer, client, expire_at, fingerprints)
+
+
+def _fingerprints(path: Path, context: ssl.SSLContext) -> PeerCertificates:
+    """Identify the node's certificate in `path`, and the CAs that `context` trusts."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives.hashes import SHA256
+
+    own, issuer_key_id = x509.load_pem_x509_certificate(path.read_bytes()), None
+    with suppress(x509.ExtensionNotFound):
+        extension = own.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier)
+        issuer_key_id = extension.value.key_identifier
+    trusted = [hashlib.sha256(der).hexdigest() for der in context.get_ca_certs(binary_form=True)]
+    return PeerCertificates(
+        own.fingerprint(SHA256()).hex(), (issuer_key_id or b"").hex(), sorted(trusted), []
+    )
 
 
 def _certificate_versions(config: NodeConfig) -> list[tuple[int, int, int] | None]:
@@ -71,7 +93,7 @@ def _certificate_versions(config: NodeConfig) -> list[tuple[int, int, int] | Non
     return [file_version(path) for path in (*peer, *client) if path is not None]
 
 
-def _unusable(keys: str, error: OSError) -> ConfigError:
+def _unusable(keys: str, error: Exception) -> ConfigError:
     return ConfigError(f"{keys} cannot be used together: {error}")
 
 
@@ -100,8 +122,8 @@ def _expiry(setting: str, path: Path, node: str | None) -> float:
     until = certificate.not_valid_after_utc
     if until.timestamp() <= time.time():
         raise ConfigError(
-            f"{setting} is {str(path)!r}, which expired on {until:%Y-%m-%d %H:%M} UTC; create a "
-            "new one with `raftq certs new`"
+            f"{setting} is {str(path)!r}, which expired on {until:%Y-%m-%d %H:%M} UTC; "
+            f"{RENEWAL_ADVICE}"
         )
     if node is not None and names != [node_uri(node)]:
         raise ConfigError(
@@ -119,6 +141,7 @@ class NodeCredentials:
         self._poll_seconds = poll_seconds
         self._read_versions = self._polled_versions = _certificate_versions(config)
         self.certificates = load_certificates(config)
+        self.fingerprints = self.certificates.fingerprints
         try:
             self.tokens: Final = TokenFile(config.tokens_file) if config.tokens_file else None
         except BadTokensFile as error:
@@ -156,6 +179,9 @@ class NodeCredentials:
             _log.error("certificates_refused", extra={"error": str(error)})
             return
         self.certificates = loaded
+        if (before := self.fingerprints) and (now := loaded.fingerprints):
+            former = {*before.trusted, *before.formerly_trusted} - {*now.trusted}
+            self.fingerprints = structs.replace(now, formerly_trusted=sorted(former))
         self.on_renewal(loaded)
         _log.info("certificates_read", extra={"in_use": ", ".join(loaded.expire_at) or "none"})
         self._warn_of_expiry()

@@ -2,7 +2,8 @@
 
 Exit statuses: 0 stopped on request; 1 a bug; 2 an invalid setting; 3 an address is in use; 4 the
 data directory is locked, inaccessible, or belongs to another node or cluster; 5 the data is corrupt
-or has diverged, or the disk failed; 6 the node was removed from the cluster.
+or has diverged, or the disk failed; 6 the node was removed from the cluster. `raftq.node.waiting`
+can delay status 5.
 """
 
 import asyncio
@@ -31,6 +32,7 @@ from raftq.node.runtime import (
     warn_of_slow_checksums,
 )
 from raftq.node.settings import NodeConfig
+from raftq.node.waiting import FailureWait
 from raftq.protocol.errors import (
     DataDirLocked,
     RemovedFromCluster,
@@ -53,6 +55,7 @@ def main() -> None:
     reexec_with_asserts("raftq.node.main")
     try:
         config = read_config(sys.argv[1:], os.environ)
+        failure_wait = FailureWait(os.environ, config.data_dir)
     except ConfigError as error:
         _fail(EXIT_SETTING, str(error))
     try:
@@ -67,7 +70,8 @@ def main() -> None:
     try:
         loop_monitor = LoopMonitor()
         with asyncio.Runner(loop_factory=loop_monitor.new_loop) as runner:
-            runner.run(_run(config, NodeCredentials(config), loop_monitor))
+            runner.run(_run(config, NodeCredentials(config), loop_monitor, failure_wait))
+        _ignore_signals()
     except ConfigError as error:
         _fail(EXIT_SETTING, str(error))
     except RemovedFromCluster as error:
@@ -75,6 +79,7 @@ def main() -> None:
     except (DataDirLocked, UnsupportedFormat, DataDirUnusable) as error:
         _fail(EXIT_DATA_DIR, str(error))
     except StorageError as error:
+        failure_wait.wait_after(error)
         _fail(EXIT_STORAGE, str(error))
     except CannotListen as error:
         _fail(EXIT_ADDRESS, str(error))
@@ -88,19 +93,28 @@ def main() -> None:
         _fail(EXIT_BUG, "this is a bug in raftq; the log above has the details")
 
 
-async def _run(config: NodeConfig, credentials: NodeCredentials, loop_monitor: LoopMonitor) -> None:
-    data_dir = open_data_dir(config)
-    try:
-        await Node(config, data_dir, credentials, loop_monitor).run()
-    finally:
-        # Python restores the default handlers at exit, so a second SIGTERM would make a clean stop
-        # look like a crash. The signals are ignored instead of blocked, because they could still be
-        # delivered to a thread that is just exiting.
-        for signal_number in STOPPING | RELOADING:
-            signal.signal(signal_number, signal.SIG_IGN)
+async def _run(
+    config: NodeConfig,
+    credentials: NodeCredentials,
+    loop_monitor: LoopMonitor,
+    failure_wait: FailureWait,
+) -> None:
+    node = Node(config, open_data_dir(config), credentials, loop_monitor)
+    # `run` installs its signal handlers before it first yields to the event loop.
+    asyncio.get_running_loop().call_soon(failure_wait.record_stop_requests)
+    await node.run()
+
+
+def _ignore_signals() -> None:
+    # Python restores the default handlers at exit, so a second SIGTERM would make a clean stop look
+    # like a crash. The signals are ignored instead of blocked, because they could still be
+    # delivered to a thread that is just exiting.
+    for signal_number in STOPPING | RELOADING:
+        signal.signal(signal_number, signal.SIG_IGN)
 
 
 def _fail(code: int, text: str) -> NoReturn:
+    _ignore_signals()
     print(f"raftqd: {text}", file=sys.stderr)
     sys.exit(code)
 

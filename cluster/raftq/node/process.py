@@ -35,6 +35,7 @@ from raftq.node.config import cross_site_policy, exposures, sends_tokens_in_the_
 from raftq.node.credentials import Certificates, NodeCredentials
 from raftq.node.listeners import Server
 from raftq.node.resource_watch import DiskWatch, MemoryWatch, NodeMemory
+from raftq.node.restart_file import RestartFile
 from raftq.node.runtime import LoopMonitor, MemoryTrimmer, open_files_max
 from raftq.node.settings import NodeConfig
 from raftq.node.status import cluster_status, memory_finding, own_findings
@@ -100,6 +101,7 @@ class Node:
         loop_monitor: LoopMonitor,
     ) -> None:
         self._config = config
+        self._restart_file = RestartFile(config.restart_file) if config.restart_file else None
         self._credentials = credentials
         credentials.on_renewal = self._renew
         self._data_dir = data_dir
@@ -206,6 +208,7 @@ class Node:
         self._trimmer = MemoryTrimmer()
         self._background: list[asyncio.Task[None]] = []
         self._is_restarting = False
+        self._is_halted = False
         self.replica.snapshotter.on_load = partial(self._watch_replacement, memory)
         self.replica.snapshotter.may_fork = usage.may_fork
         self.server.backups.spool_directory = lambda: None if usage.may_fork() else config.data_dir
@@ -233,7 +236,11 @@ class Node:
         history = self.server.service.history
         of_history = history_findings(history, self._config.node_id, self.replica.wall_ms)
         status = cluster_status(self.replica, [*own, *of_history])
-        return structs.replace(status, disk_free_bytes=self._disk.free_bytes)
+        return structs.replace(
+            status,
+            disk_free_bytes=self._disk.free_bytes,
+            certificates=self._credentials.fingerprints,
+        )
 
     async def run(self) -> None:
         """Serve until a signal arrives. Raises StorageError or CannotListen on failure."""
@@ -248,12 +255,12 @@ class Node:
             signal.signal(signal_number, handle)
 
         for number in STOPPING:
-            on(number, self._stop_requested.set)
+            on(number, self._request_stop)
         self._warn_of_exposure()
         try:
             self._background = [asyncio.create_task(self._spill_files.run())]
             await self._start()
-            jobs = (self._credentials.watch(), self._trimmer.run())
+            jobs = (self._credentials.watch(), self._trimmer.run(), self._restart_on_request())
             self._background += [asyncio.create_task(job) for job in jobs]
             for number in RELOADING:
                 on(number, self._credentials.reload)
@@ -262,6 +269,10 @@ class Node:
                 "node_started", extra={**self._config.advertised_addresses, "pid": os.getpid()}
             )
             await self._until_stopped()
+            if self._is_restarting:
+                for number in STOPPING:  # A request to stop must not be lost in the restart.
+                    signal.signal(number, signal.SIG_DFL)
+                await asyncio.sleep(0)  # Handle one that has just arrived.
         finally:
             await self._stop()
         if self.replica.failed.done():
@@ -271,6 +282,15 @@ class Node:
             logging.shutdown()
             # The program keeps its process id, so this needs no supervisor.
             os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
+
+    def _request_stop(self) -> None:
+        self._is_restarting = False
+        self._stop_requested.set()
+
+    async def _restart_on_request(self) -> None:
+        if self._restart_file is not None:
+            await self._restart_file.wait_for_request()
+            self._begin_restart(f"{self._config.restart_file} has changed")
 
     def _watch_replacement(self, memory: MemoryWatch) -> None:
         """Watch the load of a snapshot that has just begun, and free the old state after it.
@@ -294,13 +314,14 @@ class Node:
 
     def _restart(self) -> None:
         self.replica.halt()
+        self._is_halted = True
+        self._begin_restart("the old state and the new snapshot do not fit into memory together")
+
+    def _begin_restart(self, reason: str) -> None:
         if not self._stop_requested.is_set():
-            reason = "the old state and the new snapshot do not fit into memory together"
             _log.warning("node_restarting", extra={"reason": reason})
             self._is_restarting = True
             self._stop_requested.set()
-            for number in STOPPING:  # A request to stop must not be lost in the restart.
-                signal.signal(number, signal.SIG_DFL)
 
     def _warn_of_exposure(self) -> None:
         for what, advice in exposures(self._config):
@@ -329,7 +350,7 @@ class Node:
         """Wait for a stop signal and drain, or return immediately if the replica fails."""
         self.replica.failed.add_done_callback(lambda _: self._stop_requested.set())
         await self._stop_requested.wait()
-        if not (self.replica.failed.done() or self._is_restarting):
+        if not (self.replica.failed.done() or self._is_halted):
             await self._hand_over_and_drain()
 
     async def _hand_over_and_drain(self) -> None:

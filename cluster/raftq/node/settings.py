@@ -224,6 +224,11 @@ class NodeConfig:
         "A marker file on a different volume from the data. The first start creates it, "
         "and `expect_data` is on while it exists.",
     )
+    restart_file: Path | None = _optional(
+        _path,
+        "When this file is created or touched, the node drains and restarts with its current "
+        "settings. It defaults to the configuration file's real path with `.restart` appended.",
+    )
     log_file: Path | None = _optional(
         _path, "Log to this file instead of stderr. It can be rotated."
     )

@@ -7,6 +7,7 @@ from raftq.consensus.health.divergence import dispute_advice
 from raftq.consensus.peers.messages import Memory
 from raftq.consensus.replica.raft_replica import RaftReplica
 from raftq.core.machine import Machine
+from raftq.protocol.auth.credentials import RENEWAL_ADVICE
 from raftq.protocol.diagnosis import (
     AWAY,
     CATCHING_UP,
@@ -281,5 +282,4 @@ def own_findings(node: str, disk_is_full: bool, expiring: Mapping[str, float]) -
         yield Finding("disk_full", text, "enlarge its volume, or process the backlog")
     for which, days in expiring.items():
         when = "has expired" if days < 0 else f"expires in {days:.1f} days"
-        advice = "create a new one with `raftq certs new`, and send SIGHUP to the node"
-        yield Finding("certificate", f"the {which} certificate of {node} {when}", advice)
+        yield Finding("certificate", f"the {which} certificate of {node} {when}", RENEWAL_ADVICE)

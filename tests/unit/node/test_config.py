@@ -129,7 +129,7 @@ def test_a_wrong_setting_names_key_found_source_and_allowed(
 
 
 def test_every_setting_has_a_case_above() -> None:
-    assert {key for key, _, _ in WRONG} | {"started_file", "log_file"} == {
+    assert {key for key, _, _ in WRONG} | {"started_file", "restart_file", "log_file"} == {
         setting.key for setting in SETTINGS
     }
 
