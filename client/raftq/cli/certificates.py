@@ -5,7 +5,7 @@ ends of a peer connection, and for clients, which check its host names.
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from ipaddress import ip_address
@@ -32,9 +32,13 @@ class BadCertificate(ValueError):
     """The input cannot be used to create or sign a certificate."""
 
 
+class ExpiredCa(BadCertificate):
+    """Only a new CA can issue certificates."""
+
+
 @dataclass(frozen=True, slots=True)
 class CertifiedKey:
-    """A certificate and its private key, in PEM."""
+    """A certificate and its private key, in PEM. A CA's `certificate` may list other CAs too."""
 
     certificate: bytes
     key: bytes
@@ -50,7 +54,7 @@ def new_ca(now: datetime) -> CertifiedKey:
         .add_extension(usage, critical=True)
         .sign(key, hashes.SHA256())
     )
-    return _to_pem(certificate, key)
+    return to_pem(certificate, key)
 
 
 def new_node(
@@ -63,7 +67,7 @@ def new_node(
     Raises:
         BadCertificate: A host is invalid, or the CA cannot sign.
     """
-    authority, ca_key = _read_ca(ca, now)
+    authority, ca_key = read_ca(ca, now)
     key = ec.generate_private_key(ec.SECP256R1())
     common_name = x509.NameAttribute(NameOID.COMMON_NAME, node[:_COMMON_NAME_CHARACTERS_MAX])
     until = min(now + timedelta(days=days), authority.not_valid_after_utc)
@@ -79,15 +83,42 @@ def new_node(
         )
         .sign(ca_key, hashes.SHA256())
     )
-    return _to_pem(certificate, key)
+    return to_pem(certificate, key)
 
 
-def _read_ca(
-    ca: CertifiedKey, now: datetime
-) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
+def certificates_in(content: bytes) -> dict[str, x509.Certificate]:
+    """Return the certificates of a PEM file by fingerprint, in order. Raises ValueError."""
+    return {fingerprint(each): each for each in x509.load_pem_x509_certificates(content)}
+
+
+def fingerprint(certificate: x509.Certificate) -> str:
+    return certificate.fingerprint(hashes.SHA256()).hex()
+
+
+def pem_of(certificates: Iterable[x509.Certificate]) -> bytes:
+    return b"".join(each.public_bytes(serialization.Encoding.PEM) for each in certificates)
+
+
+def hosts_in(certificate: x509.Certificate) -> list[str]:
+    """Return the names and addresses for which clients accept a certificate."""
+    return [
+        str(name.value)
+        for extension in certificate.extensions
+        if isinstance(extension.value, x509.SubjectAlternativeName)
+        for name in extension.value
+        if isinstance(name, x509.DNSName | x509.IPAddress)
+    ]
+
+
+def key_id(ca: x509.Certificate) -> str:
+    """Return the authority key identifier of the certificates that `new_node` issues with a CA."""
+    return x509.SubjectKeyIdentifier.from_public_key(ca.public_key()).digest.hex()
+
+
+def read_ca(ca: CertifiedKey, now: datetime) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
     """Return the CA's certificate and key, after checking that they match and have not expired."""
     try:
-        certificate = x509.load_pem_x509_certificate(ca.certificate)
+        candidates = x509.load_pem_x509_certificates(ca.certificate)
         key = serialization.load_pem_private_key(ca.key, password=None)
     except (ValueError, TypeError) as error:
         raise BadCertificate(f"the CA cannot be read: {error}") from None
@@ -95,10 +126,11 @@ def _read_ca(
         raise BadCertificate(
             "the CA's key is not on an elliptic curve; use a CA from `raftq certs`"
         )
-    if certificate.public_key() != key.public_key():
+    certificate = next((each for each in candidates if each.public_key() == key.public_key()), None)
+    if certificate is None:
         raise BadCertificate("the CA's certificate and its key do not belong together")
     if certificate.not_valid_after_utc <= now:
-        raise BadCertificate(f"the CA expired on {certificate.not_valid_after_utc:%Y-%m-%d}")
+        raise ExpiredCa(f"the CA expired on {certificate.not_valid_after_utc:%Y-%m-%d}")
     return certificate, key
 
 
@@ -142,7 +174,7 @@ def _usage(**wanted: bool) -> x509.KeyUsage:
     return x509.KeyUsage(**{name: wanted.get(name, False) for name in names})
 
 
-def _to_pem(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> CertifiedKey:
+def to_pem(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> CertifiedKey:
     private = key.private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,

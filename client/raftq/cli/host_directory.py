@@ -10,15 +10,23 @@ import os
 import re
 import tarfile
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote, urlencode
 
-from raftq.cli.certificates import CA_DAYS, CertifiedKey, new_ca, new_node
+from raftq.cli.certificates import (
+    CA_DAYS,
+    CertifiedKey,
+    certificates_in,
+    hosts_in,
+    new_ca,
+    new_node,
+)
 from raftq.client.transport.urls import UrlParts, parse_url
-from raftq.common.addresses import address_text
+from raftq.common.addresses import address_text, parse_address
 from raftq.common.directories import create_directory, sync_directory
 from raftq.common.text_files import decode_text, read_settings
 from raftq.protocol.auth.credentials import new_token, token_hash
@@ -26,6 +34,9 @@ from raftq.protocol.auth.grants import Grant, patterns_of, roles_of
 
 PORTS: Final = {"native": 7601, "http": 7611, "peer": 7621}
 SETTINGS_FILE: Final = "node/node.toml"
+CERTIFICATE_FILE: Final = "node/node.crt"
+CA_FILES: Final = ("app/ca.crt", "admin/ca.crt", "node/ca.crt")
+"""The node's copy comes last, so that a CA that the node trusts is in the clients' copies too."""
 _ROLES: Final = {"admin": "admin", "app": "work", "dashboard": "operate"}
 _CLIENTS: Final = ("admin", "app")
 _URL_FILES: Final = [f"{name}/{kind}.url" for name in _CLIENTS for kind in ("cluster", "compose")]
@@ -63,17 +74,24 @@ def create(path: Path, host: str, node_uid: int) -> None:
         "ca.key": ca.key,
         "dashboard.token": f"{tokens['dashboard']}\n".encode(),
         "node/tokens": "".join(f"{grant.line}\n" for grant in grants).encode(),
-        **{f"{name}/ca.crt": ca.certificate for name in ("node", *_CLIENTS)},
-        **_certificate_files(ca, "n1", host),
+        **dict.fromkeys(CA_FILES, ca.certificate),
+        **_certificate_files(ca, "n1", [host]),
         **_url_files(urls, "n1", {"n1": host}),
         SETTINGS_FILE: settings.encode(),  # A node cannot start before this last file exists.
     }
+    _write_first_host(path, files, node_uid)
+
+
+def _write_first_host(path: Path, files: Mapping[str, bytes], node_uid: int) -> None:
     for name, mode in (("", 0o750), ("node", 0o700), ("admin", 0o700), ("app", 0o755)):
         create_directory(path / name, mode)
         (path / name).chmod(mode)  # Docker creates the directories that it mounts.
     for name in ("node", "admin"):
         os.chown(path / name, node_uid, -1)
     write_files(path, files)
+    for link in path.glob("*.toml"):
+        if link.is_symlink() and link.samefile(path / SETTINGS_FILE):
+            link.unlink()
     (path / "n1.toml").symlink_to(SETTINGS_FILE)  # The unit raftqd@n1 reads this name.
     sync_directory(path)
 
@@ -86,27 +104,61 @@ class HostDirectory:
     """
 
     def __init__(self, path: Path) -> None:
-        self._path = path
+        self.path: Final = path
         self._text = decode_text((path / SETTINGS_FILE).read_bytes())
         self._settings = read_settings(self._text)
         self.node_id: Final = str(self._settings.get("node_id"))
-        self.cluster_setting: Final = str(self._settings.get("cluster"))
-        self._ca = CertifiedKey((path / "node/ca.crt").read_bytes(), (path / "ca.key").read_bytes())
+        self.members: Final = _hosts_in_setting(self._settings.get("cluster", ""))
+        """The hosts in the `cluster` setting, which may be outdated except for this host's."""
+        self.ca: Final = CertifiedKey(
+            (path / "node/ca.crt").read_bytes(), (path / "ca.key").read_bytes()
+        )
         self._urls = {name: parse_url(f"{path}/{name}") for name in _URL_FILES}
+
+    def certificate_files(
+        self, names: Sequence[str] = (), ca: CertifiedKey | None = None
+    ) -> dict[str, bytes]:
+        """Return a new key and certificate for this host's node, with these additional `names`."""
+        return _certificate_files(ca or self.ca, self.node_id, [*self._names(), *names])
+
+    def _names(self) -> list[str]:
+        """Running clients may use any name of the current certificate, so all of them are kept."""
+        names = [host for node, host in self.members.items() if node == self.node_id]
+        with suppress(OSError, ValueError):  # A renewal replaces a missing or damaged file.
+            current, *_ = certificates_in((self.path / CERTIFICATE_FILE).read_bytes()).values()
+            names += hosts_in(current)
+        return names
+
+    def make_first_host(self, host: str, node_uid: int) -> None:
+        """Turn this directory into that of a new cluster's only host, with the same credentials."""
+        files = {
+            **_certificate_files(self.ca, "n1", [host, *self._names()]),
+            **self._adapted("n1", {"n1": host}, join="false"),
+        }
+        _write_first_host(self.path, files, node_uid)
+
+    def moved_files(self, members: Mapping[str, str]) -> dict[str, bytes]:
+        """Return the files that change when this host has the address that is in `members`."""
+        certificate = self.certificate_files([members[self.node_id]])
+        return certificate | self._adapted(self.node_id, members)
+
+    def request_restart(self) -> None:
+        """Replace the node's default `restart_file`."""
+        write_files(self.path, {f"{SETTINGS_FILE}.restart": b""})
 
     def archive(self, node: str, members: Mapping[str, str]) -> bytes:
         """Return a tar archive of this directory, adapted to another member."""
         replacements = self.member_files(node, members)
-        replacements |= _certificate_files(self._ca, node, members[node])
+        replacements |= _certificate_files(self.ca, node, [members[node]])
         buffer = io.BytesIO()
         with tarfile.open(fileobj=buffer, mode="w") as archive:
-            for path in [self._path, *sorted(self._path.rglob("*"))]:
-                name = str(path.relative_to(self._path))
+            for path in [self.path, *sorted(self.path.rglob("*"))]:
+                name = str(path.relative_to(self.path))
                 if name.endswith(".tar"):  # An archive for another host.
                     continue
                 if name == f"{self.node_id}.toml":
                     name = f"{node}.toml"
-                entry = archive.gettarinfo(path, str(Path(self._path.name, name)))
+                entry = archive.gettarinfo(path, str(Path(self.path.name, name)))
                 content = replacements.get(name) or (path.read_bytes() if entry.isfile() else b"")
                 entry.size = len(content)
                 archive.addfile(entry, io.BytesIO(content))
@@ -114,18 +166,23 @@ class HostDirectory:
 
     def member_files(self, node: str, members: Mapping[str, str]) -> dict[str, bytes]:
         """Return the settings file and the URL files for `node`, derived from this host's."""
-        cluster = ",".join(f"{id_}={address_of(host, 'peer')}" for id_, host in members.items())
         # With `join`, a member that has lost its data can never create a second cluster.
-        changes = {"node_id": node, "cluster": cluster, "join": "true"}
+        return self._adapted(node, members, join="true")
+
+    def _adapted(self, node: str, members: Mapping[str, str], **settings: str) -> dict[str, bytes]:
+        cluster = ",".join(f"{id_}={address_of(host, 'peer')}" for id_, host in members.items())
+        changes = {"node_id": node, "cluster": cluster, **settings}
+        own_hosts = {members.get(self.node_id), self.members.get(self.node_id)}
         for listener, port in PORTS.items():
             # This host's address is replaced by that of `node`. A wildcard suits every host.
-            own = address_of(members[self.node_id], listener)
+            own = sorted(address_of(host, listener) for host in own_hosts if host)
             for key in (listener, f"advertise_{listener}"):
                 value = self._settings.get(key)
-                if value == own:
+                if value in own:
                     changes[key] = address_of(members[node], listener)
                 elif value not in (None, f"0.0.0.0:{port}", f"[::]:{port}"):
-                    raise ValueError(f"{key} is {value!r}; expected 0.0.0.0:{port} or {own}")
+                    expected = " or ".join([f"0.0.0.0:{port}", *own])
+                    raise ValueError(f"{key} is {value!r}; expected {expected}")
         return {SETTINGS_FILE: self._edited(changes), **_url_files(self._urls, node, members)}
 
     def _edited(self, changes: Mapping[str, str]) -> bytes:
@@ -139,10 +196,15 @@ class HostDirectory:
         return text.encode()
 
 
-def _certificate_files(ca: CertifiedKey, node: str, host: str) -> dict[str, bytes]:
+def _hosts_in_setting(cluster: str | Mapping[str, str]) -> dict[str, str]:
+    pairs = re.findall("([^,=]+)=([^,]+)", cluster) if isinstance(cluster, str) else cluster.items()
+    return {node.strip(): parse_address(peer.strip())[0] for node, peer in pairs}
+
+
+def _certificate_files(ca: CertifiedKey, node: str, hosts: Sequence[str]) -> dict[str, bytes]:
     """A certificate that expired before the CA's key next to it would only add an outage."""
-    issued = new_node(ca, node, [host], CA_DAYS, datetime.now(UTC))
-    return {"node/node.crt": issued.certificate, "node/node.key": issued.key}
+    issued = new_node(ca, node, hosts, CA_DAYS, datetime.now(UTC))
+    return {CERTIFICATE_FILE: issued.certificate, "node/node.key": issued.key}
 
 
 def _url_files(

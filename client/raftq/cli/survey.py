@@ -7,7 +7,7 @@ import asyncio
 import os
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, cast
@@ -23,6 +23,7 @@ from raftq.client.transport.credentials import ClientCredentials
 from raftq.client.transport.endpoints import parse_addresses
 from raftq.client.transport.identity import ADDRESS_MAP_ADVICE, other_cluster
 from raftq.common.addresses import Address, address_text, parse_address
+from raftq.protocol.auth.credentials import RENEWAL_ADVICE
 from raftq.protocol.calls import ClusterCall
 from raftq.protocol.diagnosis import RESTORE_EFFECT, SILENT, combined_findings, subject_of
 from raftq.protocol.errors import Forbidden
@@ -35,12 +36,15 @@ _STEP_SECONDS: Final = 2.0
 _REPLICATION_SECONDS: Final = 0.5
 """How long a follower that keeps up may take to apply what the leader has committed."""
 _ADVICE: Final = {
-    "has expired": "create a new one with `raftq certs new`, and send SIGHUP to the node",
+    "has expired": RENEWAL_ADVICE,
+    "certificate is not valid for": "use an address in the node's certificate; on a host from "
+    "`raftq host init`, `raftq host renew --name` adds one, and `raftq host move` changes it",
     "certificate": "`raftq config show` shows which CA is trusted",
     "refused": "start that node; if it exits again, the last line of its log has the reason",
     "": "`raftq config show` shows the addresses and the token in use",
 }
 """Advice by a substring of the error message. The first match is used."""
+_NO_ANSWER: Final = "no_answer"
 UNAVAILABLE: Final = "group_unavailable"
 
 
@@ -78,8 +82,39 @@ async def survey(addresses: str, nodes: Sequence[str] = (), cluster_id: str = ""
     responses = await _requery_silent(queried, secrets, cluster_id)
     answers = [response for response in responses if isinstance(response, ClusterStatus)]
     findings = [*_split_findings(answers), *combined_findings(answers)]
-    findings += [response for response in responses if isinstance(response, Finding)]
+    by_address = {address: last for (address, _), last in zip(queried, responses, strict=True)}
+    findings += _address_findings(by_address)
     return Survey(answers, list(dict.fromkeys(findings)))
+
+
+def _address_findings(responses: Mapping[Address, ClusterStatus | Finding]) -> Iterator[Finding]:
+    """Report the addresses that did not answer, but never advise starting a node that has left.
+
+    An address that no member advertises is harmless, unless the client reaches the members by
+    other addresses than the advertised ones. Then it may be that of a broken proxy or tunnel.
+    """
+    answers = {address: x for address, x in responses.items() if isinstance(x, ClusterStatus)}
+    leaders = [answer for answer in answers.values() if answer.leader == answer.node]
+    members = leaders[0].nodes if len(leaders) == 1 else []
+    advertised = {parse_address(node.native_address) for node in members if node.native_address}
+    unknown_hosts = {parse_address(x.peer_address)[0] for x in members if not x.native_address}
+    is_direct = advertised >= answers.keys()
+    have_all_answered = {x.id for x in members} <= {answer.node for answer in answers.values()}
+    can_tell = bool(members) and (is_direct or have_all_answered)
+    for address, response in responses.items():
+        if isinstance(response, ClusterStatus):
+            continue
+        is_listed = address in advertised or address[0] in unknown_hosts
+        if can_tell and response.code == _NO_ANSWER and not is_listed:
+            yield Finding(
+                "outdated_address",
+                f"{response.text}; no member advertises that address",
+                "if its node was removed or has moved, delete it from the addresses; on a host "
+                "from `raftq host init`, `raftq host add` does that",
+                is_note=is_direct,
+            )
+        else:
+            yield response
 
 
 async def _requery_silent(
@@ -127,7 +162,7 @@ async def _query_node(
     except (RaftqError, TimeoutError) as error:
         text, where = str(error) or "no answer", address_text(address)
         advice = next(hint for fragment, hint in _ADVICE.items() if fragment in text)
-        code = "forbidden" if isinstance(error, Forbidden) else "no_answer"
+        code = "forbidden" if isinstance(error, Forbidden) else _NO_ANSWER
         return Finding(code, text if where in text else f"{where}: {text}", advice)
     if is_foreign(status, cluster_id):
         reason = other_cluster(status.cluster_id, cluster_id)

@@ -4,15 +4,13 @@ import json
 import os
 import pwd
 import socket
-import stat
 import subprocess
 import tomllib
-from contextlib import ExitStack
 from functools import partial
 
 import pytest
-from tests.support.deployment.files import next_to_python
 from tests.support.real_nodes.clusters import raftq_inside
+from tests.support.real_nodes.host_directories import Namespace, access, contents, edit, init
 from tests.support.real_nodes.nodes import wait_until
 
 from raftq.cli.host_directory import HostDirectory
@@ -20,20 +18,6 @@ from raftq.client.transport.urls import parse_url
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="`raftq host` needs root")
 MEMBERS = {"n1": "10.0.0.1", "n2": "10.0.0.2", "n3": "fd00::3"}
-
-
-def init(directory, host="10.0.0.1"):
-    return raftq_inside("host", "init", host, f"--directory={directory}", "--compose")
-
-
-def contents(directory):
-    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
-
-
-def edit(directory, old, new, encoding="utf-8"):
-    path = directory / "node/node.toml"
-    assert old in path.read_text()
-    path.write_text(path.read_text().replace(old, new), encoding)
 
 
 @pytest.fixture(autouse=True)
@@ -47,26 +31,6 @@ def directory(tmp_path):
     (tmp_path / "n1/raftq/node").mkdir(parents=True)  # Docker creates what it mounts.
     assert init(tmp_path / "n1/raftq").code == 0
     return tmp_path / "n1/raftq"
-
-
-class Namespace(ExitStack):
-    def __init__(self):
-        super().__init__()
-        script = "ip link set lo up; ip address add 10.0.0.1/24 dev lo; echo; read -r _"
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        holder = subprocess.Popen(["unshare", "--net", "sh", "-ec", script], **pipes)
-        assert self.enter_context(holder).stdout.readline()
-        self._prefix = ["nsenter", f"--net=/proc/{holder.pid}/ns/net"]
-
-    def start_node(self, directory, node):
-        options = [f"--config={directory}/{node}.toml", f"--data-dir={directory}.data"]
-        process = subprocess.Popen([*self._prefix, next_to_python("raftqd"), *options])
-        self.callback(self.enter_context(process).kill)
-        return process
-
-    def raftq(self, *arguments):
-        command = [*self._prefix, next_to_python("raftq"), *arguments, "--timeout=1m", "--json"]
-        return subprocess.run(command, capture_output=True, text=True)
 
 
 def test_the_archives_turn_one_node_into_three(directory, tmp_path):
@@ -126,12 +90,6 @@ def test_the_archives_turn_one_node_into_three(directory, tmp_path):
         assert "raftqd@n4" in add("10.0.0.4", on=second).stdout
         assert network.raftq("cluster", "remove", "n4", as_admin).returncode == 0
         assert "raftqd@n5" in add("10.0.0.4", on=second).stdout
-
-
-def access(directory):
-    names = (".", "ca.key", "dashboard.token", "node", "admin", "app", "app/cluster.url")
-    statuses = {name: (directory / name).stat() for name in (*names, "node/node.key")}
-    return {name: (x.st_uid, stat.S_IMODE(x.st_mode)) for name, x in statuses.items()}
 
 
 def test_each_program_can_read_only_its_own_secrets(directory):

@@ -41,7 +41,7 @@ _GROUPS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "quota": ("commands.quota:app", "Manage the cluster-wide quota."),
     },
     "Run a cluster": {
-        "host": ("commands.host:app", "Set up one host, and grow it to three."),
+        "host": ("commands.host:app", "Set up, grow and change hosts."),
         "cluster": ("commands.cluster:app", "Show, add and remove nodes."),
         "group": ("commands.group:app", "Add capacity with more Raft groups."),
         "node": ("commands.node:app", "Check whether a node is ready."),

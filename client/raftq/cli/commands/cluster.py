@@ -45,6 +45,7 @@ app = Commands(
     no_args_is_help=False,
 )
 _MEMBER_SECONDS = 2.0
+_FIELDS = ("cluster_id", "node", "leader", "term", "commit_index", "applied_index", "state_hash")
 _COLUMNS = ("id", "role", "native", "http", "peer", "version")
 
 
@@ -203,8 +204,8 @@ def _show(cluster: ClusterStatus, *, as_json: bool) -> None:
     if as_json:
         output.print_json(fields)
         return
-    del fields["nodes"], fields["findings"], fields["time_ahead_ms"], fields["disk_free_bytes"]
-    output.print_fields(fields | {"leader": cluster.leader or Toned("none", "bad")})
+    shown = {name: fields[name] for name in _FIELDS}
+    output.print_fields(shown | {"leader": cluster.leader or Toned("none", "bad")})
     print()
     nodes = cluster.nodes
     rows = [
