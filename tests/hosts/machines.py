@@ -5,9 +5,12 @@ unchanged and leave this machine as it was.
 """
 
 import os
+import re
 import shutil
 import signal
 import subprocess
+import sys
+import zlib
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from uuid import uuid4
@@ -20,8 +23,10 @@ from tests.support.deployment.compose_project import (
     patiently,
 )
 from tests.support.deployment.docker_engine import DockerEngine
+from tests.support.faults.capped_node import enforced_cgroup
 
 _WHEELS = "/usr/src/raftq/deploy/offline/wheels"
+_BASE = "python:3.11-slim-bookworm"
 _COMMAND_SECONDS = 900
 
 
@@ -42,6 +47,17 @@ def _network_namespace():
         yield name
     finally:
         run("ip", "netns", "del", name)
+
+
+@contextmanager
+def _own_disk(directory):
+    image = directory.with_suffix(".ext4")
+    run("mkfs.ext4", "-q", "-m", "0", image, "6G")
+    run("mount", "-o", "loop", image, directory)
+    try:
+        yield
+    finally:
+        run("umount", "--lazy", directory)
 
 
 class Network:
@@ -69,8 +85,14 @@ class Network:
 class Host(ExitStack):
     """A host that has the checkout and the application, as the manual assumes."""
 
+    has_own_disk = False
+    """Whether its files are on a file system of their own, which a test may fill."""
+
     def start(self, network, address, directory):
         directory.mkdir()
+        self.directory = directory
+        if self.has_own_disk:
+            self.enter_context(_own_disk(directory))
         self._network = network
         self._namespace = self._boot(directory)
         self._port = network.connect(self._namespace, address)
@@ -83,6 +105,10 @@ class Host(ExitStack):
     def path(self, name):
         """Return the path at which the tests can reach a file of the host."""
         return Path(f"/proc/{self._pid}/root{name}")
+
+    @property
+    def home(self):
+        return self.path(self.environment["HOME"])
 
     def try_shell(self, script):
         return subprocess.run(
@@ -98,6 +124,10 @@ class Host(ExitStack):
         done = self.try_shell(script)
         assert done.returncode == 0, f"{script}\n{done.stdout[-3_000:]}{done.stderr[-3_000:]}"
         return done.stdout
+
+    def run_manual(self, commands):
+        """Run commands from the manual, in which Compose users replace `raftq`."""
+        return self.shell(re.sub("(?m)^raftq", self.raftq, commands))
 
     def change_address(self, new):
         """Replace the address of eth0. With None, the host has no address."""
@@ -126,22 +156,37 @@ class SystemdHost(Host):
         }
         run("tar", "-xf", _fetch_debian(), "-C", directory)
         namespace = self.enter_context(_network_namespace())
-        cgroups = self.enter_context(_own_cgroups())
+        self._power = self.enter_context(ExitStack())
+        self._power_on(directory, namespace)
+        return namespace
+
+    def reboot(self):
+        """Kill every process, and boot again."""
+        self._power.close()
+        self._power_on(self.directory, self._namespace)
+
+    def _power_on(self, directory, namespace):
+        cgroups = self._power.enter_context(_own_cgroups())
         enter = "".join(f"echo $$ > {cgroup}/cgroup.procs; " for cgroup in cgroups)
         options = ["--boot", "--quiet", "--register=no", "--keep-unit", "--console=passive"]
         options += ["--resolv-conf=off", "--link-journal=no", f"--machine={namespace}"]
         options += [f"--directory={directory}", f"--network-namespace-path=/run/netns/{namespace}"]
         command = ["setpriv", "--pdeathsig=TERM", "systemd-nspawn", *options]
         nspawn = subprocess.Popen(["sh", "-ec", f'{enter}exec "$@" >/dev/null', "sh", *command])
-        self.callback(nspawn.wait, 60)
-        self.callback(nspawn.terminate)
+        self._power.callback(nspawn.wait, 60)
+        self._power.callback(nspawn.terminate)
         find_init = ["pgrep", "--parent", str(nspawn.pid), "--exact", "systemd"]
         patiently(lambda: _succeeds(find_init), "systemd to start")
         self._pid = int(subprocess.check_output(find_init))
-        self.callback(os.kill, self._pid, signal.SIGKILL)
+        self._power.callback(os.kill, self._pid, signal.SIGKILL)
         is_active = self._inside("systemctl", "is-active", "multi-user.target")
         patiently(lambda: _succeeds(is_active), "the host to boot")
-        return namespace
+
+    def allow_memory_limits(self):
+        """With cgroup v1, nspawn mounts the host's own part of this hierarchy read-only."""
+        memory = "/sys/fs/cgroup/memory"
+        self.shell(f"[ ! -d {memory} ] || mount -o remount,bind,rw {memory}")
+        self.shell("systemctl daemon-reexec")
 
     def _inside(self, *command):
         return ["nsenter", f"--target={self._pid}", "--net", "--mount", "--pid", "--uts", *command]
@@ -166,11 +211,26 @@ def _fetch_debian():
     return archive
 
 
+def _fetch_python(version):
+    """Return a prefix with a Python and raftq's dependencies, cached until `make clean`."""
+    digest = zlib.crc32((ROOT / "deploy/requirements.txt").read_bytes())
+    prefix = ROOT / f"build/hosts/python-{version}-{digest:08x}"
+    if not (prefix / "complete").exists():
+        options = ["--quiet", "--yes", "--override-channels", "--channel=conda-forge"]
+        run("micromamba", "create", *options, f"--prefix={prefix}", f"python={version}")
+        pip = f"PIP={Path(sys.executable).with_name('pip')}"
+        run("env", pip, ROOT / "deploy/offline/fetch-wheels.sh", prefix / "wheels", version)
+        (prefix / "complete").touch()
+    return prefix
+
+
 @contextmanager
 def _own_cgroups():
     """Create a cgroup in each hierarchy that systemd manages, since hosts cannot share one."""
     roots, name = (Path("/sys/fs/cgroup", x) for x in ("", "unified", "systemd")), _unique_name()
     cgroups = [root / name for root in roots if (root / "cgroup.procs").exists()]
+    if Path("/sys/fs/cgroup/memory/memory.limit_in_bytes").exists():
+        cgroups.append(enforced_cgroup(name))
     for cgroup in cgroups:
         cgroup.mkdir()
     try:
@@ -188,6 +248,19 @@ class _EngineWithOwnFiles(DockerEngine):
     def inside(self, *command):
         return super().inside(f"--mount=/proc/{self._pid}/ns/mnt", *command)
 
+    @contextmanager
+    def stopped(self):
+        entries = Path(f"/proc/{self._daemon.pid}/environ").read_text().split("\0")
+        variables = dict(entry.split("=", 1) for entry in entries if entry)
+        self._daemon.terminate()
+        self._daemon.wait(120)
+        yield
+        with self._log.open("ab") as log:
+            self._daemon = subprocess.Popen(
+                self._daemon.args, env=variables, stdout=log, stderr=log
+            )
+        self._wait_until_it_answers(self._daemon)
+
 
 class ComposeHost(Host):
     """A Docker engine whose changes to /etc and the manual's other directories are private."""
@@ -200,7 +273,9 @@ class ComposeHost(Host):
             mkdir -p upper/raftq work
             mount -t overlay -o lowerdir=/etc,upperdir=upper,workdir=work overlay /etc
             rm -r /etc/raftq
-            for name in /usr/src /srv /var/backups /var/lib; do mount -t tmpfs tmpfs $name; done
+            for name in /root /usr/src /srv /var/backups /var/lib; do
+                mount -t tmpfs tmpfs $name
+            done
             echo && read -r _
         """
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
@@ -213,13 +288,34 @@ class ComposeHost(Host):
         self.environment = self._engine.environment
         return self._engine.namespace
 
+    def reboot(self):
+        """Restart the engine, and with it the containers. Only saved kernel settings survive."""
+        with self._engine.stopped():
+            self.shell("sysctl net.ipv4.ip_nonlocal_bind=0 net.ipv6.ip_nonlocal_bind=0")
+            self.shell("find /etc/sysctl.d -name '*raftq.conf' -exec sysctl --load {} ';'")
+
+    def add_base_image(self, version):
+        """Provide `python:VERSION-slim-bookworm`, which has no other version of Python."""
+        self.shell(f"""
+            container=$(docker run --detach {_BASE} sh -c 'rm /usr/bin/python3* /offline/*')
+            docker wait $container
+            docker cp {_fetch_python(version)}/. $container:/usr/local
+            docker cp {_fetch_python(version)}/wheels/. $container:/offline
+            docker commit $container python:{version}-slim-bookworm
+        """)
+
     def _inside(self, *command):
         return self._engine.inside(*command)
 
     def _install_application(self):
         offline = "--change=ENV PIP_NO_INDEX=1 PIP_FIND_LINKS=/offline"
-        image = (str(fetch_base()), "python:3.11-slim-bookworm")
-        self._engine.docker("import", offline, *image, timeout=_COMMAND_SECONDS)
+        self._engine.docker("import", offline, str(fetch_base()), _BASE, timeout=_COMMAND_SECONDS)
+        self.shell(f"""
+            container=$(docker create {_BASE} bash)
+            docker cp {_WHEELS} $container:/offline
+            docker commit $container {_BASE}
+            docker rm $container
+        """)
         self.path("/srv/shop/requirements.txt").write_text("raftq\n")
         # Like ufw, this keeps containers from reaching their own host.
         self.shell("iptables --append INPUT --in-interface br+ --protocol tcp --syn --jump DROP")

@@ -49,11 +49,11 @@ class Site(ExitStack):
 
     def grow(self, host, heading):
         """Run a section's commands on a host, and then the commands that they print."""
-        printed = host.shell(re.sub("(?m)^raftq", host.raftq, blocks(heading)[0]))
+        printed = host.run_manual(blocks(heading)[0])
         steps = re.findall(r"scp (\S+) (\S+):\nOn \2.*\n((?: .*\n)+)", printed)
         for archive, address, commands in steps:
             new = self.prepare(address)
-            shutil.copy(host.path(archive), new.path(new.environment["HOME"]))
+            shutil.copy(host.path(archive), new.home)
             new.shell(commands)
         wait_until_well(host, "3 nodes")
 

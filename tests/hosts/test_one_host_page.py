@@ -56,7 +56,7 @@ def test_one_host_grows_to_three_loses_hosts_and_is_restored(site):
     restored.shell("\n".join([site.choose(stop), delete, *configure]))
     backups = restored.path("/var/backups/raftq")
     shutil.copytree(site.directory / "backups", backups, dirs_exist_ok=True)
-    restore = site.choose(blocks("Restore after losing the host"))
+    restore = site.choose(blocks("Restore after losing the host")[1:])
     restored.shell(restore.replace("NAME", name) + start)
     wait_until_well(restored, "1 node")
     site.copy_credentials(restored)
