@@ -1,16 +1,13 @@
 # Run `make help` for the list of targets. They all use .venv, which `make setup` creates.
-# The system's Python is preferred because self-compiled builds, such as pyenv's, are slower.
-PYTHONS := /usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11
-IS_SUPPORTED := import sys; sys.exit(sys.version_info < (3, 11))
-PYTHON ?= $(shell for python in $(PYTHONS); do $$python -c 'import ensurepip; $(IS_SUPPORTED)' 2>/dev/null && echo $$python && break; done)
+IS_SUPPORTED := import sys; sys.exit(sys.version_info < (3, 15))
+PYTHON ?= $(shell for python in python3 python3.15; do $$python -c 'import ensurepip; $(IS_SUPPORTED)' 2>/dev/null && echo $$python && break; done)
 BIN := .venv/bin
 # An environment that uv created has no pip.
 PIP_INSTALL := (test -x $(BIN)/pip || $(BIN)/python -m ensurepip --default-pip >/dev/null) && \
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint requirements-dev.txt
-LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --no-annotate --custom-compile-command 'make lock'
+LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.15 --no-annotate --custom-compile-command 'make lock'
 UV_INSTALL := $(BIN)/uv pip install --quiet --constraint requirements-dev.txt
 CONDA_INSTALL := micromamba create --quiet --yes --override-channels --channel conda-forge
-NEWEST_PYTHON := 3.15
 # Each file runs in one process, so that its cluster starts only once. There are more processes than
 # cores because many tests wait.
 IN_PARALLEL := --dist loadfile --no-loadscope-reorder --numprocesses
@@ -75,23 +72,6 @@ test-released: setup s3-server ## Run the previous release's examples, manual an
 
 test-all: ## Run all four suites, the previous release's tests, Celery's own tests and the soak test.
 	$(MAKE) --jobs 1 --keep-going test test-slow test-exclusive test-extended test-released test-celery soak ARGS=
-
-# Replays, logging and interrupts depend on private parts of Python, and formats must not depend on it.
-PYTHON_INTERNALS := tests/unit/app/test_*replay*.py tests/unit/app/test_*step*.py \
-	tests/unit/app/test_exception_records.py tests/unit/app/test_deferred_annotations.py \
-	tests/unit/worker/executors tests/unit/worker/supervision/test_log*.py tests/unit/*/test_*interrupt*.py \
-	tests/unit/app/test_internals.py tests/unit/app/test_asyncio_idioms.py tests/unit/common/test_libc.py \
-	tests/unit/app/test_injected.py tests/unit/client/test_blocking.py tests/unit/client/test_thread_bridge.py \
-	tests/integration/parity/test_sagas.py tests/property/test_replays.py tests/property/test_released_entries.py \
-	tests/unit/protocol/test_omitted_defaults.py tests/unit/node/test_formats.py tests/unit/server/test_feed_stream.py \
-	tests/integration/worker/test_live_stacks.py::test_the_stack_starts_in_the_application_and_has_the_hanging_line \
-	tests/integration/transactions/test_sqlalchemy.py::test_sqlite_driver_is_atomic_or_rejected
-test-newest-python: newest-python ## Test replays, logging, interrupts and formats on the newest Python (needs micromamba).
-	.venv-newest/bin/pytest $(IN_PARALLEL) 2 --no-skips -m 'not extended' $(PYTHON_INTERNALS) $(ARGS)
-
-newest-python: setup
-	test -x .venv-newest/bin/python$(NEWEST_PYTHON) || $(CONDA_INSTALL) --prefix $(CURDIR)/.venv-newest python=$(NEWEST_PYTHON)
-	$(UV_INSTALL) --python .venv-newest --editable '.[test,django]' httpx2 aiosqlite
 
 test-mutations: .venv/testable ## Count how many of 40 random one-line bugs `make test` finds; ARGS=--help lists the options.
 	$(BIN)/python -m tests.mutations $(ARGS)
@@ -286,9 +266,9 @@ venv:
 	@if [ -z "$$(ls -A .venv 2>/dev/null)" ]; then \
 		python='$(PYTHON)'; \
 		$$python -c 'import ensurepip; $(IS_SUPPORTED)' 2>/dev/null || { \
-			echo "raftq needs Python 3.11 or newer with the venv module (python3-venv on Debian and Ubuntu)." >&2; \
+			echo "raftq needs Python 3.15 or newer with the venv module." >&2; \
 			echo "Install it, or name yours with PYTHON=/path/to/python." >&2; exit 1; }; \
 		$$python -m venv .venv || { rm -rf .venv; exit 1; }; \
 	elif ! $(BIN)/python -c '$(IS_SUPPORTED)' 2>/dev/null; then \
-		echo ".venv has no working Python 3.11 or newer. Move it away, or run 'rm -r .venv', and try again." >&2; exit 1; \
+		echo ".venv has no working Python 3.15 or newer. Move it away, or run 'rm -r .venv', and try again." >&2; exit 1; \
 	fi

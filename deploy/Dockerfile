@@ -1,8 +1,8 @@
 # The whole package in one image: `raftqd` by default, and `raftq` for everything else.
 #
-# BASE may be any image with Python 3.11 or newer and its venv module; deploy/offline/README.md
+# BASE may be any image with Python 3.15 or newer and its venv module; deploy/offline/README.md
 # builds without a network.
-ARG BASE=python:3.11-slim-bookworm
+ARG BASE=python:3.15-slim-bookworm
 
 FROM ${BASE} AS build
 ARG PIP_NO_INDEX

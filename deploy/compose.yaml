@@ -119,7 +119,7 @@ services:
       context: ..
       dockerfile: deploy/Dockerfile
       args:
-        BASE: ${RAFTQ_BASE:-python:3.11-slim-bookworm}
+        BASE: ${RAFTQ_BASE:-python:3.15-slim-bookworm}
         PIP_NO_INDEX: ${PIP_NO_INDEX:-}
         PIP_FIND_LINKS: ${PIP_FIND_LINKS:-}
     command: ["sh", "/make-secrets.sh", "/secrets"]

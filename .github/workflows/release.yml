@@ -20,7 +20,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: azure/setup-helm@v4
       - run: make release PYTHON=python TAG="$GITHUB_REF_NAME"
       - uses: actions/upload-artifact@v4

@@ -1,8 +1,8 @@
 """Registers `raftq://` when kombu or Celery loads. kombu has no entry points for transports.
 
-Every Python startup calls `install`: through `raftq-kombu.start` since Python 3.15 (PEP 829), and
-through `raftq-kombu.pth` before. This module therefore imports nothing, and uninstalls itself when
-done. PYTEST_DONT_REWRITE prevents pytest's warning about an already imported plugin file.
+Every Python startup calls `install` through `raftq-kombu.start` (PEP 829). This module therefore
+imports nothing, and uninstalls itself when done.
+PYTEST_DONT_REWRITE prevents pytest's warning about an already imported plugin file.
 """
 
 import sys

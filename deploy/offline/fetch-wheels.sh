@@ -3,13 +3,13 @@
 #
 #     deploy/offline/fetch-wheels.sh [DIRECTORY] [PYTHON_VERSION]
 #
-# DIRECTORY is deploy/offline/wheels by default; PYTHON_VERSION is that of the base image, 3.11 by
+# DIRECTORY is deploy/offline/wheels by default; PYTHON_VERSION is that of the base image, 3.15 by
 # default. PIP names the pip to use (it must be 23 or newer).
 set -eu
 
 here=$(cd "$(dirname "$0")" && pwd)
 directory=${1:-$here/wheels}
-version=${2:-3.11}
+version=${2:-3.15}
 pip=${PIP:-pip3}
 
 requirements=$(mktemp)

@@ -65,7 +65,7 @@ class PodNode(NodeProcess):
             connection.request("GET", path)
             response = connection.getresponse()
             return response.status, response.read()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return None
         finally:
             connection.close()

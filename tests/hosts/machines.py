@@ -9,8 +9,6 @@ import re
 import shutil
 import signal
 import subprocess
-import sys
-import zlib
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from uuid import uuid4
@@ -26,7 +24,7 @@ from tests.support.deployment.docker_engine import DockerEngine
 from tests.support.faults.capped_node import enforced_cgroup
 
 _WHEELS = "/usr/src/raftq/deploy/offline/wheels"
-_BASE = "python:3.11-slim-bookworm"
+_BASE = "python:3.15-slim-bookworm"
 _COMMAND_SECONDS = 900
 
 
@@ -205,23 +203,10 @@ def _fetch_debian():
     if not archive.exists():
         archive.parent.mkdir(parents=True, exist_ok=True)
         unfinished = archive.with_suffix(".part.tar")
-        packages = "--include=python3,python3-venv,systemd,systemd-sysv,procps,dbus"
-        run("mmdebstrap", "--quiet", "--variant=minbase", packages, "bookworm", unfinished)
+        packages = ["systemd", "systemd-sysv", "procps", "dbus"]
+        run(ROOT / "deploy/offline/make-base.sh", unfinished, *packages)
         unfinished.rename(archive)
     return archive
-
-
-def _fetch_python(version):
-    """Return a prefix with a Python and raftq's dependencies, cached until `make clean`."""
-    digest = zlib.crc32((ROOT / "deploy/requirements.txt").read_bytes())
-    prefix = ROOT / f"build/hosts/python-{version}-{digest:08x}"
-    if not (prefix / "complete").exists():
-        options = ["--quiet", "--yes", "--override-channels", "--channel=conda-forge"]
-        run("micromamba", "create", *options, f"--prefix={prefix}", f"python={version}")
-        pip = f"PIP={Path(sys.executable).with_name('pip')}"
-        run("env", pip, ROOT / "deploy/offline/fetch-wheels.sh", prefix / "wheels", version)
-        (prefix / "complete").touch()
-    return prefix
 
 
 @contextmanager
@@ -293,16 +278,6 @@ class ComposeHost(Host):
         with self._engine.stopped():
             self.shell("sysctl net.ipv4.ip_nonlocal_bind=0 net.ipv6.ip_nonlocal_bind=0")
             self.shell("find /etc/sysctl.d -name '*raftq.conf' -exec sysctl --load {} ';'")
-
-    def add_base_image(self, version):
-        """Provide `python:VERSION-slim-bookworm`, which has no other version of Python."""
-        self.shell(f"""
-            container=$(docker run --detach {_BASE} sh -c 'rm /usr/bin/python3* /offline/*')
-            docker wait $container
-            docker cp {_fetch_python(version)}/. $container:/usr/local
-            docker cp {_fetch_python(version)}/wheels/. $container:/offline
-            docker commit $container python:{version}-slim-bookworm
-        """)
 
     def _inside(self, *command):
         return self._engine.inside(*command)

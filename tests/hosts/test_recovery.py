@@ -21,15 +21,15 @@ SECOND_RELEASE = f"""
 open("{DATABASE}").close()
 
 
-@app.task(queue="orders", name="python_version")
-def python_version() -> str:
-    return sys.version
+@app.task(queue="orders", name="release")
+def release() -> int:
+    return 2
 """
 CALL_SECOND_RELEASE = """
 import shop
-@shop.app.task(queue="orders", name="python_version")
-def python_version() -> str: ...
-assert python_version.enqueue().result(timeout="2m").startswith("{version}")
+@shop.app.task(queue="orders", name="release")
+def release() -> int: ...
+assert release.enqueue().result(timeout="2m") == 2
 """
 PRINT_MEMORY_LIMIT = (
     "import time; from raftq.node.resource_watch import NodeMemory; "
@@ -178,14 +178,10 @@ def deploy_new_code(shop):
     rejected = shop.host.try_shell(deploy)
     assert rejected.returncode and "double" in rejected.stdout, rejected.stderr
 
-    version = shop.choose(["3.13", "3.11"])
-    if shop.is_compose:
-        shop.host.add_base_image(version)
-        shop.replace("/srv/shop/Dockerfile", "python:3.11", f"python:{version}")
     shop.host.path(DATABASE).touch()
     code.write_text(first_release + SECOND_RELEASE)
     shop.host.shell(deploy)
-    assert shop.site.python(CALL_SECOND_RELEASE.format(version=version)).wait() == 0
+    assert shop.site.python(CALL_SECOND_RELEASE).wait() == 0
 
 
 def replace_expired_token(shop):

@@ -163,7 +163,7 @@ class Comparison(RuleBasedStateMachine):
             whole[position] ^= damage
         try:
             decoded = msgspec.msgpack.decode(bytes(whole), type=list[msgspec.Raw])
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             decoded = None
         replicas = self.pair.replicas
         before = [(each.state_hash, each.content_hash()) for each in replicas]

@@ -52,7 +52,7 @@ def same(one: object, other: object) -> bool:
         return False
     if isinstance(one, list) and isinstance(other, list):
         left, right = cast("list[object]", one), cast("list[object]", other)
-        return len(left) == len(right) and all(map(same, left, right))
+        return len(left) == len(right) and all(map(same, left, right, strict=False))
     if isinstance(one, dict) and isinstance(other, dict):
         ours, theirs = cast("dict[object, object]", one), cast("dict[object, object]", other)
         return ours.keys() == theirs.keys() and all(same(ours[key], theirs[key]) for key in ours)

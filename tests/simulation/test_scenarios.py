@@ -61,7 +61,7 @@ def run_once(scenario: str, nodes: int, seed: int):
 
     def recording(machine, entry, index):
         applied = apply(machine, entry, index)
-        succeeded.update(*map(successes, applied.commands, applied.replies))
+        succeeded.update(*map(successes, applied.commands, applied.replies, strict=False))
         return applied
 
     with patched([(Machine, "apply", recording)]):

@@ -50,7 +50,7 @@ _MISSING = object()
 def lookup(path):
     try:
         return resolve_name(path)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return _MISSING
 
 
@@ -60,7 +60,7 @@ def signature(thing):
         return ""
     try:
         declared = inspect.signature(thing).parameters.values()
-    except (ValueError, NameError):  # A built-in constructor, or a struct with a forward reference.
+    except ValueError, NameError:  # A built-in constructor, or a struct with a forward reference.
         return ""
     parameters = []
     for parameter in declared:

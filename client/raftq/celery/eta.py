@@ -62,7 +62,7 @@ def revoked_ids(message: Mapping[str, Any]) -> list[str]:
         body: Any = loads(message["body"], kind, message["content-encoding"], accept=[kind])
         ids: Any = body["arguments"]["task_id"] if body["method"] in ("revoke", "terminate") else []
         return [ids] if isinstance(ids, str) else [str(each) for each in ids]
-    except (KombuError, LookupError, TypeError):
+    except KombuError, LookupError, TypeError:
         return []
 
 

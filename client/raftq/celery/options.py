@@ -129,7 +129,7 @@ class TransportOptions:
         """Convert a message's priority to the cluster's scale, on which 0 runs first."""
         try:
             level = min(max(int(priority), 0), PRIORITY_MAX)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             level = 0
         if steps := self.priority_steps:
             rounded_down = max((step for step in steps if step <= level), default=steps[0])

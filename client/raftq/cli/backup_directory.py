@@ -54,11 +54,11 @@ class SavedBackup(NamedTuple):
     """The metadata of each group, starting with the home group. Empty if any is unreadable."""
 
     @classmethod
-    def read(cls, path: Path) -> "SavedBackup":
+    def read(cls, path: Path) -> SavedBackup:
         try:
             first = {x: next(BACKUP.read(RealFiles(), x)) for x in _group_files(path)}
             return cls(path, [BACKUP.decode_meta(file, record) for file, record in first.items()])
-        except (OSError, StorageError):
+        except OSError, StorageError:
             return cls(path, [])
 
     @property

@@ -222,7 +222,7 @@ def _response_error(response: HTTPResponse) -> Exception:
     try:
         problem = cast("dict[str, object]", json.loads(body))
         error = error_from_code(str(problem["code"]), str(problem["detail"]), {})
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return _TryAgain(f"HTTP status {response.status}")
     if isinstance(error, UnavailableError):
         return _TryAgain(error.message, type(error))

@@ -67,7 +67,7 @@ def json_or_text(word: Given) -> object:
         return word.value
     try:
         return parse_exact(word)
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         return word
 
 

@@ -39,7 +39,7 @@ def checked_host(text: str) -> str:
         output.abort(f"other machines cannot reach a host as {text}", "use its name or address")
     try:
         socket.getaddrinfo(host, None)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         output.abort(f"cannot resolve {text!r}", "use a DNS name or an IP address, without a port")
     return host
 

@@ -15,7 +15,7 @@ def read_timestamp(text: str) -> datetime:
     try:
         parsed = datetime.fromisoformat(text.strip())
         return parsed.astimezone() if parsed.tzinfo is None else parsed
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise InvalidRequest(
             f"invalid timestamp {text!r}: expected ISO 8601, such as '2026-12-24T18:00' "
             "(local time) or '2026-12-24T18:00+01:00'"

@@ -27,10 +27,10 @@ _BEFORE_FORK: Final = "this client was created before a fork; create one in each
 def _blocking(
     method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, R]],
     inline: bool = False,
-) -> Callable[Concatenate["Client", P], R]:
+) -> Callable[Concatenate[Client, P], R]:
     """Wrap a coroutine method as a blocking method with the same signature. See `Inline`."""
 
-    def call(self: "Client", /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def call(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> R:
         for argument in (*args, *kwargs.values()):
             if hasattr(argument, "__next__"):
                 # A generator must run on this thread: it may read a database cursor, or block.
@@ -55,10 +55,10 @@ def _consumed(argument: Any) -> object:
 
 def _direct(
     method: Callable[Concatenate[AsyncClient, P], R],
-) -> Callable[Concatenate["Client", P], R]:
+) -> Callable[Concatenate[Client, P], R]:
     """Wrap a method that does not wait."""
 
-    def call(self: "Client", /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def call(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> R:
         return method(self._client, *args, **kwargs)
 
     update_wrapper(call, method)
@@ -67,10 +67,10 @@ def _direct(
 
 def _blocking_events(
     method: Callable[Concatenate[AsyncClient, P], Events],
-) -> Callable[Concatenate["Client", P], BlockingEvents]:
+) -> Callable[Concatenate[Client, P], BlockingEvents]:
     """Wrap a method that returns `Events`."""
 
-    def call(self: "Client", /, *args: P.args, **kwargs: P.kwargs) -> BlockingEvents:
+    def call(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> BlockingEvents:
         return BlockingEvents(method(self._client, *args, **kwargs), self._run_and_wait)
 
     update_wrapper(call, method)
@@ -128,7 +128,7 @@ class Client:
         self._finalizer.atexit = False  # The thread has its own exit handler.
         _open_clients.add(self)
 
-    def __enter__(self) -> "Client":
+    def __enter__(self) -> Client:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -312,7 +312,7 @@ class Client:
     resume_schedule = _blocking(AsyncClient.resume_schedule)
     delete_schedule = _blocking(AsyncClient.delete_schedule)
 
-    def group(self, number: int) -> "Client":
+    def group(self, number: int) -> Client:
         """Return a client that sees only one Raft group. The home group's number is 0."""
         return Client._over(self._client.group(number))
 

@@ -137,7 +137,7 @@ class DirectCalls:
             self._connection = DirectConnection(
                 leader, route.name, route.credentials, route.endpoints, lambda: self.is_closed
             )
-        except (OSError, RaftqError):  # The shared connection reports what is wrong.
+        except OSError, RaftqError:  # The shared connection reports what is wrong.
             self._connect_at = monotonic() + _RECONNECT_SECONDS
         if self.is_closed:
             self.end()

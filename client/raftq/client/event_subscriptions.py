@@ -205,7 +205,7 @@ class SubscriptionManager:
         self._group: tuple[Directory, int] | None = None  # Where to look up an extra group's nodes.
         self._children = WeakValueDictionary[int, SubscriptionManager]()  # From `for_group`.
 
-    def for_group(self, directory: Directory, number: int) -> "SubscriptionManager":
+    def for_group(self, directory: Directory, number: int) -> SubscriptionManager:
         """Return a new manager for the nodes of one Raft group. It is closed with this one."""
         child = SubscriptionManager([], self.random, self._clock, self._name, self._credentials)
         child._group, child._is_closed = (directory, number), self._is_closed
@@ -262,7 +262,7 @@ class SubscriptionManager:
         endpoints.succeeded(address)
         return link, hello.cluster_id, start
 
-    def enter(self, stream: "EventStream") -> None:
+    def enter(self, stream: EventStream) -> None:
         """Register a subscription on the running loop, until it leaves or the client is closed.
 
         Raises:
@@ -279,7 +279,7 @@ class SubscriptionManager:
         stream.loop = asyncio.get_running_loop()
         self._open[stream] = None
 
-    def leave(self, stream: "EventStream") -> None:
+    def leave(self, stream: EventStream) -> None:
         self._open.pop(stream, None)
 
     def close(self) -> None:

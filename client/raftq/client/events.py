@@ -206,7 +206,7 @@ class Events:
         while not self._home.is_ended:
             try:
                 return await self._extra_groups()
-            except (UnavailableError, OutcomeUnknown):
+            except UnavailableError, OutcomeUnknown:
                 await asyncio.sleep(_DISCOVERY_PAUSE_SECONDS)
             except RaftqError as error:
                 if not self._home.is_ended:
@@ -266,7 +266,7 @@ async def _fill(stream: EventStream) -> RaftqError | None:
 class BlockingEvents:
     """The blocking form of `Events`. Only one thread at a time may iterate over it."""
 
-    def __init__(self, events: Events, run: "_Run") -> None:
+    def __init__(self, events: Events, run: _Run) -> None:
         self._events = events
         self._run = run
 

@@ -19,7 +19,6 @@ from collections.abc import Collection
 from types import CodeType, FrameType
 from typing import Any, Final, TypeAlias
 
-from raftq.client.frame_internals import garbage_collection_paused
 from raftq.client.thread_bridge import wait_for_lock
 from raftq.client.transport.clock import monotonic
 from raftq.client.transport.direct_connection import wait_until_readable
@@ -83,21 +82,19 @@ def interrupt_thread(thread_id: int, kind: type[BaseException], callers: Callers
         callers: The functions that call the user's code. Only what they call is interrupted.
     """
     for _ in range(_INSPECTIONS):
-        with garbage_collection_paused():
-            frame = _frame_of(thread_id)
-            if frame is None:
-                return False
-            inspected_instruction = frame.f_lasti
-            # The thread may run during the safety check, so verify that it has not moved. It cannot
-            # take the GIL between the last two comparisons and `_set_async_exception`.
-            if (
-                _is_safe_to_interrupt(frame, callers)
-                and _frame_of(thread_id) is frame
-                and frame.f_lasti == inspected_instruction
-            ):
-                _set_async_exception(thread_id, kind)
-                _reset_pending_flag()
-                return True
+        frame = _frame_of(thread_id)
+        if frame is None:
+            return False
+        inspected_instruction = frame.f_lasti
+        # The thread may run during the safety check, so verify that it has not moved. It cannot
+        # take the GIL between the last two comparisons and `_set_async_exception`.
+        if (
+            _is_safe_to_interrupt(frame, callers)
+            and _frame_of(thread_id) is frame
+            and frame.f_lasti == inspected_instruction
+        ):
+            _set_async_exception(thread_id, kind)
+            return True
         _let_threads_run()
     return False
 
@@ -136,33 +133,13 @@ def clear_in_thread(thread_id: int) -> None:
     """Withdraw an asynchronous exception that the thread has not raised yet."""
     # NULL clears the exception, whereas `None` would be raised as one.
     _set_async_exception(thread_id, ctypes.py_object())
-    _reset_pending_flag()
-
-
-class _FlagReset(BaseException):
-    """Raised and caught in `_reset_pending_flag`."""
-
-
-def _reset_pending_flag() -> None:
-    """Reset the interpreter's flag for a pending asynchronous exception, by raising one here.
-
-    Python 3.11 has one such flag for all threads, and resets it only when an exception is raised.
-    While it is set, a thread under a debugger, profiler or coverage tool loops at its next call. A
-    thread whose exception is still pending sets the flag again when it takes the GIL.
-    """
-    try:
-        while _set_async_exception(threading.get_ident(), _FlagReset):
-            pass
-    except _FlagReset:
-        pass
 
 
 def thread_traceback(thread_id: int) -> str:
-    with garbage_collection_paused():
-        frame = _frame_of(thread_id)
-        if frame is None:
-            return ""
-        stack = list(traceback.walk_stack(frame))
+    frame = _frame_of(thread_id)
+    if frame is None:
+        return ""
+    stack = list(traceback.walk_stack(frame))
     summary = traceback.StackSummary.extract(reversed(stack))
     return "Traceback (most recent call last):\n" + "".join(summary.format())
 

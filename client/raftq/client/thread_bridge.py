@@ -61,7 +61,7 @@ class ThreadBridge:
             raise
         return thread_call.result()
 
-    def submit(self, thread_call: "ThreadCall[Any]") -> None:
+    def submit(self, thread_call: ThreadCall[Any]) -> None:
         """Queue a call. If other callers are expected back, the last of them wakes the loop."""
         self._pending.append(thread_call)
         # Check the flag after appending: `close` sets the flag before it rejects pending calls.
@@ -149,7 +149,7 @@ class ThreadCall(Generic[R]):
         self._problem = problem
         self.ended.release()
 
-    def _on_ended(self, task: "asyncio.Task[R]") -> None:
+    def _on_ended(self, task: asyncio.Task[R]) -> None:
         if not task.cancelled():
             task.exception()  # Retrieve it, in case the caller was interrupted.
         self._bridge.on_reply()

@@ -150,7 +150,7 @@ def add_error(result: Any, error: RemoteError) -> None:
 def _exception_class(path: str) -> type[BaseException] | None:
     try:
         found = None if "__main__" in path.split(".")[1:] else import_string(path)
-    except (ImportError, ValueError, TypeError):
+    except ImportError, ValueError, TypeError:
         return None
     return found if isinstance(found, type) and issubclass(found, BaseException) else None
 

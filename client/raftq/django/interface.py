@@ -42,7 +42,7 @@ def _find(*paths: str) -> Any:
         module, _, name = path.partition(":")
         try:
             return getattr(import_module(module), name)
-        except (ModuleNotFoundError, AttributeError):
+        except ModuleNotFoundError, AttributeError:
             continue
     raise ImproperlyConfigured(
         f"raftq's task backend does not support this version of {_PACKAGE}, which has no "

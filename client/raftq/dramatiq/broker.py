@@ -142,7 +142,7 @@ class RaftqBroker(dramatiq.Broker):
 
 
 class _Delivery(MessageProxy):
-    def __init__(self, message: Message[Any], task: LeasedTask, consumer: "_Consumer") -> None:
+    def __init__(self, message: Message[Any], task: LeasedTask, consumer: _Consumer) -> None:
         super().__init__(message)
         # A worker finds the consumer by this name, and an operator may have moved the message.
         self.queue_name = consumer.queue

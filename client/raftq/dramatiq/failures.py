@@ -60,7 +60,7 @@ def until_continued(call: Callable[[], T]) -> T:
     while True:
         try:
             return until_done(call, gives_up=gives_up)
-        except (TimeLimitExceeded, Shutdown):
+        except TimeLimitExceeded, Shutdown:
             continue  # The interrupt is meant for the actor, which has finished.
 
 

@@ -38,7 +38,7 @@ class NodeProcess:
         process: The most recently started process, or None before the first start.
     """
 
-    def __init__(self, cluster: "LocalCluster", number: int) -> None:
+    def __init__(self, cluster: LocalCluster, number: int) -> None:
         self._cluster = cluster
         self.id = f"n{number}"
         self.directory = cluster.directory / self.id

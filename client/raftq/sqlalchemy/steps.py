@@ -177,7 +177,7 @@ class _Guard:
         if isinstance(handle, Session):
             event.listen(handle, "after_begin", self._reject_other_connection)
 
-    def __enter__(self) -> "_Guard":
+    def __enter__(self) -> _Guard:
         event.listen(self._connection, "commit", self._reject_commit)
         event.listen(self._connection, "before_cursor_execute", self._check)
         return self

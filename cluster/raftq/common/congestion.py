@@ -24,7 +24,7 @@ class Ticket(Struct, eq=False):
     weight: int
     entered_at: float
     wait_seconds: float
-    admitted: "asyncio.Future[bool] | None" = None
+    admitted: asyncio.Future[bool] | None = None
     """If the call has to wait, this resolves to whether it may start."""
     started_at: float = 0.0
     weight_in_flight: int = 0

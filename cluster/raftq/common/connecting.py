@@ -181,6 +181,6 @@ async def _attempt(address: str, port: int) -> socket.socket:
     return candidate
 
 
-def _close(attempt: "asyncio.Task[socket.socket]") -> None:
+def _close(attempt: asyncio.Task[socket.socket]) -> None:
     if not attempt.cancelled() and attempt.exception() is None:
         attempt.result().close()

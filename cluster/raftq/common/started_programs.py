@@ -153,7 +153,7 @@ def track_subprocesses(
     return transports
 
 
-async def _kill_unclaimed(launch: "asyncio.Future[Any]") -> None:
+async def _kill_unclaimed(launch: asyncio.Future[Any]) -> None:
     """Kill a subprocess whose starter was cancelled. asyncio would spare its descendants."""
     await asyncio.wait([launch])
     if not launch.cancelled() and launch.exception() is None:
@@ -183,7 +183,7 @@ async def close_exited(transports: Iterable[asyncio.SubprocessTransport], second
 def track_multiprocessing() -> None:
     """Record which thread starts each `multiprocessing` process from now on.
 
-    With the `forkserver` start method, the default from Python 3.14 on, every such process is a
+    With the `forkserver` start method, which is the default, every such process is a
     child of one server, so /proc does not show which thread it belongs to.
     """
     after_process_start(_record_requester)

@@ -1,7 +1,7 @@
 """Generates UUIDv7 (RFC 9562, 5.7): a 48-bit millisecond timestamp and increasing random bits.
 
 Ids that sort by time keep the tasks of one producer in order. The clock and the random number
-generator are injected so that the simulator can replace them. Python has `uuid7` from 3.14 on.
+generator are injected so that the simulator can replace them. `uuid.uuid7` does not allow that.
 """
 
 from collections.abc import Callable

@@ -120,7 +120,7 @@ class Replica(Protocol):
 
     def propose(
         self, command: Command, deadline: float, idempotency_key: IdempotencyKey | None = None
-    ) -> "asyncio.Future[Reply]":
+    ) -> asyncio.Future[Reply]:
         """Replicate a command. The future resolves once it is committed and applied here.
 
         A command with the idempotency key of an earlier one gets the earlier reply. Commands that
@@ -166,7 +166,7 @@ class Replica(Protocol):
 
     def forward(
         self, call: Call, deadline: float, idempotency_key: IdempotencyKey | None = None
-    ) -> "asyncio.Future[Reply]":
+    ) -> asyncio.Future[Reply]:
         """Execute a call on the leader, over the peer link. Cancel the future to abandon it.
 
         Raises:

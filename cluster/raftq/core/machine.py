@@ -776,7 +776,7 @@ class Machine:
         payloads: Payloads | None = None,
         pause: Callable[[], None] = lambda: None,
         spill: Spill = keep_in_memory,
-    ) -> "Machine":
+    ) -> Machine:
         """Rebuild a state machine from the chunks of a dump.
 
         `payloads` must be empty, and receives the dump's payloads. `pause` also runs while loading.

@@ -55,7 +55,7 @@ class Needle(NamedTuple):
     """Finds a whole number, whose digits alone would occur in too many calls."""
 
     @classmethod
-    def of(cls, term: Term) -> "Needle":
+    def of(cls, term: Term) -> Needle:
         shown = max(_WORD.findall(term.value), key=len, default="")
         if _BEYOND_LATIN_1.search(shown):
             return cls(shown, None, None)

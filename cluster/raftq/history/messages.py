@@ -183,11 +183,11 @@ class Cut(Struct, array_like=True, frozen=True):
     index: int = 0
     """The newest log index of a Celery or Dramatiq result that a short disk has removed."""
 
-    def widened(self, other: "Cut") -> "Cut":
-        return Cut(*map(max, structs.astuple(self), structs.astuple(other)))
+    def widened(self, other: Cut) -> Cut:
+        return Cut(*map(max, structs.astuple(self), structs.astuple(other), strict=False))
 
-    def narrowed(self, other: "Cut") -> "Cut":
-        return Cut(*map(min, structs.astuple(self), structs.astuple(other)))
+    def narrowed(self, other: Cut) -> Cut:
+        return Cut(*map(min, structs.astuple(self), structs.astuple(other), strict=False))
 
 
 class HistoryStatus(Struct, array_like=True):

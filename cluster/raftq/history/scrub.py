@@ -166,7 +166,7 @@ class _DatabaseFile:
         page = self._read(number)
         try:
             start, end = self._unused(number, page, kind, parent)
-        except (IndexError, struct_error):
+        except IndexError, struct_error:
             raise Damaged(f"page {number} is malformed") from None
         zeros = bytes(max(end - start, 0))
         if page[start:end] != zeros:

@@ -37,7 +37,7 @@ class KubernetesApi:
         self._host = os.environ["KUBERNETES_SERVICE_HOST"]
         self._port = int(os.environ["KUBERNETES_SERVICE_PORT"])
         self._tls = ssl.create_default_context(cafile=_SERVICE_ACCOUNT / "ca.crt")
-        # Python 3.13 rejects CAs without key identifiers, which older clusters have.
+        # By default, Python rejects CAs without key identifiers, which older clusters have.
         self._tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
         self._token = (_SERVICE_ACCOUNT / "token").read_text().strip()
         self.namespace: Final = (_SERVICE_ACCOUNT / "namespace").read_text().strip()

@@ -36,7 +36,7 @@ def code_of(
     for note in encoded_notes - {b""}:
         try:
             notes[note] = _decode(note.removeprefix(plain))
-        except (msgspec.DecodeError, ValueError, RecursionError):
+        except msgspec.DecodeError, ValueError, RecursionError:
             continue
     versions = sorted({note.version for note in notes.values()} - {0})
     # A patch's marker step means True, but the answers recorded in notes take precedence.

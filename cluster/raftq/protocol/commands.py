@@ -589,7 +589,7 @@ class RecalledTask(Struct, array_like=True, frozen=True, forbid_unknown_fields=T
     feed_position: Count = 0
 
     @classmethod
-    def of(cls, status: TaskStatus) -> "RecalledTask":
+    def of(cls, status: TaskStatus) -> RecalledTask:
         return cls(*[getattr(status, name) for name in cls.__struct_fields__])
 
 

@@ -43,12 +43,12 @@ class Position(NamedTuple):
     seen: int = WHOLE
 
     @classmethod
-    def after(cls, index: int, number: int | None = None) -> "Position":
+    def after(cls, index: int, number: int | None = None) -> Position:
         """Return the position after an entry, or after its event `number`, counted from 0."""
         return cls(index, WHOLE if number is None else number + 1)
 
     @classmethod
-    def parse(cls, text: str) -> "Position":
+    def parse(cls, text: str) -> Position:
         """Parse a position such as `17` or `17-3`; raise InvalidRequest if it is malformed."""
         match = _POSITION.fullmatch(text)
         if match is None or int(match[1]) > _INTEGER_MAX:

@@ -60,7 +60,7 @@ class SpreadSettings(Struct, array_like=True, frozen=True, forbid_unknown_fields
     settings: QueueSettings = QueueSettings()
     history_ms: Annotated[int, Meta(ge=0, le=limits.HISTORY_MS_MAX)] | None = None
 
-    def has_values_of(self, other: "SpreadSettings") -> bool:
+    def has_values_of(self, other: SpreadSettings) -> bool:
         """Return whether both have the same settings, whatever their revisions."""
         return (self.settings, self.history_ms) == (other.settings, other.history_ms)
 

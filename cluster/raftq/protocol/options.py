@@ -5,7 +5,6 @@ options and names are easier to use from other languages. Before you add a field
 `added_fields.py`.
 """
 
-import sys
 from collections.abc import Sequence
 from enum import IntEnum
 from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
@@ -51,10 +50,10 @@ class _Unshared(IntEnum):
         return str(self.value)
 
 
-_DEFAULT_SECOND_MS: Final[int] = _Unshared.SECOND_MS if sys.version_info >= (3, 15) else 1_000
+_DEFAULT_SECOND_MS: Final[int] = _Unshared.SECOND_MS
 """msgspec omits a field only if it holds the very object that is its default. Python 3.15 has only
 one int object for 1,000, so it would also omit an explicit value. The state hash includes encoded
-options, and would then differ between replicas on different versions of Python."""
+options, and would then differ from that of a released node on an earlier Python."""
 
 
 class Backoff(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):

@@ -24,7 +24,7 @@ def from_progress(progress: bytes | None) -> str:
     for decode in (msgspec.msgpack.decode, msgspec.json.decode):
         try:
             text = decode(progress, type=str)
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             continue
         return text.removeprefix(_PREFIX) if text.startswith(_PREFIX) else ""
     return ""

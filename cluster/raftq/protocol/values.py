@@ -31,11 +31,11 @@ class BackupShortage(Struct, frozen=True):
     text: str
 
     @classmethod
-    def decode(cls, value: bytes) -> "BackupShortage | None":
+    def decode(cls, value: bytes) -> BackupShortage | None:
         """Return None for any other value, because every client can write the key."""
         try:
             return json.decode(value, type=cls)
-        except (DecodeError, UnicodeError, RecursionError):
+        except DecodeError, UnicodeError, RecursionError:
             return None
 
 

@@ -51,7 +51,7 @@ class RecordedCall(Struct):
         """False only if the cluster reported that the call had no effect."""
         return self.outcome not in (Outcome.REFUSED, Outcome.UNAVAILABLE)
 
-    def ended_before(self, other: "RecordedCall") -> bool:
+    def ended_before(self, other: RecordedCall) -> bool:
         return self.ended_at_ms is not None and self.ended_at_ms < other.invoked_at_ms
 
     def __str__(self) -> str:

@@ -85,7 +85,7 @@ class MemoryReadableFile:
 
 
 class MemoryFile:
-    def __init__(self, disk: "MemoryFiles", path: Path, inode: _Inode) -> None:
+    def __init__(self, disk: MemoryFiles, path: Path, inode: _Inode) -> None:
         self._disk = disk
         self._path = path
         self._inode = inode
@@ -204,7 +204,7 @@ class MemoryFiles:
             return _ENDLESS
         return max(self.capacity_bytes - self.used_bytes(), 0)
 
-    def crash(self, keep: Kept) -> "MemoryFiles":
+    def crash(self, keep: Kept) -> MemoryFiles:
         """Return a new, fault-free disk with the content that survives a crash.
 
         This disk is unchanged, so one run can be tested with several outcomes.

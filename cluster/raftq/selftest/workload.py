@@ -99,7 +99,7 @@ class ClientContext:
     name: str
     is_stopping: Callable[[], bool]
 
-    async def run(self, program: "Program") -> None:
+    async def run(self, program: Program) -> None:
         async with self.client:
             await program(self)
 

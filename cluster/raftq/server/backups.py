@@ -137,9 +137,9 @@ class Backups:
     version: str
     spool_directory: Callable[[], Path | None] = lambda: None
     """Returns where to write a backup first if a child's copy would not fit, and otherwise None."""
-    _running: "Backup | None" = None
+    _running: Backup | None = None
 
-    async def begin(self, consistency: Consistency, deadline: float) -> "Backup":
+    async def begin(self, consistency: Consistency, deadline: float) -> Backup:
         """Start a backup of this node's state machine. The caller must call `end` on the result.
 
         Args:

@@ -175,7 +175,7 @@ class Queries:
                 raise
         return await self.here(call)
 
-    def final_outcome(self, call: ResultCall) -> "asyncio.Future[Reply] | None":
+    def final_outcome(self, call: ResultCall) -> asyncio.Future[Reply] | None:
         """On the leader, wait for an outcome that can never change, which needs no read barrier.
 
         Returns None if the call needs `result`. The future fails with `NotLeader` if that turns out

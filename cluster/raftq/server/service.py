@@ -230,7 +230,7 @@ class Service:
 
     def begin(
         self, call: Call, deadline: float, idempotency_key: IdempotencyKey | None = None
-    ) -> "asyncio.Future[Reply] | None":
+    ) -> asyncio.Future[Reply] | None:
         """Start a command, a lease or a wait for a result without the cost of an asyncio task.
 
         Returns None for calls that only `execute` can handle. If the future fails with one of
@@ -482,7 +482,7 @@ class Service:
 
     def _propose(
         self, command: ClientCommand, deadline: float, idempotency_key: IdempotencyKey | None
-    ) -> "asyncio.Future[Reply]":
+    ) -> asyncio.Future[Reply]:
         replica = self._replica
         try:
             command = admit(
@@ -515,7 +515,7 @@ class Service:
 
     def _replicate(
         self, command: ClientCommand, deadline: float, idempotency_key: IdempotencyKey | None
-    ) -> "asyncio.Future[Reply]":
+    ) -> asyncio.Future[Reply]:
         """Propose a command, count its queues as used, and offer new tasks to waiting workers."""
         proposed = self._replica.propose(command, deadline, idempotency_key)
         self._expiry.on_proposed(command)
@@ -540,7 +540,7 @@ class Service:
         self._expiry.on_proposed(command)
         return await proposed
 
-    def _lease(self, call: LeaseCall, deadline: float) -> "asyncio.Future[Reply]":
+    def _lease(self, call: LeaseCall, deadline: float) -> asyncio.Future[Reply]:
         self._expiry.use(call.queues)
         return self.waiters.lease(call, deadline, self._loop.time() + call.wait_ms / 1_000)
 

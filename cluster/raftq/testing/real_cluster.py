@@ -41,7 +41,7 @@ def real_cluster() -> Generator[LocalCluster]:
             cluster.kill_all()
 
 
-def _start_watchdog(cluster: LocalCluster) -> "subprocess.Popen[str]":
+def _start_watchdog(cluster: LocalCluster) -> subprocess.Popen[str]:
     """Start the watchdog that kills the nodes if this process dies."""
     nodes = [str(node.process.pid) for node in cluster.nodes if node.process is not None]
     return subprocess.Popen(

@@ -116,7 +116,7 @@ class DataDir:
         members: list[str] | Mapping[str, str],
         is_joining: bool = False,
         files: Files | None = None,
-    ) -> "DataDir":
+    ) -> DataDir:
         """Lock a directory and check that it belongs to this node, or initialize it if it is empty.
 
         `members` (ids, or peer addresses by id) and `is_joining` are only stored in a new

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 
 class Place(NamedTuple):
-    segment: "SegmentEntries"
+    segment: SegmentEntries
     offset: int
     length: int
     term: int
@@ -28,9 +28,9 @@ class SegmentEntries:
     seed: int
     first_index: int = 0
     last_index: int = 0
-    offsets: "array[int]" = field(default_factory=lambda: array("Q"))
-    lengths: "array[int]" = field(default_factory=lambda: array("I"))
-    terms: "array[int]" = field(default_factory=lambda: array("Q"))
+    offsets: array[int] = field(default_factory=lambda: array("Q"))
+    lengths: array[int] = field(default_factory=lambda: array("I"))
+    terms: array[int] = field(default_factory=lambda: array("Q"))
 
     def cut_after(self, index: int) -> None:
         kept = max(min(index, self.last_index) - self.first_index + 1, 0) if self.first_index else 0

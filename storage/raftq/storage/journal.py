@@ -111,7 +111,7 @@ class Journal:
         *,
         segment_bytes: int = SEGMENT_BYTES,
         padding_bytes: int = 0,
-    ) -> "Journal":
+    ) -> Journal:
         """Recover the journal in an existing directory, drop a torn write, and start a new segment.
 
         Raises:

@@ -237,7 +237,7 @@ class LoadedChain(NamedTuple, Generic[Meta]):
     meta: Meta
     chunks: Iterator[bytes]
     """The unkeyed chunks. The file is verified only once they have been read to the end."""
-    keyed: "ChunkIndex"
+    keyed: ChunkIndex
     """Reads the keyed chunks after that. The caller must close it."""
 
 

@@ -45,7 +45,7 @@ class VoteFile:
         a released version had used the directory last."""
 
     @classmethod
-    def open(cls, files: Files, path: Path) -> "VoteFile":
+    def open(cls, files: Files, path: Path) -> VoteFile:
         """Read the files, or create them with term 0 and no vote.
 
         If this raises a StorageError, the node must not start, because it may have lost its vote.

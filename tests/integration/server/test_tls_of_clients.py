@@ -104,7 +104,7 @@ def test_tls_before_1_2_is_rejected(authority: Authority) -> None:
                 context.maximum_version = version or ssl.TLSVersion.TLSv1_1
                 try:
                     await bench.connect(bench.native_port, context)
-                except (ssl.SSLError, ConnectionError):
+                except ssl.SSLError, ConnectionError:
                     assert not is_served
                 else:
                     assert is_served

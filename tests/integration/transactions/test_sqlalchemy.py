@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -306,19 +305,14 @@ def step_with_driver(engine, driver, function, **options):
     return transactional(create_async_engine(url, poolclass=sa.NullPool, **options), adapted)
 
 
-def since_3_12(*values):
-    marks = [pytest.mark.slow, pytest.mark.only_if(sys.version_info >= (3, 12))]
-    return pytest.param(*values, marks=marks)
-
-
 @pytest.mark.parametrize(
     ("engine", "driver", "arguments", "is_rejected"),
     [
         ("sqlite", "pysqlite", {"isolation_level": None}, False),
         slow("sqlite", "aiosqlite", {"isolation_level": None}, False),
-        since_3_12("sqlite", "pysqlite", {"autocommit": False}, False),
-        since_3_12("sqlite", "pysqlite", {"autocommit": True}, True),
-        since_3_12("sqlite", "aiosqlite", {"autocommit": True}, True),
+        slow("sqlite", "pysqlite", {"autocommit": False}, False),
+        slow("sqlite", "pysqlite", {"autocommit": True}, True),
+        slow("sqlite", "aiosqlite", {"autocommit": True}, True),
     ],
     indirect=["engine"],
 )
@@ -652,7 +646,7 @@ def test_interruption_after_the_commit_is_not_a_failure(app, postgres, monkeypat
                     return repr((await asyncio.gather(other, run.astep("debit", step)))[1])
                 timeout = 1 if cause == "step timeout" else None
                 return repr(await run.options(timeout=timeout).astep("debit", step))
-        except (TimeoutError, asyncio.CancelledError):
+        except TimeoutError, asyncio.CancelledError:
             await run.astep("mark unpaid", unpaid.append, True)
             return "unpaid"
 

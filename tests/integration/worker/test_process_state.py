@@ -107,8 +107,6 @@ def test_child_starts_and_prints_whatever_a_task_has_changed(worker, tmp_path):
 os.mkdir("scratch"); os.chdir("scratch"); os.rmdir("../scratch")
 os.environ.clear(); os.environ["PYTHONHOME"] = sys.executable = "/missing"
 sys.path.clear(); sys.argv.clear(); import socket; socket.setdefaulttimeout(60)
-if sys.version_info < (3, 14):
-    asyncio.set_event_loop_policy(asyncio.AbstractEventLoopPolicy())
 sys.stdout.close(); sys.stderr.close(); os.close(0); os.close(1)
 1 / 0"""
     with pytest.raises(TaskFailed, match="ZeroDivisionError"):

@@ -47,7 +47,7 @@ def story_with_a_block(with_feed=True, with_options=True):
     """Return the recording of formats 2 and later. Its last tasks have each type of column."""
     recording = story(with_feed)
     calls = [payload("pack", x, f"text {x}", data=bytes([x, 255])) for x in range(100, 110)]
-    new = [*map(NewTask, map(task_id, range(100, 110)), calls)]
+    new = [*map(NewTask, map(task_id, range(100, 110)), calls, strict=False)]
     if with_options:
         new[1] = NewTask(task_id(101), calls[1], 2, options=TaskOptions(unique_key="parcel"))
     recording.apply(Enqueue("a", new))

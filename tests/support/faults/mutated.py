@@ -12,6 +12,6 @@ NAME_VARIABLE = "RAFTQ_MUTATION"
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call() -> Generator[None, None, None]:
+def pytest_runtest_call() -> Generator[None]:
     with mutated(os.environ[NAME_VARIABLE]):
         return (yield)

@@ -7,7 +7,6 @@ yield and need no event loop.
 import asyncio
 import errno
 import itertools
-import sys
 import time
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -320,7 +319,6 @@ class Execution:
                 return await self._call(target, "step", p.step_name(label), function, state)
             # On a busy machine, a short timer could also expire while a value is replayed.
             may_expire = node.outage and label not in self._history.returned
-            _reset_cancellation_count()
             async with asyncio.timeout(_SHORT_SECONDS if may_expire else _LONG_SECONDS):
                 return await target.astep(label, function, state)
 
@@ -586,12 +584,6 @@ class Execution:
             for own in ended.values():
                 branch.failures += own.failures[len(before) :]
         return p.mix(state, results, order if node.uses_order else None)
-
-
-def _reset_cancellation_count():
-    """Before Python 3.11.3, `asyncio.timeout` fails in a task that has survived a cancellation."""
-    while sys.version_info < (3, 11, 3) and asyncio.current_task().uncancel():
-        pass
 
 
 async def _run_as_completed(functions):

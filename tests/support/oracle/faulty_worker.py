@@ -152,7 +152,7 @@ class FaultyWorker:
             if self._program.is_async:
                 return await self._arun_one(queue)
             return self._testing.run_one(queue=queue)
-        except (Interrupted, asyncio.CancelledError, BaseExceptionGroup):
+        except Interrupted, asyncio.CancelledError, BaseExceptionGroup:
             if self._fault is not Fault.SHUTDOWN:
                 raise
             return False

@@ -310,7 +310,7 @@ class Interpreter:
             outcome = self._block(node.body, label, state, inside)
         except Raised as raised:
             outcome = Raised(replace(raised.errors[0], origins=raised.origins | {label}))
-        except (_Abandoned, _Cancelled):
+        except _Abandoned, _Cancelled:
             pass
         branch.effects.append(label)
         return p.mix(state, self._end(label, branch, outcome))
@@ -325,7 +325,7 @@ class Interpreter:
                     raise
                 if node.sleeps:
                     self._sleep(p.Sleep(), f"{path}.pause{number}", state, branch)
-            except (_Cancelled, _Abandoned):
+            except _Cancelled, _Abandoned:
                 # Tries share an idempotency key, so an interrupted run may have made more of them.
                 for later in range(number + 1, 0 if node.sleeps else node.tries):
                     self._expect_effect(f"{path}@{later}", state, branch, is_certain=False)
@@ -478,7 +478,7 @@ class Interpreter:
     def _finally(self, node, path, state, branch):
         try:
             result = self._block(node.body, path, state, branch)
-        except (Raised, _Cancelled):
+        except Raised, _Cancelled:
             self._block(node.cleanup, f"{path}.finally", state, branch)
             raise
         self._block(node.cleanup, f"{path}.finally", state, branch)

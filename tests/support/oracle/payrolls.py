@@ -187,7 +187,7 @@ class PayrollRun:
     async def _undo_all(self):
         try:
             await self._collect()
-        except (Down, ValueError):
+        except Down, ValueError:
             await self._step("refund-all")
             raise
 

@@ -18,6 +18,6 @@ def markers_in_files(directory):
     for path in directory.rglob("*"):
         try:
             found |= markers_in(path.read_bytes())
-        except (IsADirectoryError, FileNotFoundError):  # A running node removes files.
+        except IsADirectoryError, FileNotFoundError:  # A running node removes files.
             continue
     return found

@@ -374,7 +374,7 @@ async def parked_plain_tasks(client, filler):
     """The limit is declared for a backlog that has already filled the node."""
     try:
         await client.enqueue_many("q", [call_payload("export", [], {})] * 10_000)
-    except (RateLimited, QueueFull):
+    except RateLimited, QueueFull:
         await declare_export(client, KeyLimit(concurrency=200))
         await park_backlog(client, filler)
         raise

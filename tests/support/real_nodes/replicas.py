@@ -151,7 +151,7 @@ class Group:
             for replica in self.running:
                 try:
                     return await replica.propose(command, min(deadline, loop.time() + 1), mark)
-                except (UnavailableError, OutcomeUnknown):
+                except UnavailableError, OutcomeUnknown:
                     if loop.time() > deadline:
                         raise
             await asyncio.sleep(0.01)

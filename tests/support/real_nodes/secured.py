@@ -66,7 +66,7 @@ class SecuredNode(NodeProcess):
             connection.request("GET", path, headers={"Authorization": bearer})
             answer = connection.getresponse()
             return answer.status, answer.read()
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return None
         finally:
             connection.close()

@@ -4,7 +4,6 @@ The tasks run on a virtual clock, on which `asyncio.sleep` also stands for I/O.
 """
 
 import asyncio
-import sys
 from asyncio.tasks import as_completed as original_as_completed
 from unittest.mock import patch
 
@@ -117,9 +116,7 @@ def limited(run):
 def test_as_completed_starts_its_coroutines_in_order(caplog):
     async def body(run):
         completions = asyncio.as_completed(limited(run))
-        if sys.version_info >= (3, 13):
-            return [task.result() async for task in completions]
-        return [await answer for answer in completions]
+        return [task.result() async for task in completions]
 
     assert (replayed(body)[0], caplog.messages) == ([[*range(12)]] * 2, [])
 

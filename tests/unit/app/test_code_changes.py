@@ -223,7 +223,7 @@ def test_older_code_leaves_a_task_whose_patch_handles_an_exception(shop, is_canc
     def body(handler, run):
         try:
             run.wait_signal("paid", timeout="1m")
-        except (WaitTimeout, CancelRequested):
+        except WaitTimeout, CancelRequested:
             shop.follow(handler, run)
             raise
 

@@ -359,7 +359,7 @@ def effect(parameter, shape):
             outcome = use(world, argument)
             if inspect.iscoroutine(outcome) or inspect.isasyncgen(outcome):
                 outcome = asyncio.run(awaited(outcome))
-        except (InvalidTask, InvalidStep):
+        except InvalidTask, InvalidStep:
             return REJECTED
         except raftq.RaftqError as error:
             if isinstance(error, InvalidRequest) and (

@@ -1,4 +1,4 @@
-"""From Python 3.14 on, an annotation may name a class that is defined later, without quotes."""
+"""An annotation may name a class that is defined later, without quotes."""
 
 # ruff: noqa: F821
 
@@ -13,8 +13,6 @@ import pytest
 from raftq import App
 from raftq.app.errors import InvalidArguments, InvalidTask
 from raftq.app.serialization.annotations import field_annotations
-
-pytestmark = pytest.mark.only_if(sys.version_info >= (3, 14), reason="needs deferred annotations")
 
 
 def passing_through(function):

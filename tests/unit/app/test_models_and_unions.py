@@ -13,6 +13,7 @@ from typing import (
     NamedTuple,
     NotRequired,
     Required,
+    TypeAliasType,
     TypeVar,
 )
 from uuid import UUID, uuid4
@@ -23,7 +24,7 @@ import pytest
 from pydantic import AliasPath, BaseModel, ConfigDict, Field
 from tests.support.values.generated_values import Page, described
 from tests.support.values.value_routes import argument, json_argument, result, signal, step, task_of
-from typing_extensions import TypeAliasType, TypedDict
+from typing_extensions import TypedDict
 
 from raftq import App, ArgumentChangedWarning, InvalidArguments, InvalidTask, UnreadableResult
 from raftq.app.serialization.serializer import MsgpackSerializer

@@ -265,7 +265,7 @@ def test_inner_handler_of_a_branch_keeps_the_failure_around_it(testing, declare,
     async def undo():
         try:
             await in_branch(calls.astep(current(), "refund"))
-        except (Down, ExceptionGroup):
+        except Down, ExceptionGroup:
             raise RetryLater from None
 
     @declare

@@ -1,8 +1,5 @@
-"""Reading the stack of another thread is safe, and leaves the garbage collector as it was."""
+"""Reading the stack of another thread is safe."""
 
-import gc
-import os
-import signal
 import subprocess
 import sys
 import threading
@@ -10,8 +7,7 @@ import time
 
 import pytest
 
-from raftq.client.frame_internals import garbage_collection_paused
-from raftq.client.interrupts import interrupt_thread, thread_traceback
+from raftq.client.interrupts import interrupt_thread
 
 PROGRAM = """
 import gc, queue, threading
@@ -64,38 +60,6 @@ for allocations in range(1, 30):
 def test_thread_that_returns_during_a_collection_does_not_crash_the_process(inspection):
     command = [sys.executable, "-X", "faulthandler", "-c", PROGRAM.format(inspection=inspection)]
     subprocess.run(command, check=True, timeout=60)
-
-
-@pytest.mark.parametrize("is_enabled", [False, True])
-def test_inspection_restores_the_garbage_collector(is_enabled):
-    try:
-        (gc.enable if is_enabled else gc.disable)()
-        assert __file__ in thread_traceback(threading.get_ident())
-        assert gc.isenabled() == is_enabled
-    finally:
-        gc.enable()
-
-
-def test_child_that_is_forked_during_an_inspection_collects_garbage_and_can_inspect():
-    pids = []
-
-    def fork():
-        if pid := os.fork():
-            pids.append(pid)
-            return
-        try:
-            signal.signal(signal.SIGALRM, signal.SIG_DFL)
-            signal.alarm(30)
-            thread_traceback(threading.get_ident())
-            os._exit(0 if gc.isenabled() else 1)
-        finally:
-            os._exit(2)
-
-    with garbage_collection_paused():
-        thread = threading.Thread(target=fork)
-        thread.start()
-        thread.join()
-    assert os.waitpid(pids[0], 0)[1] == 0
 
 
 def test_an_interrupt_raises_its_exception_in_the_other_thread():

@@ -130,5 +130,5 @@ def test_no_option_value_causes_an_internal_error(client, value):
                 call(**{keyword: value})
             except InvalidRequest as error:
                 assert not re.search(r"\$|\^|regex", error.message)
-            except (KeyTaken, Conflict, UnknownTask):
+            except KeyTaken, Conflict, UnknownTask:
                 pass

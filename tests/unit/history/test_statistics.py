@@ -178,7 +178,7 @@ def test_groups_add_up_to_what_one_history_of_all_attempts_returns(history, monk
     call = SortedStatisticsCall(sort=sort, reverse=random.random() < 0.5, compare=True)
     # The second group has not reached the minute that has just begun for the others.
     clocks = [NOW_MS, NOW_MS - 6_000, NOW_MS, NOW_MS]
-    found = merged(map(reader, map(history, parts), clocks), call)
+    found = merged(map(reader, map(history, parts), clocks, strict=False), call)
     assert found == ask(history([row for rows in parts for row in rows]), call)
     assert found.has_more and found.previous.is_covered
 

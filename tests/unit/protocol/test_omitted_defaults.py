@@ -27,8 +27,6 @@ def test_a_rate_is_encoded_as_it_was_received(fields):
 
 
 def test_an_unshared_default_is_omitted_and_an_equal_number_is_kept():
-    """Only Python 3.15 uses this default, but a change of msgspec must fail on every version."""
-
     class Period(Struct, omit_defaults=True):
         per_ms: int = options._Unshared.SECOND_MS
 

@@ -135,7 +135,7 @@ def test_backlog_that_does_not_keep_growing_gets_no_note(changes):
 def test_noise_around_a_steady_backlog_gets_no_note():
     random = Random(1)
     sizes = [0, *(random.randrange(200, 400) for _ in range(600))]
-    assert not any(LimitedQueue().run(map(int.__sub__, sizes[1:], sizes)))
+    assert not any(LimitedQueue().run(map(int.__sub__, sizes[1:], sizes, strict=False)))
 
 
 def test_burst_that_is_parked_slowly_gets_no_note():

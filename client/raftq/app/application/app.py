@@ -176,7 +176,7 @@ class App(Declarations):
                 hook.attach(self)
 
     @property
-    def _owner(self) -> "App":
+    def _owner(self) -> App:
         return self
 
     @property

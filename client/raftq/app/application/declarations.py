@@ -165,10 +165,10 @@ class Declarations:
     @overload
     def task(
         self, function: None = None, /, **options: Unpack[DeclarationOptions]
-    ) -> "TaskDecorator": ...
+    ) -> TaskDecorator: ...
     def task(
         self, function: Callable[..., Any] | None = None, /, **options: Any
-    ) -> "Task[..., Any] | TaskDecorator":
+    ) -> Task[..., Any] | TaskDecorator:
         """Register a function as a task.
 
         Calling the task runs it locally. Call `enqueue` to run it on a worker. Arguments and
@@ -269,7 +269,7 @@ class Declarations:
         dropped_patches: Iterable[str] = (),
         version: int = 1,
         **options: Unpack[DeclarationOptions],
-    ) -> "TaskDecorator": ...
+    ) -> TaskDecorator: ...
     def durable(
         self,
         function: Callable[..., Any] | None = None,
@@ -280,7 +280,7 @@ class Declarations:
         dropped_patches: Iterable[str] = (),
         version: int = 1,
         **options: Any,
-    ) -> "Task[..., Any] | TaskDecorator":
+    ) -> Task[..., Any] | TaskDecorator:
         """Register a function as a task whose durable steps follow strict rules.
 
         The function's code outside of steps must do the same in every run. A replay that skips a
@@ -329,7 +329,7 @@ class Declarations:
 
     def batch(
         self, *, size: int = 100, wait: Duration = "200ms", **options: Unpack[DeclarationOptions]
-    ) -> "BatchDecorator":
+    ) -> BatchDecorator:
         """Register a function of a list as a task that is enqueued one item at a time.
 
         The function returns one result per item in the same order, or None if it has no results.

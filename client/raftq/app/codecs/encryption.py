@@ -61,7 +61,7 @@ class Key:
 
         try:
             return self._cipher.decrypt(stored[_HEADER_BYTES:], [stored[:_HEADER_BYTES]])
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise UndecodableValue(
                 f"a value was changed after it was encrypted with key {self.id.hex()}; restore it "
                 f"from a backup, but note that {RESTORE_EFFECT}"

@@ -44,14 +44,14 @@ def peek_exception(task: Any) -> BaseException | None:
     return cast("BaseException | None", task._exception)
 
 
-def group_parent(task: "asyncio.Task[Any]") -> "asyncio.Task[Any] | None":
+def group_parent(task: asyncio.Task[Any]) -> asyncio.Task[Any] | None:
     """Return the task that has entered the TaskGroup of `task`, if it is in one."""
     owners = [getattr(callback, "__self__", None) for callback, _ in done_callbacks(task)]
     groups: list[Any] = [owner for owner in owners if isinstance(owner, asyncio.TaskGroup)]
     return groups[0]._parent_task if groups else None
 
 
-def waiting_frames(task: "asyncio.Task[Any]") -> Iterator[FrameType]:
+def waiting_frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
     """Yield the frames of a task's nested coroutines. `get_stack` has only the outermost one."""
     awaiting: object = task.get_coro()
     while inspect.iscoroutine(awaiting) and awaiting.cr_frame:

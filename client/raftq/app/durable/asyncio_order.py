@@ -81,7 +81,7 @@ class _OrderedSet(set[Any]):
 
 
 class _Completions:
-    """Takes one item from each iterator in turn. Python 3.13 adds their async iteration."""
+    """Takes one item from each iterator in turn. They also support async iteration."""
 
     def __init__(self, sources: Iterable[Any]) -> None:
         self._sources: Final = iter(sources)

@@ -152,7 +152,7 @@ def _unordered_calls(outlines: Sequence[Raw]) -> list[_Call]:
 def _unordered(stored: Raw) -> bytes:
     try:
         return _sorted_encoding(msgspec.msgpack.decode(stored))
-    except (msgspec.DecodeError, TypeError, RecursionError):
+    except msgspec.DecodeError, TypeError, RecursionError:
         return bytes(stored)  # For example, the keys of a map are maps.
 
 

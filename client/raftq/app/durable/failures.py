@@ -105,7 +105,7 @@ class StepFailure:
     state: FailureState
     number: int = 0
     """How many failures the task had received before this one."""
-    task: "asyncio.Task[Any] | None" = None
+    task: asyncio.Task[Any] | None = None
 
     @property
     def is_cancellation(self) -> bool:
@@ -251,7 +251,7 @@ class _ExceptionContexts:
         self.thrown: Final[list[Thrown]] = []
         """Those of the whole run, in order. A handler may have caught them instead of a failure."""
 
-    def watch(self, task: "asyncio.Task[Any]") -> None:
+    def watch(self, task: asyncio.Task[Any]) -> None:
         if task not in self._watched:
             self._watched.add(task)
             # This callback must precede the one that wakes a coroutine which awaits the task.
@@ -263,7 +263,7 @@ class _ExceptionContexts:
             for callback, context in earlier:
                 task.add_done_callback(callback, context=context)
 
-    def _keep(self, parent: "asyncio.Task[Any] | None", task: Any) -> None:
+    def _keep(self, parent: asyncio.Task[Any] | None, task: Any) -> None:
         if (error := asyncio_internals.peek_exception(task)) is not None:
             frames = [] if parent is None else list(asyncio_internals.waiting_frames(parent))
             self.thrown.append(Thrown(error, error.__context__, frames))
@@ -473,7 +473,6 @@ class _Search:
         depths = _TracebackDepths(error)
         newest_first = list(reversed(received))
         if depths.has_timeout_exit():
-            # Before Python 3.11.3, this TimeoutError has no `__cause__`.
             cancellations = [failure.error for failure in newest_first if failure.is_cancellation]
             cause = depths.deepest(context, *cancellations)
             return cause if isinstance(cause, asyncio.CancelledError) else asyncio.CancelledError()

@@ -39,7 +39,7 @@ class DurableRun(LeasedRun, Protocol):
     _feed_position: int
     _is_check: bool
     _is_final: bool
-    _journal: "StepJournal | None"
+    _journal: StepJournal | None
 
     def _note_lost_data(self, notice: str) -> None: ...
 

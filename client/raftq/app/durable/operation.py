@@ -19,7 +19,7 @@ class DurableOperation(Struct, eq=False):
     note: Note
     token: int
     """The fencing token of the run that called it, comparable within one task or Raft group."""
-    outer: "DurableOperation | None"
+    outer: DurableOperation | None
     """The step whose function called it."""
     record: StepRecord | None
     """Its recorded outcome, or None if it is new."""
@@ -35,7 +35,7 @@ class DurableOperation(Struct, eq=False):
     """What it suspends the task for."""
     signal_type: str = ""
     """A description of the value that the wait expects."""
-    task: "asyncio.Task[Any] | None" = None
+    task: asyncio.Task[Any] | None = None
     """The asyncio task that awaits it, or None for a blocking call."""
     has_ended_at_rest: bool = False
     """If it was cancelled, whether a timer or I/O did that, rather than another outcome."""
@@ -51,7 +51,7 @@ class DurableOperation(Struct, eq=False):
     """For a new operation, the records of lower versions that lay ahead when it was called."""
     sent_signals: dict[object, int] = {}
     """Counts the signals that this call of its function has sent, for their idempotency keys."""
-    settle: "Callable[[DurableOperation], Awaitable[None]] | None" = None
+    settle: Callable[[DurableOperation], Awaitable[None]] | None = None
     """For a new transaction, what must happen before its interruption reaches the task."""
 
     @property

@@ -56,7 +56,7 @@ class SleepRaces:
         self._open[task] = sleep
         try:
             yield
-        except (asyncio.CancelledError, Suspended):
+        except asyncio.CancelledError, Suspended:
             is_stopped = state.stop or state.fatal or state.has_failed
             has_raced = sleep.has_lost or (sleep.is_overdue and not sleep.has_other_failed)
             if has_raced and not (is_stopped or self._attempt.is_interrupted):

@@ -245,7 +245,7 @@ class _Timeout:
         self._cancelled: asyncio.Task[object] | None = None
         self._earlier_cancellations = 0
 
-    def __enter__(self) -> "_Timeout":
+    def __enter__(self) -> _Timeout:
         return self
 
     def start(self) -> None:
@@ -255,7 +255,7 @@ class _Timeout:
             self._earlier_cancellations = task.cancelling()
             self._timer = task.get_loop().call_later(self._seconds, self._expire, task)
 
-    def _expire(self, task: "asyncio.Task[object]") -> None:
+    def _expire(self, task: asyncio.Task[object]) -> None:
         self._cancelled = task
         task.cancel()
 

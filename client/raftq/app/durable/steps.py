@@ -103,7 +103,7 @@ class StepRunner:
     """
 
     __wrapped__: Callable[..., object]
-    prepare: Callable[["StepCall"], tuple[rules.Perform, rules.Settle]]
+    prepare: Callable[[StepCall], tuple[rules.Perform, rules.Settle]]
 
     def __call__(self, *_args: object, **_kwargs: object) -> NoReturn:
         raise InvalidStep(

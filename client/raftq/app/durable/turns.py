@@ -105,7 +105,7 @@ class _Ticket(Struct, eq=False):
     """The count of its asyncio task's cancellations at the call."""
     is_cancelled_by_outcome: bool = False
     turn: Turn | None = None
-    granted: "asyncio.Future[None] | None" = None
+    granted: asyncio.Future[None] | None = None
     order: tuple[int, int] | None = None
     """Its place among the outcomes that have yet to return."""
     is_postponed: bool = False
@@ -176,7 +176,7 @@ class Turns:
         self._stalls.note_call(operation)
         self._is_at_rest = self._is_stalled = self.has_timed_out = False
 
-    def raise_if_spinning(self, done: Iterable["asyncio.Future[Any]"]) -> None:
+    def raise_if_spinning(self, done: Iterable[asyncio.Future[Any]]) -> None:
         """Raise `Suspended` if `asyncio.wait` returns suspended tasks twice in a stopped run.
 
         `asyncio.wait` does not raise the exceptions of the `done` tasks, so a loop around it could

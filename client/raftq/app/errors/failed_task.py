@@ -30,7 +30,7 @@ class FailedTask:
         return f"task {self.task_id} is {self.state}{': ' if what else ''}{what}"
 
     @classmethod
-    def of(cls, status: TaskStatus) -> "FailedTask":
+    def of(cls, status: TaskStatus) -> FailedTask:
         error = failure_of(status, known=())
         remote = error.remote_type, error.remote_message, error.remote_traceback
         return cls(error.task_id, error.state, error.began_with, *remote)

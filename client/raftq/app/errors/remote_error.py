@@ -44,11 +44,11 @@ class RemoteError:
     traceback: str = ""
 
     @classmethod
-    def of(cls, error: BaseException) -> "RemoteError":
+    def of(cls, error: BaseException) -> RemoteError:
         shown, message = headline(error)
         return cls(type_name(type(shown)), message, _traceback_of(error))
 
-    def masked(self, mask: Callable[[str], str]) -> "RemoteError":
+    def masked(self, mask: Callable[[str], str]) -> RemoteError:
         """Return this error with `mask` applied to its message and its traceback.
 
         The headline of the traceback is kept, because `parse` needs it.
@@ -69,7 +69,7 @@ class RemoteError:
         return head.encode(errors="replace").decode()
 
     @classmethod
-    def parse(cls, text: str) -> "RemoteError":
+    def parse(cls, text: str) -> RemoteError:
         """Parse a stored error text. Every string is accepted."""
         head, *frames = _SEPARATOR.split(text, maxsplit=1)
         match = _HEAD.match(head)

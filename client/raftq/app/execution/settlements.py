@@ -110,7 +110,7 @@ def call_failed_hooks(
         try:
             if inspect.isawaitable(result := variables.run(hook.failed, failure)):
                 variables.run(complete, _awaited(result))
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             _log.exception("hook_failed", extra={"task_id": str(task_id), "task_name": name})
 
 

@@ -1,11 +1,9 @@
 """Adapter that reads the frames of other threads and of suspended coroutines.
 
-No public function does that: `Task.get_stack` stops at the outermost coroutine. Callers pause the
-garbage collector; see `raftq.client.frame_internals`.
+No public function does that: `Task.get_stack` stops at the outermost coroutine.
 """
 
 import asyncio
-import contextvars
 import gc
 import sys
 import traceback
@@ -21,13 +19,6 @@ class SourceLine(NamedTuple):
     path: str
     number: int
     function: str
-
-
-def variables_of(task: "asyncio.Task[Any]") -> contextvars.Context:
-    if sys.version_info >= (3, 12):
-        return task.get_context()
-    referred = (x for x in gc.get_referents(task) if isinstance(x, contextvars.Context))
-    return next(referred, contextvars.Context())
 
 
 def thread_lines(thread_id: int) -> list[SourceLine]:

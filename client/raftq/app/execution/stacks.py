@@ -21,11 +21,9 @@ from raftq.app.execution.stack_internals import (
     SourceLine,
     awaiting_lines,
     thread_lines,
-    variables_of,
 )
 from raftq.app.jobs.run_control import current_run
 from raftq.app.jobs.thread_contexts import thread_contexts
-from raftq.client.frame_internals import garbage_collection_paused
 from raftq.presentation.tracebacks import library_of
 from raftq.protocol.stacks import STEPS_MAX
 
@@ -66,9 +64,8 @@ def sample_attempts(tokens: Container[int], loop: TaskLoop | None = None) -> dic
     for variables, read_strand in _strand_readers(loop):
         context = variables.get(current_run)
         if isinstance(context, Context) and any(token in tokens for token in _tokens(context)):
-            with garbage_collection_paused():  # A collection here can crash Python 3.11.
-                _, strands = attempts.setdefault(context.token, (context, []))
-                strands.append(read_strand())
+            _, strands = attempts.setdefault(context.token, (context, []))
+            strands.append(read_strand())
     samples: dict[int, StackSample] = {}
     for context, strands in attempts.values():
         if sample := _sample(context, strands):
@@ -80,8 +77,7 @@ def sample_attempts(tokens: Container[int], loop: TaskLoop | None = None) -> dic
 
 def coroutine_traceback(coroutine: object) -> str:
     """Return a traceback of where a coroutine is suspended, down to the innermost one."""
-    with garbage_collection_paused():
-        lines = tuple(awaiting_lines(coroutine))
+    lines = tuple(awaiting_lines(coroutine))
     return "Traceback (most recent call last):\n" + _formatted(lines)
 
 
@@ -97,7 +93,7 @@ def _strand_readers(
         yield variables, partial(_thread_strand, thread_id, variables)
     if loop is not None:
         for task in asyncio.all_tasks(loop.loop):
-            yield variables_of(task), partial(_task_strand, task, loop)
+            yield task.get_context(), partial(_task_strand, task, loop)
 
 
 def _thread_strand(thread_id: int, variables: contextvars.Context) -> _Strand:
@@ -106,7 +102,7 @@ def _thread_strand(thread_id: int, variables: contextvars.Context) -> _Strand:
     return _Strand(thread_id, _without_runners(lines) if is_same_call else (), is_running=True)
 
 
-def _task_strand(task: "asyncio.Task[Any]", loop: TaskLoop) -> _Strand:
+def _task_strand(task: asyncio.Task[Any], loop: TaskLoop) -> _Strand:
     """Read a task's stack from the loop's thread if it is running, or else from its `await`s."""
     if asyncio.current_task(loop.loop) is task:
         lines = thread_lines(loop.thread_id)

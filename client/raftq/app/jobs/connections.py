@@ -106,7 +106,7 @@ class Connections:
                     self.leave()
                 shared.close_if_unused()
 
-    def _new_blocking(self) -> "_SharedClient":
+    def _new_blocking(self) -> _SharedClient:
         made = _SharedClient(Client._over(self._new_client()))
         shared = self._shared.setdefault(_ALL, made)
         if shared is not made:  # Another thread or a signal handler won the race.

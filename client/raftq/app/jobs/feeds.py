@@ -73,7 +73,7 @@ class FeedItem:
     is_replacement: bool = False
     cursor: str = field(default="", compare=False, repr=False)
 
-    def discards(self, item: "FeedItem") -> bool:
+    def discards(self, item: FeedItem) -> bool:
         """Return whether this is a retry marker that withdraws an earlier item.
 
         Example:

@@ -18,7 +18,7 @@ from raftq.common.started_programs import Program
 
 Call: TypeAlias = tuple[Callable[..., object], Sequence[object], Mapping[str, object]]
 """A function with its arguments."""
-running_calls: Final[set["HelperCall"]] = set()
+running_calls: Final[set[HelperCall]] = set()
 after_fork(running_calls.clear)
 
 
@@ -31,7 +31,7 @@ def _call_function(work: Call) -> object:
 CALLERS: Final = (_call_function.__code__,)
 
 
-def calls_of(control: RunControl) -> list["HelperCall"]:
+def calls_of(control: RunControl) -> list[HelperCall]:
     """Return the calls that are running for an attempt."""
     return [call for call in running_calls.copy() if call.owner and call.owner._control is control]
 

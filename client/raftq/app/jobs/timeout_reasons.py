@@ -42,7 +42,7 @@ class Situation(NamedTuple):
     reasons: tuple[Reason, ...] = ()
 
     @classmethod
-    def of(cls, status: TaskStatus) -> "Situation":
+    def of(cls, status: TaskStatus) -> Situation:
         """Include the one reason that a status contains, in case the cluster is not asked."""
         is_queued = status.state in (TaskState.SCHEDULED, TaskState.READY) and status.wait is None
         if not (is_queued and (problem := from_progress(status.progress))):

@@ -104,7 +104,7 @@ class OutcomeWaiter:
                 raise problem or self.timeout_error()
         return []
 
-    async def _next_replies(self, client: AsyncClient) -> "list[tuple[bytes, _Answer]]":
+    async def _next_replies(self, client: AsyncClient) -> list[tuple[bytes, _Answer]]:
         """Fill the window with polls and return the first replies."""
         if not self._polls and len(self._next) == 1:
             # Poll inline: an asyncio task would cost 8 of the client's 83 us per round trip. The id
@@ -138,7 +138,7 @@ class OutcomeWaiter:
             self._polls[poll_task] = task_id
             poll_task.add_done_callback(self._on_reply)
 
-    def _on_reply(self, poll_task: "asyncio.Task[_Answer]") -> None:
+    def _on_reply(self, poll_task: asyncio.Task[_Answer]) -> None:
         # A callback is O(1), whereas `asyncio.wait` would scan the whole window for each reply.
         if poll_task in self._polls:
             self._answered.append(poll_task)
@@ -168,7 +168,7 @@ class OutcomeWaiter:
             await self._explain(client)
         return None
 
-    async def _poll(self, client: AsyncClient, task_id: bytes, wait: float) -> "_Answer":
+    async def _poll(self, client: AsyncClient, task_id: bytes, wait: float) -> _Answer:
         """Call `_ask`, and pause if it failed or returned early without an outcome."""
         sent_at = monotonic()
         answer = await self._ask(client, task_id, wait)
@@ -177,7 +177,7 @@ class OutcomeWaiter:
             await asyncio.sleep(time_left(self._deadline, PAUSE_SECONDS))
         return answer
 
-    async def _ask(self, client: AsyncClient, task_id: bytes, wait: float) -> "_Answer":
+    async def _ask(self, client: AsyncClient, task_id: bytes, wait: float) -> _Answer:
         """Return the task's outcome, None if it is unfinished, or the error if the poll failed."""
         wait_ends_at = monotonic() + wait
         while True:

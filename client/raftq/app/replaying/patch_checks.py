@@ -54,7 +54,7 @@ def undeclared_in_modules(tasks: Collection[Task[..., Any]]) -> set[str]:
 def _names_in_source(owner: Any) -> set[str]:
     try:
         tree = ast.parse(textwrap.dedent(inspect.getsource(owner)))
-    except (OSError, TypeError, SyntaxError):  # It has no source, or none that stands alone.
+    except OSError, TypeError, SyntaxError:  # It has no source, or none that stands alone.
         return set()
     names: set[str] = set()
     for node in ast.walk(tree):

@@ -3,6 +3,7 @@
 import dataclasses
 import inspect
 import sys
+from annotationlib import Format
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
@@ -20,19 +21,15 @@ _OPEN: Final = (Any, object, dict, *COLLECTIONS, *MAPPINGS)
 def signature_of(function: Callable[..., object], follow_wrapped: bool = True) -> inspect.Signature:
     """Return a function's signature, even if its annotations cannot be evaluated yet.
 
-    From Python 3.14 on, `inspect.signature` evaluates annotations, which may name classes that are
-    defined later. They are then returned as strings, as with `from __future__ import annotations`.
+    `inspect.signature` evaluates annotations, which may name classes that are defined later. They
+    are then returned as strings, as with `from __future__ import annotations`.
     """
     try:
         return inspect.signature(function, follow_wrapped=follow_wrapped)
     except Exception:
-        if sys.version_info >= (3, 14):
-            from annotationlib import Format
-
-            return inspect.signature(
-                function, follow_wrapped=follow_wrapped, annotation_format=Format.STRING
-            )
-        raise
+        return inspect.signature(
+            function, follow_wrapped=follow_wrapped, annotation_format=Format.STRING
+        )
 
 
 def is_open(annotation: Any, around: tuple[Any, ...] = ()) -> bool:

@@ -43,7 +43,7 @@ class Part(NamedTuple):
     is_recomputed: bool = False
     """Whether an enclosing class may assign a new value each time that it is constructed."""
 
-    def inner(self, step: str, given: object, read: object, slot: Slot) -> "Part":
+    def inner(self, step: str, given: object, read: object, slot: Slot) -> Part:
         return Part(self.place + step, given, read, slot, self.is_recomputed)
 
 

@@ -66,7 +66,7 @@ def dump_pydantic(model: Any, form: ModelForm) -> Raw:
     except ValueError as error:
         try:  # A field of any type can hold a numpy scalar. Before 2.11, this option is unknown.
             dumped = model.model_dump(**_DUMP_OPTIONS, fallback=_plain_number)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise error from None
     return Raw(encode_marked(_marked(slot_of(model.__class__), model, dumped, form)))
 
@@ -469,7 +469,7 @@ def _get(data: Any, path: KeyPath) -> object:
             if not issubclass(data.__class__, (dict, list)):
                 return MISSING
             data = data[step]
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         return MISSING
     return data
 

@@ -86,7 +86,7 @@ class ValueChange(NamedTuple):
     read: object
     damage: Damage = Damage.CHANGED
 
-    def without_keys(self) -> "ValueChange":
+    def without_keys(self) -> ValueChange:
         """Return this change without the dict keys in its place, which may be confidential."""
         return self._replace(place=re.sub(r"(?s)\[.*\]", "[…]", self.place))
 

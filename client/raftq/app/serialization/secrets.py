@@ -59,7 +59,7 @@ class SecretMask:
         self._secrets = set(_strings(values, set())) - {""}
 
     @classmethod
-    def union(cls, masks: Iterable["SecretMask"]) -> "SecretMask":
+    def union(cls, masks: Iterable[SecretMask]) -> SecretMask:
         """Return a mask for the secrets of several calls."""
         return cls([secret for mask in masks for secret in mask._secrets])
 

@@ -260,7 +260,7 @@ def json_decoder(serializer: Serializer, annotation: Any) -> Callable[[object], 
             return part
         try:
             return serializer.decoder(kind)(serializer.encode(part))
-        except (ValueError, msgspec.DecodeError):  # Not a ValueError in older msgspec.
+        except ValueError, msgspec.DecodeError:  # Not a ValueError in older msgspec.
             if not is_standard(kind):
                 raise
             # The items of a collection may be in their JSON form too, for example integer keys.

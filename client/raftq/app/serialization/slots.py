@@ -162,7 +162,7 @@ class Slot:
         self._items: dict[int, Slot] = {}
         self._fields: dict[Any, list[tuple[StoredField, Slot]]] = {}
 
-    def item(self, index: int) -> "Slot":
+    def item(self, index: int) -> Slot:
         """Return the slot of an item of an array."""
         index = min(index, self._positions)  # Items beyond the longest tuple share one slot.
         if index not in self._items:
@@ -190,17 +190,17 @@ class Slot:
                 yield from (field.annotation for field in fields[index : index + 1])
 
     @cached_property
-    def entry(self) -> "Slot":
+    def entry(self) -> Slot:
         """The slot of a value of a mapping."""
         mappings = [kind for kind in self._containers if issubclass(class_of(kind), Mapping)]
         return self._below((*get_args(mapping), Any, Any)[1] for mapping in mappings)
 
-    def _below(self, annotations: Iterable[Any]) -> "Slot":
+    def _below(self, annotations: Iterable[Any]) -> Slot:
         if self.classes == [Any]:
             return self
         return Slot(*annotations, *([Any] if self.is_open else []), owner=self.owner)
 
-    def fields(self, kind: Any) -> list[tuple[StoredField, "Slot"]]:
+    def fields(self, kind: Any) -> list[tuple[StoredField, Slot]]:
         """Return the fields of a record class with their slots."""
         if kind not in self._fields:
             owner = kind if is_pydantic_model(kind) else self.owner
@@ -261,14 +261,14 @@ class Slot:
         return ignored, sum(names.isdisjoint(keys) for names in aliases)
 
     @cached_property
-    def roots(self) -> dict[Any, "Slot"]:
+    def roots(self) -> dict[Any, Slot]:
         """The slot of the value that each `RootModel` of this slot wraps."""
         return {
             kind: self.fields(kind)[0][1] for kind in self._record_classes if is_root_model(kind)
         }
 
     @cached_property
-    def reachable(self) -> list["Slot"]:
+    def reachable(self) -> list[Slot]:
         """This slot and the distinct slots at any depth below it."""
         slots: list[Slot] = [self]
         seen = set[object]()
@@ -316,7 +316,7 @@ class Slot:
             for field, _ in slot.fields(class_of(record))
         )
 
-    def map_parts(self, value: Any, convert: Callable[["Slot", Any], object]) -> object:
+    def map_parts(self, value: Any, convert: Callable[[Slot, Any], object]) -> object:
         """Convert the direct parts of a container or a record. Return `value` if none changes."""
         kind: type[Any] = value.__class__
         if isinstance(value, Mapping):
@@ -340,12 +340,12 @@ class Slot:
             return tuple(new_items) if kind is tuple else new_items
         return value
 
-    def unwrapped(self) -> "Slot":
+    def unwrapped(self) -> Slot:
         """Return the slot of plain data that is given for a `RootModel`, or else this slot."""
         root = None if self.is_union else next(iter(self.roots.values()), None)
         return self if root is None else root.unwrapped()
 
-    def entry_slots(self, entries: Mapping[Any, Any]) -> tuple[dict[object, "Slot"], "Slot"]:
+    def entry_slots(self, entries: Mapping[Any, Any]) -> tuple[dict[object, Slot], Slot]:
         """Return the slots of a map's values by key, and the slot for all other keys."""
         slot = self.unwrapped()
         matching_class = slot.record_for(entries)

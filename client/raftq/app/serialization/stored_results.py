@@ -358,7 +358,7 @@ def _evaluated_annotation(function: Any) -> Any:
     """Return a function's awaited return type, without evaluating its parameters' annotations."""
     try:
         annotation = getattr(function, "__annotations__", {}).get("return", Any)
-    except NameError:  # From Python 3.14 on, this evaluates the parameters' annotations too.
+    except NameError:  # This evaluates the parameters' annotations too.
         annotation = signature_of(function).return_annotation
     if annotation is inspect.Signature.empty:
         return Any

@@ -84,7 +84,7 @@ def has_hints(stored: bytes) -> bool:
         return False
     try:  # The same bytes can also occur inside a number or a binary value.
         return len(msgspec.msgpack.encode(msgspec.msgpack.decode(stored))) < len(stored)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return False  # The caller's own decoder reports invalid bytes.
 
 

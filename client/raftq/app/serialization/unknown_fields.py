@@ -36,7 +36,7 @@ def unknown_places(slot: Slot, stored: bytes, parts_max: int | None = None) -> l
     """Return places such as ".items[…].discount", from the `parts_max` outermost parts."""
     try:
         parts: list[tuple[Slot, Any, str]] = [(slot, _decode(stored), "")]
-    except (DecodeError, TypeError, RecursionError):  # For example, the keys of a map are maps.
+    except DecodeError, TypeError, RecursionError:  # For example, the keys of a map are maps.
         return []
     places: dict[str, None] = {}
     for outer, part, place in islice(parts, parts_max):  # The list grows during the loop.

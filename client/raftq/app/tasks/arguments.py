@@ -62,7 +62,7 @@ class CallArguments(msgspec.Struct, frozen=True):
     skipped: int = 0
     """The number of leading arguments that are not known yet, such as a parent's result."""
 
-    def at(self, offset: int) -> "CallArguments":
+    def at(self, offset: int) -> CallArguments:
         """Return this call with `args` starting at the parameter with the index `offset`."""
         return CallArguments(self.args, self.kwargs, offset)
 

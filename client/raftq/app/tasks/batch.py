@@ -55,7 +55,7 @@ class Batching:
     wait_ms: int
 
     @classmethod
-    def of(cls, size: int, wait: Duration) -> "Batching":
+    def of(cls, size: int, wait: Duration) -> Batching:
         """Validate the arguments of `App.batch`, or raise InvalidTask."""
         try:
             wait_ms = read_option("wait", wait, milliseconds)

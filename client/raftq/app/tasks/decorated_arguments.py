@@ -232,7 +232,7 @@ class _ShiftedArguments(_WrapperArguments):
         # If the chosen offset has failed, this raises its error.
         best = decoded.get(chosen) or super().decode(call.at(chosen), is_json, edited)
         readings = zip(best[0], *(args for args, _ in decoded.values()), strict=True)
-        return [*map(self._unconverted, call.args, readings)], best[1]
+        return [*map(self._unconverted, call.args, readings, strict=False)], best[1]
 
     def secret_places(self, call: CallArguments) -> list[int | str]:
         if not self.secret_names:

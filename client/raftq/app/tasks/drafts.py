@@ -64,8 +64,8 @@ class EnqueueHook(Protocol):
 class DraftSender(Protocol):
     """The part of `Placement` that a draft needs."""
 
-    def send(self, access: Connections, draft: "Draft[R]") -> Job[R]: ...
-    def asend(self, client: AsyncClient, draft: "Draft[R]") -> Awaitable[Job[R]]: ...
+    def send(self, access: Connections, draft: Draft[R]) -> Job[R]: ...
+    def asend(self, client: AsyncClient, draft: Draft[R]) -> Awaitable[Job[R]]: ...
 
 
 class Producer(JobOwner, Protocol):
@@ -98,7 +98,7 @@ class Draft(Generic[R_co]):
     """Whether it is a spread task that starts so late that it should wait in the home group."""
     _is_callback = False
     """Whether `on_success` or `on_failure` has added it, so that its workflow does not await it."""
-    _callback: "Draft[Any] | None" = None
+    _callback: Draft[Any] | None = None
     """For the internal task of `on_failure`, the call that it carries with a random id."""
     _fixed_options: TaskOptions | None = None
     """`Policy.fixed`. An outline distinguishes options with only default values from none."""
@@ -142,7 +142,7 @@ class Draft(Generic[R_co]):
                 self._claim = None
             self._is_movable = False
 
-    def _with_options(self, options: TaskOptions) -> "Draft[R_co]":
+    def _with_options(self, options: TaskOptions) -> Draft[R_co]:
         """Return the same call with different protocol options."""
         self._place(group=None)
         new_task = structs.replace(self._new_task, options=options)
@@ -255,7 +255,7 @@ class Draft(Generic[R_co]):
         except Exception:  # An argument's defaults cannot be removed, so use the full outline.
             return self._outline()
 
-    def _plan(self) -> "DraftBatch[Job[R_co]]":
+    def _plan(self) -> DraftBatch[Job[R_co]]:
         return DraftBatch([self], lambda made: self._job(made.get(self._new_task.id)))
 
 

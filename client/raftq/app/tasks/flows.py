@@ -43,7 +43,7 @@ class FlowProducer(Producer, Protocol):
     @property
     def _placement(self) -> Placement: ...
     @property
-    def _builtin_tasks(self) -> Mapping[str, "TaskSource[Any]"]: ...
+    def _builtin_tasks(self) -> Mapping[str, TaskSource[Any]]: ...
 
 
 class TaskSource(Placeable, Protocol[R_co]):
@@ -55,7 +55,7 @@ class TaskSource(Placeable, Protocol[R_co]):
     def task_name(self) -> str: ...
     @property
     def _has_new_id(self) -> bool: ...
-    def options(self, **options: Unpack[CallOptions]) -> "TaskSource[R_co]": ...
+    def options(self, **options: Unpack[CallOptions]) -> TaskSource[R_co]: ...
     def _make_draft(
         self, args: tuple[object, ...], kwargs: Mapping[str, object], chained: Chained | None
     ) -> Draft[R_co]: ...
@@ -145,7 +145,7 @@ class Flow(ABC, Generic[J_co]):
         return are_spread(self._sources())
 
     @abstractmethod
-    def _sources(self) -> "list[TaskSource[Any]]":
+    def _sources(self) -> list[TaskSource[Any]]:
         """Return each task of the workflow, with its options."""
 
     def _queues(self) -> list[str]:
@@ -153,10 +153,10 @@ class Flow(ABC, Generic[J_co]):
         return [source._policy.queue for source in self._sources()]
 
     @overload
-    def __or__(self, other: "Single[R]") -> "Chain[R]": ...
+    def __or__(self, other: Single[R]) -> Chain[R]: ...
     @overload
-    def __or__(self, other: "Group[Any]") -> "OpenChain": ...
-    def __or__(self, other: "Flow[Any]") -> "Chain[Any] | OpenChain":
+    def __or__(self, other: Group[Any]) -> OpenChain: ...
+    def __or__(self, other: Flow[Any]) -> Chain[Any] | OpenChain:
         parts: Sequence[Flow[Any]] = self._work if isinstance(self, Chain) else [self]
         return OpenChain(parts) | other
 
@@ -177,14 +177,14 @@ class Single(Flow[Job[R_co]]):
 
         return DraftBatch(built.drafts, job)
 
-    def on_success(self, step: "Signature[Any]") -> "Single[R_co]":
+    def on_success(self, step: Signature[Any]) -> Single[R_co]:
         """Return this workflow with a callback that receives its result as the first argument.
 
         The workflow's job still refers to the workflow's own last task, not to the callback.
         """
         return WithCallback(self, step, when_failed=False)
 
-    def on_failure(self, step: "Signature[Any]") -> "Single[R_co]":
+    def on_failure(self, step: Signature[Any]) -> Single[R_co]:
         """Return this workflow with a callback that receives a `FailedTask` if the workflow fails.
 
         A workflow fails when its last task is dead, cancelled or expired, whichever task caused it.
@@ -212,7 +212,7 @@ class Signature(Single[R_co]):
     def __repr__(self) -> str:
         return f"<signature {self._source.task_name!r}>"
 
-    def without_results(self) -> "Signature[R_co]":
+    def without_results(self) -> Signature[R_co]:
         """Return a copy of this signature that does not receive the preceding results."""
         return Signature(self._source, self._args, self._kwargs, takes_results=False)
 
@@ -339,8 +339,8 @@ class OpenChain:
     @overload
     def __or__(self, other: Single[R]) -> Chain[R]: ...
     @overload
-    def __or__(self, other: Flow[Any]) -> "Chain[Any] | OpenChain": ...
-    def __or__(self, other: Flow[Any]) -> "Chain[Any] | OpenChain":
+    def __or__(self, other: Flow[Any]) -> Chain[Any] | OpenChain: ...
+    def __or__(self, other: Flow[Any]) -> Chain[Any] | OpenChain:
         work = [*self._work, other]
         return OpenChain(work) if isinstance(other, Group) else Chain(work)
 

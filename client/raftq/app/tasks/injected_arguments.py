@@ -197,7 +197,7 @@ class InjectedArguments(Arguments):
         inner = signature_of(self._function)
         written = {name: param.annotation for name, param in inner.parameters.items()}
         written["return"] = inner.return_annotation
-        with suppress(NameError):  # From Python 3.14 on, reading them evaluates them.
+        with suppress(NameError):  # Reading them evaluates them.
             written |= self._function.__annotations__  # A decorator may have added some.
         hints: dict[str, Any] = {}
         for name, annotation in written.items():

@@ -96,7 +96,7 @@ def _chained_key(
         own = [x.name for x in parameters if x.kind not in (x.KEYWORD_ONLY, x.VAR_KEYWORD)]
     if not own or own[0] in (*names[1:], *call.kwargs):
         return key
-    is_shifted = bool(call.args) and any(map(str.__eq__, own, names))
+    is_shifted = bool(call.args) and any(map(str.__eq__, own, names, strict=False))
     try:
         aligned = _checked(function(*with_result, **call.kwargs))
         if is_shifted or aligned == key:
@@ -127,7 +127,7 @@ def is_template(
     """
     try:
         fields = set(parameters_in(key))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return False
     # A secret must not be filled in. `check_templates` rejects a unique key that needs one.
     if fields <= call.kwargs.keys() and (option == "unique_key" or fields.isdisjoint(secret)):

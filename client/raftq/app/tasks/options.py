@@ -79,7 +79,7 @@ class Debouncing:
     """None selects `Arguments.debounce_key`."""
 
     @classmethod
-    def of(cls, options: Mapping[str, Any], others: Sequence[str]) -> "Debouncing":
+    def of(cls, options: Mapping[str, Any], others: Sequence[str]) -> Debouncing:
         """Validate the options, given the names of the task's others, or raise InvalidRequest."""
         times = debounce_times({**dict.fromkeys(others, True), **options})
         key = options.get("debounce_key")
@@ -204,7 +204,7 @@ class Policy:
         """The limit key, if it does not depend on the arguments."""
         return cast("str | None", self.forwarded.get("limit_key"))
 
-    def with_options(self, options: Mapping[str, Any]) -> "Policy":
+    def with_options(self, options: Mapping[str, Any]) -> Policy:
         """Return a copy with `options` applied, or raise InvalidRequest."""
         if not options:
             return self
@@ -220,7 +220,7 @@ class Policy:
         debounce = {name: options[name] for name in DEBOUNCE_OPTIONS if name in options}
         return changed._with_debounce(debounce) if debounce or self.debouncing else changed
 
-    def _with_debounce(self, options: Mapping[str, Any]) -> "Policy":
+    def _with_debounce(self, options: Mapping[str, Any]) -> Policy:
         others = [*self.forwarded, *self.keys]
         values = {
             "delay": self.delay_ms,

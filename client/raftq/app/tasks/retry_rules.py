@@ -19,7 +19,7 @@ class RetryRules:
     """These exceptions are never retried, even if they match `retry_for`."""
 
     @classmethod
-    def of(cls, retry_for: Exceptions | None, fail_on: Exceptions) -> "RetryRules":
+    def of(cls, retry_for: Exceptions | None, fail_on: Exceptions) -> RetryRules:
         only = None if retry_for is None else _classes("retry_for", retry_for)
         return cls(only, _classes("fail_on", fail_on))
 

@@ -34,7 +34,7 @@ class EnqueuedCall:
     """The number of leading arguments that parent results have yet to fill in."""
 
     @classmethod
-    def _of(cls, queue: str, new: NewTask, invocation: Invocation) -> "EnqueuedCall":
+    def _of(cls, queue: str, new: NewTask, invocation: Invocation) -> EnqueuedCall:
         return cls(
             UUID(bytes=new.id),
             invocation.task,

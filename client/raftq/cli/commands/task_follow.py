@@ -54,7 +54,7 @@ async def follow(
                 break
     except UnknownTask as error:
         raise await explain_unknown(client, task_id, error) from None
-    except (asyncio.CancelledError, UnavailableError):
+    except asyncio.CancelledError, UnavailableError:
         output.notify(f"resume with --after {origin.cursor(position)}")
         raise
     if page.is_finished and page.state is not TaskState.DONE:

@@ -64,7 +64,7 @@ class NodeConnections:
                 connection = self._connections.get(address) or await self._open(address)
                 timeout_ms = int(self._seconds * 1_000)
                 return cast(ClusterStatus, await connection.call(ClusterCall(), timeout_ms))
-        except (RaftqError, TimeoutError):
+        except RaftqError, TimeoutError:
             return None
 
     async def _open(self, address: Address) -> Connection:
@@ -147,7 +147,7 @@ class TopView:
     sample: ClusterSample
     queues: list[QueueView]
     """The busiest queues come first."""
-    groups: "dict[int, TopView | str]" = field(default_factory=dict[int, "TopView | str"])
+    groups: dict[int, TopView | str] = field(default_factory=dict[int, "TopView | str"])
     """With several groups, each one's own view, or why it has none and is missing from `queues`."""
 
     @cached_property

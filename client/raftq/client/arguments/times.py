@@ -52,7 +52,7 @@ def seconds(duration: Duration) -> float:
     else:
         try:
             value = float(duration)
-        except (TypeError, ValueError, OverflowError):
+        except TypeError, ValueError, OverflowError:
             raise InvalidRequest(
                 f"invalid duration {duration!r}: expected seconds, a string such as '30s', or a "
                 "timedelta"

@@ -12,7 +12,7 @@ from raftq.client.transport.urls import FileToken, parse_url
 from raftq.protocol.result_keys import prefixed_name
 
 _CONNECT_SECONDS: Final = 3.0
-_clients: Final[dict[tuple[int, "ClusterUrl"], Client]] = {}
+_clients: Final[dict[tuple[int, ClusterUrl], Client]] = {}
 """By process id. A forked child keeps its parent's clients, because finalizing them would close
 connections that the parent uses."""
 

@@ -323,7 +323,7 @@ class GroupLeases:
         self._groups = wanted
 
     def _start(self, source: _Source, call: Coroutine[Any, Any, None]) -> None:
-        def on_done(task: "asyncio.Task[None]") -> None:
+        def on_done(task: asyncio.Task[None]) -> None:
             self._calls.discard(task)
             source.call, source.turn_ends_at, source.reserved = None, -math.inf, 0
             source.is_lingering = False

@@ -186,6 +186,6 @@ async def _send_impatiently(
         try:
             with resending():
                 tasks = await send(None)
-        except (UnavailableError, Conflict):
+        except UnavailableError, Conflict:
             raise unknown from None
     return [EnqueuedTask(task.id, task.state, True) for task in tasks]

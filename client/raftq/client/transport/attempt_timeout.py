@@ -58,7 +58,7 @@ class AttemptTimeouts:
 
     def track(
         self,
-        answer: "asyncio.Future[object]",
+        answer: asyncio.Future[object],
         due_at: float,
         deadline: float,
         given_up: int,
@@ -77,7 +77,7 @@ class AttemptTimeouts:
         self._attempts[answer] = _PendingAttempt(due_at, limit_seconds, deadline, idle)
         self._schedule_check(min(due_at + _CHECK_SECONDS, deadline))
 
-    def untrack(self, answer: "asyncio.Future[object]") -> None:
+    def untrack(self, answer: asyncio.Future[object]) -> None:
         del self._attempts[answer]
 
     def _schedule_check(self, at: float) -> None:

@@ -151,7 +151,7 @@ class Connection(asyncio.Protocol):
     def _is_transferring(self) -> bool:
         return self._delivered_id < self._last_bulk_id or self._arriving_since is not None
 
-    def queued_calls(self) -> "set[asyncio.Future[object]]":
+    def queued_calls(self) -> set[asyncio.Future[object]]:
         """Return the calls that may still be in transit, because no later one was answered."""
         queued = (sent for call_id, sent in self._open.items() if call_id > self._delivered_id)
         return {future for sent in queued for future in sent.futures}
@@ -172,7 +172,7 @@ class Connection(asyncio.Protocol):
         timeout_ms: int,
         idempotency_key: IdempotencyKey | None = None,
         given_up: int = 0,
-    ) -> "asyncio.Future[object]":
+    ) -> asyncio.Future[object]:
         """Send a call, and return a future of its reply or of `ConnectionLost`.
 
         A call with an idempotency key is never batched. The key is omitted for older nodes that do
@@ -235,7 +235,7 @@ class Connection(asyncio.Protocol):
             method = METHOD_OF[batch.kind]
             self._send(batch, codec.request_of(self._last_id + 1, method, batch.timeout_ms, raw))
 
-    def _on_long_poll_done(self, call_id: int, _: "asyncio.Future[object]") -> None:
+    def _on_long_poll_done(self, call_id: int, _: asyncio.Future[object]) -> None:
         """Notify the node of an abandoned long poll. It could otherwise stay open for minutes and
         count against the connection's limit of calls in flight."""
         if self._open.pop(call_id, None) is not None and self._supports_give_up:
@@ -249,7 +249,7 @@ class Connection(asyncio.Protocol):
             request = GiveUp(limits.TIMEOUT_MS_DEFAULT, ids)
             self._write(codec.encode([0, self._last_id, GIVE_UP, request]))
 
-    def abandon(self, future: "asyncio.Future[object]") -> None:
+    def abandon(self, future: asyncio.Future[object]) -> None:
         """Drop a call whose caller is no longer waiting."""
         for call_id, awaited in self._open.items():
             if awaited.abandon(future):
@@ -257,8 +257,8 @@ class Connection(asyncio.Protocol):
                 return
 
     def keep_open(
-        self, future: "asyncio.Future[object]", *, is_only_route: bool
-    ) -> "asyncio.Future[object] | None":
+        self, future: asyncio.Future[object], *, is_only_route: bool
+    ) -> asyncio.Future[object] | None:
         """Return a future for the late reply to a timed-out call, or abandon it and return None.
 
         A large request is kept. If the client has no other connection, so is any unbatched call,

@@ -136,7 +136,7 @@ class CaFile:
         self._logged_problem = ""
 
     @classmethod
-    def at(cls, path: Path) -> "CaFile":
+    def at(cls, path: Path) -> CaFile:
         """Return the shared object of an absolute path, with the file's current content."""
         if (file := _ca_files.get(path)) is not None:
             file.reload(may_read_pipe=True)

@@ -9,7 +9,6 @@ now names another one. Its addresses are then tried like advertised ones, provid
 same token or lists a known member, and it applies once a node there reports the known cluster id.
 """
 
-import asyncio
 import logging
 import os
 import ssl
@@ -28,6 +27,7 @@ from raftq.client.transport.urls import (
     read_lines,
 )
 from raftq.common.addresses import Address
+from raftq.common.asyncio_internals import running_loop
 from raftq.common.paths import expand_home
 from raftq.common.text_files import BYTE_ORDER_MARK, NotUtf8
 from raftq.protocol.added_fields import CLIENT_NAME_SUFFIX
@@ -85,7 +85,7 @@ class ClientCredentials:
 
         Outside an event loop, this rereads the files first. On one, use `for_connection`.
         """
-        if asyncio._get_running_loop() is None:
+        if running_loop() is None:
             self.reread_blocking()
         token = [] if self.token is None else [str(self.token)]
         return [NATIVE_PROTOCOL_VERSION, f"{name}{CLIENT_NAME_SUFFIX}", *token]

@@ -166,7 +166,7 @@ class DirectConnection:
         try:
             self._unpacker.feed(data)
             messages = cast("list[list[object]]", list(self._unpacker))
-        except (ValueError, TypeError, msgpack.UnpackException):
+        except ValueError, TypeError, msgpack.UnpackException:
             raise ConnectionLost("the server does not speak the native protocol") from None
         if not messages:  # A large reply is still arriving.
             self._last_progress_at = monotonic()

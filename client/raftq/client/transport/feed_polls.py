@@ -99,7 +99,7 @@ class FeedPolls:
         for at, part in reply.parts:
             _resolve(readers[at][1], part)
 
-    def _on_round_done(self, task: "asyncio.Task[None]") -> None:
+    def _on_round_done(self, task: asyncio.Task[None]) -> None:
         """Queue a round's unserved readers again or, if it failed, let each read by itself."""
         ended = self._rounds.pop(task, None)  # None if its readers have moved to a new round.
         readers = [] if ended is None else _waiting(ended.readers)
@@ -121,6 +121,6 @@ def _waiting(readers: list[_Reader]) -> list[_Reader]:
     return [reader for reader in readers if not reader[1].done()]
 
 
-def _resolve(answer: "asyncio.Future[FeedPart | None]", part: FeedPart | None) -> None:
+def _resolve(answer: asyncio.Future[FeedPart | None], part: FeedPart | None) -> None:
     if not answer.done():
         answer.set_result(part)

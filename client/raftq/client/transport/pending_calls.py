@@ -40,20 +40,20 @@ class PendingCall(Struct):
     """A call that has its own request."""
 
     _kind: type[Reply] | type[HelloReply]
-    _future: "asyncio.Future[object]"
+    _future: asyncio.Future[object]
     _size: int = 0
 
     @property
-    def futures(self) -> "Collection[asyncio.Future[object]]":
+    def futures(self) -> Collection[asyncio.Future[object]]:
         return (self._future,)
 
-    def size_of(self, _future: "asyncio.Future[object]") -> int:
+    def size_of(self, _future: asyncio.Future[object]) -> int:
         return self._size
 
-    def redirect(self, _old: "asyncio.Future[object]", new: "asyncio.Future[object]") -> None:
+    def redirect(self, _old: asyncio.Future[object], new: asyncio.Future[object]) -> None:
         self._future = new
 
-    def answer(self, error: object, result: object) -> "Sequence[PendingBatch]":
+    def answer(self, error: object, result: object) -> Sequence[PendingBatch]:
         """Deliver the reply to the caller. Nothing needs to be resent."""
         if not self._future.done():
             if error is not None:
@@ -69,7 +69,7 @@ class PendingCall(Struct):
         if not self._future.done():
             self._future.set_exception(ConnectionLost(text))
 
-    def abandon(self, future: "asyncio.Future[object]") -> bool:
+    def abandon(self, future: asyncio.Future[object]) -> bool:
         """Return whether the request has no waiters left once `future` is abandoned."""
         return future is self._future
 
@@ -84,10 +84,10 @@ class PendingBatch(Struct, eq=False):
     prefix: bytes
     timeout_ms: int = 0
     """The longest timeout in the batch. Each caller enforces its own."""
-    _items: "dict[asyncio.Future[object], bytes]" = {}
+    _items: dict[asyncio.Future[object], bytes] = {}
     _size: int = 0
 
-    def add(self, item: bytes, future: "asyncio.Future[object]", timeout_ms: int) -> None:
+    def add(self, item: bytes, future: asyncio.Future[object], timeout_ms: int) -> None:
         if timeout_ms > self.timeout_ms:
             self.timeout_ms = timeout_ms
         self._items[future] = item
@@ -102,13 +102,13 @@ class PendingBatch(Struct, eq=False):
         return self._size > BULK_BYTES
 
     @property
-    def futures(self) -> "Collection[asyncio.Future[object]]":
+    def futures(self) -> Collection[asyncio.Future[object]]:
         return self._items
 
-    def size_of(self, future: "asyncio.Future[object]") -> int:
+    def size_of(self, future: asyncio.Future[object]) -> int:
         return len(self._items[future])
 
-    def redirect(self, old: "asyncio.Future[object]", new: "asyncio.Future[object]") -> None:
+    def redirect(self, old: asyncio.Future[object], new: asyncio.Future[object]) -> None:
         """Deliver the reply to a call to another future."""
         self._items = {new if key is old else key: item for key, item in self._items.items()}
 
@@ -121,7 +121,7 @@ class PendingBatch(Struct, eq=False):
         header = bytes((0x90 | count,)) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
         return b"".join((self.prefix, header, *self._items.values()))
 
-    def answer(self, error: object, result: object) -> "Sequence[PendingBatch]":
+    def answer(self, error: object, result: object) -> Sequence[PendingBatch]:
         """Deliver each caller's reply. Return the calls to resend if the batch was rejected."""
         if error is not None:
             return self._reject(error)
@@ -137,7 +137,7 @@ class PendingBatch(Struct, eq=False):
                 future.set_result(each)
         return ()
 
-    def _reject(self, error: object) -> "Sequence[PendingBatch]":
+    def _reject(self, error: object) -> Sequence[PendingBatch]:
         if len(self._items) > 1 and isinstance(codec.error_from_wire(error), _PER_CALL_ERRORS):
             return [
                 PendingBatch(self.kind, self.prefix, self.timeout_ms, {future: item}, len(item))
@@ -153,7 +153,7 @@ class PendingBatch(Struct, eq=False):
             if not future.done():
                 future.set_exception(kind(text))
 
-    def abandon(self, future: "asyncio.Future[object]") -> bool:
+    def abandon(self, future: asyncio.Future[object]) -> bool:
         """Return whether the request has no waiters left once `future` is abandoned."""
         return future in self._items and all(each is future or each.done() for each in self._items)
 

@@ -32,7 +32,7 @@ class PriorityConnection:
     main: Connection
     connect: Callable[[float], Awaitable[tuple[Connection, HelloReply]]]
     new_timeouts: Callable[[Connection], AttemptTimeouts]
-    opening: "asyncio.Task[None] | None" = None
+    opening: asyncio.Task[None] | None = None
     _opened: tuple[Connection, AttemptTimeouts] | None = None
 
     async def get(self, wait_seconds: float) -> tuple[Connection, AttemptTimeouts] | None:

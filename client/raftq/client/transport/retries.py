@@ -121,11 +121,11 @@ class _Attempts(Struct):
     wait_ends_at: float
     idle: IdleTimeout | None
     given_up: int = 0
-    unanswered: "tuple[Connection, asyncio.Future[object]] | None" = None
+    unanswered: tuple[Connection, asyncio.Future[object]] | None = None
     """The latest request, if it timed out on a connection that is still open. The node may be
     forwarding it over a slow link, so a retry there waits for it instead of sending a copy."""
 
-    def resume(self, connection: Connection) -> "asyncio.Future[object] | None":
+    def resume(self, connection: Connection) -> asyncio.Future[object] | None:
         """Return the reply to the unanswered request if it is on this connection, or abandon it."""
         if self.unanswered is None:
             return None
@@ -327,7 +327,7 @@ class ClusterTransport:
                 )
             await wait_at_most(self._closed, pause)
 
-    async def _until_admitted(self, ticket: Ticket, admitted: "asyncio.Future[bool]") -> None:
+    async def _until_admitted(self, ticket: Ticket, admitted: asyncio.Future[bool]) -> None:
         """Wait until congestion control admits a call. Raise if overloaded or closed meanwhile."""
         try:
             # False means that it waited too long. Without a leader the call continues anyway, so
@@ -487,7 +487,7 @@ class ClusterTransport:
             raise unreachable(address, f"{timeout_reason(address[0])} yet")
         return opening.result()
 
-    def _on_opened(self, address: Address, done: "asyncio.Task[Connection]") -> None:
+    def _on_opened(self, address: Address, done: asyncio.Task[Connection]) -> None:
         del self._opening[address]
         if not done.cancelled():
             done.exception()  # Retrieve it, in case every caller has left.
@@ -573,7 +573,9 @@ def checked_reply(call: Call, reply: object, is_new: bool) -> object:
             raise InternalError(WRONG_ITEM_COUNT)
         if is_new and not all(map(_IS_CREATED, reply.tasks)):
             # If a task with a brand-new id exists, an earlier attempt of this call made it.
-            return structs.replace(reply, tasks=list(map(_created, sent, reply.tasks)))
+            return structs.replace(
+                reply, tasks=list(map(_created, sent, reply.tasks, strict=False))
+            )
     elif type(reply) is Settled:
         items = getattr(call, "items", None) or getattr(call, "ids", [call])
         if len(items) != len(reply.items):

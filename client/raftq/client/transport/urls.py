@@ -79,14 +79,14 @@ class FileToken(str):
         hosts: Sequence[str] = (),
         address_map: str = "",
         followed: FollowedUrl | None = None,
-    ) -> "FileToken":
+    ) -> FileToken:
         made = cls(token)
         made.path, made.hosts = str(Path(path).absolute()), hosts
         made.address_map, made.followed = address_map, followed
         return made
 
     @property
-    def url(self) -> "UrlParts":
+    def url(self) -> UrlParts:
         """The token, hosts and address map that the URL file had."""
         return UrlParts(tuple(self.hosts), self, "", {"address_map": self.address_map})
 

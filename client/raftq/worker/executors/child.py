@@ -302,8 +302,8 @@ def _interrupt(main_thread_id: int) -> None:
 def _terminate_subprocesses() -> None:
     """Send SIGTERM to the other processes of this one's group, parents first.
 
-    `killpg` is only a fallback, because it also signals this process, on any thread. Python 3.11
-    may then postpone the interrupt, and the task would continue as if its subprocess had finished.
+    `killpg` is only a fallback, because it also signals this process, on any thread. If that
+    postponed the interrupt, the task would continue as if its subprocess had finished.
     """
     pid = os.getpid()
     group = started_programs.find_all(lambda program: program.group == pid)

@@ -71,7 +71,7 @@ class LoopExecutor(TaskExecutor):
         self.to_worker = BatchedBridge(self.loop, self.worker_loop)
         self._is_blocked = False
 
-    async def __aenter__(self) -> "LoopExecutor":
+    async def __aenter__(self) -> LoopExecutor:
         self._monitor = asyncio.create_task(self._detect_blocking())
         attempts_by_loop[self.loop] = self
         return self
@@ -218,7 +218,7 @@ class _LoopRun:
             self._finish(result, error)
         return result
 
-    def _on_ended(self, task: "asyncio.Task[bytes | None]") -> None:
+    def _on_ended(self, task: asyncio.Task[bytes | None]) -> None:
         if task.cancelled():
             self._finish(None, asyncio.CancelledError())
         elif (error := task.exception()) is not None:

@@ -24,7 +24,7 @@ R = TypeVar("R")
 ABANDONED_MAX: Final = 1_000
 """The number of abandoned calls at which the process must be replaced."""
 _INTERPRETER_POOL: Final[Any] = getattr(concurrent.futures, "InterpreterPoolExecutor", ())
-"""From Python 3.14 on, this subclass of the thread pool pickles its calls."""
+"""This subclass of the thread pool pickles its calls."""
 
 
 def follow_thread_calls(loop: asyncio.AbstractEventLoop) -> None:
@@ -33,11 +33,11 @@ def follow_thread_calls(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def _run_and_follow(
-    run_in_executor: Callable[..., "asyncio.Future[Any]"],
+    run_in_executor: Callable[..., asyncio.Future[Any]],
     executor: Executor | None,
     func: Callable[..., Any],
     *args: object,
-) -> "asyncio.Future[Any]":
+) -> asyncio.Future[Any]:
     # A lookup has no effect that a retry could overlap with, so no attempt waits for it.
     is_lookup = func is socket.getaddrinfo or func is socket.getnameinfo
     if current_run.get() is None or is_lookup or not _is_thread_pool(executor):
@@ -53,12 +53,12 @@ def _is_thread_pool(executor: Executor | None) -> bool:
     return executor is None or (is_pool and not isinstance(executor, _INTERPRETER_POOL))
 
 
-def _note_abandonment(call: HelperCall, future: "asyncio.Future[Any]") -> None:
+def _note_abandonment(call: HelperCall, future: asyncio.Future[Any]) -> None:
     call.is_abandoned = future.cancelled()
 
 
 class _PoolCall(Future[Any]):
-    def __init__(self, pool: "DefaultPool", function: Callable[[], object]) -> None:
+    def __init__(self, pool: DefaultPool, function: Callable[[], object]) -> None:
         super().__init__()
         self._pool = pool
         self._function = function

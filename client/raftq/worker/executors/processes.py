@@ -99,7 +99,7 @@ class ChildLauncher:
         _reserve_standard_descriptors()
         self._stdout, self._stderr = os.dup(_STDOUT), os.dup(_STDERR)
 
-    def start(self, argument: str, descriptors: Sequence[int]) -> "subprocess.Popen[bytes]":
+    def start(self, argument: str, descriptors: Sequence[int]) -> subprocess.Popen[bytes]:
         """Start a child. asyncio's subprocesses would depend on the App's event-loop policy."""
         return subprocess.Popen(
             [*self._command, argument],
@@ -339,7 +339,7 @@ class ChildProcess:
             timed.end(report.result, _failure(report.failure))
 
     async def _close_on_exit(
-        self, process: "subprocess.Popen[bytes]", reader: asyncio.StreamReader
+        self, process: subprocess.Popen[bytes], reader: asyncio.StreamReader
     ) -> None:
         """Close the stream once the process has exited, because a task's fork may keep it open."""
         while process.poll() is None:
@@ -368,7 +368,7 @@ class ChildProcess:
         if self._process is not None:
             started_programs.send_group(self._process.pid, signal.SIGKILL)
 
-    async def _wait_or_kill(self, process: "subprocess.Popen[bytes]") -> int:
+    async def _wait_or_kill(self, process: subprocess.Popen[bytes]) -> int:
         self._stopped_at = stopped_at = self._stopped_at or time.monotonic()
         while (code := process.poll()) is None:
             has_extra_time = self._is_ready and not self.is_surplus
@@ -443,7 +443,7 @@ class ProcessExecutor(TaskExecutor):
         self._startup_error = ""
         """The startup error that was logged last."""
 
-    async def __aenter__(self) -> "ProcessExecutor":
+    async def __aenter__(self) -> ProcessExecutor:
         self._launcher = ChildLauncher()
         return self
 

@@ -171,7 +171,7 @@ class AppWorker:
             completed = await complete_call(self._app, self._client, run, packed)
             try:
                 invocation = prepare_run(self._app, run, completed, packed.extras.takes is not None)
-            except (RunFailed, InvalidArguments):
+            except RunFailed, InvalidArguments:
                 await self._mark_secrets(run, stored, completed)
                 raise
             if invocation.secrets is not NO_SECRETS:

@@ -33,7 +33,7 @@ class _Member:
     done: asyncio.Event = field(default_factory=asyncio.Event)
     result: bytes | None = None
     error: BaseException | None = None
-    call: "_CallRun | None" = None
+    call: _CallRun | None = None
     """The call in progress that includes this item."""
     is_unwanted: bool = False
     was_called: bool = False
@@ -55,7 +55,7 @@ class _CallRun(Run):
     """The attempt that an executor sees for one call. It has the ids of the first item."""
 
     members: Sequence[_Member] = ()
-    execution: "asyncio.Future[bytes | None] | None" = None
+    execution: asyncio.Future[bytes | None] | None = None
 
     @property
     def held_until(self) -> float:

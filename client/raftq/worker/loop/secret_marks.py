@@ -35,7 +35,7 @@ def _secret_places(arguments: Arguments, stored: Envelope) -> list[int | str]:
     for part in [CallArguments(stored.args, {}, skipped), *keywords]:
         try:
             places += arguments.secret_places(part)
-        except (KeyError, InvalidArguments):
+        except KeyError, InvalidArguments:
             if stored.extras.is_json or stored.extras.edited:
                 places += by_place(part.args, part.kwargs)
     return places

@@ -37,7 +37,7 @@ class AttemptLease(HeldLease):
     """A lease that occupies a slot, with the attempt that runs under it."""
 
     run: Run
-    task: "asyncio.Task[None] | None" = None
+    task: asyncio.Task[None] | None = None
     """None while the lease is prefetched, and once its outcome is queued."""
     must_begin: bool = False
     """See `LeasedTask`."""

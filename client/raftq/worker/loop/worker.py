@@ -261,7 +261,7 @@ class Worker:
         if self._about is not None:
             self._about.queues[:] = sorted(queues)
 
-    def _postpone_home(self, until: "asyncio.Future[None]") -> None:
+    def _postpone_home(self, until: asyncio.Future[None]) -> None:
         """For `raftq worker`: lease only from extra groups until a future is done."""
         if self._spread is not None:
             self._spread.may_use_home = until.done
@@ -506,7 +506,7 @@ class Worker:
             if self._on_activity is not None:
                 self._on_activity()
 
-    def _on_handler_done(self, task: "asyncio.Task[None]") -> None:
+    def _on_handler_done(self, task: asyncio.Task[None]) -> None:
         held = self._running.pop(task)
         if held.run.is_cancelled and not held.is_settling and task.cancelled():  # It never started.
             self._settle(held, RequeueItem(held.token))
@@ -690,7 +690,7 @@ class Worker:
         deadline = time.monotonic() + self._drain_seconds + _CLEAN_UP_SECONDS
         self._clean_up_by = min(self._clean_up_by, deadline)
 
-    async def _wait_unless_abandoned(self, work: "asyncio.Future[Any]", timeout: float) -> None:
+    async def _wait_unless_abandoned(self, work: asyncio.Future[Any], timeout: float) -> None:
         """Wait for `work` for up to `timeout` seconds, or until `abandon` is called."""
         if work.done() or timeout <= 0:
             return
@@ -698,7 +698,7 @@ class Worker:
         await asyncio.wait([abandoning, work], timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
         abandoning.cancel()
 
-    async def _finish_all(self, extender: "asyncio.Task[None]") -> None:
+    async def _finish_all(self, extender: asyncio.Task[None]) -> None:
         """Requeue the prefetched tasks, and wait until all attempts are finished and recorded.
 
         The wait ends early if a stop starts the drain timeout, or if `extender`, the task that

@@ -40,7 +40,7 @@ class WorkerProcess:
     number: int
     _settings: WorkerSettings
     _on_loaded: Callable[[], None]
-    _on_retired: Callable[["WorkerProcess"], None] = lambda _: None
+    _on_retired: Callable[[WorkerProcess], None] = lambda _: None
     _on_gave_up: Callable[[], None] = lambda: None
     _on_idle: Callable[[], None] = lambda: None
     _on_crashed: Callable[[LeftLeases, str], None] = lambda _left, _reason: None

@@ -63,7 +63,7 @@ class Forwarder:
         idempotency_key: IdempotencyKey | None = None,
         *,
         is_progressing: Callable[[], bool] = lambda: False,
-    ) -> "asyncio.Future[Reply]":
+    ) -> asyncio.Future[Reply]:
         """Execute a call on another node. See `Replica.forward` for the errors.
 
         The call continues past its deadline for as long as `is_progressing` returns True.
@@ -89,7 +89,7 @@ class Forwarder:
         return future
 
     def _on_answered(
-        self, leader: str, call_id: int, timer: asyncio.TimerHandle, future: "asyncio.Future[Reply]"
+        self, leader: str, call_id: int, timer: asyncio.TimerHandle, future: asyncio.Future[Reply]
     ) -> None:
         del self._pending[call_id]
         timer.cancel()
@@ -155,7 +155,7 @@ class Forwarder:
         self._serving[peer, message.call_id] = served
         served.add_done_callback(partial(self._answer, peer, message.call_id))
 
-    def _answer(self, peer: str, call_id: int, served: "asyncio.Future[Reply]") -> None:
+    def _answer(self, peer: str, call_id: int, served: asyncio.Future[Reply]) -> None:
         is_linked = self._serving.get((peer, call_id)) is served
         if is_linked:
             del self._serving[peer, call_id]
@@ -176,7 +176,7 @@ class Forwarder:
         self._send(peer, ForwardedError(call_id, error.code, error.message, dict(error.facts)))
 
 
-def _time_out(future: "asyncio.Future[Reply]", is_progressing: Callable[[], bool]) -> None:
+def _time_out(future: asyncio.Future[Reply], is_progressing: Callable[[], bool]) -> None:
     if future.done():
         return
     if is_progressing():

@@ -61,7 +61,7 @@ _PAYLOAD_BYTES: Final = attrgetter("payload_bytes")
 
 
 class _Waiting(msgspec.Struct, frozen=True):
-    future: "asyncio.Future[Reply]"
+    future: asyncio.Future[Reply]
     deadline: float
     command: bytes
     idempotency_key: IdempotencyKey | None
@@ -127,7 +127,7 @@ class Proposer:
 
     def submit(
         self, command: Command, deadline: float, idempotency_key: IdempotencyKey | None = None
-    ) -> "asyncio.Future[Reply]":
+    ) -> asyncio.Future[Reply]:
         """Queue a command for the next entry, or raise `RateLimited` if the queue is full."""
         if len(self._waiting) >= limits.PROPOSALS_WAITING_MAX:
             # A flood of other commands must not cost workers their leases.

@@ -26,7 +26,7 @@ class Stream(Protocol):
         """Read exactly `num_bytes`, or between one and `num_bytes` if `partial`."""
         ...
 
-    def write(self, data: bytes) -> "asyncio.Future[None]":
+    def write(self, data: bytes) -> asyncio.Future[None]:
         """Queue bytes; the future is done once the operating system has taken them."""
         ...
 
@@ -63,10 +63,10 @@ async def write_out(stream: Stream, data: bytes) -> None:
     await wait_for_write(stream.write(data))
 
 
-async def wait_for_write(written: "asyncio.Future[None]") -> None:
+async def wait_for_write(written: asyncio.Future[None]) -> None:
     """Wait for a write without cancelling it, which Tornado would report as an error.
 
-    Since Python 3.14, `asyncio.shield` logs the failure of a write that nobody waits for any more.
+    `asyncio.shield` logs the failure of a write that nobody waits for any more.
     """
     if not written.done():
         written.add_done_callback(lambda done: done.cancelled() or done.exception())

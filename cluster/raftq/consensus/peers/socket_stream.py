@@ -59,7 +59,7 @@ class SocketStream:
                 self._loop.remove_reader(self._descriptor)
 
     def _on_readable(
-        self, reading: "asyncio.Future[None]", take: Callable[[bytes], object], bytes_max: int
+        self, reading: asyncio.Future[None], take: Callable[[bytes], object], bytes_max: int
     ) -> None:
         if reading.done():
             return
@@ -82,7 +82,7 @@ class SocketStream:
             self.close(error)
         return b""
 
-    def write(self, data: bytes | bytearray) -> "asyncio.Future[None]":
+    def write(self, data: bytes | bytearray) -> asyncio.Future[None]:
         """Write data. The returned future is already done if everything was sent immediately."""
         count = 0 if self._unsent or self._is_closed else self._send(data)
         if self._is_closed:

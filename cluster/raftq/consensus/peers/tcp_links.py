@@ -199,7 +199,7 @@ class TcpLinks:
             if self._unflushed:  # A link that failed must not strand the others.
                 asyncio.get_running_loop().call_soon(self.flush)
 
-    def schedule_flush(self, link: "_Link") -> None:
+    def schedule_flush(self, link: _Link) -> None:
         if not self._is_corked and not self._unflushed:
             asyncio.get_running_loop().call_soon(self.flush)
         self._unflushed.append(link)
@@ -369,20 +369,20 @@ class TcpLinks:
         if dialled is not None and hello.sender != dialled:
             raise InvalidRequest(f"{hello.sender} answers at the address of {dialled}")
 
-    def _supersede(self, link: "_Link") -> None:
+    def _supersede(self, link: _Link) -> None:
         old = self._links.pop(link.peer, None)
         if old is not None:
             old.close()
             self.receiver.on_link_down(link.peer)
         self._links[link.peer] = link
 
-    def _drop(self, link: "_Link") -> None:
+    def _drop(self, link: _Link) -> None:
         link.close()
         if self._links.get(link.peer) is link:
             del self._links[link.peer]
             self.receiver.on_link_down(link.peer)
 
-    def is_current(self, link: "_Link") -> bool:
+    def is_current(self, link: _Link) -> bool:
         return self._links.get(link.peer) is link
 
 

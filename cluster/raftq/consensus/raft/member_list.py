@@ -59,11 +59,11 @@ class MemberList:
     def addresses(self) -> dict[str, str]:
         return {node: member.address for node, member in self.members.items()}
 
-    def with_member(self, node: str, member: Member) -> "MemberList":
+    def with_member(self, node: str, member: Member) -> MemberList:
         """Return the list with one member added or replaced."""
         return MemberList({**self.members, node: member})
 
-    def with_directory(self, node: str, directory: str, rivals: Iterable[str] = ()) -> "MemberList":
+    def with_directory(self, node: str, directory: str, rivals: Iterable[str] = ()) -> MemberList:
         """Return the list with a member's data directory set.
 
         Its previous directory and the `rivals`, which used the same node id, count as replaced.
@@ -80,7 +80,7 @@ class MemberList:
         member = self.members.get(node)
         return member is not None and directory in member.replaced
 
-    def without(self, node: str) -> "MemberList":
+    def without(self, node: str) -> MemberList:
         return MemberList({id_: member for id_, member in self.members.items() if id_ != node})
 
     def entry(self) -> bytes:

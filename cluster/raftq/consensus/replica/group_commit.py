@@ -36,7 +36,7 @@ class BackgroundRunner(Protocol):
 
     def __call__(
         self, job: Callable[[], None], block_seconds: float = 0.0, /
-    ) -> "asyncio.Future[None]":
+    ) -> asyncio.Future[None]:
         """Start a job and block for at most `block_seconds`. If it finishes, the future is done."""
         ...
 
@@ -88,7 +88,7 @@ class GroupCommit:
         """How long the running fsync has taken so far, or 0 if there is none."""
         return 0.0 if self._running is None else self._clock() - self._started_at
 
-    def _end(self, job: SyncJob, done: "asyncio.Future[None]") -> None:
+    def _end(self, job: SyncJob, done: asyncio.Future[None]) -> None:
         self._running = None
         if done.cancelled():
             return
@@ -127,9 +127,7 @@ class SyncThread:
         self._thread = Thread(target=self._run, name="raftq-sync", daemon=True)
         self._thread.start()
 
-    def __call__(
-        self, job: Callable[[], None], block_seconds: float = 0.0
-    ) -> "asyncio.Future[None]":
+    def __call__(self, job: Callable[[], None], block_seconds: float = 0.0) -> asyncio.Future[None]:
         queued = _Job(job, asyncio.get_running_loop(), waits=block_seconds > 0)
         self._jobs.put(queued)
         if not block_seconds:
@@ -187,7 +185,7 @@ class _Job:
         return True
 
 
-def _resolve(future: "asyncio.Future[None]", error: BaseException | None) -> None:
+def _resolve(future: asyncio.Future[None], error: BaseException | None) -> None:
     if future.cancelled():
         return
     if error is None:

@@ -378,7 +378,7 @@ class RaftReplica:
 
     def propose(
         self, command: Command, deadline: float, idempotency_key: IdempotencyKey | None = None
-    ) -> "asyncio.Future[Reply]":
+    ) -> asyncio.Future[Reply]:
         if not self.leadership.is_leader or self._proposals_are_paused:
             raise self.leadership.not_leader()
         return self.proposer.submit(command, deadline, idempotency_key)
@@ -433,7 +433,7 @@ class RaftReplica:
 
     def forward(
         self, call: Call, deadline: float, idempotency_key: IdempotencyKey | None = None
-    ) -> "asyncio.Future[Reply]":
+    ) -> asyncio.Future[Reply]:
         if self.divergence.is_disputed:
             raise self._suspension_error()
         leader = self.leadership.leader
@@ -443,7 +443,7 @@ class RaftReplica:
             raise NotLeader(f"{leader} is taking over", leader=leader)
         return self.forwarder.forward(leader, call, deadline, idempotency_key)
 
-    def ask(self, member: str, call: Call, deadline: float) -> "asyncio.Future[Reply]":
+    def ask(self, member: str, call: Call, deadline: float) -> asyncio.Future[Reply]:
         return self.forwarder.forward(
             member, call, deadline, is_progressing=lambda: self.links.is_reply_arriving(member)
         )

@@ -33,7 +33,7 @@ class StateTooLarge(Exception):
 
 @dataclass(eq=False, repr=False, slots=True)
 class _SpilledFile:
-    owner: "SpillFiles"
+    owner: SpillFiles
     number: int
     size_bytes: int
     crc: int

@@ -85,7 +85,7 @@ class MemberNode(Node, int):
 class DrivenSyncObj(SyncObj):
     """A `SyncObj` whose driver applies the entries, so that nothing is ever unpickled."""
 
-    _SyncObj__serializer: "ResumableSerializer"
+    _SyncObj__serializer: ResumableSerializer
     _SyncObj__raftLog: JournalAdapter
 
     def __init__(

@@ -182,7 +182,7 @@ class _Planner:
     def _with_parents(self, child_id: bytes, options: TaskOptions) -> TaskOptions:
         """Validate the parents, and resolve the ids of those that were deduplicated."""
         self._table.work += len(options.depends_on)
-        parents = list(map(self._ids.get, options.depends_on, options.depends_on))
+        parents = list(map(self._ids.get, options.depends_on, options.depends_on, strict=False))
         if len(set(parents)) < len(parents):
             raise InvalidRequest("depends_on names a task twice")
         children, children_max = self._children, limits.CHILDREN_MAX

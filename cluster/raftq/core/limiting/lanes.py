@@ -61,7 +61,7 @@ class Lane:
         self,
         lane_id: LaneId,
         gates: tuple[Gate, ...],
-        rotations: "list[Rotation]",
+        rotations: list[Rotation],
         open_counts: dict[Line, int],
     ) -> None:
         self._open_counts: Final = open_counts

@@ -25,7 +25,7 @@ def deadlock_of(table: Table, task: TaskRecord, waits: Sequence[OpenWait]) -> st
     return reasons[0] if all(reasons) else ""
 
 
-def _reason(search: "_Search", task: TaskRecord, wait: OpenWait) -> str:
+def _reason(search: _Search, task: TaskRecord, wait: OpenWait) -> str:
     """Return why the tasks of one wait cannot end it, or an empty string."""
     first_reason = ""
     for task_id in wait.tasks:

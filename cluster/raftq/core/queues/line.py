@@ -60,7 +60,7 @@ class ReadyLine(Struct, gc=False, eq=False):
     """The first task in FIFO order, or 0. It is never a removed one."""
     _left: int = 0
     """The length of the run that starts at `_first`."""
-    _blocks: "list[array[int]]" = []
+    _blocks: list[array[int]] = []
     """The later runs, each packed as (first sequence, length). No block is exhausted."""
     _taken: int = 0
     """The number of consumed runs in the first block."""

@@ -27,7 +27,7 @@ class _Tail:
 
     __slots__ = ("blocks", "count")
 
-    def __init__(self, numbers: "array[int]") -> None:
+    def __init__(self, numbers: array[int]) -> None:
         self.blocks = deque(numbers[at : at + _BLOCK] for at in range(0, len(numbers), _BLOCK))
         self.count = len(numbers)
 

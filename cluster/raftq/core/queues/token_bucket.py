@@ -27,11 +27,11 @@ class Bucket(Struct, array_like=True, gc=False, eq=False, forbid_unknown_fields=
     at_ms: int
 
     @classmethod
-    def full(cls, rate: Rate, now_ms: int) -> "Bucket":
+    def full(cls, rate: Rate, now_ms: int) -> Bucket:
         return cls(rate.burst * rate.per_ms, now_ms)
 
     @classmethod
-    def at_capacity(cls, rate: Rate, now_ms: int) -> "Bucket":
+    def at_capacity(cls, rate: Rate, now_ms: int) -> Bucket:
         """Return a bucket that behaves like one that has been idle for a long time."""
         return cls(_capacity(rate), now_ms)
 

@@ -46,7 +46,7 @@ class StagedIds:
 
     def add(self, sequences: Sequence[int], task_ids: Sequence[bytes]) -> None:
         partitions = self.partitions
-        for staged in map(_STAGED.pack, map(hash, task_ids), sequences):
+        for staged in map(_STAGED.pack, map(hash, task_ids), sequences, strict=False):
             partitions[staged[0]] += staged
         self.count += len(sequences)
 

@@ -70,7 +70,7 @@ class _Locations:
             self._users[number] += 1
         return list(used)
 
-    def _add_page(self, number: int) -> "array[int]":
+    def _add_page(self, number: int) -> array[int]:
         page = self._pages[number] = _EMPTY_PAGE[:]
         self._users[number] = 0
         return page

@@ -128,7 +128,7 @@ class TaskStore:
         Their ids are only staged, so call `index_restored_rows` before any other method. If a row
         is invalid or out of order, or the index is not empty, this only returns None.
         """
-        is_ascending = all(map(lt, [self._last_restored, *sequences], sequences))
+        is_ascending = all(map(lt, [self._last_restored, *sequences], sequences, strict=False))
         if len(self.ids) or not is_ascending:
             return None
         columns = packed_rows.columns_of(rows, self._queue_names, self.names.labels)

@@ -182,7 +182,7 @@ def parse_grant(line: str) -> Grant:
             expires = datetime.strptime(options["expires"], _TIMESTAMP_FORMAT).replace(tzinfo=UTC)
         roles = roles_of(options.get("role", "admin"))
         queues = patterns_of(options.get("queue", "*"))
-    except (ValueError, InvalidRequest):
+    except ValueError, InvalidRequest:
         raise ValueError(
             "has something after the hash that is invalid; expected fields such as "
             ":role=work:queue=mail.*:expires=20271224T180000Z"

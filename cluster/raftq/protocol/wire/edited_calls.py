@@ -257,5 +257,5 @@ def _is_same(new: object, old: object) -> bool:
         return left.keys() == right.keys() and all(_is_same(left[x], right[x]) for x in left)
     if isinstance(new, list | tuple) and isinstance(old, list):
         items, others = cast("Sequence[object]", new), cast("list[object]", old)
-        return len(items) == len(others) and all(map(_is_same, items, others))
+        return len(items) == len(others) and all(map(_is_same, items, others, strict=False))
     return isinstance(new, bool) == isinstance(old, bool) and new == old

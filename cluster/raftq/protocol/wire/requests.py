@@ -59,7 +59,7 @@ class RequestReader:
             unpacker.read_array_header()
             unpacker.skip()  # The message type precedes the id.
             call_id: object = unpacker.unpack()
-        except (ValueError, msgpack.UnpackException):
+        except ValueError, msgpack.UnpackException:
             return None
         return call_id if type(call_id) is int else None
 
@@ -147,7 +147,7 @@ def read_request(raw: bytes) -> Request:
 class _Method(NamedTuple):
     name: str
     call: type[Call]
-    decoder: "msgspec.msgpack.Decoder[Struct]"
+    decoder: msgspec.msgpack.Decoder[Struct]
 
 
 def _params_of(name: str, call: type[Call]) -> _Method:

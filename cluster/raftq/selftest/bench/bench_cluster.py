@@ -53,7 +53,7 @@ def running_worker(settings: WorkerSettings, addresses: str) -> Generator[int]:
             ours.sendall(link.DRAIN)
             if code := process.wait(_STOP_SECONDS):
                 raise RuntimeError(f"the worker process exited with status {code}")
-        except (subprocess.TimeoutExpired, BrokenPipeError):
+        except subprocess.TimeoutExpired, BrokenPipeError:
             raise RuntimeError(
                 "the worker process did not exit after it was asked to drain"
             ) from None

@@ -19,7 +19,7 @@ _START_SECONDS: Final = 3.0
 """The time for the tasks to start and for their readers to connect, which is not measured."""
 _PROBE_SECONDS: Final = 0.02
 _TICK_SECONDS: Final = 0.005
-_ticks: Final[dict[int, "asyncio.Future[None]"]] = {}
+_ticks: Final[dict[int, asyncio.Future[None]]] = {}
 app: Final = App(timeout=CALL_SECONDS)
 
 
@@ -36,7 +36,7 @@ async def stream(start_at: float, seconds: float, rate: int) -> int:
     return count
 
 
-def _shared_timer(at: float) -> "asyncio.Future[None]":
+def _shared_timer(at: float) -> asyncio.Future[None]:
     """Return a future that all streams share for one tick.
 
     An asyncio timer for each item would cost the worker more than emitting the item does.

@@ -174,7 +174,6 @@ def _with_each_count(
         async with spread_load(addresses, len(groups), home.scale.payload_bytes) as load:
             return await measure(groups, load)
 
-    error: BaseException | None = None
     try:
         with ExitStack() as stack, Client(addresses, timeout=60) as client:
             client.spread_queue(QUEUE)
@@ -186,10 +185,9 @@ def _with_each_count(
                 results[count] = asyncio.run(run())
     except* (RaftqError, RuntimeError) as errors:
         error = leaves(errors)[0]
-    if error is not None:  # Early versions of Python 3.11 wrap what an `except*` block raises.
         is_timeout = isinstance(error, CommitTimeout)
         advice = "; this machine may be too slow for this case" if is_timeout else ""
-        raise RuntimeError(f"{error}{advice}")
+        raise RuntimeError(f"{error}{advice}") from None
     return results
 
 

@@ -183,7 +183,7 @@ async def _measure(
         await asyncio.sleep(_WINDOW_FACTOR * seconds)
         deadline = time.monotonic() + CALL_SECONDS
         while time.monotonic() < deadline:  # A very short window may have no finished task yet.
-            windows = list(map(_Window, first, await read_all()))
+            windows = list(map(_Window, first, await read_all(), strict=False))
             if all(window.rate > 0 for window in windows):
                 return windows
             await asyncio.sleep(_RETRY_SECONDS)

@@ -33,7 +33,7 @@ class Sample:
     pick: Pick = Pick.MEDIAN
 
     @classmethod
-    def cpu_per_task(cls, what: str, seconds: float, tasks: int) -> "Sample":
+    def cpu_per_task(cls, what: str, seconds: float, tasks: int) -> Sample:
         return cls(what, "µs/task", seconds / max(tasks, 1) * 1e6)
 
 

@@ -61,7 +61,7 @@ class StallProbe:
         while not self.stopping.is_set():
             try:
                 await self._ask_on_one_connection(node)
-            except (OSError, EOFError):  # A node that is down is not stalled.
+            except OSError, EOFError:  # A node that is down is not stalled.
                 await asyncio.sleep(_EVERY_SECONDS)
 
     async def _ask_on_one_connection(self, node: str) -> None:

@@ -68,7 +68,7 @@ class PacedLoad:
         sent_at = time.monotonic()
         try:
             (task,) = await client.enqueue_spread(QUEUE, [payload])
-        except (UnavailableError, OutcomeUnknown):
+        except UnavailableError, OutcomeUnknown:
             self.failed_enqueues += 1
         else:
             self.acknowledged[task.id] = sent_at

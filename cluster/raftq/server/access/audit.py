@@ -105,7 +105,7 @@ class Audit:
         self._history.add_note(topic, note, _STORED_PER_KEPT * kept.count_max, replaces=evicted)
         _log_change(who, host, operation, what, outcome)
 
-    def on_answer(self, who: str, host: str, call: Call, answer: "asyncio.Future[Reply]") -> None:
+    def on_answer(self, who: str, host: str, call: Call, answer: asyncio.Future[Reply]) -> None:
         """Record a call that changed something or may have, even if its client disconnected."""
         operation = _operation_of(call)
         if isinstance(call, HistoryCall):

@@ -104,7 +104,7 @@ class EvictedTasks:
 
     def propose(
         self, command: ClientCommand, deadline: float, key: IdempotencyKey | None = None
-    ) -> "asyncio.Future[Reply]":
+    ) -> asyncio.Future[Reply]:
         """Propose a command. Only one that meets an unknown task costs an asyncio task."""
         if type(command) in _WITH_IDS:
             return self._propose_with_ids(command, deadline, key)
@@ -114,7 +114,7 @@ class EvictedTasks:
 
     def _propose_with_ids(
         self, command: ClientCommand, deadline: float, key: IdempotencyKey | None
-    ) -> "asyncio.Future[Reply]":
+    ) -> asyncio.Future[Reply]:
         """Propose a command that may name tasks, and correct a response of `UnknownTask`."""
         proposed: asyncio.Future[Reply]
         try:
@@ -135,7 +135,7 @@ class EvictedTasks:
 
     def _propose_waits(
         self, command: _WithWaits, deadline: float, key: IdempotencyKey | None
-    ) -> "asyncio.Future[Reply]":
+    ) -> asyncio.Future[Reply]:
         """Recall into memory the finished tasks that a command newly waits for; then propose it.
 
         The recall must come first, because a wait treats an unknown task as finished, which cannot
@@ -174,7 +174,7 @@ class EvictedTasks:
         command: ClientCommand,
         deadline: float,
         key: IdempotencyKey | None,
-        original: "asyncio.Future[Reply]",
+        original: asyncio.Future[Reply],
     ) -> Reply:
         """Return the true response to a command whose first response names an unknown task.
 
@@ -236,7 +236,7 @@ class EvictedTasks:
         return Settled(items, repeated.index)
 
     async def _explain_upgrade(
-        self, command: ClientCommand, original: "asyncio.Future[Reply]"
+        self, command: ClientCommand, original: asyncio.Future[Reply]
     ) -> Reply:
         """Replace `UnknownTask` with an upgrade error if old nodes prevent a parent's recall."""
         if not isinstance(command, Ack):
@@ -277,7 +277,7 @@ class EvictedTasks:
         try:
             async with asyncio.timeout_at(deadline):
                 await self._propose_recall(erased, task_ids, deadline)
-        except (TimeoutError, CommitTimeout):
+        except TimeoutError, CommitTimeout:
             text = "finished tasks were not read from the history in time; try again"
             raise NotReady(text, retry_after_ms=limits.RETRY_AFTER_MS) from None
         except LeadershipLost:  # A recall alone has no effect that a client could observe.
@@ -352,8 +352,8 @@ def _answer_for(command: _ByIds, task: TaskStatus) -> SettledTask:
 
 
 def _forward_outcome(
-    answer: "asyncio.Future[Reply]",
-    source: "asyncio.Future[Reply]",
+    answer: asyncio.Future[Reply],
+    source: asyncio.Future[Reply],
     correct: Callable[[], Coroutine[Any, Any, Reply]] | None,
 ) -> None:
     """Give `answer` the outcome of `source`, or of `correct()` if `source` reports `UnknownTask`.
@@ -361,7 +361,7 @@ def _forward_outcome(
     Cancelling `answer` cancels whichever of the two is running.
     """
 
-    def on_done(done: "asyncio.Future[Reply]") -> None:
+    def on_done(done: asyncio.Future[Reply]) -> None:
         if done.cancelled():
             answer.cancel()
             return

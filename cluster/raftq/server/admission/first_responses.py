@@ -23,7 +23,7 @@ def answer_retry(
     deadline: float,
     idempotency_key: IdempotencyKey | None,
     rejection: RaftqError,
-) -> "asyncio.Future[Reply]":
+) -> asyncio.Future[Reply]:
     """Return the first response of a rejected command, or raise the rejection if there is none."""
     if isinstance(rejection, NotLeader | NoLeader):
         raise rejection

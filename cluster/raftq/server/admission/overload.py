@@ -52,7 +52,7 @@ class LoadShedder:
 
     def propose(
         self, command: ClientCommand, deadline: float, key: IdempotencyKey | None
-    ) -> "asyncio.Future[Reply]":
+    ) -> asyncio.Future[Reply]:
         encoded = codec.encode(command)
         identity = key.id if key is not None and key.is_caller_key else encoded[:_IDENTITY_BYTES]
         if self._window.waiting_weight >= limits.OVERLOAD_BYTES_WAITING_MAX:
@@ -72,7 +72,7 @@ class LoadShedder:
         return answer
 
     def _resume(
-        self, request: _Request, answer: "asyncio.Future[Reply]", admitted: "asyncio.Future[bool]"
+        self, request: _Request, answer: asyncio.Future[Reply], admitted: asyncio.Future[bool]
     ) -> None:
         command, deadline, key, identity, ticket = request
         self._held[identity] -= 1
@@ -93,7 +93,7 @@ class LoadShedder:
         else:
             outcome.add_done_callback(partial(_copy_outcome, answer))
 
-    def _start(self, request: _Request) -> "asyncio.Future[Reply]":
+    def _start(self, request: _Request) -> asyncio.Future[Reply]:
         command, deadline, key, identity, ticket = request
         try:
             proposed = self._propose(command, deadline, key)
@@ -106,7 +106,7 @@ class LoadShedder:
         proposed.add_done_callback(partial(self._on_done, ticket, identity))
         return proposed
 
-    def _on_done(self, ticket: Ticket, identity: bytes, proposed: "asyncio.Future[Reply]") -> None:
+    def _on_done(self, ticket: Ticket, identity: bytes, proposed: asyncio.Future[Reply]) -> None:
         has_succeeded = not proposed.cancelled() and proposed.exception() is None
         while has_succeeded and identity in self._unapplied:
             self._unapplied.popitem(last=False)
@@ -119,7 +119,7 @@ class LoadShedder:
         return overloaded(limits.RETRY_AFTER_MS if has_time else _LAST_RETRY_MS)
 
 
-def _copy_outcome(target: "asyncio.Future[Reply]", source: "asyncio.Future[Reply]") -> None:
+def _copy_outcome(target: asyncio.Future[Reply], source: asyncio.Future[Reply]) -> None:
     if source.cancelled():
         target.cancel()
     elif (error := source.exception()) is not None and not target.done():

@@ -28,7 +28,7 @@ _QUEUES_PER_SECOND: Final = 300
 class _Sample(NamedTuple):
     at: float
     queues: tuple[str, ...]
-    counts: "array[int]"
+    counts: array[int]
     """One row for each of `queues`, followed by a row with the totals of all queues."""
     is_complete: bool
     """Whether `queues` has every queue that exists."""

@@ -186,7 +186,7 @@ class _SessionHandler(_DashboardHandler):
 
 
 class _LiveStatusHandler(_DashboardHandler):
-    _reads: "dict[int, asyncio.Task[tuple[int, bytes]]]"
+    _reads: dict[int, asyncio.Task[tuple[int, bytes]]]
     _parts: dict[int, bytes]
 
     def head(self, *texts: str) -> None:

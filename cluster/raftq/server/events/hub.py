@@ -56,7 +56,7 @@ class EventBatch(NamedTuple):
 class EventSubscriber:
     """One subscriber's position in the event stream. Create it with `EventHub.subscribe`."""
 
-    def __init__(self, hub: "EventHub", cursor: Cursor, grant: Grant) -> None:
+    def __init__(self, hub: EventHub, cursor: Cursor, grant: Grant) -> None:
         self._hub = hub
         self._loop = asyncio.get_running_loop()
         self.cursor: Final = cursor
@@ -207,14 +207,14 @@ class EventHub:
                 retry_after_ms=limits.RETRY_AFTER_MS,
             )
 
-    def push(self, pushing: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+    def push(self, pushing: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a coroutine that sends a subscription's batches, as a task that the hub owns."""
         task = asyncio.ensure_future(pushing)
         self._pushers.add(task)
         task.add_done_callback(self._on_pushed)
         return task
 
-    def _on_pushed(self, task: "asyncio.Task[None]") -> None:
+    def _on_pushed(self, task: asyncio.Task[None]) -> None:
         self._pushers.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             _log.error("event_push_failed", exc_info=error)

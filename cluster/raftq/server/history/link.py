@@ -223,7 +223,7 @@ class HistoryLink:
             elif (read := self._reads.pop(answer.number, None)) and not read[1].done():
                 read[1].set_result(answer)
 
-    async def _reap(self, process: "subprocess.Popen[bytes]") -> None:
+    async def _reap(self, process: subprocess.Popen[bytes]) -> None:
         """Wait briefly for a process whose socket is closed, and then kill it."""
         ends_at = self._loop.time() + _EXIT_SECONDS
         try:

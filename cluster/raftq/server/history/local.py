@@ -150,7 +150,7 @@ class History:
         try:
             stored = await self.ask(GetNotes(topic), list[bytes], SYNC_SECONDS)
             return [*map(msgspec.msgpack.Decoder(kind).decode, stored)]
-        except (HistoryUnavailable, msgspec.DecodeError):
+        except HistoryUnavailable, msgspec.DecodeError:
             return []
 
     # ------------------------------------------------------------ peers

@@ -160,5 +160,5 @@ class Upkeep:
         needed_bytes = min(source.size_bytes, link.config.bytes_max)
         has_space = own.capacity_bytes >= max(needed_bytes, own.trimmed_to_bytes * _REFILL_GROWTH)
         is_whole = not gaps_without(gaps_through(source, own.through), own.gaps)
-        has_more = any(map(lt, self._loss(source), self._loss(own)))
+        has_more = any(map(lt, self._loss(source), self._loss(own), strict=False))
         return has_space and not own.is_disk_short and is_whole and has_more

@@ -119,7 +119,7 @@ def deadline_in(timeout_ms: int) -> float:
     return asyncio.get_running_loop().time() + timeout_ms / 1_000
 
 
-async def is_sent_within(sent: "asyncio.Future[None]", seconds: float) -> bool:
+async def is_sent_within(sent: asyncio.Future[None], seconds: float) -> bool:
     """Return whether the client reads a write in time. Raise its error if the client is gone."""
     # `wait_for` would cancel the future, which Tornado logs as an error.
     await asyncio.wait({sent}, timeout=seconds)
@@ -269,7 +269,7 @@ class Handler(RequestHandler):
         line = f"{request.method} {request.uri}"
         return key_from_caller(key.encode(), line.encode(), request.body)
 
-    def decoded_body(self, decoder: "msgspec.json.Decoder[Any]") -> Any:
+    def decoded_body(self, decoder: msgspec.json.Decoder[Any]) -> Any:
         try:
             return decode_body(decoder, self.request.body)
         except MALFORMED as error:

@@ -97,7 +97,7 @@ _BODY_TEXTS: Final[Mapping[type[Struct], str]] = {
 
 class OperationHandler(Handler):
     def initialize(
-        self, context: HttpContext, endpoints: "Mapping[str, Endpoint] | None" = None
+        self, context: HttpContext, endpoints: Mapping[str, Endpoint] | None = None
     ) -> None:
         super().initialize(context)
         self._endpoints = endpoints or {}
@@ -145,7 +145,7 @@ class Endpoint:
         self.body, self._fields = self._body_of(first_item)
         self._decoder: Final = None if self.body is None else msgspec.json.Decoder(self.body)
 
-    def _body_of(self, item: Any) -> "_Body":
+    def _body_of(self, item: Any) -> _Body:
         """Return the type of the body, and a function that converts it to the call's fields."""
         if self.method == "GET":
             return None, _no_fields

@@ -94,7 +94,7 @@ _ALIASES: Final = ("tz", "catch_up")
 _WITH_UNITS: Final = {"delay": "delay_ms", "not_before": "not_before_ms", "every": "every_ms"}
 
 
-def decode_body(decoder: "msgspec.json.Decoder[T]", body: bytes) -> T:
+def decode_body(decoder: msgspec.json.Decoder[T], body: bytes) -> T:
     """Decode a request body. An empty body means `{}`, and `3.0` is a valid integer.
 
     Source: JSON Schema Validation 2020-12, section 6.1.1.

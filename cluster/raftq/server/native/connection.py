@@ -363,7 +363,7 @@ class NativeConnection:
             is_older = self._is_released or self._hidden
             needs_task = self.grant.queues or (is_older and self._needs_translation(call))
             answer = None if needs_task else self._service.begin(call, deadline, idempotency_key)
-        except (NotLeader, NoLeader):
+        except NotLeader, NoLeader:
             answer = None
         except RaftqError as error:
             self._memory.call_bytes -= size_bytes
@@ -417,7 +417,7 @@ class NativeConnection:
         return await execute_as(self.grant, service, call, deadline, key)
 
     def _on_answer(
-        self, running: _RunningCall, is_final: bool, answer: "asyncio.Future[Reply]"
+        self, running: _RunningCall, is_final: bool, answer: asyncio.Future[Reply]
     ) -> None:
         del self.running[running.call_id]
         self._memory.call_bytes -= running.size_bytes

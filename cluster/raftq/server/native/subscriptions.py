@@ -109,7 +109,7 @@ class NativeSubscriptions:
         return True
 
     async def _serve(
-        self, call_id: int, request: Subscribe, opened: "_OpenSubscription", started_at: float
+        self, call_id: int, request: Subscribe, opened: _OpenSubscription, started_at: float
     ) -> None:
         """Create a subscription, respond to the request, and stream events until it ends."""
         number = request.subscription
@@ -140,7 +140,7 @@ class NativeSubscriptions:
         return await self._hub.subscribe(event_filter, position, deadline)
 
     async def _stream_events(
-        self, number: int, subscription: EventSubscriber, opened: "_OpenSubscription"
+        self, number: int, subscription: EventSubscriber, opened: _OpenSubscription
     ) -> None:
         try:
             while True:

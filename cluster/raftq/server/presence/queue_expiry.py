@@ -133,8 +133,8 @@ def cancel_command(queue: str, after: int) -> Sweep:
 @dataclass(slots=True)
 class _PendingDeletion:
     queue: str
-    cancelled: "asyncio.Future[Reply] | None"
-    deleted: "asyncio.Future[Reply]"
+    cancelled: asyncio.Future[Reply] | None
+    deleted: asyncio.Future[Reply]
 
 
 class QueueExpiry:
@@ -299,7 +299,7 @@ class QueueExpiry:
             self._propose_batch()
 
 
-def _reply(proposed: "asyncio.Future[Reply] | None") -> Reply | None:
+def _reply(proposed: asyncio.Future[Reply] | None) -> Reply | None:
     if proposed is None or proposed.cancelled() or proposed.exception() is not None:
         return None
     return proposed.result()

@@ -66,7 +66,7 @@ class Firing:
             return 0
         return max(self._replica.wall_ms - next_at_ms, 0)
 
-    def _on_done(self, proposal: "asyncio.Future[Reply]") -> None:
+    def _on_done(self, proposal: asyncio.Future[Reply]) -> None:
         self.proposed -= 1
         failed = proposal.cancelled() or proposal.exception() is not None
         if not failed and not self.proposed:

@@ -62,7 +62,7 @@ class _Waiter:
     request: tuple[str, str]
     deadline: float
     wait_ends_at: float
-    future: "asyncio.Future[Reply]"
+    future: asyncio.Future[Reply]
     linger_ms: int
     timer: asyncio.TimerHandle | None = None
 
@@ -97,9 +97,7 @@ class LeaseWaiters:
         self._watchers = Watchers(self._free, self._is_servable)
         self.waiting = 0
 
-    def lease(
-        self, call: LeaseCall, deadline: float, wait_ends_at: float
-    ) -> "asyncio.Future[Reply]":
+    def lease(self, call: LeaseCall, deadline: float, wait_ends_at: float) -> asyncio.Future[Reply]:
         """Grant leases now, or wait for tasks until `wait_ends_at`.
 
         The future resolves to a `Leased`, which is empty if no task arrived. Cancel it to stop
@@ -328,7 +326,7 @@ class LeaseWaiters:
         self,
         waiter: _Waiter,
         reservations: list[tuple[QueueName, int]],
-        proposed: "asyncio.Future[Reply]",
+        proposed: asyncio.Future[Reply],
     ) -> None:
         self._release(reservations)
         proposals = self._proposed[waiter.request]
@@ -408,7 +406,7 @@ class Watchers(KeyedWaiters[str, LeaseCall]):
         self._is_servable = is_servable
         self._timers: dict[str, asyncio.TimerHandle] = {}
 
-    def watch(self, call: LeaseCall, wait_ends_at: float) -> "asyncio.Future[Reply]":
+    def watch(self, call: LeaseCall, wait_ends_at: float) -> asyncio.Future[Reply]:
         future: asyncio.Future[Reply] = self._loop.create_future()
         if self._is_servable(call) or self._loop.time() >= wait_ends_at:
             complete(future, Leased([]))

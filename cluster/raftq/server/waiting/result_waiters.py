@@ -51,7 +51,7 @@ class ResultWaiters(KeyedWaiters[TaskId, _Wait]):
         task_id: TaskId,
         after_index: int,
         ends_at: float,
-        until: "asyncio.Future[Any]",
+        until: asyncio.Future[Any],
         end: Callable[[TaskStatus | None], None],
     ) -> None:
         """Wait until a task has finished, and pass its status at that log entry to `end`.

@@ -18,7 +18,7 @@ def lookup(name, *modules):
     for module in modules:
         try:
             return getattr(import_module(f"raftq.{module}"), name)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             continue
     return None
 

@@ -174,7 +174,7 @@ class SlowTask:
         """Return the function that it calls, if it is an App's call."""
         try:
             return msgpack.unpackb(self.first_payload or self.new.payload)[1]
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return None
 
     @property

@@ -79,7 +79,7 @@ async def test_lease_that_is_lost_while_subprocesses_exit_kills_them_and_keeps_t
 
 @asynchronous
 async def test_only_the_main_thread_of_a_child_receives_the_interrupt(tmp_path, monkeypatch):
-    """Otherwise, Python 3.11 sometimes lets the task continue after its subprocess was stopped."""
+    """Otherwise, the task could continue after its subprocess was stopped."""
     marker, task = tmp_path / "mark", tasks.call_with_signal_blocked
     postpone_time_limits(monkeypatch, marker.exists)
     async with executing("process", 1) as executor:

@@ -34,7 +34,7 @@ class Builtin(_Tagged, tag=1):
     """A value of one of the `BUILTINS`, as its parts."""
 
     kind: str
-    parts: "list[Value]"
+    parts: list[Value]
 
 
 class Constant(_Tagged, tag=2):
@@ -49,14 +49,14 @@ class Instance(_Tagged, tag=3):
     """An object whose whole state is in its attributes and in the `content` of a built-in base."""
 
     kind: ClassName
-    state: "dict[str, Value]"
-    content: "Value"
+    state: dict[str, Value]
+    content: Value
 
 
 class Opaque(_Tagged, tag=4):
     """A value that cannot be rebuilt. At most some of its public attributes are known."""
 
-    state: "dict[str, Value]" = {}
+    state: dict[str, Value] = {}
 
 
 class Itself(_Tagged, tag=6):
@@ -65,19 +65,19 @@ class Itself(_Tagged, tag=6):
 
 class ErrorClass(Struct, array_like=True):
     name: ClassName
-    members: "dict[str, Value]"
+    members: dict[str, Value]
     """The class's own public attributes, for a process in which the class is not loaded."""
 
 
 class Error(_Tagged, tag=5):
     classes: list[ErrorClass]
     """The method resolution order."""
-    state: "dict[str, Value]"
-    texts: "dict[str, Value]"
+    state: dict[str, Value]
+    texts: dict[str, Value]
     """The results of `__str__` and `__repr__`."""
-    members: "list[Error]"
+    members: list[Error]
     """The exceptions of a group."""
-    line_errors: "Value" = None
+    line_errors: Value = None
     """The result of `errors()` for pydantic's ValidationError."""
 
 

@@ -182,7 +182,7 @@ def _read(value: Value, origin: Origin, owner: object = None) -> Any:
 def _constant(kind: ClassName, name: str | int) -> object:
     try:
         return _member(find_classes(kind)[0], name)
-    except (LookupError, ValueError):  # Newer code may have the class, or more members in it.
+    except LookupError, ValueError:  # Newer code may have the class, or more members in it.
         raise MissingClass(kind) if kind.is_global else NotStorable from None
 
 

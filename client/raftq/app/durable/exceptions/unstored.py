@@ -50,10 +50,10 @@ class Origin(NamedTuple):
     missing_class: str = ""
     """The class without which the value cannot be rebuilt, although it was recorded."""
 
-    def at(self, suffix: str) -> "Origin":
+    def at(self, suffix: str) -> Origin:
         return self._replace(path=self.path + suffix)
 
-    def lacking(self, class_name: str) -> "Origin":
+    def lacking(self, class_name: str) -> Origin:
         return self._replace(missing_class=class_name)
 
     def report(self) -> NoReturn:

@@ -84,7 +84,7 @@ class LeaseKeeper:
         self._free: list[int] = []
 
     @classmethod
-    def of(cls, client: AsyncClient, lease_seconds: float) -> "LeaseKeeper":
+    def of(cls, client: AsyncClient, lease_seconds: float) -> LeaseKeeper:
         """Return the keeper that all users of a client with this lease duration share."""
         made = cls(client._connection_arguments, lease_seconds)
         if client._cluster_route is not None:

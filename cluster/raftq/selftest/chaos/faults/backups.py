@@ -37,7 +37,7 @@ def _take(arena: Arena, name: str) -> None:
     arena.expect(index >= before, "backup-old", text)
 
 
-def _start(arena: Arena, name: str) -> "subprocess.Popen[str]":
+def _start(arena: Arena, name: str) -> subprocess.Popen[str]:
     command = ["backup", "take", str(_file(arena, name)), "--address", arena.cluster.addresses]
     return subprocess.Popen(
         [*module_command("raftq.cli.main"), *command, "--timeout", "30s", "--json"],
@@ -47,7 +47,7 @@ def _start(arena: Arena, name: str) -> "subprocess.Popen[str]":
     )
 
 
-def _finish(arena: Arena, name: str, taking: "subprocess.Popen[str]") -> int:
+def _finish(arena: Arena, name: str, taking: subprocess.Popen[str]) -> int:
     out, stderr = taking.communicate(timeout=_TIMEOUT_SECONDS)
     taken = taking.returncode == 0
     arena.expect(taken, "no-backup", f"backup {name} exited with {taking.returncode}: {stderr}")

@@ -33,7 +33,7 @@ def history_processes(node: ChaosNode) -> list[int]:
     return [] if node.pid is None else children_of(node.pid, is_history=True)
 
 
-def open_history(node: ChaosNode) -> "closing[sqlite3.Connection]":
+def open_history(node: ChaosNode) -> closing[sqlite3.Connection]:
     path = node.directory / HISTORY_NAME / database.FILE_NAME
     return closing(sqlite3.connect(path, isolation_level=None))
 

@@ -25,7 +25,7 @@ class Proxies:
         self._cut_off: Path | None = None
         self._healed = asyncio.Event()
 
-    async def __aenter__(self) -> "Proxies":
+    async def __aenter__(self) -> Proxies:
         for node in self._nodes:
             serve = partial(self._accept, node)
             self._servers.append(await asyncio.start_server(serve, "127.0.0.1", 0))

@@ -65,7 +65,7 @@ def _read_process(pid: int, directory: Path) -> FoundProcess | None:
             return None
         command = (place / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
         return FoundProcess(pid, os.getpgid(pid), command)
-    except (OSError, StopIteration):
+    except OSError, StopIteration:
         return None  # The process has exited or belongs to another user.
 
 
@@ -184,5 +184,5 @@ def _format_line(line: bytes) -> str:
         parts = [str(fields.pop("ts", "")), str(fields.pop("event", ""))]
         parts += [f"{name}={value}" for name, value in fields.items() if name not in _NOT_SHOWN]
         return " ".join(parts)[:_SHOWN_CHARACTERS]
-    except (msgspec.DecodeError, TypeError, AttributeError):
+    except msgspec.DecodeError, TypeError, AttributeError:
         return line.decode(errors="replace").rstrip()[:_SHOWN_CHARACTERS]

@@ -192,9 +192,7 @@ class SimOffload:
         self._process = process
         self._files = files
 
-    def __call__(
-        self, job: Callable[[], None], block_seconds: float = 0.0
-    ) -> "asyncio.Future[None]":
+    def __call__(self, job: Callable[[], None], block_seconds: float = 0.0) -> asyncio.Future[None]:
         """Start a job, block for it up to the given time, and return a future for its result."""
         future: asyncio.Future[None] = self._process.create_future()
         latency = self._disk.sync_latency()
@@ -212,7 +210,7 @@ class SimOffload:
     def _run(
         self,
         job: Callable[[], None],
-        future: "asyncio.Future[None]",
+        future: asyncio.Future[None],
         dispatch: Callable[[Callable[[], None]], object],
     ) -> None:
         if not self._process.is_alive:

@@ -176,7 +176,7 @@ class Callback(Struct, eq=False):
 class SimTimer(Callback, eq=False):
     """A replacement for `asyncio.TimerHandle`. `due_at` is on the process's clock."""
 
-    process: "SimProcess"
+    process: SimProcess
     due_at: float
 
     def when(self) -> float:
@@ -257,7 +257,7 @@ class SimProcess(asyncio.AbstractEventLoop):
             closed |= tasks
             self._close(tasks)
 
-    def _close(self, tasks: "set[asyncio.Task[Any]]") -> None:
+    def _close(self, tasks: set[asyncio.Task[Any]]) -> None:
         for task in sorted(tasks, key=lambda task: task.get_name()):
             allow_pending_destruction(task)
             coroutine = task.get_coro()
@@ -320,7 +320,7 @@ class SimProcess(asyncio.AbstractEventLoop):
                 call(*callback.arguments)
             else:
                 context.run(call, *callback.arguments)
-        except (SystemExit, KeyboardInterrupt):
+        except SystemExit, KeyboardInterrupt:
             raise
         except BaseException as error:
             name = getattr(call, "__qualname__", type(call).__name__)
@@ -363,7 +363,7 @@ class SimProcess(asyncio.AbstractEventLoop):
         self.world.at((when - self.clock.start) / self.clock.rate, timer.fire)
         return timer
 
-    def create_future(self) -> "asyncio.Future[Any]":
+    def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
     def create_task(
@@ -372,7 +372,7 @@ class SimProcess(asyncio.AbstractEventLoop):
         *,
         name: str | None = None,
         context: Context | None = None,
-    ) -> "asyncio.Task[Any]":
+    ) -> asyncio.Task[Any]:
         return asyncio.Task(coro, loop=self, name=name, context=context)
 
     def get_debug(self) -> bool:

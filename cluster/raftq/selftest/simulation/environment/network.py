@@ -42,7 +42,7 @@ _RETRY_SECONDS: Final = 0.3
 class ConnectionEnd:
     """One end of a connection; `peer` is the other."""
 
-    def __init__(self, network: "SimNetwork", process: SimProcess, host: str, port: int) -> None:
+    def __init__(self, network: SimNetwork, process: SimProcess, host: str, port: int) -> None:
         self.network = network
         self.process = process
         self.host = host
@@ -65,7 +65,7 @@ class ConnectionEnd:
         self._senders: deque[asyncio.Future[None]] = deque()
         """The peer's writes that are waiting for buffer space."""
 
-    def send(self, data: bytes) -> "asyncio.Future[None]":
+    def send(self, data: bytes) -> asyncio.Future[None]:
         """Send bytes, and return a future that completes when the buffer accepts them."""
         taken: asyncio.Future[None] = self.process.create_future()
         peer = self.peer
@@ -154,7 +154,7 @@ class ConnectionEnd:
         self._last_at = max(self._last_at, self.network.world.now) + seconds
 
 
-def _complete_write(sender: "asyncio.Future[None]") -> None:
+def _complete_write(sender: asyncio.Future[None]) -> None:
     if not sender.done():
         sender.set_result(None)
 
@@ -172,14 +172,14 @@ class SimStream:
     def set_nodelay(self, value: bool) -> None:
         """Do nothing, because Nagle's algorithm is not simulated."""
 
-    def read_bytes(self, num_bytes: int, partial: bool = False) -> "asyncio.Future[bytes]":
+    def read_bytes(self, num_bytes: int, partial: bool = False) -> asyncio.Future[bytes]:
         future: asyncio.Future[bytes] = self._end.process.create_future()
         assert self._reading is None or self._reading[0].done(), "one read at a time"
         self._reading = (future, num_bytes, partial)
         self._complete_read()
         return future
 
-    def write(self, data: bytes) -> "asyncio.Future[None]":
+    def write(self, data: bytes) -> asyncio.Future[None]:
         if self.closed():
             raise StreamClosedError
         return self._end.send(bytes(data))

@@ -53,7 +53,7 @@ class ClientMachine:
         task = process.create_task(context.run(self.program), name=process.name)
         task.add_done_callback(lambda done: self._on_end(process, done))
 
-    def _on_end(self, process: SimProcess, task: "asyncio.Task[None]") -> None:
+    def _on_end(self, process: SimProcess, task: asyncio.Task[None]) -> None:
         self.is_finished = True
         if not task.cancelled() and (error := task.exception()) is not None:
             self.on_bug(process.name, f"the client failed: {type(error).__name__}: {error}")

@@ -100,7 +100,7 @@ class SimCluster:
     """One Raft group. It shares the world of `neighbour`, if given. `prefix` names its hosts."""
 
     def __init__(
-        self, seed: str, plan: SimPlan, neighbour: "SimCluster | None" = None, prefix: str = ""
+        self, seed: str, plan: SimPlan, neighbour: SimCluster | None = None, prefix: str = ""
     ) -> None:
         self.plan = plan
         self.world: World = neighbour.world if neighbour else World(seed)

@@ -47,7 +47,7 @@ class _Attempt(NamedTuple):
 class _TrackedCommand(NamedTuple):
     entry: _Key
     command: Command
-    future: "asyncio.Future[Reply]"
+    future: asyncio.Future[Reply]
     attempts: tuple[_Attempt, ...]
 
 
@@ -89,7 +89,7 @@ class DenialTracker:
                 return f"{attempt.what} returned {self._denied[attempt]}"
         return None
 
-    def _record_denial(self, attempt: _Attempt, done: "asyncio.Future[Reply]") -> None:
+    def _record_denial(self, attempt: _Attempt, done: asyncio.Future[Reply]) -> None:
         error = None if done.cancelled() else done.exception()
         if isinstance(error, _DENIALS):
             self._denied[attempt] = f"{error.code}: {error}"

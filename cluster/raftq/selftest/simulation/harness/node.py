@@ -264,7 +264,7 @@ class SimNode:
         else:
             self.on_bug(self.name, "the node keeps running after a failed sync")
 
-    def _on_exit(self, process: SimProcess, task: "asyncio.Task[None]") -> None:
+    def _on_exit(self, process: SimProcess, task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()
         self.failure = error
         self.world.note(f"{self.name} exits: {type(error).__name__}: {error}")

@@ -31,7 +31,7 @@ async def _moves_after_unknown_outcome(
 ) -> object:
     try:
         return await send(2.0)
-    except (UnavailableError, OutcomeUnknown):
+    except UnavailableError, OutcomeUnknown:
         directory.failed(group)
         return None
 

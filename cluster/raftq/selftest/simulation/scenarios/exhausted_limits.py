@@ -41,7 +41,7 @@ async def _retry_keys(cluster: SimCluster, context: ClientContext) -> None:
         address = (context.random.choice(cluster.nodes).name, NATIVE_PORT)
         try:
             connection, _ = await open_connection(address, "retrier", timeout=0.5)
-        except (UnavailableError, OutcomeUnknown):
+        except UnavailableError, OutcomeUnknown:
             continue
         with closing(connection), suppress(UnavailableError, OutcomeUnknown, TimeoutError):
             for number in (round_number, context.random.randrange(round_number)):
