@@ -66,11 +66,11 @@ def test_replaying_the_log_reproduces_the_state(data: st.DataObject) -> None:
     node = Node()
     play = Play(node)
     play.apply(FoundCluster("old"))
-    begin_with = data.draw(st.integers(0, len(KINDS)), "entries before the snapshot")
-    for number, kind in enumerate(data.draw(st.permutations(KINDS), "order")):
+    begin_with = data.draw(st.integers(0, len(KINDS)), label="entries before the snapshot")
+    for number, kind in enumerate(data.draw(st.permutations(KINDS), label="order")):
         if number == begin_with:
             node.write_snapshot(play.index)
-        if data.draw(st.booleans(), "new leader"):
+        if data.draw(st.booleans(), label="new leader"):
             play.index += 1
             node.append(play.index, NO_OP)
         drawn = [data.draw(some.KINDS[kind])]

@@ -1,6 +1,7 @@
 """A patch that changes only a value, through its stages. The oracle generates more cases."""
 
 import asyncio
+import inspect
 from enum import StrEnum
 from itertools import product
 
@@ -57,7 +58,7 @@ class Bank:
         self.fixed_fee, options = RELEASES[release]
         self.app._registry._named.clear()
         declare = self.app.task if options is None else self.app.durable
-        function = async_loan if asyncio.iscoroutinefunction(self.body) else loan
+        function = async_loan if inspect.iscoroutinefunction(self.body) else loan
         task = declare(name="loan", max_attempts=9, **options or {})(function)
         self.job = self.job or task.enqueue()
 

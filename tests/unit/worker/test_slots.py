@@ -89,17 +89,17 @@ def test_invalid_settings_are_rejected(
 def test_limits_hold_and_a_free_slot_is_always_asked_for(data: st.DataObject) -> None:
     """This holds for any order of requests, responses and releases."""
     queue_limits = data.draw(
-        st.dictionaries(st.sampled_from("abc"), st.integers(1, 4), max_size=3), "limits"
+        st.dictionaries(st.sampled_from("abc"), st.integers(1, 4), max_size=3), label="limits"
     )
-    concurrency = data.draw(st.integers(len(queue_limits) + 1, 8), "concurrency")
+    concurrency = data.draw(st.integers(len(queue_limits) + 1, 8), label="concurrency")
     slots = Slots(concurrency, ["a", "b", "c", "d"], queue_limits)
     running = dict.fromkeys("abcd", 0)
     for _ in range(40):
-        share = data.draw(st.sampled_from(slots.shares), "share")
+        share = data.draw(st.sampled_from(slots.shares), label="share")
         queue = share.queues[0]
-        match data.draw(st.sampled_from(["ask", "answer", "end"]), "what"):
+        match data.draw(st.sampled_from(["ask", "answer", "end"]), label="what"):
             case "answer" if share.asked:
-                count = data.draw(st.integers(0, share.asked), "granted")
+                count = data.draw(st.integers(0, share.asked), label="granted")
                 running[queue] += count
                 slots.answered(share, count)
             case "end" if running[queue]:
