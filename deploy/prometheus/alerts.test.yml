@@ -394,7 +394,8 @@ tests:
     input_series:
       - {series: 'raftq_tokens_fingerprint{job="raftq", installation="a", instance="n1"}', values: 281474976710655x80}
       - {series: 'raftq_tokens_fingerprint{job="raftq", installation="a", instance="n2"}', values: 281474976710655x80}
-      - {series: 'raftq_tokens_fingerprint{job="raftq", installation="a", instance="g1-n1", group="1"}', values: 281474976710654x30 stale 281474976710654x38 281474976710655x9}
+      - series: 'raftq_tokens_fingerprint{job="raftq", installation="a", instance="g1-n1", group="1"}'
+        values: 281474976710654x30 stale 281474976710654x38 281474976710655x9
     alert_rule_test:
       - alertname: RaftqTokensDiffer
         eval_time: 59m
@@ -436,9 +437,12 @@ tests:
   - name: a token fires once, from two weeks before its expiry until every node has replaced it
     interval: 1m
     input_series:
-      - {series: 'raftq_token_expiry_seconds{job="raftq", installation="a", instance="n1", token="mailer"}', values: 1209900-60x9 7776000x20}
-      - {series: 'raftq_token_expiry_seconds{job="raftq", installation="a", instance="n2", token="mailer"}', values: 1209900-60x19 7776000x10}
-      - {series: 'raftq_token_expiry_seconds{job="raftq", installation="a", instance="n1", token="backup"}', values: 7776000x30}
+      - series: 'raftq_token_expiry_seconds{job="raftq", installation="a", instance="n1", token="mailer"}'
+        values: 1209900-60x9 7776000x20
+      - series: 'raftq_token_expiry_seconds{job="raftq", installation="a", instance="n2", token="mailer"}'
+        values: 1209900-60x19 7776000x10
+      - series: 'raftq_token_expiry_seconds{job="raftq", installation="a", instance="n1", token="backup"}'
+        values: 7776000x30
     alert_rule_test:
       - alertname: RaftqTokenExpires
         eval_time: 4m
@@ -448,7 +452,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: raftq, installation: a, token: mailer, severity: ticket}
             exp_annotations:
-              summary: The token mailer expires soon or has expired; replace it, and remove its old line from every node.
+              summary: The token mailer expires soon or has expired; replace it on every node.
       - alertname: RaftqTokenExpires
         eval_time: 21m
         exp_alerts: []

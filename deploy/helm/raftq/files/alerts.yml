@@ -268,7 +268,7 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: The token {{ $labels.token }} expires soon or has expired; replace it, and remove its old line from every node.
+          summary: The token {{ $labels.token }} expires soon or has expired; replace it on every node.
 
   - name: raftq-history
     rules:
