@@ -300,6 +300,8 @@ OTHER_COMMANDS = {
     *("dev", "restore", "recover", "inspect", "bench", "sim", "chaos", "node ready"),
     *("config show", "certs new", "token new", "backup verify", "backup list"),
     *("host init", "host add"),  # They use only the home group; see test_host.py.
+    *("host renew", "host move", "host replace-ca"),  # They need a host's directory.
+    "token list",  # It reports the nodes that do not answer; see test_token_list.py.
     "replay",  # It needs a process of its own; see test_replay_command.py.
     "worker",  # It outlasts every outage; see test_group_workers.py.
 }

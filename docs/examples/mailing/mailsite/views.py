@@ -19,7 +19,7 @@ def post_order(request: HttpRequest) -> JsonResponse:
     """Create an order, and enqueue its confirmation after the commit."""
     order = Order.objects.create(address=request.POST["address"])
     # With `robust`, an outage is logged instead of failing a request that has already committed.
-    # Pass a function: Django 5.2 cannot log the failure of a `functools.partial`.
+    # Pass a function: some versions of Django cannot log the failure of a `functools.partial`.
     transaction.on_commit(lambda: enqueue_confirmation(order), robust=True)
     return JsonResponse({"id": order.id}, status=202)
 
