@@ -328,7 +328,8 @@ def _exit_quickly(status):
 
 
 def _main():
-    setproctitle("fork server")
+    # With a space, Python would misread the number of threads in /proc/self/stat, and warn.
+    setproctitle("fork-server")
     if not sys.flags.safe_path:
         del sys.path[0]
     gc.disable()

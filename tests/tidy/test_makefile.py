@@ -68,7 +68,7 @@ def test_a_failed_creation_leaves_no_environment_for_the_next_run_to_trust(clone
 
 def test_without_a_suitable_python_the_error_says_what_to_install(clone):
     finished = make(clone, "demo", f"PYTHON={script(clone / 'python', 'exit 1')}")
-    assert finished.returncode != 0 and "python3-venv" in finished.stderr
+    assert finished.returncode != 0 and "Python 3.15" in finished.stderr
     assert not (clone / ".venv").exists()
 
 

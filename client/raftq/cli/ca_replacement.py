@@ -34,7 +34,7 @@ class Phase(StrEnum):
     RETIRE = "retire"
 
 
-class NotReady(Exception):
+class PhaseBlocked(Exception):
     """Another node has not reached the required phase."""
 
     def __init__(self, problem: str, advice: str) -> None:
@@ -48,10 +48,10 @@ def trusted_cas(host: HostDirectory) -> list[str]:
 
 
 def create_new_ca(host: HostDirectory, nodes: Mapping[str, PeerCertificates]) -> None:
-    """Write the file of the new CA, or raise NotReady if another host has already created one."""
+    """Write the file of the new CA, or raise PhaseBlocked if another host has created one."""
     own = set(trusted_cas(host))
     if ahead := _names(nodes, lambda node: not own.issuperset(node.trusted)):
-        raise NotReady(
+        raise PhaseBlocked(
             f"a replacement is in progress, because another CA is trusted by {ahead}",
             f"copy {host.path / NEW_CA_FILE} from there to this host, and repeat the command; if "
             "this host has already finished, run `raftq host replace-ca retire` there",
@@ -86,17 +86,17 @@ class CaReplacement:
         return phase is Phase.SWITCH or len(node.trusted) + len(node.formerly_trusted) == 1
 
     def check(self, phase: Phase, nodes: Mapping[str, PeerCertificates]) -> None:
-        """Raise NotReady unless all `nodes` have finished the phase before this one."""
+        """Raise PhaseBlocked unless all `nodes` have finished the phase before this one."""
         if phase is Phase.TRUST:
             return
         if behind := _names(nodes, lambda node: not self.has_finished(Phase.TRUST, node)):
-            raise NotReady(
+            raise PhaseBlocked(
                 f"the new CA is not yet trusted by {behind}",
                 f"run `raftq host replace-ca trust` there, with this host's {self._path}",
             )
         behind = _names(nodes, lambda node: not self.has_finished(Phase.SWITCH, node))
         if phase is Phase.RETIRE and behind:
-            raise NotReady(
+            raise PhaseBlocked(
                 f"a certificate of the old CA is still used by {behind}",
                 "run `raftq host replace-ca switch` there",
             )

@@ -15,7 +15,13 @@ from raftq.client import AsyncClient, InvalidRequest, TaskStatus, UnknownTask
 from raftq.client.arguments.error_messages import checked_name
 from raftq.client.transport.urls import parse_url
 from raftq.django.app import CallRecord, DjangoApp, new_result, task_result
-from raftq.django.interface import READY, BaseTaskBackend, TaskResultDoesNotExist, task_enqueued
+from raftq.django.interface import (
+    READY,
+    BaseTaskBackend,
+    TaskResultDoesNotExist,
+    check_package,
+    task_enqueued,
+)
 from raftq.django.json_values import plain_json
 from raftq.django.transactions import enqueue_with_commit
 
@@ -45,6 +51,7 @@ class RaftqBackend(BaseTaskBackend):
     supports_defer = supports_async_task = supports_get_result = supports_priority = True
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        check_package()
         super().__init__(alias, params)
         self.options = params.get("OPTIONS", {})  # django-tasks sets this only since 0.9.
         known = {"BACKEND", "QUEUES", "OPTIONS"}

@@ -4,18 +4,38 @@ The backport renamed several things between 0.7 and 0.12. This module offers all
 names of Django 6.
 """
 
+import os
 import re
+import sys
 from importlib import import_module
 from typing import Any, Final
 
 import django
-from django.conf import settings
+from django.conf import ENVIRONMENT_VARIABLE, settings
 from django.core.exceptions import ImproperlyConfigured
 from django.dispatch import Signal
 
-_IS_BACKPORT: Final = django.VERSION[0] < 6 or "django_tasks" in settings.INSTALLED_APPS
+
+def _uses_backport() -> bool:
+    if django.VERSION[0] < 6:
+        return True
+    if settings.configured or os.environ.get(ENVIRONMENT_VARIABLE):
+        return "django_tasks" in settings.INSTALLED_APPS
+    return "django_tasks" in sys.modules  # There are no settings yet; see `check_package`.
+
+
+_IS_BACKPORT: Final = _uses_backport()
 _PACKAGE: Final = "django_tasks" if _IS_BACKPORT else "django.tasks"
 _ADVICE: Final = "run pip install 'django-tasks>=0.7,!=0.11.*'"
+
+
+def check_package() -> None:
+    """Raise if this module was imported before the settings, and they select the other package."""
+    if _uses_backport() != _IS_BACKPORT:
+        raise ImproperlyConfigured(
+            f"raftq's task backend was imported for {_PACKAGE}, which INSTALLED_APPS does not "
+            "select: import it after the settings are configured"
+        )
 
 
 def _check_backport() -> None:

@@ -347,6 +347,23 @@ with pytest.raises(ImproperlyConfigured, match={expected!r}):
     site.run(program, prelude="")
 
 
+@pytest.mark.only_if(django.VERSION >= (6,), reason="earlier versions have only the backport")
+@pytest.mark.parametrize("apps", [[], ["django_tasks"]])
+def test_backend_imported_before_the_settings_works_unless_they_select_the_backport(site, apps):
+    program = f"""
+import contextlib, os, pytest
+del os.environ["DJANGO_SETTINGS_MODULE"]
+from raftq.django import RaftqBackend
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+settings.configure(INSTALLED_APPS={apps})
+rejected = pytest.raises(ImproperlyConfigured, match="import it after the settings")
+with rejected if {apps} else contextlib.nullcontext():
+    assert RaftqBackend("default", {{}}).alias == "default"
+"""
+    site.run(program, prelude="")
+
+
 def test_replay_finds_a_call_that_no_longer_fits(site):
     site.run("""
 import datetime

@@ -122,3 +122,17 @@ def test_a_child_dies_with_its_killed_parent(tmp_path: Path) -> None:
             time.sleep(0.01)
     finally:
         signal_all([pid], signal.SIGKILL)
+
+
+def test_a_node_with_threads_forks_although_warnings_are_errors():
+    program = """
+import threading, time
+from raftq.consensus.background.forked_child import ForkedChild
+threading.Thread(target=threading.Event().wait, daemon=True).start()
+child = ForkedChild()
+child.start(lambda: None)
+while (succeeded := child.poll()) is None:
+    time.sleep(0.01)
+assert succeeded
+"""
+    subprocess.run([sys.executable, "-W", "error", "-c", program], check=True, timeout=60)

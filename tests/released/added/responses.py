@@ -39,6 +39,8 @@ def assert_extends(today, recorded, is_native):
         items = today.elts[: len(recorded.elts)] if is_native and len(kinds) > 1 else today.elts
         for pair in zip(items, recorded.elts, strict=True):
             assert_extends(*pair, is_native)
+    elif ast.unparse(recorded) == "_bytes_" and type(today) is ast.Constant:
+        assert type(today.value) is int  # The release masks this number only as the last field.
     else:
         assert ast.unparse(today) == ast.unparse(recorded)
 

@@ -25,7 +25,7 @@ from raftq.local_cluster import LocalCluster, NodeProcess
 DIRECTORY: Final = Path(__file__).parents[2] / "fixtures" / "contract"
 _MASKS: Final = (
     (re.compile(r"\b1[6-9]\d{11}\b"), "<instant>"),
-    (re.compile(r"(True\]\], )\d{6,}\]"), r"\1<bytes>]"),
+    (re.compile(r"(True\]\], )\d{6,}"), r"\1<bytes>"),
     (re.compile(r"127\.0\.0\.1:\d+"), "<address>"),
     (
         re.compile(

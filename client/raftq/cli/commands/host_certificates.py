@@ -11,8 +11,8 @@ from raftq.cli import output
 from raftq.cli.ca_replacement import (
     NEW_CA_FILE,
     CaReplacement,
-    NotReady,
     Phase,
+    PhaseBlocked,
     create_new_ca,
     trusted_cas,
 )
@@ -106,7 +106,7 @@ def replace_ca(
                 create_new_ca(host, reports)
             replacement = CaReplacement(host)
             replacement.check(phase, reports)
-        except NotReady as error:
+        except PhaseBlocked as error:
             output.abort(str(error), error.advice, output.EXIT_CONFLICT)
         if phase is Phase.SWITCH and not yes:
             _confirm_clients(host)

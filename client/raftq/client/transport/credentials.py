@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 
 from raftq.client.transport.urls import (
     SYSTEM_CA,
@@ -36,12 +36,18 @@ from raftq.protocol.versions import NATIVE_PROTOCOL_VERSION
 
 if TYPE_CHECKING:
     from raftq.client.transport.credential_files import BackgroundReader, CaFile
-    from raftq.client.transport.identity import ClusterIdentity
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
 REREAD_SECONDS: Final = 0.25
 """How often the URL file is read while calls fail."""
+
+
+class _KnownCluster(Protocol):
+    """The part of `identity.ClusterIdentity` that decides whether new addresses are followed."""
+
+    cluster_id: str
+    advertised: frozenset[Address]
 
 
 class _PossibleMove(NamedTuple):
@@ -63,7 +69,7 @@ class ClientCredentials:
     is_snapshot: bool = False
     """Whether these are the values for one connection, which do not follow their files."""
     _reader: "BackgroundReader | None" = field(default=None, init=False, repr=False)
-    _identity: "ClusterIdentity | None" = field(default=None, init=False, repr=False)
+    _identity: _KnownCluster | None = field(default=None, init=False, repr=False)
     """The cluster of a client that follows the addresses in its URL file."""
     _own_map: Mapping[Address, Address] = field(init=False, repr=False)
     """The entries of `address_map` that are not from the URL file, and override it."""
@@ -111,7 +117,7 @@ class ClientCredentials:
             if self.ca_file is not None:
                 self.ca_file.log_problem()
 
-    def follow_addresses(self, identity: "ClusterIdentity") -> None:
+    def follow_addresses(self, identity: _KnownCluster) -> None:
         """Follow the addresses and the address map in the token's URL file from now on."""
         token = self.token
         assert isinstance(token, FileToken), "only a token from a URL file has addresses"

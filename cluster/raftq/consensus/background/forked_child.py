@@ -9,6 +9,7 @@ import gc
 import os
 import signal
 import traceback
+import warnings
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from itertools import pairwise
@@ -32,6 +33,8 @@ class ForkedChild:
         """Fork and run the job. Only the standard descriptors and `keep` stay open in the child."""
         assert self._pid == 0, "one job at a time"
         parent = os.getpid()
+        # With `-W error`, this warning would be raised after the fork, and the pid would be lost.
+        warnings.filterwarnings("ignore", ".* is multi-threaded", DeprecationWarning, __name__)
         was_enabled = gc.isenabled()
         gc.disable()  # A collection in the child would touch, and copy, every page.
         try:
