@@ -71,6 +71,8 @@ def signature(thing):
             ]
         elif parameter.name != "self":
             default = parameter.default
+            if type(default).__name__ == "_Unshared":  # It stands for an equal int.
+                default = int(default)
             if default is not Parameter.empty and type(default) not in (int, float, str, bool):
                 default = None if default is None else ...
             parameters.append(parameter.replace(annotation=Parameter.empty, default=default))
