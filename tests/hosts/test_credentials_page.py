@@ -135,6 +135,9 @@ def move_host(site, hosts):
     hosts[0].run_manual("raftq cluster transfer-leader n3")
     hosts[2].change_address("10.0.0.13")
     site.hosts["10.0.0.13"] = site.hosts.pop("10.0.0.3")
+    if site.choose([True, False]):  # Only Compose accepts a wrong address.
+        mistyped = hosts[2].try_shell(f"{hosts[2].raftq} host move 10.0.0.31")
+        assert "cannot connect to 10.0.0.31:7601" in mistyped.stderr, mistyped.stderr
     hosts[2].run_manual(*commands("Change a host's address"))
     for host in hosts:
         wait_until_well(host, "3 nodes")

@@ -7,11 +7,13 @@ only state, so a phase that was interrupted can be repeated.
 """
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Final
 
 from raftq.cli.certificates import (
+    BadCertificate,
     CertifiedKey,
     certificates_in,
     fingerprint,
@@ -35,7 +37,7 @@ class Phase(StrEnum):
 
 
 class PhaseBlocked(Exception):
-    """Another node has not reached the required phase."""
+    """Another node has not reached the required phase, or this host lacks the new CA."""
 
     def __init__(self, problem: str, advice: str) -> None:
         super().__init__(problem)
@@ -60,18 +62,34 @@ def create_new_ca(host: HostDirectory, nodes: Mapping[str, PeerCertificates]) ->
     write_files(host.path, {NEW_CA_FILE: ca.certificate + ca.key})
 
 
+def has_switched(host: HostDirectory) -> bool:
+    """Return whether the host has the key of the last of several CAs, which `trust` appended."""
+    *earlier, last = certificates_in(host.ca.certificate).values()
+    with suppress(BadCertificate):
+        return bool(earlier) and read_ca(host.ca, datetime.now(UTC))[0] == last
+    return False
+
+
 class CaReplacement:
-    """A replacement that is in progress on one host. Raises ValueError if its file is invalid."""
+    """A replacement that is in progress on one host. After `switch`, it does not need its file.
+
+    Raises:
+        PhaseBlocked: The file is invalid.
+    """
 
     def __init__(self, host: HostDirectory) -> None:
         self._host = host
         self._path = host.path / NEW_CA_FILE
-        self._path.chmod(0o600)  # A copy may have lost its mode.
-        content = self._path.read_bytes()
+        ca = host.ca
+        if self._path.exists() or not has_switched(host):
+            self._path.chmod(0o600)  # A copy may have lost its mode.
+            content = self._path.read_bytes()
+            ca = CertifiedKey(content, content)
         try:
-            self._certificate, key = read_ca(CertifiedKey(content, content), datetime.now(UTC))
+            self._certificate, key = read_ca(ca, datetime.now(UTC))
         except ValueError as error:
-            raise ValueError(f"{self._path}: {error}") from None
+            advice = "copy that file again from the host that created it"
+            raise PhaseBlocked(f"{self._path}: {error}", advice) from None
         self._ca = to_pem(self._certificate, key)
         self._fingerprint = fingerprint(self._certificate)
 
@@ -117,7 +135,7 @@ class CaReplacement:
             host.request_restart()  # This closes the connections that the old CA verified.
 
     def finish(self) -> None:
-        self._path.unlink()
+        self._path.unlink(missing_ok=True)
 
 
 def _names(

@@ -81,7 +81,7 @@ async def survey(addresses: str, nodes: Sequence[str] = (), cluster_id: str = ""
     queried = [*queried, *zip(sorted(further), responses, strict=True)]
     responses = await _requery_silent(queried, secrets, cluster_id)
     answers = [response for response in responses if isinstance(response, ClusterStatus)]
-    findings = [*_split_findings(answers), *combined_findings(answers)]
+    findings = [*_split_findings(answers), *combined_findings(answers), *_ca_notes(answers)]
     by_address = {address: last for (address, _), last in zip(queried, responses, strict=True)}
     findings += _address_findings(by_address)
     return Survey(answers, list(dict.fromkeys(findings)))
@@ -180,6 +180,22 @@ def _split_findings(answers: Iterable[ClusterStatus]) -> Iterator[Finding]:
             ", which loses the tasks of the others"
         )
         yield Finding("split", f"the nodes belong to different clusters: {which}", advice)
+
+
+def _ca_notes(answers: Iterable[ClusterStatus]) -> Iterator[Finding]:
+    """Note a replacement of the CA that some nodes have not finished."""
+    trusted = {x.node: set(x.certificates.trusted) for x in answers if x.certificates}
+    shared = {
+        ca for cas in trusted.values() for ca in cas if all(ca in x for x in trusted.values())
+    }
+    if nodes := sorted(node for node, cas in trusted.items() if cas != shared):
+        yield Finding(
+            "cas_differ",
+            f"a CA that other nodes do not trust is trusted by {', '.join(nodes)}",
+            "if you are replacing the CA, finish the current phase on every host; "
+            "see docs/operating/credentials.md",
+            is_note=True,
+        )
 
 
 def finding_text(finding: Finding) -> str:

@@ -60,6 +60,9 @@ def test_each_phase_waits_for_the_previous_one_on_every_node(hosts, tmp_path):
     assert_rejected("n1", "switch", "--yes", "--force", naming="n3")
     assert hosts.change("n3", "replace-ca", "trust")["remaining"] == []
 
+    hosts.path("n2", "new-ca.pem").unlink()
+    assert_rejected("n2", "retire", naming="copy it from another host")
+    hosts.copy("new-ca.pem", "n1", "n2")
     assert_rejected("n1", "switch", naming="--yes")
     hosts.change("n1", "replace-ca", "switch", "--yes")
     hosts.change("n1", "replace-ca", "trust")  # A repeated phase undoes nothing.
@@ -72,7 +75,9 @@ def test_each_phase_waits_for_the_previous_one_on_every_node(hosts, tmp_path):
     assert hosts.admin("n1", "cluster", "remove", "n3").returncode == 0
     hosts.add("n2", "n4")  # It is in the phase of the host that added it.
     hosts.wait_until_well("n4")
+    hosts.path("n4", "new-ca.pem").unlink()  # After `switch`, the host has the new key anyway.
     for node in ("n1", "n2", "n4"):
+        assert ("cas_differ" in hosts.wait_until_well("n4")) == (node != "n1")
         hosts.change(node, "replace-ca", "retire")
         assert not hosts.path(node, "new-ca.pem").exists()
         assert access(hosts.path(node)) == modes
@@ -80,7 +85,7 @@ def test_each_phase_waits_for_the_previous_one_on_every_node(hosts, tmp_path):
     (new,) = cas(hosts, "n1")
     assert all(cas(hosts, node, name) == {new} for node in ("n2", "n4") for name in CA_FILES)
     assert cas(hosts, "n3") > set(certificates_in(proxy_ca))
-    hosts.wait_until_well("n4")
+    assert "cas_differ" not in hosts.wait_until_well("n4")
     reported = hosts.certificates("n4")
     assert (reported.trusted, reported.formerly_trusted) == ([new], [])
     assert hosts.has_task("n1", task)
@@ -141,7 +146,8 @@ def test_renewal_needs_no_running_node_and_keeps_the_names(hosts):
 def test_an_incomplete_copy_of_the_new_ca_changes_nothing(hosts, content):
     hosts.path("n1", "new-ca.pem").write_bytes(content)
     before = contents(hosts.path("n1"))
-    assert "new-ca.pem" in hosts.host("n1", "replace-ca", "trust").stderr
+    error = hosts.host("n1", "replace-ca", "trust").stderr
+    assert "new-ca.pem" in error and "copy that file again" in error
     assert contents(hosts.path("n1")) == before
 
 

@@ -14,6 +14,7 @@ from raftq.cli.ca_replacement import (
     Phase,
     PhaseBlocked,
     create_new_ca,
+    has_switched,
     trusted_cas,
 )
 from raftq.cli.certificates import certificates_in, hosts_in
@@ -92,10 +93,12 @@ def replace_ca(
         if not is_begun and phase is Phase.RETIRE and len(trusted_cas(host)) == 1:
             output.notify_unchanged("no replacement is in progress on this host")
             return
+        if phase is not Phase.TRUST and has_switched(host):
+            is_begun = True
         if not is_begun and phase is not Phase.TRUST:
             output.abort(
                 f"{host.path / NEW_CA_FILE} is missing",
-                f"begin with `{_phase_command(Phase.TRUST)}`",
+                f"copy it from another host, or begin anew with `{_phase_command(Phase.TRUST)}`",
             )
         common = CommonOptions(url_file(host.path, "admin", compose), timeout)
         nodes = HostNodes(common.address, host.node_id, seconds(timeout))

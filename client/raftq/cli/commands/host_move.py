@@ -7,7 +7,7 @@ from typing import Annotated, Final
 import typer
 
 from raftq.cli import output
-from raftq.cli.host_directory import HostDirectory, address_of, write_files
+from raftq.cli.host_directory import PORTS, HostDirectory, address_of, write_files
 from raftq.cli.host_nodes import HostNodes, hosts_at_default_ports
 from raftq.cli.host_options import (
     DEFAULT_DIRECTORY,
@@ -23,6 +23,7 @@ from raftq.client.arguments.times import seconds
 from raftq.protocol.replies import ClusterStatus
 
 _BY_HAND: Final = "docs/operating/members.md shows how to change an address in any other setup"
+_PROBE_SECONDS: Final = 3
 
 
 def move(
@@ -67,6 +68,12 @@ def move(
             advice = f"check RAFTQ_PUBLISH in .env; {advice}"
         text = f"the files have the new address, but {host.node_id} does not serve at it"
         output.abort(text, advice, output.EXIT_UNAVAILABLE)
+    if compose and not force and not _accepts_connections(address):
+        output.notify(
+            f"warning: this container cannot connect to {address_of(address, 'native')}, which a "
+            "firewall can also cause\n  try it from another machine; if the address is wrong, run "
+            "`raftq host move` with the right one"
+        )
     answers = output.run(nodes.answers)
     moved = {answer.node for answer in answers if _advertises(answer, members.get(answer.node, ""))}
     remaining = [members[node] for node in others if node not in moved]
@@ -78,7 +85,8 @@ def move(
     if remaining:  # There may be no quorum before they have moved.
         text = f"Run `raftq host move` on {' and '.join(remaining)} too, with --other."
     else:
-        common.advice["no_leader"] = "if the other hosts have moved too, name them with --other"
+        advice = "if the other hosts have moved too, name them with --other"
+        common.advice |= {"no_leader": advice, "outcome_unknown": advice}
         common.run(update_member_list)
         text = f"Update the copies of {host.path}/app on other machines."
     fields = {"node": host.node_id, "host": address, "remaining": remaining}
@@ -98,6 +106,12 @@ def _is_assigned(host: str) -> bool:
         with suppress(OSError), socket.socket(family, kind) as probe:
             probe.bind(address)
             return True
+    return False
+
+
+def _accepts_connections(host: str) -> bool:
+    with suppress(OSError), socket.create_connection((host, PORTS["native"]), _PROBE_SECONDS):
+        return True
     return False
 
 
