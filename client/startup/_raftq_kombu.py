@@ -1,8 +1,8 @@
 """Registers `raftq://` when kombu or Celery loads. kombu has no entry points for transports.
 
-Every Python startup calls `install` through `raftq-kombu.start` (PEP 829). This module therefore
-imports nothing, and uninstalls itself when done.
-PYTEST_DONT_REWRITE prevents pytest's warning about an already imported plugin file.
+Every Python startup calls `install` through `raftq-kombu.start` (PEP 829); `raftq-kombu.pth` is for
+tools that read only that kind of file. This module therefore imports nothing, and uninstalls itself
+when done. PYTEST_DONT_REWRITE prevents pytest's warning about an already imported plugin file.
 """
 
 import sys

@@ -71,9 +71,9 @@ class Installation:
         eventually(lambda: self.restarts(service) >= total, f"restarts of {service}")
 
     def node_log(self):
-        return self.host.shell(
-            self.choose(["docker compose logs raftqd", "journalctl -b -u raftqd@n1 -o cat"])
-        )
+        # `docker compose logs` stops at a line that a full disk has cut.
+        file = "cat $(docker inspect --format '{{.LogPath}}' shop-raftqd-1)"
+        return self.host.shell(self.choose([file, "journalctl -b -u raftqd@n1 -o cat"]))
 
     def node_serves(self):
         code = "import raftq; raftq.Client(timeout='3s').values(['key'])"

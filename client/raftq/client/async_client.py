@@ -218,7 +218,7 @@ class AsyncClient(
         await self._directory.close()
         await self._transport.close()
 
-    def group(self, number: int) -> AsyncClient:
+    def group(self, number: int) -> "AsyncClient":
         """Return a client that sees only one Raft group. The home group's number is 0.
 
         It shares this client's connections, and need not be closed.

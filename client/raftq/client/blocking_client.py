@@ -312,7 +312,7 @@ class Client:
     resume_schedule = _blocking(AsyncClient.resume_schedule)
     delete_schedule = _blocking(AsyncClient.delete_schedule)
 
-    def group(self, number: int) -> Client:
+    def group(self, number: int) -> "Client":
         """Return a client that sees only one Raft group. The home group's number is 0."""
         return Client._over(self._client.group(number))
 

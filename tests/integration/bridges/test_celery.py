@@ -73,7 +73,7 @@ print(type(huge.delay().get(timeout=30, propagate=False)).__name__)  # EncodeErr
 
 def test_wheel_installs_both_startup_files(installed_python):
     files = installed_python.parents[1].glob("lib/*/site-packages/raftq-kombu.*")
-    assert {file.name for file in files} == {"raftq-kombu.start"}
+    assert {file.name for file in files} == {"raftq-kombu.pth", "raftq-kombu.start"}
 
 
 def test_only_a_dead_worker_loses_its_leases(project):

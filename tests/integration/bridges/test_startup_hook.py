@@ -14,6 +14,7 @@ import importlib.metadata, importlib.util, pkgutil, sys
 sys.path[:0] = {[str(STARTUP), *sys.path]!r}
 importlib.metadata.entry_points = lambda **_: importlib.metadata.EntryPoints()
 """
+PTH = (STARTUP / "raftq-kombu.pth").read_text()
 START = f"pkgutil.resolve_name({(STARTUP / 'raftq-kombu.start').read_text().strip()!r})()\n"
 CHECK = """
 from celery.app.backends import by_url
@@ -32,12 +33,12 @@ def run(program):
 @pytest.mark.parametrize(
     "start",
     [
-        START + START + "importlib.util.find_spec('kombu.transport')",
+        PTH + PTH + "importlib.util.find_spec('kombu.transport')",
         START,
         "import kombu.transport, celery.app.backends\n" + START,
         "import raftq.celery",
     ],
-    ids=["twice_then_find_spec", "pep_829", "after_the_imports", "frozen"],
+    ids=["pth_twice_then_find_spec", "pep_829", "after_the_imports", "frozen"],
 )
 def test_scheme_is_registered_without_entry_points(start):
     run(start + CHECK)

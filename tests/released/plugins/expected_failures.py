@@ -11,7 +11,9 @@ Text = Annotated[str, msgspec.Meta(min_length=1)]
 
 
 class Failure(msgspec.Struct, forbid_unknown_fields=True):
-    reason: Literal["internal", "wording", "wrong-result", "lifted-rejection", "ordered-change"]
+    reason: Literal[
+        "internal", "wording", "wrong-result", "lifted-rejection", "ordered-change", "dependency"
+    ]
     change: Text
     error: Text
     file: Text

@@ -14,6 +14,7 @@ MODULES = {}
 
 NAMES = {
     "raftq.cli.backup_download": {"OutOfSpace": None},
+    "raftq.client.frame_internals": {"garbage_collection_paused": "contextlib:nullcontext"},
     "raftq.worker.supervision.process": {
         name: f"raftq.worker.supervision.registration:{name}"
         for name in ("declare", "declare_once", "left_over", "sync_limits", "sync_schedules")

@@ -51,8 +51,8 @@ def test_a_method_takes_the_same_arguments_in_both_clients(name: str) -> None:
         )
     elif name == "group":
         assert (asynchronous.return_annotation, blocking.return_annotation) == (
-            AsyncClient,
-            Client,
+            "AsyncClient",
+            "Client",
         )
     else:
         assert blocking.return_annotation == asynchronous.return_annotation

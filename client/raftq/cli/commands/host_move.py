@@ -20,6 +20,8 @@ from raftq.cli.host_options import (
 from raftq.cli.options import AsJson, CommonOptions, Timeout, option
 from raftq.client import AsyncClient
 from raftq.client.arguments.times import seconds
+from raftq.client.transport.credentials import ClientCredentials
+from raftq.client.transport.dialling import dial_blocking
 from raftq.protocol.replies import ClusterStatus
 
 _BY_HAND: Final = "docs/operating/members.md shows how to change an address in any other setup"
@@ -110,7 +112,8 @@ def _is_assigned(host: str) -> bool:
 
 
 def _accepts_connections(host: str) -> bool:
-    with suppress(OSError), socket.create_connection((host, PORTS["native"]), _PROBE_SECONDS):
+    address = (host, PORTS["native"])
+    with suppress(OSError), dial_blocking(address, ClientCredentials(), _PROBE_SECONDS):
         return True
     return False
 
