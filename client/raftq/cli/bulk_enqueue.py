@@ -46,7 +46,7 @@ JsonLines = Annotated[
 ]
 FirstLine = Annotated[
     int | None,
-    option("N", "Start at this line of the file.", "--jsonl-from", min=1, rich_help_panel=_PANEL),
+    option("N", "Start at this line of the file.", "--jsonl-from", ge=1, rich_help_panel=_PANEL),
 ]
 MakeTask: TypeAlias = Callable[[Line, UUID], tuple[str, NewTask]]
 """Returns the queue and the task for a line and an id, or raises RaftqError."""

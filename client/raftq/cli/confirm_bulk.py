@@ -85,7 +85,7 @@ class Descendants(NamedTuple):
 
 @dataclass
 class BulkOptions(CommonOptions):
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count the tasks.")] = False
+    dry_run: Annotated[bool, typer.Option("--dry-run", description="Only count the tasks.")] = False
     yes: Yes = False
 
     @property

@@ -17,10 +17,12 @@ from raftq.common.paths import expand_home
 from raftq.common.system_errors import explained
 
 DEFAULT_DIRECTORY: Final = Path("/etc/raftq")
-Directory = Annotated[Path, typer.Option(help="The configuration directory.")]
+Directory = Annotated[Path, typer.Option(description="The configuration directory.")]
 Compose = Annotated[
     bool,
-    typer.Option("--compose", envvar="RAFTQ_COMPOSE", help="Compose runs the node, not systemd."),
+    typer.Option(
+        "--compose", envvar="RAFTQ_COMPOSE", description="Compose runs the node, not systemd."
+    ),
 ]
 
 

@@ -22,8 +22,8 @@ T = TypeVar("T")
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 
-def option(metavar: str, help: str, *names: str, **settings: Any) -> Any:
-    return typer.Option(*names, metavar=metavar, help=help, **settings)
+def option(metavar: str, description: str, *names: str, **settings: Any) -> Any:
+    return typer.Option(*names, metavar=metavar, description=description, **settings)
 
 
 Addresses = Annotated[
@@ -34,18 +34,19 @@ Addresses = Annotated[
         metavar="HOST:PORT",
         envvar="RAFTQ_ADDRESSES",
         show_default=False,
-        help="The addresses of any nodes, separated by commas, a raftq:// URL, or the path of a "
-        ".url file that contains one. Defaults to raftq.toml, then to local ports 7601 to 7603.",
+        description="The addresses of any nodes, separated by commas, a raftq:// URL, or the path "
+        "of a .url file that contains one. Defaults to raftq.toml, then to local ports 7601 to "
+        "7603.",
     ),
 ]
 Timeout = Annotated[
     str, option("DURATION", "The request timeout, such as 500ms or 10s, not counting any --wait.")
 ]
-AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
+AsJson = Annotated[bool, typer.Option("--json", description="Print JSON.")]
+Yes = Annotated[bool, typer.Option("--yes", "-y", description="Do not ask for confirmation.")]
 Group = Annotated[
     int | None,
-    option("N", "Use only this Raft group; 0 is the home group.", min=0, show_default=False),
+    option("N", "Use only this Raft group; 0 is the home group.", ge=0, show_default=False),
 ]
 
 
@@ -88,7 +89,7 @@ class GroupOptions(CommonOptions):
 
 @dataclass
 class StreamOptions(CommonOptions):
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON Lines.")] = False
+    as_json: Annotated[bool, typer.Option("--json", description="Print JSON Lines.")] = False
 
 
 async def group_client(client: "AsyncClient", number: int | None, timeout: str) -> "AsyncClient":
@@ -197,7 +198,7 @@ Debug = Annotated[
     bool,
     typer.Option(
         "--debug",
-        help="Run tasks one at a time in a single process, without time limits, so that "
+        description="Run tasks one at a time in a single process, without time limits, so that "
         "breakpoint() and debuggers work.",
     ),
 ]

@@ -1,25 +1,17 @@
-"""Adapter for the help of Typer, and for what differs between its supported versions.
+"""Adapter for the help of Typer.
 
 The help shows one name for each option, and placeholders such as `N` for Python types. Typer has no
 setting for this, so these subclasses rely on undocumented attributes of its parameters.
-
-Older versions are built on Click and raise its exceptions. Newer ones include their own copy.
 """
 
 import re
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import typer
 from typer.core import TyperArgument, TyperCommand, TyperGroup
 
-if TYPE_CHECKING:
-    CommandLineError = typer.TyperException
-else:
-    # This is ClickException or TyperException. Every version exports `BadParameter`.
-    CommandLineError = typer.BadParameter.__mro__[typer.BadParameter.__mro__.index(Exception) - 1]
-
-
+CommandLineError = typer.TyperException
 _PLACEHOLDERS: Final = {"str": "TEXT", "int": "N", "float": "NUMBER"}
 _DURATION_OPTIONS: Final = frozenset(
     {"delay", "drain", "every", "expires", "jitter", "lease", "timeout", "unread", "wait"}
@@ -52,8 +44,6 @@ class _UntypedArgument(TyperArgument):
 def _prepare_help(command: Any, context: Any) -> None:
     """Change the parameters for display. They have been parsed, and the command exits next."""
     for index, parameter in enumerate(command.get_params(context)):
-        if parameter.default is None and parameter.show_default is True:
-            parameter.show_default = False  # Older versions of Typer print "[default: None]".
         if parameter.param_type_name == "argument":
             command.params[index] = _UntypedArgument(parameter)
         else:
@@ -82,17 +72,7 @@ def shown_names(names: Sequence[str]) -> list[str]:
 def _placeholder(option: Any, context: Any) -> str:
     if option.is_flag:
         return ""
-    name = re.sub(r"^<(list\[)?|( range)?\]?>$", "", _type_name(option, context))
+    name = re.sub(r"^<(list\[)?|( range)?\]?>$", "", str(option.display_type(context)))
     if name == "str" and option.name in _DURATION_OPTIONS:
         return "DURATION"
     return name if "|" in name else _PLACEHOLDERS.get(name, name.upper())
-
-
-def _type_name(option: Any, context: Any) -> str:
-    """Return the type of an option's value, such as `str`, `<int range>` or `one|other`."""
-    if hasattr(option, "display_type"):
-        return str(option.display_type(context))
-    if hasattr(option.type, "choices"):
-        return "|".join(option.type.choices)
-    name: str = option.type.name.removesuffix(" range")
-    return {"text": "str", "integer": "int"}.get(name, name)

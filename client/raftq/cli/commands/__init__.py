@@ -105,7 +105,7 @@ def _overview() -> typer.Typer:
     app = _without_commands()
     for heading, commands in _GROUPS.items():
         for name, (_, summary) in commands.items():
-            app.command(name, help=summary, rich_help_panel=heading)(lambda: None)
+            app.command(name, description=summary, rich_help_panel=heading)(lambda: None)
     return app
 
 
@@ -133,7 +133,9 @@ def print_version(wanted: bool) -> None:
 def _root(
     version: Annotated[
         bool,
-        typer.Option("--version", callback=print_version, is_eager=True, help="Print the version."),
+        typer.Option(
+            "--version", callback=print_version, is_eager=True, description="Print the version."
+        ),
     ] = False,
 ) -> None:
     """A fault-tolerant task queue, replicated with Raft."""

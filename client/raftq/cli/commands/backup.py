@@ -51,48 +51,55 @@ app = Commands(
 
 @app.command()
 def take(
-    file: Annotated[Path, typer.Argument(help="The file to write, or a directory with --keep.")],
+    file: Annotated[
+        Path, typer.Argument(description="The file to write, or a directory with --keep.")
+    ],
     http: Annotated[
         str,
         typer.Option(
-            help="The HTTP address of the node to back up. By default a follower is chosen."
+            description="The HTTP address of the node to back up. By default a follower is chosen."
         ),
     ] = "",
     consistency: Annotated[
         Consistency,
-        typer.Option(help="With stale, one node answers alone, which works without a quorum."),
+        typer.Option(
+            description="With stale, one node answers alone, which works without a quorum."
+        ),
     ] = Consistency.LINEARIZABLE,
-    overwrite: Annotated[bool, typer.Option(help="Replace the file if it exists.")] = False,
+    overwrite: Annotated[bool, typer.Option(description="Replace the file if it exists.")] = False,
     history: Annotated[
-        bool, typer.Option("--history", help="Also save the history of tasks, as FILE.history.")
+        bool,
+        typer.Option("--history", description="Also save the history of tasks, as FILE.history."),
     ] = False,
     keep: Annotated[
         int | None,
         typer.Option(
-            min=1, help="Add the backup to a directory, and keep this many of the cluster."
+            ge=1, description="Add the backup to a directory, and keep this many of the cluster."
         ),
     ] = None,
     free_percent: Annotated[
         int,
         typer.Option(
-            min=0,
-            max=99,
-            help="With --keep, keep fewer if that leaves this much of a shared disk free.",
+            ge=0,
+            le=99,
+            description="With --keep, keep fewer if that leaves this much of a shared disk free.",
         ),
     ] = 0,
     every: Annotated[
-        str | None, typer.Option(help="With --keep, repeat at this interval until stopped.")
+        str | None, typer.Option(description="With --keep, repeat at this interval until stopped.")
     ] = None,
     alert_after: Annotated[
         str | None,
         typer.Option(
-            help="With --keep, alert if no further backup is saved for this long. With --every, it "
-            "defaults to two intervals plus --timeout, and 0 leaves the alert to another schedule."
+            description="With --keep, alert if no further backup is saved for this long. With "
+            "--every, it defaults to two intervals plus --timeout, and 0 leaves the alert to "
+            "another schedule."
         ),
     ] = None,
     address: Addresses = "",
     timeout: Annotated[
-        str, typer.Option(help="The time limit for the backup of a group, including retries.")
+        str,
+        typer.Option(description="The time limit for the backup of a group, including retries."),
     ] = "10m",
     as_json: AsJson = False,
     group: Group = None,
@@ -150,7 +157,9 @@ def _schedule_seconds(
 
 @app.command("list")
 def list_backups(
-    directory: Annotated[Path, typer.Argument(help="The directory of `raftq backup take --keep`.")],
+    directory: Annotated[
+        Path, typer.Argument(description="The directory of `raftq backup take --keep`.")
+    ],
     as_json: AsJson = False,
 ) -> None:
     """List the backups in a directory, with the cluster and the unfinished tasks of each."""

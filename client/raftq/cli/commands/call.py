@@ -34,12 +34,12 @@ _periodic_option: Final = partial(option, rich_help_panel="Periodic calls")
 
 def call(
     common: CommonOptions,
-    name: Annotated[str, typer.Argument(help="The name of the task.")],
+    name: Annotated[str, typer.Argument(description="The name of the task.")],
     words: Annotated[
         list[str] | None,
         typer.Argument(
             metavar="ARGUMENTS",
-            help="Strings or JSON values. Pass keyword arguments as --copies 2.",
+            description="Strings or JSON values. Pass keyword arguments as --copies 2.",
         ),
     ] = None,
     target: Annotated[

@@ -22,13 +22,14 @@ def new(
     node: Annotated[
         list[str],
         typer.Option(
-            help="A node id, or id=host,host with the names and addresses that clients use "
+            description="A node id, or id=host,host with the names and addresses that clients use "
             "for it. Repeat for each node."
         ),
     ],
-    out: Annotated[Path, typer.Option(help="The output directory.")] = Path("certs"),
+    out: Annotated[Path, typer.Option(description="The output directory.")] = Path("certs"),
     days: Annotated[
-        int, typer.Option(min=1, max=CA_DAYS, help="How long the nodes' certificates are valid.")
+        int,
+        typer.Option(ge=1, le=CA_DAYS, description="How long the nodes' certificates are valid."),
     ] = 365,
     as_json: AsJson = False,
 ) -> None:

@@ -57,7 +57,7 @@ def default(
     ] = "",
     timeout: Annotated[str, typer.Option(hidden=True)] = "10s",
     as_json: Annotated[bool, typer.Option("--json", hidden=True)] = False,
-    group: Annotated[int | None, typer.Option(min=0, hidden=True)] = None,
+    group: Annotated[int | None, typer.Option(ge=0, hidden=True)] = None,
 ) -> None:
     """Without a subcommand, run `raftq cluster status`, which is the name that the help shows."""
     if context.invoked_subcommand is None:
@@ -110,8 +110,10 @@ async def _with_nodes_behind(client: AsyncClient, cluster: ClusterStatus) -> Clu
 async def add(
     client: AsyncClient,
     common: GroupOptions,
-    node: Annotated[str, typer.Argument(metavar="ID", help="The new node's id.")],
-    peer_address: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Its peer address.")],
+    node: Annotated[str, typer.Argument(metavar="ID", description="The new node's id.")],
+    peer_address: Annotated[
+        str, typer.Argument(metavar="HOST:PORT", description="Its peer address.")
+    ],
 ) -> None:
     """Add a node, or change a member's address.
 
@@ -126,9 +128,9 @@ async def add(
 async def remove(
     client: AsyncClient,
     common: GroupOptions,
-    node: Annotated[str, typer.Argument(metavar="ID", help="The member's id.")],
+    node: Annotated[str, typer.Argument(metavar="ID", description="The member's id.")],
     if_member: Annotated[
-        bool, typer.Option("--if-member", help="Succeed even if the node is not a member.")
+        bool, typer.Option("--if-member", description="Succeed even if the node is not a member.")
     ] = False,
 ) -> None:
     """Remove a member, which stops its process.
@@ -147,7 +149,8 @@ async def transfer_leader(
     client: AsyncClient,
     common: GroupOptions,
     node: Annotated[
-        str | None, typer.Argument(metavar="[ID]", help="The new leader. Defaults to any voter.")
+        str | None,
+        typer.Argument(metavar="[ID]", description="The new leader. Defaults to any voter."),
     ] = None,
 ) -> None:
     """Transfer leadership to another voter."""
@@ -162,7 +165,7 @@ async def reset_time(client: AsyncClient, common: GroupOptions) -> None:
 
 @app.command("resolve-dispute")
 def resolve_dispute(
-    node: Annotated[str, typer.Argument(metavar="ID", help="The node whose state wins.")],
+    node: Annotated[str, typer.Argument(metavar="ID", description="The node whose state wins.")],
     address: Addresses = "",
     timeout: Timeout = "60s",
     as_json: AsJson = False,

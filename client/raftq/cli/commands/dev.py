@@ -31,26 +31,31 @@ _CLOSED_STATES: Final = ("draining", "retired")
 
 
 def dev(
-    nodes: Annotated[int, typer.Option(help="Number of nodes: 1, 3 or 5.")] = 3,
+    nodes: Annotated[int, typer.Option(description="Number of nodes: 1, 3 or 5.")] = 3,
     base_port: Annotated[
         int,
         typer.Option(
-            min=1,
-            max=_BASE_PORT_MAX,
-            help="Native ports start at this +1, HTTP ports at +11, peer ports at +21.",
+            ge=1,
+            le=_BASE_PORT_MAX,
+            description="Native ports start at this +1, HTTP ports at +11, peer ports at +21.",
         ),
     ] = 7600,
     data_dir: Annotated[
-        Path | None, typer.Option(help="Keep the data here. Defaults to a temporary directory.")
+        Path | None,
+        typer.Option(description="Keep the data here. Defaults to a temporary directory."),
     ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print the addresses as JSON.")] = False,
+    as_json: Annotated[
+        bool, typer.Option("--json", description="Print the addresses as JSON.")
+    ] = False,
     groups: Annotated[
         int,
-        typer.Option(min=1, max=8, help="Number of Raft groups. Each one's ports are 100 higher."),
+        typer.Option(
+            ge=1, le=8, description="Number of Raft groups. Each one's ports are 100 higher."
+        ),
     ] = 1,
     app: Annotated[
         str | None,
-        typer.Argument(help="Also run a worker for this App, such as mail:app for mail.py."),
+        typer.Argument(description="Also run a worker for this App, such as mail:app for mail.py."),
     ] = None,
     debug: Debug = False,
 ) -> None:

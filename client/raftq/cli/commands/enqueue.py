@@ -36,11 +36,14 @@ _ADVICE: Final[output.Advice] = {
 
 def enqueue(
     common: CommonOptions,
-    queue: Annotated[str, typer.Argument(help="The queue.")],
-    payload: Annotated[str, typer.Argument(help="The payload as text; - reads stdin.")] = "-",
+    queue: Annotated[str, typer.Argument(description="The queue.")],
+    payload: Annotated[
+        str, typer.Argument(description="The payload as text; - reads stdin.")
+    ] = "-",
     id: NewId = None,
     name: Annotated[
-        str | None, typer.Option(help="The name shown in lists and metrics, such as invoice.")
+        str | None,
+        typer.Option(description="The name shown in lists and metrics, such as invoice."),
     ] = None,
     priority: Annotated[
         int, option("N", "From 0 (highest) to 9 (lowest).")

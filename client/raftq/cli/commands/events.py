@@ -30,7 +30,7 @@ async def tail(
     client: AsyncClient,
     common: CommonOptions,
     queue: Annotated[str | None, option("NAME", "Only this queue.", "--queue", "-q")] = None,
-    name: Annotated[str | None, typer.Option(help="Only tasks with this name.")] = None,
+    name: Annotated[str | None, typer.Option(description="Only tasks with this name.")] = None,
     task: Annotated[str | None, option("ID", "Only this task.")] = None,
     state: Annotated[
         list[str] | None,
@@ -44,7 +44,9 @@ async def tail(
             "(0:17,1:42-3). Defaults to now.",
         ),
     ] = None,
-    count: Annotated[int | None, typer.Option(min=1, help="Exit after this many events.")] = None,
+    count: Annotated[
+        int | None, typer.Option(ge=1, description="Exit after this many events.")
+    ] = None,
 ) -> None:
     """Print an event whenever a task enters a state.
 
@@ -87,7 +89,7 @@ async def changes(
     client: AsyncClient,
     common: CommonOptions,
     follow: Annotated[
-        bool, typer.Option("--follow", "-f", help="Keep printing new changes.")
+        bool, typer.Option("--follow", "-f", description="Keep printing new changes.")
     ] = False,
 ) -> None:
     """Print the audit log: who changed what, when and from where.

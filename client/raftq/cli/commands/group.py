@@ -16,7 +16,7 @@ from raftq.protocol.groups import GroupEntry, GroupState
 from raftq.protocol.placement import HOME
 
 app = Commands(help="Add capacity with more Raft groups.")
-Number = Annotated[int, typer.Argument(metavar="N", min=0, help="The group's number.")]
+Number = Annotated[int, typer.Argument(metavar="N", ge=0, description="The group's number.")]
 _ADVICE: Final = {"outcome_unknown": "the command may be half done; run it again to finish it"}
 _COLUMNS: Final = ("group", "state", "leader", "preferred", "unfinished", "addresses")
 
@@ -26,10 +26,11 @@ async def add(
     client: AsyncClient,
     common: CommonOptions,
     addresses: Annotated[
-        str, typer.Argument(help="The native addresses of the new group, separated by commas.")
+        str,
+        typer.Argument(description="The native addresses of the new group, separated by commas."),
     ],
     force: Annotated[
-        bool, typer.Option("--force", help="Accept the group after it or home was restored.")
+        bool, typer.Option("--force", description="Accept the group after it or home was restored.")
     ] = False,
     number: Annotated[
         int | None,
@@ -93,7 +94,7 @@ def retire(
     common: CommonOptions,
     number: Number,
     force: Annotated[
-        bool, typer.Option("--force", help="Abandon a lost group and its tasks.")
+        bool, typer.Option("--force", description="Abandon a lost group and its tasks.")
     ] = False,
     yes: Yes = False,
 ) -> None:
@@ -116,8 +117,8 @@ async def prefer(
     client: AsyncClient,
     common: CommonOptions,
     number: Number,
-    node: Annotated[str | None, typer.Argument(metavar="[ID]", help="A voter's id.")] = None,
-    none: Annotated[bool, typer.Option("--none", help="Remove the preference.")] = False,
+    node: Annotated[str | None, typer.Argument(metavar="[ID]", description="A voter's id.")] = None,
+    none: Annotated[bool, typer.Option("--none", description="Remove the preference.")] = False,
 ) -> None:
     """Name the member that leads a group whenever it has been healthy for a minute."""
     if none == (node is not None):

@@ -44,12 +44,15 @@ _RESTORE_PAGE: Final = 'see "Restore after losing the host" in the manual'
 
 @app.command()
 def init(
-    host: Annotated[str, typer.Argument(help="The name or IP address that other machines use.")],
+    host: Annotated[
+        str, typer.Argument(description="The name or IP address that other machines use.")
+    ],
     keep_credentials: Annotated[
         bool,
         typer.Option(
             "--keep-credentials",
-            help="Reuse the CA, tokens and settings that you have restored into the directory.",
+            description="Reuse the CA, tokens and settings that you have restored into the "
+            "directory.",
         ),
     ] = False,
     directory: Directory = DEFAULT_DIRECTORY,
@@ -94,7 +97,7 @@ def init(
 @app.command()
 def add(
     hosts: Annotated[
-        list[str] | None, typer.Argument(help="The new hosts' names or IP addresses.")
+        list[str] | None, typer.Argument(description="The new hosts' names or IP addresses.")
     ] = None,
     directory: Directory = DEFAULT_DIRECTORY,
     compose: Compose = False,

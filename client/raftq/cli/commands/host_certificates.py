@@ -71,11 +71,15 @@ def renew(
 
 
 def replace_ca(
-    phase: Annotated[Phase, typer.Argument(metavar="PHASE", help="trust, switch or retire.")],
+    phase: Annotated[
+        Phase, typer.Argument(metavar="PHASE", description="trust, switch or retire.")
+    ],
     yes: Yes = False,
     force: Annotated[
         bool,
-        typer.Option("--force", help="Skip the nodes that do not answer, as with an expired CA."),
+        typer.Option(
+            "--force", description="Skip the nodes that do not answer, as with an expired CA."
+        ),
     ] = False,
     directory: Directory = DEFAULT_DIRECTORY,
     compose: Compose = False,

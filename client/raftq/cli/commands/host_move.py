@@ -30,14 +30,15 @@ _PROBE_SECONDS: Final = 3
 
 def move(
     address: Annotated[
-        str, typer.Argument(metavar="HOST", help="This host's new name or address.")
+        str, typer.Argument(metavar="HOST", description="This host's new name or address.")
     ],
     other: Annotated[
         list[str] | None,
         option("ID=HOST", "The new address of another host, if all have moved. Repeatable."),
     ] = None,
     force: Annotated[
-        bool, typer.Option("--force", help="Accept an address that NAT forwards to this host.")
+        bool,
+        typer.Option("--force", description="Accept an address that NAT forwards to this host."),
     ] = False,
     directory: Directory = DEFAULT_DIRECTORY,
     compose: Compose = False,

@@ -13,17 +13,19 @@ from raftq.cli.suggestions import home_queues
 from raftq.client import AsyncClient
 from raftq.client.arguments.error_messages import did_you_mean
 
-Token = Annotated[int, typer.Argument(help="The fencing token that `raftq lease` printed.")]
+Token = Annotated[int, typer.Argument(description="The fencing token that `raftq lease` printed.")]
 
 
 async def lease(
     client: AsyncClient,
     common: CommonOptions,
-    queues: Annotated[list[str], typer.Argument(help="Queues, tried in this order.")],
-    worker: Annotated[str, typer.Option(help="The worker name. Defaults to shell-PID.")] = "",
-    count: Annotated[int, typer.Option(help="The maximum number of tasks.")] = 1,
-    lease: Annotated[str, typer.Option(help="The duration of the lease.")] = "30s",
-    wait: Annotated[str, typer.Option(help="How long to wait for a task.")] = "0",
+    queues: Annotated[list[str], typer.Argument(description="Queues, tried in this order.")],
+    worker: Annotated[
+        str, typer.Option(description="The worker name. Defaults to shell-PID.")
+    ] = "",
+    count: Annotated[int, typer.Option(description="The maximum number of tasks.")] = 1,
+    lease: Annotated[str, typer.Option(description="The duration of the lease.")] = "30s",
+    wait: Annotated[str, typer.Option(description="How long to wait for a task.")] = "0",
 ) -> None:
     """Lease tasks and print the fencing token, attempt, id and payload of each.
 
@@ -59,7 +61,9 @@ async def _explain_empty(client: AsyncClient, queues: list[str]) -> str:
 def ack(
     common: CommonOptions,
     token: Token,
-    result: Annotated[str | None, typer.Option(help="The result as text; - reads stdin.")] = None,
+    result: Annotated[
+        str | None, typer.Option(description="The result as text; - reads stdin.")
+    ] = None,
 ) -> None:
     """Record a task as done, optionally with a result."""
     data = None if result is None else given_bytes(result)
@@ -70,7 +74,7 @@ async def fail(
     client: AsyncClient,
     common: CommonOptions,
     token: Token,
-    error: Annotated[str, typer.Argument(help="The error message.")],
+    error: Annotated[str, typer.Argument(description="The error message.")],
 ) -> None:
     """Record a failed attempt. The task is retried, or becomes dead after its last attempt."""
     print_state(await client.fail(token, error), common.as_json)
@@ -81,7 +85,7 @@ async def requeue(
     common: CommonOptions,
     token: Token,
     delay: Annotated[
-        str, typer.Option(help="Start again no earlier than this long from now.")
+        str, typer.Option(description="Start again no earlier than this long from now.")
     ] = "0",
 ) -> None:
     """Return a leased task to its queue without using up an attempt."""
@@ -93,7 +97,7 @@ async def extend(
     client: AsyncClient,
     common: CommonOptions,
     token: Token,
-    lease: Annotated[str, typer.Option(help="The new duration, measured from now.")] = "30s",
+    lease: Annotated[str, typer.Option(description="The new duration, measured from now.")] = "30s",
 ) -> None:
     """Extend a lease."""
     print_state(await client.extend(token, lease), common.as_json)

@@ -15,7 +15,7 @@ from raftq.client.arguments.error_messages import did_you_mean
 from raftq.protocol.errors import Forbidden
 from raftq.protocol.placement import HOME
 
-Key = Annotated[str, typer.Argument(help="The limit key.")]
+Key = Annotated[str, typer.Argument(description="The limit key.")]
 
 app = Commands(help="Limit how many tasks with one key run at a time, and how fast they start.")
 
@@ -78,14 +78,16 @@ async def remove(client: AsyncClient, common: CommonOptions, key: Key) -> None:
 async def override(
     client: AsyncClient,
     common: CommonOptions,
-    name: Annotated[str, typer.Argument(help="The name of the task.")],
-    queue: Annotated[str, typer.Option("--queue", "-q", help="The queue of the task.")],
+    name: Annotated[str, typer.Argument(description="The name of the task.")],
+    queue: Annotated[str, typer.Option("--queue", "-q", description="The queue of the task.")],
     fair_key: Annotated[
         str | None, option("KEY", "Replace the task's limit per fair key, for this one only.")
     ] = None,
     concurrency: Concurrency = None,
     rate: LeaseRate = None,
-    is_removal: Annotated[bool, typer.Option("--remove", help="Remove the override.")] = False,
+    is_removal: Annotated[
+        bool, typer.Option("--remove", description="Remove the override.")
+    ] = False,
 ) -> None:
     """Limit all calls of a task, or give one fair key another limit. Deployments keep it.
 

@@ -15,10 +15,10 @@ app = Commands(help="Check a single node.")
 @app.command()
 def ready(
     http: Annotated[
-        str, typer.Option(envvar="RAFTQ_HTTP", help="The node's HTTP address.")
+        str, typer.Option(envvar="RAFTQ_HTTP", description="The node's HTTP address.")
     ] = DEFAULT_HTTP,
     timeout: Annotated[
-        float, typer.Option(min=0.001, max=600, help="In seconds.")
+        float, typer.Option(ge=0.001, le=600, description="In seconds.")
     ] = DEFAULT_SECONDS,
     as_json: AsJson = False,
 ) -> None:

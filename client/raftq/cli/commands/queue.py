@@ -28,9 +28,11 @@ from raftq.protocol import limits
 from raftq.protocol.fields import SweepAction
 from raftq.protocol.placement import HOME
 
-Name = Annotated[str, typer.Argument(help="The queue.")]
-Names = Annotated[list[str], typer.Argument(help="The queues.")]
-Create = Annotated[bool, typer.Option("--create", help="Create the queue if it does not exist.")]
+Name = Annotated[str, typer.Argument(description="The queue.")]
+Names = Annotated[list[str], typer.Argument(description="The queues.")]
+Create = Annotated[
+    bool, typer.Option("--create", description="Create the queue if it does not exist.")
+]
 _STATES: Final = ("ready", "leased", "waiting", "scheduled", "blocked", "dead", "done")
 _LIMIT_FIELDS: Final = ("limits", "limit_count", "overrides", "backlogs", "backlog_count")
 _NONE: Final = ", or 'none'."
@@ -151,8 +153,8 @@ async def set_queue(
             "N",
             "Failed attempts before a task is dead.",
             "--max-attempts",
-            min=1,
-            max=limits.ATTEMPTS_MAX_LIMIT,
+            ge=1,
+            le=limits.ATTEMPTS_MAX_LIMIT,
         ),
     ] = None,
     crashes_max: Annotated[
@@ -161,8 +163,8 @@ async def set_queue(
             "N",
             "Worker crashes before a task is dead.",
             "--max-crashes",
-            min=1,
-            max=limits.CRASHES_MAX_LIMIT,
+            ge=1,
+            le=limits.CRASHES_MAX_LIMIT,
         ),
     ] = None,
     backoff: Annotated[
@@ -322,7 +324,7 @@ def move(
     where: InQueueFilters,
     options: BulkOptions,
     name: Name,
-    to: Annotated[str, typer.Argument(metavar="TO", help="The destination queue.")],
+    to: Annotated[str, typer.Argument(metavar="TO", description="The destination queue.")],
     create: Create = False,
 ) -> None:
     """Move tasks that are not running to another queue. Ready tasks go to the back of it."""

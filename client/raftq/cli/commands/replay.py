@@ -42,20 +42,29 @@ _NEXT_STAGES: Final = {
 
 def replay(
     where: Filters,
-    target: Annotated[str, typer.Argument(metavar="APP", help="The new code, such as shop:app.")],
+    target: Annotated[
+        str, typer.Argument(metavar="APP", description="The new code, such as shop:app.")
+    ],
     include: Includes = None,
     serves: Annotated[list[str] | None, option("QUEUE", "An undeclared queue of this App.")] = None,
     accept_late: Annotated[
-        bool, typer.Option("--accept-late", help="Report steps that would run late only as notes.")
+        bool,
+        typer.Option(
+            "--accept-late", description="Report steps that would run late only as notes."
+        ),
     ] = False,
     time_limit: Annotated[str, option("DURATION", "The time limit of one replay.")] = "30s",
     working_hooks: Annotated[
-        bool, typer.Option("--working-hooks", help="Enter the hooks' working contexts first.")
+        bool,
+        typer.Option("--working-hooks", description="Enter the hooks' working contexts first."),
     ] = False,
     save: Annotated[Path | None, option("DIRECTORY", "Save one task per step sequence.")] = None,
-    decrypt: Annotated[bool, typer.Option("--decrypt", help="Save without encryption.")] = False,
+    decrypt: Annotated[
+        bool, typer.Option("--decrypt", description="Save without encryption.")
+    ] = False,
     reveal_secrets: Annotated[
-        bool, typer.Option("--reveal-secrets", help="Save secrets and exception attributes too.")
+        bool,
+        typer.Option("--reveal-secrets", description="Save secrets and exception attributes too."),
     ] = False,
     address: Annotated[str, option("HOST:PORT", "Overrides the App's.", "--address", "-a")] = "",
     timeout: Timeout = "10s",

@@ -15,32 +15,37 @@ from raftq.common.paths import expand_home
 
 
 def restore(
-    file: Annotated[Path, typer.Argument(help="The backup.")],
+    file: Annotated[Path, typer.Argument(description="The backup.")],
     cluster: Annotated[
-        str, typer.Option(help="All members of the new cluster, as for raftqd: id=host:port,…")
+        str,
+        typer.Option(description="All members of the new cluster, as for raftqd: id=host:port,…"),
     ],
-    node_id: Annotated[str, typer.Option(help="The id of the node to restore.")] = "",
+    node_id: Annotated[str, typer.Option(description="The id of the node to restore.")] = "",
     data_dir: Annotated[
-        str, typer.Option(help="Its data directory, which must be empty or missing.")
+        str, typer.Option(description="Its data directory, which must be empty or missing.")
     ] = "",
     node: Annotated[
         list[str] | None,
-        typer.Option(show_default=False, help="ID=DIR. Repeat to restore several nodes at once."),
+        typer.Option(
+            show_default=False, description="ID=DIR. Repeat to restore several nodes at once."
+        ),
     ] = None,
     cluster_id: Annotated[
         str,
         typer.Option(
-            help="The cluster id that was printed when the first node was restored. Omit it "
+            description="The cluster id that was printed when the first node was restored. Omit it "
             "for the first node.",
         ),
     ] = "",
     no_history: Annotated[
-        bool, typer.Option("--no-history", help="Do not restore FILE.history, even if it exists.")
+        bool,
+        typer.Option("--no-history", description="Do not restore FILE.history, even if it exists."),
     ] = False,
     no_groups: Annotated[
         bool,
         typer.Option(
-            "--no-groups", help="Omit the list of extra groups, so that a drill cannot act on them."
+            "--no-groups",
+            description="Omit the list of extra groups, so that a drill cannot act on them.",
         ),
     ] = False,
     as_json: AsJson = False,
@@ -66,13 +71,15 @@ def restore(
 
 
 def recover(
-    data_dir: Annotated[Path, typer.Argument(help="The data directory of a stopped node.")],
+    data_dir: Annotated[Path, typer.Argument(description="The data directory of a stopped node.")],
     file: Annotated[
         Path | None,
-        typer.Argument(help="The backup file to write. Without it, only a report is printed."),
+        typer.Argument(
+            description="The backup file to write. Without it, only a report is printed."
+        ),
     ] = None,
     yes_lose_data: Annotated[
-        bool, typer.Option("--yes-lose-data", help="Do not ask for confirmation.")
+        bool, typer.Option("--yes-lose-data", description="Do not ask for confirmation.")
     ] = False,
     as_json: AsJson = False,
 ) -> None:
@@ -87,7 +94,9 @@ def recover(
 
 
 def inspect(
-    path: Annotated[Path, typer.Argument(help="A data directory, a file in one, or a backup.")],
+    path: Annotated[
+        Path, typer.Argument(description="A data directory, a file in one, or a backup.")
+    ],
     as_json: AsJson = False,
 ) -> None:
     """Print the contents of a node's files without changing them."""
@@ -95,7 +104,7 @@ def inspect(
 
 
 def verify(
-    file: Annotated[Path, typer.Argument(help="The backup.")], as_json: AsJson = False
+    file: Annotated[Path, typer.Argument(description="The backup.")], as_json: AsJson = False
 ) -> None:
     """Check and summarize a backup and any FILE.history. Exits with status 1 if one is damaged."""
     _run_program("raftq.node.verify", [], [file], as_json)

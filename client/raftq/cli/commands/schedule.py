@@ -27,19 +27,23 @@ from raftq.protocol.cron_syntax import portable_cron, step_warning
 from raftq.protocol.errors import UnknownSchedule
 from raftq.protocol.task_limits import without_opt_out
 
-Name = Annotated[str, typer.Argument(help="The schedule.")]
-Names = Annotated[list[str], typer.Argument(help="The schedules.")]
+Name = Annotated[str, typer.Argument(description="The schedule.")]
+Names = Annotated[list[str], typer.Argument(description="The schedules.")]
 Cron = Annotated[
     str | None,
     typer.Option(
-        help="A cron expression (minute, hour, day, month, weekday), such as '30 8 * * MON-FRI'."
+        description="A cron expression (minute, hour, day, month, weekday), such as '30 8 * * "
+        "MON-FRI'."
     ),
 ]
-Every = Annotated[str | None, typer.Option(help="The interval between ticks, such as 10m.")]
+Every = Annotated[str | None, typer.Option(description="The interval between ticks, such as 10m.")]
 Zone = Annotated[
-    str, typer.Option("--timezone", "-z", help="The time zone of --cron, such as Europe/Berlin.")
+    str,
+    typer.Option("--timezone", "-z", description="The time zone of --cron, such as Europe/Berlin."),
 ]
-Count = Annotated[int, typer.Option("--count", "-n", min=1, max=1_000, help="The number of ticks.")]
+Count = Annotated[
+    int, typer.Option("--count", "-n", ge=1, le=1_000, description="The number of ticks.")
+]
 _TICKS_SHOWN: Final = 5
 
 app = Commands(help="Manage schedules, which enqueue a task periodically.")
@@ -49,42 +53,46 @@ app = Commands(help="Manage schedules, which enqueue a task periodically.")
 def set_one(
     common: CommonOptions,
     name: Name,
-    queue: Annotated[str, typer.Argument(help="The queue.")],
-    payload: Annotated[str, typer.Argument(help="The payload as text; - reads stdin.")] = "-",
+    queue: Annotated[str, typer.Argument(description="The queue.")],
+    payload: Annotated[
+        str, typer.Argument(description="The payload as text; - reads stdin.")
+    ] = "-",
     cron: Cron = None,
     every: Every = None,
     timezone: Zone = "UTC",
     missed: Annotated[
-        MissedRuns, typer.Option(help="How many missed ticks to run after an outage.")
+        MissedRuns, typer.Option(description="How many missed ticks to run after an outage.")
     ] = MissedRuns.ONE,
     overlap: Annotated[
-        Overlap, typer.Option(help="What to do if the previous task has not finished.")
+        Overlap, typer.Option(description="What to do if the previous task has not finished.")
     ] = Overlap.ALLOW,
-    jitter: Annotated[str, typer.Option(help="The maximum random delay of each task.")] = "0",
-    paused: Annotated[bool, typer.Option("--paused", help="Create it paused.")] = False,
+    jitter: Annotated[
+        str, typer.Option(description="The maximum random delay of each task.")
+    ] = "0",
+    paused: Annotated[bool, typer.Option("--paused", description="Create it paused.")] = False,
     priority: Annotated[
-        int, typer.Option(help="From 0 (highest) to 9 (lowest).")
+        int, typer.Option(description="From 0 (highest) to 9 (lowest).")
     ] = limits.PRIORITY_DEFAULT,
     expires: Annotated[
-        str | None, typer.Option(help="Expire a task unless it starts within this time.")
+        str | None, typer.Option(description="Expire a task unless it starts within this time.")
     ] = None,
     attempts_max: Annotated[
         int | None,
         typer.Option(
             "--max-attempts",
-            help="Failed attempts before a task is dead. Defaults to the queue's setting.",
+            description="Failed attempts before a task is dead. Defaults to the queue's setting.",
         ),
     ] = None,
     backoff: Annotated[
-        str | None, typer.Option(help="The delay before a retry; see `raftq enqueue`.")
+        str | None, typer.Option(description="The delay before a retry; see `raftq enqueue`.")
     ] = None,
-    unique_key: Annotated[str | None, typer.Option(help="See `raftq enqueue`.")] = None,
+    unique_key: Annotated[str | None, typer.Option(description="See `raftq enqueue`.")] = None,
     on_conflict: Annotated[
-        OnConflict | None, typer.Option(help="See `raftq enqueue`.", show_default=False)
+        OnConflict | None, typer.Option(description="See `raftq enqueue`.", show_default=False)
     ] = None,
-    order_key: Annotated[str | None, typer.Option(help="See `raftq enqueue`.")] = None,
-    limit_key: Annotated[str | None, typer.Option(help="See `raftq enqueue`.")] = None,
-    fair_key: Annotated[str | None, typer.Option(help="See `raftq enqueue`.")] = None,
+    order_key: Annotated[str | None, typer.Option(description="See `raftq enqueue`.")] = None,
+    limit_key: Annotated[str | None, typer.Option(description="See `raftq enqueue`.")] = None,
+    fair_key: Annotated[str | None, typer.Option(description="See `raftq enqueue`.")] = None,
 ) -> None:
     """Create or replace a schedule. Setting an identical schedule again changes nothing."""
     options = task_keywords(locals(), except_for=("name",))
@@ -206,7 +214,9 @@ async def _require_schedule(client: AsyncClient, name: str) -> ScheduleStatus:
 @app.command("next")
 def show_next(
     common: CommonOptions,
-    name: Annotated[str | None, typer.Argument(help="The schedule. Omit it with --cron.")] = None,
+    name: Annotated[
+        str | None, typer.Argument(description="The schedule. Omit it with --cron.")
+    ] = None,
     cron: Cron = None,
     timezone: Zone = "UTC",
     count: Count = _TICKS_SHOWN,

@@ -24,13 +24,15 @@ async def search(
     common: StreamOptions,
     words: Annotated[
         list[str] | None,
-        typer.Argument(help="Words, whole numbers or parameters such as order=17. All must match."),
+        typer.Argument(
+            description="Words, whole numbers or parameters such as order=17. All must match."
+        ),
     ] = None,
     limit: Annotated[
         int | None,
-        option("N", "Stop after N tasks: 50 by default, all with --json.", "--limit", "-n", min=1),
+        option("N", "Stop after N tasks: 50 by default, all with --json.", "--limit", "-n", ge=1),
     ] = None,
-    everything: Annotated[bool, typer.Option("--all", help="Show all that match.")] = False,
+    everything: Annotated[bool, typer.Option("--all", description="Show all that match.")] = False,
 ) -> None:
     """Search all tasks, including the history, most recently enqueued first.
 

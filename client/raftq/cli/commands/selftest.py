@@ -18,22 +18,32 @@ from raftq.common.interpreter import module_command
 def sim(
     context: typer.Context,
     seeds: Annotated[
-        int, typer.Option(help="The number of runs, spread over all scenarios.")
+        int, typer.Option(description="The number of runs, spread over all scenarios.")
     ] = 200,
-    first: Annotated[int, typer.Option(help="The first seed.")] = 0,
-    seed: Annotated[int | None, typer.Option(help="Replay one seed and print its trace.")] = None,
-    scenario: Annotated[
-        str | None, typer.Option(help="Run only this scenario; see --list.")
+    first: Annotated[int, typer.Option(description="The first seed.")] = 0,
+    seed: Annotated[
+        int | None, typer.Option(description="Replay one seed and print its trace.")
     ] = None,
-    nodes: Annotated[int | None, typer.Option(help="Only clusters of this size: 3 or 5.")] = None,
+    scenario: Annotated[
+        str | None, typer.Option(description="Run only this scenario; see --list.")
+    ] = None,
+    nodes: Annotated[
+        int | None, typer.Option(description="Only clusters of this size: 3 or 5.")
+    ] = None,
     mutate: Annotated[
         str | None,
-        typer.Option(help="Disable a safeguard and run until a check fails. `all` tries each one."),
+        typer.Option(
+            description="Disable a safeguard and run until a check fails. `all` tries each one."
+        ),
     ] = None,
-    budget: Annotated[int, typer.Option(help="The maximum number of runs per mutation.")] = 200,
-    jobs: Annotated[int, typer.Option(help="The number of processes.")] = 1,
+    budget: Annotated[
+        int, typer.Option(description="The maximum number of runs per mutation.")
+    ] = 200,
+    jobs: Annotated[int, typer.Option(description="The number of processes.")] = 1,
     as_json: AsJson = False,
-    names: Annotated[bool, typer.Option("--list", help="Print scenarios and mutations.")] = False,
+    names: Annotated[
+        bool, typer.Option("--list", description="Print scenarios and mutations.")
+    ] = False,
 ) -> None:
     """Simulate clusters in virtual time with seeded faults, and check raftq's guarantees.
 
@@ -47,31 +57,39 @@ def sim(
 def chaos(
     context: typer.Context,
     fault: Annotated[
-        list[str] | None, typer.Option(help="Inject only this fault; see --list. Repeatable.")
+        list[str] | None,
+        typer.Option(description="Inject only this fault; see --list. Repeatable."),
     ] = None,
     workers: Annotated[
-        bool, typer.Option("--workers", help="Inject faults into workers instead of nodes.")
+        bool, typer.Option("--workers", description="Inject faults into workers instead of nodes.")
     ] = False,
     groups: Annotated[
-        bool, typer.Option("--groups", help="Inject faults into three Raft groups instead of one.")
+        bool,
+        typer.Option(
+            "--groups", description="Inject faults into three Raft groups instead of one."
+        ),
     ] = False,
     minutes: Annotated[
-        float, typer.Option(help="The duration of a --workers or --groups run.")
+        float, typer.Option(description="The duration of a --workers or --groups run.")
     ] = 5.0,
-    rounds: Annotated[int, typer.Option(help="The number of rounds per fault.")] = 1,
+    rounds: Annotated[int, typer.Option(description="The number of rounds per fault.")] = 1,
     seconds: Annotated[
-        float | None, typer.Option(help="Start no new round after this time.")
+        float | None, typer.Option(description="Start no new round after this time.")
     ] = None,
-    short: Annotated[bool, typer.Option("--short", help="Inject only a few faults.")] = False,
-    seed: Annotated[str | None, typer.Option(help="Random seed.")] = None,
+    short: Annotated[
+        bool, typer.Option("--short", description="Inject only a few faults.")
+    ] = False,
+    seed: Annotated[str | None, typer.Option(description="Random seed.")] = None,
     loopback: Annotated[
-        bool, typer.Option("--loopback", help="Use no network namespaces or disks, even as root.")
+        bool,
+        typer.Option("--loopback", description="Use no network namespaces or disks, even as root."),
     ] = False,
     keep: Annotated[
-        str | None, typer.Option(help="The directory for logs and data. Defaults to a new one.")
+        str | None,
+        typer.Option(description="The directory for logs and data. Defaults to a new one."),
     ] = None,
     as_json: AsJson = False,
-    names: Annotated[bool, typer.Option("--list", help="Print the faults.")] = False,
+    names: Annotated[bool, typer.Option("--list", description="Print the faults.")] = False,
 ) -> None:
     """Inject faults into a cluster of real processes under load, and check raftq's guarantees.
 
@@ -90,53 +108,59 @@ def bench(
         bool,
         typer.Option(
             "--framework",
-            help="Run the cases that use an App and worker processes, plus any given by --case.",
+            description="Run the cases that use an App and worker processes, plus any given by "
+            "--case.",
         ),
     ] = False,
-    names: Annotated[bool, typer.Option("--list", help="List the cases and exit.")] = False,
-    nodes: Annotated[int, typer.Option(help="Nodes per cluster: 1, 3 or 5.")] = 3,
+    names: Annotated[bool, typer.Option("--list", description="List the cases and exit.")] = False,
+    nodes: Annotated[int, typer.Option(description="Nodes per cluster: 1, 3 or 5.")] = 3,
     rounds: Annotated[
         int,
         typer.Option(
-            min=1,
-            help="Number of interleaved rounds, whose medians are printed. Long cases run only "
-            "in the first round, unless --case selects them.",
+            ge=1,
+            description="Number of interleaved rounds, whose medians are printed. Long cases run "
+            "only in the first round, unless --case selects them.",
         ),
     ] = 3,
-    seconds: Annotated[float, typer.Option(min=0.1, help="Duration of each case.")] = 4.0,
+    seconds: Annotated[float, typer.Option(ge=0.1, description="Duration of each case.")] = 4.0,
     disturbances: Annotated[
-        int, typer.Option(min=1, help="How many leaders to kill, and to freeze, in each round.")
+        int,
+        typer.Option(ge=1, description="How many leaders to kill, and to freeze, in each round."),
     ] = 7,
-    tasks: Annotated[int, typer.Option(min=1, help="Number of tasks in the backlog.")] = 1_000_000,
-    payload_bytes: Annotated[int, typer.Option(min=1, help="Size of each payload.")] = 256,
+    tasks: Annotated[
+        int, typer.Option(ge=1, description="Number of tasks in the backlog.")
+    ] = 1_000_000,
+    payload_bytes: Annotated[int, typer.Option(ge=1, description="Size of each payload.")] = 256,
     setting: Annotated[
         list[str] | None, option("NAME=VALUE", "A node setting. May be repeated.", "--set")
     ] = None,
     directory: Annotated[
         Path | None,
         typer.Option(
-            "--directory", "--folder", help="Where to put the nodes' data. Must be on a real disk."
+            "--directory",
+            "--folder",
+            description="Where to put the nodes' data. Must be on a real disk.",
         ),
     ] = None,
     source: Annotated[
         Path | None,
-        typer.Option("--from", help="Load the --json output of a run instead of measuring."),
+        typer.Option("--from", description="Load the --json output of a run instead of measuring."),
     ] = None,
     compare: Annotated[
-        Path | None, typer.Option(help="Compare with the --json output of an earlier run.")
+        Path | None, typer.Option(description="Compare with the --json output of an earlier run.")
     ] = None,
     plot: Annotated[
         Path | None,
         typer.Option(
-            help="Also measure the charts (all, or those given by --case) and draw them into this "
-            "file (.png, .svg, .pdf). Needs `pip install matplotlib`."
+            description="Also measure the charts (all, or those given by --case) and draw them "
+            "into this file (.png, .svg, .pdf). Needs `pip install matplotlib`."
         ),
     ] = None,
     profile: Annotated[
         Path | None,
         typer.Option(
-            help="Run each case once under py-spy, print the hottest functions of the leader, "
-            "followers, clients and workers, and write stacks for flame graphs into this "
+            description="Run each case once under py-spy, print the hottest functions of the "
+            "leader, followers, clients and workers, and write stacks for flame graphs into this "
             "directory. Needs `pip install py-spy` and permission to use ptrace."
         ),
     ] = None,

@@ -20,7 +20,7 @@ from raftq.protocol.history import (
     StatisticsSort,
 )
 
-Period = Annotated[Span, typer.Option("--span", help="The period, which ends now.")]
+Period = Annotated[Span, typer.Option("--span", description="The period, which ends now.")]
 Name = Annotated[str | None, option("NAME", "Only tasks with this name.", "--name")]
 Queue = Annotated[str | None, option("NAME", "Only tasks in this queue.", "--queue", "-q")]
 Sort = Annotated[
@@ -28,7 +28,7 @@ Sort = Annotated[
     option("COLUMN", f"Sort by this column: {', '.join(StatisticsSort)}.", "--sort"),
 ]
 Compare = Annotated[
-    bool, typer.Option("--compare", help="Also show the previous period of the same length.")
+    bool, typer.Option("--compare", description="Also show the previous period of the same length.")
 ]
 
 _WAIT: Final = "wait p50/p95/p99"
@@ -49,7 +49,7 @@ async def stats(
     name: Name = None,
     queue: Queue = None,
     sort: Sort = StatisticsSort.FAILURES,
-    reverse: Annotated[bool, typer.Option("--reverse", help="Reverse the order.")] = False,
+    reverse: Annotated[bool, typer.Option("--reverse", description="Reverse the order.")] = False,
     compare: Compare = False,
 ) -> None:
     """Show attempts, failures and percentiles of the wait and run times, by task name.

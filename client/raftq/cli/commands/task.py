@@ -62,7 +62,9 @@ from raftq.protocol.wire.json_numbers import parse_exact
 from raftq.protocol.wire.marks import with_exact_text
 
 T = TypeVar("T")
-_TASK_IDS: Final = typer.Argument(metavar="TASK_ID", help="Task ids, or - to read them from stdin.")
+_TASK_IDS: Final = typer.Argument(
+    metavar="TASK_ID", description="Task ids, or - to read them from stdin."
+)
 Ids = Annotated[list[str] | None, _TASK_IDS]
 
 app = Commands(help="List, show, retry, repair, restart and cancel tasks.")
@@ -121,7 +123,7 @@ async def edit(
         str | None, option("TIMESTAMP", "Start at this time, such as 2026-12-24T18:00.")
     ] = None,
     priority: Annotated[
-        int | None, option("N", "From 0 (highest) to 9 (lowest).", min=0, max=limits.PRIORITY_MAX)
+        int | None, option("N", "From 0 (highest) to 9 (lowest).", ge=0, le=limits.PRIORITY_MAX)
     ] = None,
 ) -> None:
     """Change a queued task's start time or priority. Omitted options keep their values."""
@@ -142,7 +144,7 @@ async def edit(
 @app.command()
 def confirm(
     common: CommonOptions,
-    task_ids: Annotated[list[str], typer.Argument(metavar="TASK_ID", help="Task ids.")],
+    task_ids: Annotated[list[str], typer.Argument(metavar="TASK_ID", description="Task ids.")],
 ) -> None:
     """Unblock tasks that were enqueued with --confirm-within."""
 
@@ -166,10 +168,10 @@ def confirm(
 def signal(
     common: CommonOptions,
     task_id: Id,
-    name: Annotated[str, typer.Argument(metavar="NAME", help="The signal's name.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", description="The signal's name.")],
     value: Annotated[
         str | None,
-        typer.Argument(metavar="[VALUE]", help="A JSON value, or - to read it from stdin."),
+        typer.Argument(metavar="[VALUE]", description="A JSON value, or - to read it from stdin."),
     ] = None,
     idempotency_key: Annotated[
         str | None, option("KEY", "Send nothing if a signal of this name had this key.")

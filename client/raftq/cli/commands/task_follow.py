@@ -28,7 +28,7 @@ async def follow(
         str | None, option("NAME", "Only items with this name, and all markers.", "--name")
     ] = None,
     no_wait: Annotated[
-        bool, typer.Option("--no-wait", help="Print what has been emitted so far, and exit.")
+        bool, typer.Option("--no-wait", description="Print what has been emitted so far, and exit.")
     ] = False,
 ) -> None:
     """Print the items that a task emits, from the first one until the task has finished.

@@ -28,11 +28,15 @@ async def list_tasks(
     where: Filters,
     common: GroupOptions,
     limit: Annotated[
-        int, typer.Option("--limit", "-n", min=1, help="The maximum number of tasks.")
+        int, typer.Option("--limit", "-n", ge=1, description="The maximum number of tasks.")
     ] = _LIMIT,
-    everything: Annotated[bool, typer.Option("--all", help="Show all that match.")] = False,
-    count: Annotated[bool, typer.Option("--count", help="Only count those that match.")] = False,
-    ids: Annotated[bool, typer.Option("--ids", help="Print ids only, for other commands.")] = False,
+    everything: Annotated[bool, typer.Option("--all", description="Show all that match.")] = False,
+    count: Annotated[
+        bool, typer.Option("--count", description="Only count those that match.")
+    ] = False,
+    ids: Annotated[
+        bool, typer.Option("--ids", description="Print ids only, for other commands.")
+    ] = False,
 ) -> None:
     """List unfinished, dead and recently finished tasks with their calls, newest first.
 

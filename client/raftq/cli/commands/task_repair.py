@@ -28,9 +28,10 @@ _OUTCOME: Final = (
 def repair(
     common: CommonOptions,
     task_ids: Annotated[
-        list[str], typer.Argument(metavar="TASK_ID", help="Task ids, or - to read them from stdin.")
+        list[str],
+        typer.Argument(metavar="TASK_ID", description="Task ids, or - to read them from stdin."),
     ],
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only list the steps.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", description="Only list the steps.")] = False,
     yes: Yes = False,
 ) -> None:
     """Run only the failed steps of dead durable tasks again, after a confirmation.

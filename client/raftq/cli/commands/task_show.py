@@ -24,8 +24,8 @@ from raftq.protocol.history import AttemptRecord, ShownState, TaskReport
 from raftq.protocol.stacks import LiveStack
 from raftq.protocol.steps import StepList, TaskCode
 
-Id = Annotated[str, typer.Argument(metavar="TASK_ID", help="The task's id.")]
-Freshness = Annotated[Consistency, typer.Option(help="With stale, one node answers alone.")]
+Id = Annotated[str, typer.Argument(metavar="TASK_ID", description="The task's id.")]
+Freshness = Annotated[Consistency, typer.Option(description="With stale, one node answers alone.")]
 
 
 class _Details(NamedTuple):
@@ -51,16 +51,18 @@ async def show(
     task_id: Id,
     wait: Annotated[str, option("DURATION", "Wait up to this long for it to finish.")] = "0",
     no_arguments: Annotated[
-        bool, typer.Option("--no-arguments", help="Show the name only, not the call or payload.")
+        bool,
+        typer.Option("--no-arguments", description="Show the name only, not the call or payload."),
     ] = False,
     all_logs: Annotated[
-        bool, typer.Option("--all-logs", help="Show the log of every attempt, not only the last.")
+        bool,
+        typer.Option("--all-logs", description="Show the log of every attempt, not only the last."),
     ] = False,
     all_steps: Annotated[
-        bool, typer.Option("--all-steps", help="List every step and child, without folding.")
+        bool, typer.Option("--all-steps", description="List every step and child, without folding.")
     ] = False,
     full_traceback: Annotated[
-        bool, typer.Option("--full-traceback", help="Show the frames of libraries too.")
+        bool, typer.Option("--full-traceback", description="Show the frames of libraries too.")
     ] = False,
     consistency: Freshness = Consistency.LINEARIZABLE,
 ) -> None:

@@ -20,10 +20,11 @@ app = Commands(help="Create and list API tokens.")
 def new(
     name: Annotated[
         str | None,
-        typer.Argument(help="A name for logs and for revoking it. Defaults to its role."),
+        typer.Argument(description="A name for logs and for revoking it. Defaults to its role."),
     ] = None,
     role: Annotated[
-        list[str] | None, typer.Option(help=f"{', '.join(Role)}. Repeatable. Defaults to admin.")
+        list[str] | None,
+        typer.Option(description=f"{', '.join(Role)}. Repeatable. Defaults to admin."),
     ] = None,
     queue: Annotated[
         list[str] | None,
@@ -52,7 +53,9 @@ def new(
 @app.command("list")
 def list_tokens(
     common: CommonOptions,
-    name: Annotated[str | None, typer.Argument(help="Show only the tokens with this name.")] = None,
+    name: Annotated[
+        str | None, typer.Argument(description="Show only the tokens with this name.")
+    ] = None,
 ) -> None:
     """Show which nodes accept each API token. This asks every node of every Raft group.
 

@@ -14,11 +14,13 @@ from raftq.protocol.task_limits import without_opt_out
 from raftq.protocol.topics import matches
 from raftq.protocol.wire.envelope import call_payload
 
-Queue = Annotated[str, typer.Argument(help="The queue.")]
+Queue = Annotated[str, typer.Argument(description="The queue.")]
 Pattern = Annotated[
-    str, typer.Argument(help="For example 'orders.*'. * matches one word, # any number.")
+    str, typer.Argument(description="For example 'orders.*'. * matches one word, # any number.")
 ]
-Name = Annotated[str | None, typer.Option(help="The subscribing task, if the queue has several.")]
+Name = Annotated[
+    str | None, typer.Option(description="The subscribing task, if the queue has several.")
+]
 
 app = Commands(help="Publish to topics. Every queue with a matching binding gets a task.")
 
@@ -28,7 +30,7 @@ async def list_all(
     client: AsyncClient,
     common: CommonOptions,
     topic: Annotated[
-        str | None, typer.Argument(help="Only bindings that match this topic.")
+        str | None, typer.Argument(description="Only bindings that match this topic.")
     ] = None,
 ) -> None:
     """List the bindings between patterns and queues."""
@@ -76,12 +78,12 @@ async def unbind(
 @app.command()
 def publish(
     common: CommonOptions,
-    topic: Annotated[str, typer.Argument(help="For example orders.created.")],
+    topic: Annotated[str, typer.Argument(description="For example orders.created.")],
     arguments: Annotated[
-        list[str] | None, typer.Argument(help="The tasks' arguments, as strings or JSON.")
+        list[str] | None, typer.Argument(description="The tasks' arguments, as strings or JSON.")
     ] = None,
     payload: Annotated[
-        str | None, typer.Option(help="A raw payload instead of arguments; - reads stdin.")
+        str | None, typer.Option(description="A raw payload instead of arguments; - reads stdin.")
     ] = None,
     id: Annotated[str | None, option("ID", "An id that makes retries idempotent.")] = None,
     delay: Annotated[str | None, option("DURATION", "Start this long from now.")] = None,

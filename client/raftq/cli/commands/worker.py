@@ -46,7 +46,7 @@ class _StyleChoice(StrEnum):
 
 def worker(
     app: Annotated[
-        str | None, typer.Argument(help="The App, such as mail:app for `app` in mail.py.")
+        str | None, typer.Argument(description="The App, such as mail:app for `app` in mail.py.")
     ] = None,
     app_option: Annotated[
         str | None, option("MODULE:APP", "The App, given as in Celery.", "--app", "-A")
@@ -69,43 +69,44 @@ def worker(
         typer.Option(
             "--concurrency",
             "-c",
-            min=1,
-            help="Concurrent tasks per process. Defaults to 16, or to 1 with --debug.",
+            ge=1,
+            description="Concurrent tasks per process. Defaults to 16, or to 1 with --debug.",
         ),
     ] = None,
-    processes: Annotated[int, typer.Option(min=1, help="Worker processes.")] = 1,
+    processes: Annotated[int, typer.Option(ge=1, description="Worker processes.")] = 1,
     threads: Annotated[
         int | None,
         typer.Option(
-            min=1, help="Threads per process for non-async tasks. Defaults to --concurrency."
+            ge=1, description="Threads per process for non-async tasks. Defaults to --concurrency."
         ),
     ] = None,
     children: Annotated[
         int | None,
         typer.Option(
-            min=1,
-            help="Child processes per process, for tasks that run in one. Defaults to the "
+            ge=1,
+            description="Child processes per process, for tasks that run in one. Defaults to the "
             "usable CPUs.",
         ),
     ] = None,
     prefetch: Annotated[
         int | None,
         typer.Option(
-            min=0,
-            help="Tasks that each process prefetches. By default, 0.1 s of work is "
+            ge=0,
+            description="Tasks that each process prefetches. By default, 0.1 s of work is "
             "prefetched while tasks are short.",
         ),
     ] = None,
     lease: Annotated[
-        str, typer.Option(help="The lease duration: how soon a dead worker's task is retried.")
+        str,
+        typer.Option(description="The lease duration: how soon a dead worker's task is retried."),
     ] = f"{limits.LEASE_MS_DEFAULT // 1_000}s",
     drain: Annotated[
-        str, typer.Option(help="How long running tasks may take to finish at shutdown.")
+        str, typer.Option(description="How long running tasks may take to finish at shutdown.")
     ] = f"{DRAIN_SECONDS_DEFAULT:g}s",
     unread: Annotated[
         str,
         typer.Option(
-            help="How long a task that this App cannot decode, for example from a newer "
+            description="How long a task that this App cannot decode, for example from a newer "
             "version, is requeued before it is dead. The same applies to a durable task that "
             "lacks the class of a recorded exception."
         ),
@@ -114,8 +115,8 @@ def worker(
         int | None,
         typer.Option(
             "--max-child-tasks",
-            min=1,
-            help="Replace a child process after this many tasks.",
+            ge=1,
+            description="Replace a child process after this many tasks.",
         ),
     ] = None,
     child_memory_max: Annotated[
@@ -131,8 +132,8 @@ def worker(
         int | None,
         typer.Option(
             "--max-process-tasks",
-            min=1,
-            help="Replace a worker process after this many tasks. Its running tasks finish.",
+            ge=1,
+            description="Replace a worker process after this many tasks. Its running tasks finish.",
         ),
     ] = None,
     process_memory_max: Annotated[
@@ -145,16 +146,20 @@ def worker(
         ),
     ] = None,
     reload: Annotated[
-        bool, typer.Option("--reload", help="Restart when a Python file in this directory changes.")
+        bool,
+        typer.Option(
+            "--reload", description="Restart when a Python file in this directory changes."
+        ),
     ] = False,
     log_level: Annotated[
-        _LevelChoice, typer.Option(case_sensitive=False, help="The minimum log level.")
+        _LevelChoice, typer.Option(case_sensitive=False, description="The minimum log level.")
     ] = _LevelChoice.INFO,
     log_style: Annotated[
-        _StyleChoice, typer.Option(help="auto selects text on a terminal and json otherwise.")
+        _StyleChoice,
+        typer.Option(description="auto selects text on a terminal and json otherwise."),
     ] = _StyleChoice.AUTO,
     log_runs: Annotated[
-        bool, typer.Option("--log-runs", "-v", help="Also log each successful attempt.")
+        bool, typer.Option("--log-runs", "-v", description="Also log each successful attempt.")
     ] = False,
     health_file: Annotated[
         str | None,
@@ -162,11 +167,15 @@ def worker(
     ] = None,
     declare_only: Annotated[
         bool,
-        typer.Option("--declare-only", help="Store schedules, bindings and limits, and exit."),
+        typer.Option(
+            "--declare-only", description="Store schedules, bindings and limits, and exit."
+        ),
     ] = False,
     burst: Annotated[
         bool,
-        typer.Option("--burst", help="Exit once the queues have no task that is ready or running."),
+        typer.Option(
+            "--burst", description="Exit once the queues have no task that is ready or running."
+        ),
     ] = False,
     debug: Debug = False,
 ) -> None:

@@ -20,10 +20,10 @@ async def worker_list(
     client: AsyncClient,
     common: GroupOptions,
     queue: Annotated[
-        str | None, typer.Option("--queue", "-q", help="Only the workers of this queue.")
+        str | None, typer.Option("--queue", "-q", description="Only the workers of this queue.")
     ] = None,
     tasks: Annotated[
-        bool, typer.Option("--tasks", help="Show one row per running task, with its id.")
+        bool, typer.Option("--tasks", description="Show one row per running task, with its id.")
     ] = False,
 ) -> None:
     """List the worker processes, including idle ones, and their running tasks.

@@ -22,7 +22,7 @@ app = Commands(help="List and show workflows.")
 async def list_all(
     client: AsyncClient,
     common: CommonOptions,
-    limit: Annotated[int, option("N", "The maximum number.", "--limit", "-n", min=1)] = 50,
+    limit: Annotated[int, option("N", "The maximum number.", "--limit", "-n", ge=1)] = 50,
 ) -> None:
     """List workflows, newest first. Each has the id and the call of its first task."""
     common.advice.update(HISTORY_ADVICE)
@@ -60,7 +60,9 @@ async def list_all(
 async def show(
     client: AsyncClient,
     common: CommonOptions,
-    task_id: Annotated[str, typer.Argument(metavar="TASK_ID", help="The id of any of its tasks.")],
+    task_id: Annotated[
+        str, typer.Argument(metavar="TASK_ID", description="The id of any of its tasks.")
+    ],
 ) -> None:
     """Show the tasks of a workflow with their states, parents before children."""
     common.advice.update(HISTORY_ADVICE)

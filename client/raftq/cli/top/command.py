@@ -24,7 +24,7 @@ def top(
         str, option("DURATION", "The refresh interval.", "--interval", "-i")
     ] = "1s",
     once: Annotated[
-        bool, typer.Option("--once", help="Sample one interval, print it and exit.")
+        bool, typer.Option("--once", description="Sample one interval, print it and exit.")
     ] = False,
     address: Addresses = "",
     json: AsJson = False,

@@ -372,8 +372,10 @@ class SimProcess(asyncio.AbstractEventLoop):
         *,
         name: str | None = None,
         context: Context | None = None,
+        eager_start: bool | None = None,
     ) -> asyncio.Task[Any]:
-        return asyncio.Task(coro, loop=self, name=name, context=context)
+        is_eager = bool(eager_start)
+        return asyncio.Task(coro, loop=self, name=name, context=context, eager_start=is_eager)
 
     def get_debug(self) -> bool:
         return False
