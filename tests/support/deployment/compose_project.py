@@ -101,7 +101,10 @@ class ComposeProject:
         copy_working_tree(self.directory)
         wheels = self.directory / "deploy" / "offline" / "wheels"
         shutil.copytree(fetch_wheels(), wheels, dirs_exist_ok=True)
-        install = ["make", ".venv/installed"]
+        # The user cannot run the Python of the tests if that is in root's home, as with pyenv.
+        outside = self.directory.parent
+        subprocess.run(["tar", "-xf", fetch_base(), "-C", outside, "./opt/python"], check=True)
+        install = ["make", ".venv/installed", f"PYTHON={outside}/opt/python/bin/python3"]
         subprocess.run(install, cwd=self.directory, check=True, timeout=_BUILD_SECONDS)
         give_to_user(self.directory)
         self.engine.docker("import", str(fetch_base()), BASE, timeout=_BUILD_SECONDS)
