@@ -110,6 +110,7 @@ def test_one_host_recovers_by_itself(site, monkeypatch):
         shop.host.shell(blocks("Publish on a private address")[0])
     else:
         shop.host.allow_memory_limits()
+        check_installation_on_an_old_python(shop.host)
     shop.host.shell(blocks(HEADINGS[site.kind])[1])
     wait_until_well(shop.host, "1 node")
     # The producer needs a token that is not revoked with the worker's.
@@ -133,6 +134,17 @@ def test_one_host_recovers_by_itself(site, monkeypatch):
     site.verify(site.acknowledged())
     print(f"All {len(site.acknowledged())} acknowledged tasks have the right result.")
     check_that_damaged_node_stays_down(shop)
+
+
+def check_installation_on_an_old_python(host):
+    """The installer replaces it, but only when the new installation is complete."""
+    install, marker = "/usr/src/raftq/deploy/systemd/install.sh shop", host.path("/opt/raftq/old")
+    host.shell("ln -sf /bin/false /opt/raftq/bin/python")  # This fails the check of the version.
+    marker.touch()
+    assert "Python 3.15" in host.try_shell(f"PYTHON=/bin/false {install}").stderr
+    assert host.try_shell(f"PIP_FIND_LINKS=/missing {install}").returncode and marker.exists()
+    host.shell(install)
+    assert not marker.exists() and not host.path("/opt/raftq.previous").exists()
 
 
 def check_memory_limit(shop):
