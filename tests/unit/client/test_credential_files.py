@@ -340,7 +340,7 @@ assert os.waitpid(child, 0)[1] == 0
 """
 
 
-@pytest.mark.parametrize("threads", ["native", "gevent"])
+@pytest.mark.parametrize("threads", ["native", pytest.param("gevent", marks=pytest.mark.slow)])
 def test_a_hanging_read_blocks_neither_a_forked_child_nor_the_exit(tmp_path, threads):
     (file := tmp_path / "token").write_text("first")
     subprocess.run([sys.executable, "-c", HANGING_PROGRAM, file, threads], check=True, timeout=90)
