@@ -113,7 +113,8 @@ class Machine:
         pause: Callable[[], None] = lambda: None,
         spill: Spill = keep_in_memory,
     ) -> None:
-        self._table = Table(PayloadsInMemory() if payloads is None else payloads, pause, spill)
+        payloads = PayloadsInMemory() if payloads is None else payloads
+        self._table = Table(payloads, pause=pause, spill=spill)
         self._hash_before: int | None = None
 
     def apply(self, raw: bytes, index: int) -> Applied:

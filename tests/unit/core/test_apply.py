@@ -219,7 +219,7 @@ def test_memory_error_propagates_from_batched_enqueues(
 
 
 def test_illegal_state_transition_fails_an_assertion() -> None:
-    table = Table(PayloadsInMemory(), lambda: None)
+    table = Table(PayloadsInMemory(), pause=lambda: None)
     queue = table.add_queue("q")
     with pytest.raises(AssertionError, match="illegal move"):
         table.count(queue, TaskState.READY, TaskState.DONE)

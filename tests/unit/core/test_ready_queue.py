@@ -20,7 +20,7 @@ class World:
         self.queue = self.new_queue()
 
     def new_queue(self) -> ReadyQueue:
-        queue = ReadyQueue("q", 0, self._ready_at)
+        queue = ReadyQueue("q", 0, ready_at_ms=self._ready_at)
         queue.set(self.settings)
         return queue
 

@@ -55,7 +55,7 @@ def test_commands_and_time_cause_exactly_the_transitions_of_the_table(monkeypatc
             super().count(queue, old, new, tasks)
 
     driver = Driver()
-    driver.machine._table = Watching(PayloadsInMemory(), lambda: None)  # pyright: ignore[reportPrivateUsage]
+    driver.machine._table = Watching(PayloadsInMemory(), pause=lambda: None)  # pyright: ignore[reportPrivateUsage]
     driver.enqueue(1, 2, 3, 4, attempts_max=1)
     driver.enqueue(5, delay_ms=1)
     driver.pass_wall_ms(1)

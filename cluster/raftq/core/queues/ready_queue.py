@@ -16,7 +16,6 @@ call; see `line_number_of`.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
 from functools import partial
 from heapq import merge
 from itertools import islice
@@ -50,46 +49,73 @@ class LinePart(Struct, array_like=True, frozen=True):
     """The present of the line and the key's virtual time; None if the line has no fair keys."""
 
 
-@dataclass(slots=True, eq=False, repr=False)
 class ReadyQueue:
     """The ready tasks, counts and settings of one queue.
 
-    Packed rows and tombstones refer to it by `number`. `_ready_at_ms` returns the wall time at
+    Packed rows and tombstones refer to it by `number`. `ready_at_ms` returns the wall time at
     which a task became ready, and is called only when tasks of several priorities are ready.
-    `_parked_keys` takes a queue and a priority, and serves the `FairLine` of that priority.
+    `parked_keys` takes a queue and a priority, and serves the `FairLine` of that priority.
     """
 
-    name: str
-    number: int
-    _ready_at_ms: Callable[[int], int]
-    _parked_keys: Callable[[str, int], int | None] = lambda _queue, _priority: None
-    is_deleted: bool = False
-    """A deleted queue is not listed, but keeps its number while finished tasks refer to it."""
-    enqueued: int = 0
-    ready: int = 0
-    counts: dict[TaskState, int] = field(default_factory=lambda: dict.fromkeys(TaskState, 0))
-    leased: int = 0
-    """The number of active leases, including those of cancelled tasks. Commands update it."""
-    resumable: int = 0
-    """The number of its cancelled tasks that resume if a dead ancestor is retried."""
-    resuming: NumberHeap = field(default_factory=NumberHeap)
-    """The ready tasks that continue after a wait, by priority and age. They are in the lines
-    too, but need no token, so they pass the others while the bucket is empty."""
-    payload_bytes: int = 0
-    """The payload size of its unfinished and dead tasks. Commands update it."""
-    bucket: Bucket | None = None
-    enqueue_bucket: Bucket | None = None
-    settings: QueueSettings = DEFAULT_SETTINGS
-    """Change this only through `set`."""
-    _lines: list[ReadyLine | FairLine | None] = field(
-        default_factory=lambda: [None] * (limits.PRIORITY_MAX + 1)
+    __slots__ = (
+        "_front",
+        "_front_priority",
+        "_lines",
+        "_parked_keys",
+        "_ready_at_ms",
+        "_rival",
+        "bucket",
+        "counts",
+        "enqueue_bucket",
+        "enqueued",
+        "is_deleted",
+        "leased",
+        "name",
+        "number",
+        "payload_bytes",
+        "ready",
+        "resumable",
+        "resuming",
+        "settings",
     )
-    _front: ReadyLine | FairLine | None = None
-    """The cached line of the next task to lease, or None."""
-    _front_priority: int = 0
-    _rival: tuple[int, int] | None = None
-    """The rank and priority of the second-best line, or None if no line can overtake the front
-    line before it is empty."""
+
+    def __init__(
+        self,
+        name: str,
+        number: int,
+        *,
+        ready_at_ms: Callable[[int], int],
+        parked_keys: Callable[[str, int], int | None] = lambda _queue, _priority: None,
+    ) -> None:
+        self.name = name
+        self.number = number
+        self._ready_at_ms = ready_at_ms
+        self._parked_keys = parked_keys
+        self.is_deleted = False
+        """A deleted queue is not listed, but keeps its number while finished tasks refer to it."""
+        self.enqueued = 0
+        self.ready = 0
+        self.counts: dict[TaskState, int] = dict.fromkeys(TaskState, 0)
+        self.leased = 0
+        """The number of active leases, including those of cancelled tasks. Commands update it."""
+        self.resumable = 0
+        """The number of its cancelled tasks that resume if a dead ancestor is retried."""
+        self.resuming = NumberHeap()
+        """The ready tasks that continue after a wait, by priority and age. They are in the lines
+        too, but need no token, so they pass the others while the bucket is empty."""
+        self.payload_bytes = 0
+        """The payload size of its unfinished and dead tasks. Commands update it."""
+        self.bucket: Bucket | None = None
+        self.enqueue_bucket: Bucket | None = None
+        self.settings: QueueSettings = DEFAULT_SETTINGS
+        """Change this only through `set`."""
+        self._lines: list[ReadyLine | FairLine | None] = [None] * (limits.PRIORITY_MAX + 1)
+        self._front: ReadyLine | FairLine | None = None
+        """The cached line of the next task to lease, or None."""
+        self._front_priority = 0
+        self._rival: tuple[int, int] | None = None
+        """The rank and priority of the second-best line, or None if no line can overtake the front
+        line before it is empty."""
 
     def set(self, settings: QueueSettings) -> None:
         self.settings = settings

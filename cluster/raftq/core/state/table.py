@@ -14,7 +14,6 @@ Invariants:
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from itertools import islice
 from typing import Final
@@ -89,108 +88,178 @@ def _grace_due(task: TaskRecord) -> tuple[int, int] | None:
 
 
 # Slots make enqueuing, leasing and finishing single tasks 3% faster.
-@dataclass(slots=True, eq=False, repr=False)
 class Table:
     """The state of a cluster at one log index. See `Machine` for the arguments."""
 
-    payloads: Payloads
-    _pause: Callable[[], None]
-    _spill: Spill = keep_in_memory
-    work: int = 0
-    """The estimated microseconds of work since the last pause, on an idle host."""
-    _to_drop: list[int] = field(default_factory=list[int])
-    index: int = 0
-    entry_version: int = ENTRY_VERSIONS_READABLE[0]
-    """The highest entry version so far, including the current entry. Every member supports it,
-    so its rules apply from then on."""
-    lease_now_ms: int = 0
-    wall_now_ms: int = 0
-    expected_step_ms: int = 0
-    fixed_starts: FixedStarts = field(default_factory=FixedStarts)
-    cluster_id: str | None = None
-    hash: int = FIRST
-    last_sequence: int = 0
-    last_token: int = 0
-    live_tasks: int = 0
-    live_payload_bytes: int = 0
-    live_attempt_bytes: int = 0
-    """The memory of the unsuccessful attempts of the tasks that are unfinished or dead."""
-    outcome_bytes: int = 0
-    """The results, progress and errors of final tasks, including those that other tasks need."""
-    spilled_result_bytes: int = 0
-    """The part of `outcome_bytes` that this replica keeps on its disk."""
-    queue_names: list[str] = field(default_factory=list[str])
-    """Queue names by number. The name of an evicted queue is ""."""
-    _free_numbers: list[int] = field(default_factory=list[int])
-    queue_deletions: int = 0
-    expiring_queues: dict[str, int] = field(default_factory=dict[str, int])
-    groups: Groups = field(default_factory=Groups)
-    history_ms: dict[str, int] = field(default_factory=dict[str, int])
-    """The queues that have a retention of history of their own."""
-    recorded_since_ms: dict[str, int] = field(default_factory=dict[str, int])
-    """When the history of a queue was switched on again. It lacks the earlier outcomes."""
-    finished: list[Finished] = field(default_factory=list[Finished])
-    history_events: list[HistoryEvent] = field(default_factory=list[HistoryEvent])
-    """Both lists collect what the current entry adds to the history."""
-    retrying: QueueCounts = field(default_factory=lambda: QueueCounts(is_retrying))
-    waiting: QueueCounts = field(default_factory=lambda: QueueCounts(is_waiting))
-    needing_code: QueueCounts = field(default_factory=lambda: QueueCounts(needed_code))
-    signal_keys: SignalKeys = field(default_factory=SignalKeys)
-    durable: DurableTasks = field(default_factory=DurableTasks)
-    secret_places: SecretPlaces = field(default_factory=SecretPlaces)
-    feeds: Feeds = field(default_factory=Feeds)
-    debounced: DebouncedCalls = field(default_factory=DebouncedCalls)
-    resumable: dict[int, TaskRecord] = field(default_factory=dict[int, TaskRecord])
-    bindings: Bindings = field(default_factory=Bindings)
-    values: Values = field(default_factory=Values)
-    written: list[str] = field(default_factory=list[str])
-    """The keys of the key-value store that the current entry wrote."""
-    tasks: TaskStore = field(init=False)
-    by_token: dict[int, TaskRecord] = field(init=False)
-    slotless_tokens: set[int] = field(default_factory=set[int])
-    """The leases that count towards no concurrency limit; see `FreeSlots`."""
-    queues: dict[str, ReadyQueue] = field(default_factory=dict[str, ReadyQueue])
-    lease_timers: LeaseTimers = field(init=False)
-    start_timers: StartTimers = field(default_factory=StartTimers)
-    wait_timers: Timers[TaskRecord] = field(default_factory=lambda: Timers(_wait_due))
-    """The expiries and confirmation deadlines of waiting tasks."""
-    grace_timers: Timers[TaskRecord] = field(default_factory=lambda: Timers(_grace_due))
-    """The ends of the grace periods of cancellations."""
-    outcomes: KeptOutcomes = field(init=False)
-    held: OrderedDict[bytes, int] = field(default_factory=OrderedDict[bytes, int])
-    """The stored tasks that must not be evicted before a wall time, earliest first."""
-    evicted_ids: EvictedIds = field(default_factory=EvictedIds)
-    lease_requests: LeaseRequests = field(default_factory=LeaseRequests)
-    stored_responses: StoredResponses = field(default_factory=StoredResponses)
-    unique_keys: UniqueKeys = field(default_factory=UniqueKeys)
-    order_keys: OrderKeys = field(default_factory=OrderKeys)
-    limiter: Limiter | OldParking = field(init=False)
-    schedules: Schedules = field(default_factory=Schedules)
-    quota: Quota = field(default_factory=Quota)
-    quota_bucket: Bucket | None = None
-    queue_timers: KeyedTimers[str] = field(default_factory=KeyedTimers[str])
-    """The times at which rate-limited queues get their next token."""
-    became_ready: dict[str, None] = field(default_factory=dict[str, None])
-    """An ordered set of the queues from which the current entry made more tasks leasable."""
-    lapsed: dict[str, None] = field(default_factory=dict[str, None])
-    """An ordered set of the workers whose leases expired in the current entry."""
-    events: list[Event] = field(default_factory=list[Event])
-    """The state transitions of the current entry, in order."""
-    to_notify: deque[TaskRecord] = field(default_factory=deque[TaskRecord])
-    """The finished tasks whose children or parents have not all been notified."""
-    notified_until: int = 0
-    """The sequence number of the last notified child of `to_notify[0]`, or 0."""
-    children_left: int = 0
-    """How many more children the current entry may notify."""
-    unlinks_left: int = 0
-    """How many more links to parents the current entry may remove."""
+    __slots__ = (
+        "_free_numbers",
+        "_pause",
+        "_spill",
+        "_to_drop",
+        "became_ready",
+        "bindings",
+        "by_token",
+        "children_left",
+        "cluster_id",
+        "debounced",
+        "durable",
+        "entry_version",
+        "events",
+        "evicted_ids",
+        "expected_step_ms",
+        "expiring_queues",
+        "feeds",
+        "finished",
+        "fixed_starts",
+        "grace_timers",
+        "groups",
+        "hash",
+        "held",
+        "history_events",
+        "history_ms",
+        "index",
+        "lapsed",
+        "last_sequence",
+        "last_token",
+        "lease_now_ms",
+        "lease_requests",
+        "lease_timers",
+        "limiter",
+        "live_attempt_bytes",
+        "live_payload_bytes",
+        "live_tasks",
+        "needing_code",
+        "notified_until",
+        "order_keys",
+        "outcome_bytes",
+        "outcomes",
+        "payloads",
+        "queue_deletions",
+        "queue_names",
+        "queue_timers",
+        "queues",
+        "quota",
+        "quota_bucket",
+        "recorded_since_ms",
+        "resumable",
+        "retrying",
+        "schedules",
+        "secret_places",
+        "signal_keys",
+        "slotless_tokens",
+        "spilled_result_bytes",
+        "start_timers",
+        "stored_responses",
+        "tasks",
+        "to_notify",
+        "unique_keys",
+        "unlinks_left",
+        "values",
+        "wait_timers",
+        "waiting",
+        "wall_now_ms",
+        "work",
+        "written",
+    )
 
-    def __post_init__(self) -> None:
+    def __init__(
+        self, payloads: Payloads, *, pause: Callable[[], None], spill: Spill = keep_in_memory
+    ) -> None:
+        self.payloads = payloads
+        self._pause = pause
+        self._spill = spill
+        self.work = 0
+        """The estimated microseconds of work since the last pause, on an idle host."""
+        self._to_drop: list[int] = []
+        self.index = 0
+        self.entry_version: int = ENTRY_VERSIONS_READABLE[0]
+        """The highest entry version so far, including the current entry. Every member supports it,
+        so its rules apply from then on."""
+        self.lease_now_ms = 0
+        self.wall_now_ms = 0
+        self.expected_step_ms = 0
+        self.fixed_starts = FixedStarts()
+        self.cluster_id: str | None = None
+        self.hash: int = FIRST
+        self.last_sequence = 0
+        self.last_token = 0
+        self.live_tasks = 0
+        self.live_payload_bytes = 0
+        self.live_attempt_bytes = 0
+        """The memory of the unsuccessful attempts of the tasks that are unfinished or dead."""
+        self.outcome_bytes = 0
+        """The results, progress and errors of final tasks, including those that other tasks
+        need."""
+        self.spilled_result_bytes = 0
+        """The part of `outcome_bytes` that this replica keeps on its disk."""
+        self.queue_names: list[str] = []
+        """Queue names by number. The name of an evicted queue is ""."""
+        self._free_numbers: list[int] = []
+        self.queue_deletions = 0
+        self.expiring_queues: dict[str, int] = {}
+        self.groups = Groups()
+        self.history_ms: dict[str, int] = {}
+        """The queues that have a retention of history of their own."""
+        self.recorded_since_ms: dict[str, int] = {}
+        """When the history of a queue was switched on again. It lacks the earlier outcomes."""
+        self.finished: list[Finished] = []
+        self.history_events: list[HistoryEvent] = []
+        """Both lists collect what the current entry adds to the history."""
+        self.retrying = QueueCounts(is_retrying)
+        self.waiting = QueueCounts(is_waiting)
+        self.needing_code = QueueCounts(needed_code)
+        self.signal_keys = SignalKeys()
+        self.durable = DurableTasks()
+        self.secret_places = SecretPlaces()
+        self.feeds = Feeds()
+        self.debounced = DebouncedCalls()
+        self.resumable: dict[int, TaskRecord] = {}
+        self.bindings = Bindings()
+        self.values = Values()
+        self.written: list[str] = []
+        """The keys of the key-value store that the current entry wrote."""
+        self.slotless_tokens: set[int] = set()
+        """The leases that count towards no concurrency limit; see `FreeSlots`."""
+        self.queues: dict[str, ReadyQueue] = {}
+        self.start_timers = StartTimers()
+        self.wait_timers: Timers[TaskRecord] = Timers(_wait_due)
+        """The expiries and confirmation deadlines of waiting tasks."""
+        self.grace_timers: Timers[TaskRecord] = Timers(_grace_due)
+        """The ends of the grace periods of cancellations."""
+        self.held: OrderedDict[bytes, int] = OrderedDict()
+        """The stored tasks that must not be evicted before a wall time, earliest first."""
+        self.evicted_ids = EvictedIds()
+        self.lease_requests = LeaseRequests()
+        self.stored_responses = StoredResponses()
+        self.unique_keys = UniqueKeys()
+        self.order_keys = OrderKeys()
+        self.schedules = Schedules()
+        self.quota = Quota()
+        self.quota_bucket: Bucket | None = None
+        self.queue_timers: KeyedTimers[str] = KeyedTimers()
+        """The times at which rate-limited queues get their next token."""
+        self.became_ready: dict[str, None] = {}
+        """An ordered set of the queues from which the current entry made more tasks leasable."""
+        self.lapsed: dict[str, None] = {}
+        """An ordered set of the workers whose leases expired in the current entry."""
+        self.events: list[Event] = []
+        """The state transitions of the current entry, in order."""
+        self.to_notify: deque[TaskRecord] = deque()
+        """The finished tasks whose children or parents have not all been notified."""
+        self.notified_until = 0
+        """The sequence number of the last notified child of `to_notify[0]`, or 0."""
+        self.children_left = 0
+        """How many more children the current entry may notify."""
+        self.unlinks_left = 0
+        """How many more links to parents the current entry may remove."""
+
         self.tasks = TaskStore(self.queue_names, self.spill)
-        self.by_token = self.tasks.by_token
+        self.by_token: dict[int, TaskRecord] = self.tasks.by_token
         self.lease_timers = LeaseTimers(self.by_token)
         self.outcomes = KeptOutcomes(self.tasks.packed_outcomes)
-        self.limiter = OldParking(now_ms=self._now_ms, unpark=self._unpark, spend=self.spend)
+        self.limiter: Limiter | OldParking = OldParking(
+            now_ms=self._now_ms, unpark=self._unpark, spend=self.spend
+        )
 
     def new_limiter(self) -> Limiter:
         return Limiter(
@@ -274,7 +343,9 @@ class Table:
 
     def add_queue(self, name: str) -> ReadyQueue:
         number = heappop(self._free_numbers) if self._free_numbers else len(self.queue_names)
-        queue = self.queues[name] = ReadyQueue(name, number, self._ready_at_ms, self._parked_keys)
+        queue = self.queues[name] = ReadyQueue(
+            name, number, ready_at_ms=self._ready_at_ms, parked_keys=self._parked_keys
+        )
         self.queue_names[number : number + 1] = [name]
         self.tasks.eviction_candidates.add(name)  # A snapshot may contain it as a deleted queue.
         return queue
