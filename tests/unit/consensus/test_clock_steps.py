@@ -14,11 +14,11 @@ class Leader:
         self.seconds, self.wall_ms, self.held_jump_ms = 0, wall_ms, 0
         self.expected_ms = expected_ms
         self.clock = LeaderClock(
-            lambda: self.seconds,
-            lambda: self.wall_ms + 1_000 * self.seconds,
-            lambda: 2,
-            lambda: 3,
-            lambda: self.held_jump_ms,
+            monotonic=lambda: self.seconds,
+            own_wall_ms=lambda: self.wall_ms + 1_000 * self.seconds,
+            majority=lambda: 2,
+            voters=lambda: 3,
+            own_held_jump_ms=lambda: self.held_jump_ms,
         )
         self.clock.applied(START_MS)
 

@@ -59,7 +59,11 @@ class Group:
         for name in voters + learners:
             history = HashHistory()
             detector = DivergenceDetector(
-                name, history, partial(self._send, name), self._is_up, lambda: self.now
+                name,
+                history,
+                send=partial(self._send, name),
+                is_linked=self._is_up,
+                clock=lambda: self.now,
             )
             self.nodes[name] = Node(history, detector, is_up=name not in old)
             self.nodes[name].apply(1)

@@ -20,8 +20,8 @@ class Bench:
         self.counted: list[AppendEntriesResponse] = []
         self.gate = DurableAcks(
             self.journal,
-            lambda _peer, ack: self.sent.append(ack),
-            lambda _peer, ack: self.counted.append(ack),
+            send=lambda _peer, ack: self.sent.append(ack),
+            count=lambda _peer, ack: self.counted.append(ack),
         )
 
     def append(self, index: int) -> None:

@@ -100,13 +100,13 @@ class Node:
             self.raft,
             FakeLog(10, 4),
             TIMES,
-            lambda: self.now,
-            lambda: 0.5,
-            lambda peer, message: self.sent.append((peer, message)),
             self.clocks,
             self.progress,
             SimpleNamespace(may_campaign=True, may_vote=lambda _term: True),
             self.health,
+            clock=lambda: self.now,
+            random=lambda: 0.5,
+            send=lambda peer, message: self.sent.append((peer, message)),
         )
         self.elector.quorum = quorum_of_voters(["n2", "n3"])
 

@@ -36,7 +36,9 @@ def test_new_generation_outvotes_the_peer_until_it_has_rebuilt(caplog):
 @pytest.mark.parametrize("has_data", [False, True])
 @pytest.mark.parametrize("by_hello", [False, True])
 def test_node_with_data_is_suspended_as_soon_as_it_meets_a_newer_generation(has_data, by_hello):
-    detector = DivergenceDetector("a", HashHistory(), None, bool, lambda: 0.0, lambda: has_data)
+    detector = DivergenceDetector(
+        "a", HashHistory(), send=None, is_linked=bool, clock=lambda: 0.0, has_data=lambda: has_data
+    )
     assert not (detector.is_suspended or detector.is_outdated or detector.verified_index)
     if by_hello:
         detector.on_link_up("b", hello(1))

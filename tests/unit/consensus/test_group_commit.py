@@ -39,7 +39,13 @@ def test_a_full_disk_delays_entries_until_there_is_space() -> None:
         disk = MemoryFiles()
         journal = Journal.open(disk, DIRECTORY)
         failures: list[BaseException] = []
-        commit = GroupCommit(journal, _inline, count().__next__, lambda: None, failures.append)
+        commit = GroupCommit(
+            journal,
+            offload=_inline,
+            clock=count().__next__,
+            on_durable=lambda: None,
+            on_failure=failures.append,
+        )
         journal.append(1, 1, b"entry")
         commit.start()
         # Leave no space for the marker that completes the sync.
@@ -79,7 +85,13 @@ def test_loop_blocks_only_for_small_syncs_on_a_consistently_fast_disk() -> None:
             waited += block_seconds > 0
             return _inline(job, block_seconds)
 
-        commit = GroupCommit(journal, offload, lambda: disk.now, lambda: None, _fail)
+        commit = GroupCommit(
+            journal,
+            offload=offload,
+            clock=lambda: disk.now,
+            on_durable=lambda: None,
+            on_failure=_fail,
+        )
 
         async def sync(*, may_wait: bool = True, size: int = 1) -> bool:
             """Sync an entry, and return whether the loop blocked for it."""
@@ -108,7 +120,13 @@ def test_a_sync_that_fails_while_the_loop_waits_stops_the_node() -> None:
         disk = _SlowDisk()
         journal = Journal.open(disk, DIRECTORY)
         failures: list[BaseException] = []
-        commit = GroupCommit(journal, _inline, lambda: 0.0, lambda: None, failures.append)
+        commit = GroupCommit(
+            journal,
+            offload=_inline,
+            clock=lambda: 0.0,
+            on_durable=lambda: None,
+            on_failure=failures.append,
+        )
         for index in range(1, 52):
             if index == 51:
                 disk.before_sync = _break
@@ -136,7 +154,9 @@ def test_error_in_the_durability_callback_stops_the_node() -> None:
         def fail() -> None:
             raise MemoryError
 
-        commit = GroupCommit(journal, _inline, lambda: 0.0, fail, failures.append)
+        commit = GroupCommit(
+            journal, offload=_inline, clock=lambda: 0.0, on_durable=fail, on_failure=failures.append
+        )
         journal.append(1, 1, b"entry")
         commit.start()
         await _told()

@@ -14,7 +14,7 @@ class Node:
     def __init__(self) -> None:
         self.now = 1_000.0
         self.waited = 0.0
-        self.health = NodeHealth(lambda: self.waited, lambda: self.now, TIMEOUT)
+        self.health = NodeHealth(TIMEOUT, sync_waited=lambda: self.waited, clock=lambda: self.now)
 
 
 @pytest.fixture
@@ -55,7 +55,13 @@ def test_elected_node_without_progress_yields_leadership(
 @pytest.mark.parametrize("file", ["journal", "vote"])
 def test_full_disk_is_logged_once_and_only_a_vote_without_space_prevents_voting(file, caplog):
     full = {file}
-    health = NodeHealth(float, float, TIMEOUT, lambda: "journal" in full, lambda: "vote" in full)
+    health = NodeHealth(
+        TIMEOUT,
+        sync_waited=float,
+        clock=float,
+        journal_lacks_space=lambda: "journal" in full,
+        vote_lacks_space=lambda: "vote" in full,
+    )
     assert health.can_persist == (file == "journal")
     assert not health.may_lead and "full" in health.problem
     for _ in range(2):

@@ -14,7 +14,12 @@ class Times:
         self.wall = 1_000_000
 
     def clock(self) -> LeaderClock:
-        return LeaderClock(lambda: self.seconds, lambda: self.wall, lambda: 2, lambda: 3)
+        return LeaderClock(
+            monotonic=lambda: self.seconds,
+            own_wall_ms=lambda: self.wall,
+            majority=lambda: 2,
+            voters=lambda: 3,
+        )
 
     def run(self, clock: LeaderClock, milliseconds: float) -> None:
         """Let time pass with a tick every 20 ms, as on a healthy leader."""

@@ -46,7 +46,7 @@ class Elected:
         self.proposer, self.forwarder, self.wake = Mock(is_idle=True), Mock(), Mock()
         self.leader_clock, self.health = Mock(is_known=True), Mock(can_append=True)
         self.divergence = SimpleNamespace(is_suspended=False, is_outdated=False)
-        self.leadership = Leadership("n1", lambda: self.now, Random(1), **vars(self))
+        self.leadership = Leadership("n1", Random(1), now=lambda: self.now, **vars(self))
         self.linked, self.silent, self.now = linked, None, 50.0
 
     def serves(self):

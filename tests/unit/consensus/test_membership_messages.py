@@ -78,16 +78,16 @@ def membership(
         Introduction("n3", "directory 3", "boot", {}, {}),
         MemberHistory(THREE),
         disk,
-        Probation(disk, lambda: 5),
+        Probation(disk, term=lambda: 5),
         cast(Engine, engine),
         cast(Elector, SimpleNamespace()),
         cast(Guard, SimpleNamespace()),
         cast(TcpLinks, SimpleNamespace(reachable=lambda: {"n1": True}, end=end, set_peers=ignore)),
         ProgressTracker(),
-        send,
-        stop_with,
         DataDirectories(lambda: 0.0),
-        lambda: ENTRY_VERSION,
+        send=send,
+        stop_with=stop_with,
+        applied_version=lambda: ENTRY_VERSION,
     )
 
 

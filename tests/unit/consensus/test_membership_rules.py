@@ -98,7 +98,7 @@ def test_voter_on_probation_raises_the_majority_but_does_not_count_towards_it() 
 
 def test_an_empty_node_that_meets_a_cluster_may_not_vote_until_its_probation_ended() -> None:
     disk = Disk()
-    probation = Probation(disk, lambda: 0)
+    probation = Probation(disk, term=lambda: 0)
     probation.meet("c1")
     assert probation.memory is Memory.LOST
     assert not probation.may_vote(99) and not probation.may_campaign
@@ -108,13 +108,13 @@ def test_an_empty_node_that_meets_a_cluster_may_not_vote_until_its_probation_end
 
 
 def test_where_no_cluster_exists_yet_everybody_votes() -> None:
-    probation = Probation(Disk(), lambda: 0)
+    probation = Probation(Disk(), term=lambda: 0)
     probation.meet(None)
     assert probation.memory is Memory.FRESH and probation.may_vote(1)
 
 
 def test_a_node_that_took_part_in_founding_is_not_on_probation() -> None:
-    probation = Probation(Disk(), lambda: 1)
+    probation = Probation(Disk(), term=lambda: 1)
     probation.meet("c1")
     assert probation.memory is Memory.KEPT and probation.may_vote(2)
 
@@ -150,7 +150,7 @@ def test_a_fresh_node_is_trusted_only_while_the_cluster_is_being_founded() -> No
 
 
 def test_empty_node_grants_no_vote_while_it_waits_for_an_absent_member() -> None:
-    probation = Probation(Disk(), lambda: 0)
+    probation = Probation(Disk(), term=lambda: 0)
     assert probation.may_vote(1)
     probation.expects_others = lambda: True
     assert not probation.may_vote(1)

@@ -57,11 +57,11 @@ class Node:
         self.router = MessageRouter(
             links,
             self.progress,
-            lambda: self.now,
             "boot",
-            lambda: None,
-            self.wake,
-            self.errors.append,
+            clock=lambda: self.now,
+            on_messages=lambda: None,
+            wake=self.wake,
+            stop_with=self.errors.append,
         )
         self.router.join(
             self.engine,

@@ -47,16 +47,16 @@ class Node:
             Introduction("n1", "d1", "boot", {}, {"n2": "moved:2"}),
             self.history,
             self.disk,
-            Probation(self.disk, lambda: 5),
+            Probation(self.disk, term=lambda: 5),
             self.engine,
             self.elector,
             SimpleNamespace(),
             self,
             self.progress,
-            lambda _, message: self.sent.append(message),
-            self.errors.append,
             DataDirectories(lambda: self.now),
-            lambda: ENTRY_VERSION,
+            send=lambda _, message: self.sent.append(message),
+            stop_with=self.errors.append,
+            applied_version=lambda: ENTRY_VERSION,
         )
         assert self.membership.follow()
 

@@ -46,11 +46,13 @@ class Bench:
         self.task = SimpleNamespace(state=TaskState.LEASED, token=1)
         self.answer_error: StorageError | None = None
         self.proposer = Proposer(
-            self._propose,
-            LeaderClock(lambda: 0.0, lambda: 77, lambda: 1, lambda: 1),
-            self._wake,
+            LeaderClock(
+                monotonic=lambda: 0.0, own_wall_ms=lambda: 77, majority=lambda: 1, voters=lambda: 1
+            ),
             cast("ReplicatedState", SimpleNamespace(machine=self)),
-            lambda: ENTRY_VERSION,
+            propose=self._propose,
+            wake=self._wake,
+            entry_version=lambda: ENTRY_VERSION,
         )
 
     def _propose(self, entry: bytes, done: Done) -> None:

@@ -33,7 +33,7 @@ class Node:
         self.snapshotter.begin_generation.return_value = lambda: self.polls.pop(0)
         self.resolution = Resolution(
             "n1",
-            now,
+            clock=now,
             divergence=self,
             engine=self.engine,
             snapshotter=self.snapshotter,

@@ -74,15 +74,17 @@ class Bench:
         self.files = MemoryFiles()
         self.job, self.now, self.passed = Job(), 100.0, True
         self.entries: dict[int, bytes] = {}
-        self.state = ReplicatedState(NoIdentity(), self.entries.__getitem__, list)
+        self.state = ReplicatedState(
+            NoIdentity(), command_at=self.entries.__getitem__, open_log=list
+        )
         self.apply(5, Enqueue("q", [NewTask(task_id(number), b"payload") for number in (1, 2)]))
         self.snapshotter = Snapshotter(
             SnapshotStore(self.files, DIRECTORY),
             MemberHistory(voter_list({"n1": "127.0.0.1:7621"})),
             self.state,
             self.job,
-            lambda: self.now,
-            lambda index: self.passed,
+            clock=lambda: self.now,
+            followers_passed=lambda index: self.passed,
         )
 
     def apply(self, index: int, *commands: Command) -> list[CommandReply]:

@@ -21,7 +21,9 @@ class Node:
         self.snapshotter = Mock(identity=lambda: (40, 4))
         engine = SimpleNamespace(applied_index=50, term=5, log=SimpleNamespace(stored_term=5))
         store = SimpleNamespace(open_file=lambda: self.file, received=self.received)
-        self.transfer = StateTransfer(self, engine, store, self.snapshotter, self.request_snapshot)
+        self.transfer = StateTransfer(
+            self, engine, store, self.snapshotter, request_snapshot=self.request_snapshot
+        )
 
     def send(self, _peer, message):
         self.sent.append(message)

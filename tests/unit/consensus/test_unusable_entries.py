@@ -25,7 +25,7 @@ NEWER = encode_entry(ENTRY_VERSION + 1, 0, 0, [], [])
 
 @pytest.fixture
 def state():
-    return ReplicatedState(SimpleNamespace(cluster_id="c1"), bytes, list)
+    return ReplicatedState(SimpleNamespace(cluster_id="c1"), command_at=bytes, open_log=list)
 
 
 def test_malformed_entry_is_logged_and_a_newer_one_is_fatal(state, caplog):

@@ -45,7 +45,11 @@ class Leader:
         self.log = Log()
         self.is_leader = True
         self.proposer = Proposer(
-            self._propose, _clock(), lambda: None, _state(), lambda: ENTRY_VERSION
+            _clock(),
+            _state(),
+            propose=self._propose,
+            wake=lambda: None,
+            entry_version=lambda: ENTRY_VERSION,
         )
         self.futures: list[asyncio.Future[Reply]] = []
 
@@ -69,7 +73,9 @@ class Leader:
 
 
 def _clock() -> LeaderClock:
-    return LeaderClock(lambda: 0.0, lambda: 0, lambda: 1, lambda: 1)
+    return LeaderClock(
+        monotonic=lambda: 0.0, own_wall_ms=lambda: 0, majority=lambda: 1, voters=lambda: 1
+    )
 
 
 def _as_it_is(reply: AppliedReply) -> CommandReply:

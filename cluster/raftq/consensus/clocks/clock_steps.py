@@ -12,7 +12,6 @@ Source: docs/decisions/cluster-time.md.
 
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from raftq.consensus.clocks.steady_clock import JUMP_MS
@@ -31,18 +30,23 @@ class ClockStep(NamedTuple):
     """How far the voters' clocks are still ahead afterwards."""
 
 
-@dataclass(eq=False, repr=False)
 class ClockSteps:
     """Detects steps during one leadership."""
 
-    _uptime: Callable[[], float]
-    """Seconds of a clock that is never set."""
-    _carried_ms: Callable[[], int]
-    """Returns the wall time of the newest applied entry, advanced by the uptime."""
-    _held_back_ms: Callable[[], int]
-    """Returns how far the voters' clocks are ahead of the cluster's wall time."""
+    def __init__(
+        self,
+        *,
+        uptime: Callable[[], float],
+        carried_ms: Callable[[], int],
+        held_back_ms: Callable[[], int],
+    ) -> None:
+        self._uptime = uptime
+        """Seconds of a clock that is never set."""
+        self._carried_ms = carried_ms
+        """Returns the wall time of the newest applied entry, advanced by the uptime."""
+        self._held_back_ms = held_back_ms
+        """Returns how far the voters' clocks are ahead of the cluster's wall time."""
 
-    def __post_init__(self) -> None:
         self._offset_ms: int | None = None
         """Wall time minus uptime, without any step that is not logged yet."""
         self._logged_expected_ms = 0

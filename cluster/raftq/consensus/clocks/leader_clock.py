@@ -21,7 +21,6 @@ Source: docs/decisions/cluster-time.md.
 """
 
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
 from typing import Final
 
 from raftq.consensus.clocks.clock_steps import ClockSteps
@@ -39,24 +38,34 @@ FOUNDING_SECONDS: Final = 0.5
 """How long the first leader waits for the remaining clocks after the first reply."""
 
 
-@dataclass(eq=False, repr=False)
 class LeaderClock:
     """Tracks lease time and wall time between entries."""
 
-    _monotonic: Callable[[], float]
-    own_wall_ms: Callable[[], int]
-    """Returns this node's wall clock, in milliseconds since 1970."""
-    _majority: Callable[[], int]
-    """Returns the size of a quorum, including this node."""
-    _voters: Callable[[], int]
-    """Returns the number of voters, including this node."""
-    own_held_jump_ms: Callable[[], int] = lambda: 0
-    """Returns how large a jump of its own clock this node held back at the last `own_wall_ms`."""
+    def __init__(
+        self,
+        *,
+        monotonic: Callable[[], float],
+        own_wall_ms: Callable[[], int],
+        majority: Callable[[], int],
+        voters: Callable[[], int],
+        own_held_jump_ms: Callable[[], int] = lambda: 0,
+    ) -> None:
+        self._monotonic = monotonic
+        self.own_wall_ms = own_wall_ms
+        """Returns this node's wall clock, in milliseconds since 1970."""
+        self._majority = majority
+        """Returns the size of a quorum, including this node."""
+        self._voters = voters
+        """Returns the number of voters, including this node."""
+        self.own_held_jump_ms = own_held_jump_ms
+        """Returns how large a jump of its own clock this node held back at the last
+        `own_wall_ms`."""
 
-    def __post_init__(self) -> None:
         self._held_jumps: dict[str, int] = {}
         """How far each other voter's host clock has jumped from the time it reports, if at all."""
-        self.steps = ClockSteps(self._monotonic, lambda: self.carried_ms, self._held_back_ms)
+        self.steps = ClockSteps(
+            uptime=monotonic, carried_ms=lambda: self.carried_ms, held_back_ms=self._held_back_ms
+        )
         self._reached: tuple[int, float] | None = None
         """The latest applied wall time, and the monotonic milliseconds at which it was applied."""
         self._readings: dict[str, tuple[float, float]] = {}

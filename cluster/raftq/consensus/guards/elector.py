@@ -67,28 +67,40 @@ class _Read:
     done: Callable[[bool], None]
 
 
-@dataclass(eq=False, repr=False)
 class Elector:
     """Runs the pre-votes, heartbeat rounds and read confirmations of one node."""
 
-    _raft: Engine
-    _log: RaftLog
-    _times: ElectionTimes
-    _clock: Callable[[], float]
-    _random: Callable[[], float]
-    """Returns uniform numbers in [0, 1)."""
-    _send: Callable[[str, ElectorMessage | TimeoutNow], object]
-    _clocks: LeaderClock
-    """Receives the wall clocks that voters report in heartbeat replies."""
-    _progress: ProgressTracker
-    _probation: Probation
-    """Whether this node is allowed to vote and campaign."""
-    _health: NodeHealth
-    """Whether this node is able to."""
+    def __init__(
+        self,
+        raft: Engine,
+        log: RaftLog,
+        times: ElectionTimes,
+        clocks: LeaderClock,
+        progress: ProgressTracker,
+        probation: Probation,
+        health: NodeHealth,
+        *,
+        clock: Callable[[], float],
+        random: Callable[[], float],
+        send: Callable[[str, ElectorMessage | TimeoutNow], object],
+    ) -> None:
+        self._raft = raft
+        self._log = log
+        self._times = times
+        self._clock = clock
+        self._random = random
+        """Returns uniform numbers in [0, 1)."""
+        self._send = send
+        self._clocks = clocks
+        """Receives the wall clocks that voters report in heartbeat replies."""
+        self._progress = progress
+        self._probation = probation
+        """Whether this node is allowed to vote and campaign."""
+        self._health = health
+        """Whether this node is able to."""
 
-    def __post_init__(self) -> None:
         self._quorum = quorum_of_voters(())  # `Membership` sets the real one.
-        now = self._clock()
+        now = clock()
         # After a restart, deny votes as if a leader had just been in contact, because this node
         # does not know what its previous process promised.
         self._leader_contact_at = now

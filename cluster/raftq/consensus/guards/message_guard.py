@@ -37,7 +37,7 @@ class Guard:
         self._raft = raft
         self._log = log
         self._wire = wire
-        self._durable_acks = DurableAcks(log.journal, wire.send, self._count_ack)
+        self._durable_acks = DurableAcks(log.journal, send=wire.send, count=self._count_ack)
         self._snapshots = SnapshotReceiver()
         self._progress = progress
         self._conflict_hints: dict[str, tuple[int, int]] = {}

@@ -17,24 +17,29 @@ The node then votes only in terms after the one in which its probation ended.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
 
 from raftq.consensus.peers.messages import Memory
 from raftq.storage.data_dir import DataDir
 
 
-@dataclass(eq=False, repr=False)
 class Probation:
     """This node's own probation."""
 
-    _store: DataDir
-    _term: Callable[[], int]
-    """Returns the newest term in which this node took part."""
-    expects_others: Callable[[], bool] = lambda: False
-    """Returns whether this node is still waiting for a member to connect."""
-    rejected_by: set[str] = field(default_factory=set[str])
-    """The members that have rejected this node and have not connected since. Older releases
-    do so without revealing their cluster, so a fresh node must assume that they have one."""
+    def __init__(
+        self,
+        store: DataDir,
+        *,
+        term: Callable[[], int],
+        expects_others: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._store = store
+        self._term = term
+        """Returns the newest term in which this node took part."""
+        self.expects_others = expects_others
+        """Returns whether this node is still waiting for a member to connect."""
+        self.rejected_by: set[str] = set()
+        """The members that have rejected this node and have not connected since. Older releases
+        do so without revealing their cluster, so a fresh node must assume that they have one."""
 
     @property
     def memory(self) -> Memory:

@@ -87,24 +87,32 @@ class _Peer:
     """This node's generation and the peer's, to which `agreed_index` and `mismatch` refer."""
 
 
-@dataclass(eq=False, repr=False)
 class DivergenceDetector:
     """Compares this node's state hashes with those of the other members."""
 
-    _node: str
-    """This member's id."""
-    _history: HashHistory
-    """This node's recent hashes."""
-    _send: Callable[[str, StateHashes], bool]
-    """Sends a message to a peer; returns False if there is no link."""
-    _is_linked: Callable[[str], bool]
-    """Returns whether a link to a peer is up."""
-    _clock: Callable[[], float]
-    """Monotonic seconds."""
-    _has_data: Callable[[], bool] = lambda: True
-    """Returns False for a new node, which has no state that could be outdated."""
+    def __init__(
+        self,
+        node: str,
+        history: HashHistory,
+        *,
+        send: Callable[[str, StateHashes], bool],
+        is_linked: Callable[[str], bool],
+        clock: Callable[[], float],
+        has_data: Callable[[], bool] = lambda: True,
+    ) -> None:
+        self._node = node
+        """This member's id."""
+        self._history = history
+        """This node's recent hashes."""
+        self._send = send
+        """Sends a message to a peer; returns False if there is no link."""
+        self._is_linked = is_linked
+        """Returns whether a link to a peer is up."""
+        self._clock = clock
+        """Monotonic seconds."""
+        self._has_data = has_data
+        """Returns False for a new node, which has no state that could be outdated."""
 
-    def __post_init__(self) -> None:
         self._peers: dict[str, _Peer] = {}
         self._report_at = 0.0
         self._has_new_reports = False

@@ -7,7 +7,6 @@ yield to another.
 
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Final
 
 _log: Final = logging.getLogger(__name__)
@@ -21,21 +20,28 @@ _INELIGIBLE_TIMEOUTS: Final = 60.0
 """Election timeouts during which a node that failed to start serving does not campaign."""
 
 
-@dataclass(eq=False, repr=False)
 class NodeHealth:
     """Monitors this node's disk, and its progress after an election."""
 
-    _sync_waited: Callable[[], float]
-    """Returns the duration of the running fsync so far in seconds, or 0."""
-    _clock: Callable[[], float]
-    _timeout: float
-    """The election timeout in seconds."""
-    _journal_lacks_space: Callable[[], bool] = lambda: False
-    """Returns whether the journal waits for space."""
-    _vote_lacks_space: Callable[[], bool] = lambda: False
-    """Returns whether a vote would need space; see `VoteFile.has_copy`."""
+    def __init__(
+        self,
+        timeout: float,
+        *,
+        sync_waited: Callable[[], float],
+        clock: Callable[[], float],
+        journal_lacks_space: Callable[[], bool] = lambda: False,
+        vote_lacks_space: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._sync_waited = sync_waited
+        """Returns the duration of the running fsync so far in seconds, or 0."""
+        self._clock = clock
+        self._timeout = timeout
+        """The election timeout in seconds."""
+        self._journal_lacks_space = journal_lacks_space
+        """Returns whether the journal waits for space."""
+        self._vote_lacks_space = vote_lacks_space
+        """Returns whether a vote would need space; see `VoteFile.has_copy`."""
 
-    def __post_init__(self) -> None:
         self._ineligible_until = 0.0
         self._waits_since: float | None = None
         """When an elected leader that is not serving yet last made progress."""

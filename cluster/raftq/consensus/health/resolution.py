@@ -11,7 +11,6 @@ See docs/decisions/divergence.md.
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import KW_ONLY, dataclass
 from typing import Final
 
 from raftq.consensus.health.divergence import DivergenceDetector
@@ -35,20 +34,27 @@ _MEET_PEERS_SECONDS: Final = 10.0
 """How long a node with a divergence marker looks for a newer generation before it exits again."""
 
 
-@dataclass(eq=False, repr=False)
 class StateTransfer:
     """Fetches a snapshot from any peer. Raft sends one only from the leader to a node that lags.
 
     This is both ends of the transfer. Each part is requested when the previous one has been stored.
     """
 
-    _links: TcpLinks
-    _engine: Engine
-    _store: SnapshotStore
-    _snapshotter: Snapshotter
-    _request_snapshot: Callable[[], None]
+    def __init__(
+        self,
+        links: TcpLinks,
+        engine: Engine,
+        store: SnapshotStore,
+        snapshotter: Snapshotter,
+        *,
+        request_snapshot: Callable[[], None],
+    ) -> None:
+        self._links = links
+        self._engine = engine
+        self._store = store
+        self._snapshotter = snapshotter
+        self._request_snapshot = request_snapshot
 
-    def __post_init__(self) -> None:
         self._sending: dict[str, ReadableFile] = {}
         """The file that each peer reads. It stays readable when a newer snapshot replaces it."""
         self._number = 0
@@ -112,33 +118,44 @@ class StateTransfer:
             self._sending.pop(peer).close()
 
 
-@dataclass(eq=False, repr=False)
 class Resolution:
     """One node's part in ending a dispute."""
 
-    _node: str
-    _clock: Callable[[], float]
-    _: KW_ONLY
-    divergence: DivergenceDetector
-    engine: Engine
-    snapshotter: Snapshotter
-    transfer: StateTransfer
-    marker: DivergenceMarker
-    preserve: Callable[[int], Awaitable[None]] | None
-    """Copies the data directory; see `Environment`."""
-    reload: Callable[[], Awaitable[None]]
-    """Replaces the state machine with the current snapshot."""
-    stop_with: Callable[[BaseException], None]
+    def __init__(
+        self,
+        node: str,
+        *,
+        clock: Callable[[], float],
+        divergence: DivergenceDetector,
+        engine: Engine,
+        snapshotter: Snapshotter,
+        transfer: StateTransfer,
+        marker: DivergenceMarker,
+        preserve: Callable[[int], Awaitable[None]] | None,
+        reload: Callable[[], Awaitable[None]],
+        stop_with: Callable[[BaseException], None],
+    ) -> None:
+        self._node = node
+        self._clock = clock
+        self.divergence = divergence
+        self.engine = engine
+        self.snapshotter = snapshotter
+        self.transfer = transfer
+        self.marker = marker
+        self.preserve = preserve
+        """Copies the data directory; see `Environment`."""
+        self.reload = reload
+        """Replaces the state machine with the current snapshot."""
+        self.stop_with = stop_with
 
-    def __post_init__(self) -> None:
         self._task: asyncio.Task[None] | None = None  # Writes or fetches the new generation.
         self._could_not_write = False
         self._exit_at: float | None = None  # When a node marked as diverged stops awaiting peers.
-        self.ignores_raft = self.marker.read() is not None
+        self.ignores_raft = marker.read() is not None
         """Whether the files must not change, because they have yet to be preserved."""
         self.problem = ""
         """Why this node cannot rebuild, for the status of all nodes."""
-        self.divergence.set_marked(self.ignores_raft)
+        divergence.set_marked(self.ignores_raft)
 
     def tick(self, reachable: Callable[[], Mapping[str, bool]]) -> None:
         """Rebuild an outdated state. Raise `StorageError` if a diverged one cannot be rebuilt."""

@@ -7,7 +7,6 @@ applied would restore the old time. Source: docs/decisions/cluster-time.md.
 import asyncio
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Final
 
 from raftq.consensus.clocks.leader_clock import WRONG_BY_MS, LeaderClock
@@ -27,18 +26,25 @@ _CHECK_SECONDS: Final = 1.0
 _WARN_AGAIN_SECONDS: Final = 600.0
 
 
-@dataclass(eq=False, repr=False)
 class ClusterTime:
     """Monitors the cluster's wall time while this replica is the leader."""
 
-    _leadership: Leadership
-    _engine: Engine
-    _state: ReplicatedState
-    _proposer: Proposer
-    _clock: LeaderClock
-    _steady_clock: SteadyClock
+    def __init__(
+        self,
+        leadership: Leadership,
+        engine: Engine,
+        state: ReplicatedState,
+        proposer: Proposer,
+        clock: LeaderClock,
+        steady_clock: SteadyClock,
+    ) -> None:
+        self._leadership = leadership
+        self._engine = engine
+        self._state = state
+        self._proposer = proposer
+        self._clock = clock
+        self._steady_clock = steady_clock
 
-    def __post_init__(self) -> None:
         self._check_at = self._warn_at = 0.0
         self._is_draining = False
         self._term = self._index = 0

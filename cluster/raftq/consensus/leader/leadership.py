@@ -3,7 +3,6 @@
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
-from dataclasses import KW_ONLY, dataclass
 from math import inf
 from random import Random
 from typing import Final
@@ -37,7 +36,6 @@ _ALONE_SECONDS: Final = 1.0
 _ENTRIES_BEHIND_MAX: Final = 64
 
 
-@dataclass(eq=False, repr=False)
 class Leadership:
     """One replica's view of leadership.
 
@@ -45,25 +43,43 @@ class Leadership:
     including an entry of its own term, and learns the clocks of a quorum.
     """
 
-    node: str
-    now: Callable[[], float]
-    _random: Random
-    wake: Callable[[], None]
-    _: KW_ONLY
-    engine: Engine
-    elector: Elector
-    guard: Guard
-    progress: ProgressTracker
-    membership: Membership
-    links: TcpLinks
-    state: ReplicatedState
-    proposer: Proposer
-    forwarder: Forwarder
-    leader_clock: LeaderClock
-    health: NodeHealth
-    divergence: DivergenceDetector
+    def __init__(
+        self,
+        node: str,
+        random: Random,
+        *,
+        now: Callable[[], float],
+        wake: Callable[[], None],
+        engine: Engine,
+        elector: Elector,
+        guard: Guard,
+        progress: ProgressTracker,
+        membership: Membership,
+        links: TcpLinks,
+        state: ReplicatedState,
+        proposer: Proposer,
+        forwarder: Forwarder,
+        leader_clock: LeaderClock,
+        health: NodeHealth,
+        divergence: DivergenceDetector,
+    ) -> None:
+        self.node = node
+        self.now = now
+        self._random = random
+        self.wake = wake
+        self.engine = engine
+        self.elector = elector
+        self.guard = guard
+        self.progress = progress
+        self.membership = membership
+        self.links = links
+        self.state = state
+        self.proposer = proposer
+        self.forwarder = forwarder
+        self.leader_clock = leader_clock
+        self.health = health
+        self.divergence = divergence
 
-    def __post_init__(self) -> None:
         self._founded_at = -inf  # When this node founded a new, empty cluster.
         self.is_leader = False
         """Whether this node is the leader, has caught up, and may propose."""

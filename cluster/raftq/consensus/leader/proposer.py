@@ -8,7 +8,6 @@ unknown, never as failed.
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from math import inf
@@ -68,20 +67,27 @@ class _Waiting(msgspec.Struct, frozen=True):
     background_ack: BackgroundAck | None
 
 
-@dataclass(eq=False, repr=False)
 class Proposer:
     """The leader's queue of commands between the servers and the engine."""
 
-    _propose: Callable[[bytes, Callable[[object, bool], None]], None]
-    """See `Engine.propose`."""
-    _clock: LeaderClock
-    _wake: Callable[[], None]
-    """Schedules a `flush`."""
-    _state: ReplicatedState
-    _entry_version: Callable[[], int]
-    """Returns the version of the next entry."""
+    def __init__(
+        self,
+        clock: LeaderClock,
+        state: ReplicatedState,
+        *,
+        propose: Callable[[bytes, Callable[[object, bool], None]], None],
+        wake: Callable[[], None],
+        entry_version: Callable[[], int],
+    ) -> None:
+        self._propose = propose
+        """See `Engine.propose`."""
+        self._clock = clock
+        self._wake = wake
+        """Schedules a `flush`."""
+        self._state = state
+        self._entry_version = entry_version
+        """Returns the version of the next entry."""
 
-    def __post_init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._waiting: deque[_Waiting] = deque()
         self._waiting_bytes = 0
@@ -285,7 +291,6 @@ class Proposer:
             )
 
 
-@dataclass(eq=False, repr=False)
 class AckDelay:
     """Lets the acks for which no one waits share the next log entry.
 
@@ -295,15 +300,22 @@ class AckDelay:
     command. This class decides whether the proposer's waiting commands may wait for another one.
     """
 
-    _proposer: Proposer
-    _is_awaited: Callable[[], bool]
-    """Returns whether anything may be waiting for the next entry."""
-    _may_wait: Callable[[int], bool]
-    """Returns whether the ack of the lease with a token would release nothing."""
-    _wake: Callable[[], None]
-    """Schedules a flush, which calls `holds` again."""
+    def __init__(
+        self,
+        proposer: Proposer,
+        *,
+        is_awaited: Callable[[], bool],
+        may_wait: Callable[[int], bool],
+        wake: Callable[[], None],
+    ) -> None:
+        self._proposer = proposer
+        self._is_awaited = is_awaited
+        """Returns whether anything may be waiting for the next entry."""
+        self._may_wait = may_wait
+        """Returns whether the ack of the lease with a token would release nothing."""
+        self._wake = wake
+        """Schedules a flush, which calls `holds` again."""
 
-    def __post_init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._has_delay_ended = False

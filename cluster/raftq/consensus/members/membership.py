@@ -57,39 +57,54 @@ class Introduction:
     addresses: Mapping[str, str]
 
 
-@dataclass(eq=False, repr=False)
 class Membership:
     """The current member list of one node, and what it knows about its peers."""
 
-    _me: Introduction
-    history: MemberHistory
-    _store: DataDir
-    probation: Probation
-    _engine: Engine
-    _elector: Elector
-    _guard: Guard
-    _links: TcpLinks
-    _progress: ProgressTracker
-    _send: Callable[[str, PeerMessage], bool]
-    """Sends a message to a peer; returns False if there is no link."""
-    _stop_with: Callable[[BaseException], None]
-    _directories: DataDirectories
-    _applied_version: Callable[[], int]
-    """Returns the newest entry version that has been applied."""
+    def __init__(
+        self,
+        me: Introduction,
+        history: MemberHistory,
+        store: DataDir,
+        probation: Probation,
+        engine: Engine,
+        elector: Elector,
+        guard: Guard,
+        links: TcpLinks,
+        progress: ProgressTracker,
+        directories: DataDirectories,
+        *,
+        send: Callable[[str, PeerMessage], bool],
+        stop_with: Callable[[BaseException], None],
+        applied_version: Callable[[], int],
+    ) -> None:
+        self._me = me
+        self.history = history
+        self._store = store
+        self.probation = probation
+        self._engine = engine
+        self._elector = elector
+        self._guard = guard
+        self._links = links
+        self._progress = progress
+        self._send = send
+        """Sends a message to a peer; returns False if there is no link."""
+        self._stop_with = stop_with
+        self._directories = directories
+        self._applied_version = applied_version
+        """Returns the newest entry version that has been applied."""
 
-    def __post_init__(self) -> None:
         self.trust = PeerProbations()
         self._versions = VersionsRead()
         self._linked: MemberList | None = None
         """The members to which links are kept, or None before the first `follow`."""
-        self._removal_notices = RemovalNotices(self._me.node)
+        self._removal_notices = RemovalNotices(me.node)
         self._problems: dict[str, str] = {}
         """The problem that each member last reported."""
-        self.quorum = quorum_of(self._me.node, self.history.current, ())
+        self.quorum = quorum_of(me.node, history.current, ())
         self._guests: dict[str, int] = {}
         """Non-members that were accepted because they claim a newer list, with its index."""
         self._apply(self.quorum)
-        self.history.on_change = self.refresh
+        history.on_change = self.refresh
 
     # ------------------------------------------------------------ state
 

@@ -97,20 +97,27 @@ class LinkReceiver(Protocol):
         ...
 
 
-@dataclass(eq=False, repr=False)
 class TcpLinks:
     """Connections to all other members, and from nodes that know a newer member list."""
 
-    _node: str
-    _listen: tuple[str, int]
-    _random: Random
-    """Adds jitter to reconnects."""
-    _network: Network
-    _proven_node: Callable[[Stream], str] | None = None
-    """Returns the authenticated node id of a new connection, or raises `InvalidRequest`. None if
-    peers are not authenticated."""
+    def __init__(
+        self,
+        node: str,
+        listen: tuple[str, int],
+        random: Random,
+        network: Network,
+        *,
+        proven_node: Callable[[Stream], str] | None = None,
+    ) -> None:
+        self._node = node
+        self._listen = listen
+        self._random = random
+        """Adds jitter to reconnects."""
+        self._network = network
+        self._proven_node = proven_node
+        """Returns the authenticated node id of a new connection, or raises `InvalidRequest`. None
+        if peers are not authenticated."""
 
-    def __post_init__(self) -> None:
         self._peers: dict[str, Sequence[tuple[str, int]]] = {}
         self._links: dict[str, _Link] = {}
         self._dialers: dict[str, asyncio.Task[None]] = {}

@@ -6,7 +6,6 @@ its own copy too early. The leader's fsync can then overlap with replication.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import NamedTuple
 
 from raftq.consensus.peers.messages import AppendEntriesResponse
@@ -19,17 +18,22 @@ class _Held(NamedTuple):
     message: AppendEntriesResponse
 
 
-@dataclass(eq=False, repr=False)
 class DurableAcks:
     """The outgoing and incoming acks that wait for an fsync."""
 
-    _journal: Journal
-    _send: Callable[[str, AppendEntriesResponse], object]
-    """Sends one of this node's acks when it is released."""
-    _count: Callable[[str, AppendEntriesResponse], None]
-    """Counts a follower's ack when it is released."""
+    def __init__(
+        self,
+        journal: Journal,
+        *,
+        send: Callable[[str, AppendEntriesResponse], object],
+        count: Callable[[str, AppendEntriesResponse], None],
+    ) -> None:
+        self._journal = journal
+        self._send = send
+        """Sends one of this node's acks when it is released."""
+        self._count = count
+        """Counts a follower's ack when it is released."""
 
-    def __post_init__(self) -> None:
         self._outgoing: list[_Held] = []
         self._incoming: dict[str, list[AppendEntriesResponse]] = {}
 

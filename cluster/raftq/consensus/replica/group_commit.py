@@ -11,7 +11,6 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from queue import SimpleQueue
 from threading import Lock, Thread
 from typing import Final, Protocol
@@ -41,20 +40,28 @@ class BackgroundRunner(Protocol):
         ...
 
 
-@dataclass(eq=False, repr=False)
 class GroupCommit:
     """Syncs the journal until its durable index reaches its last index."""
 
-    _journal: Journal
-    _offload: BackgroundRunner
-    _clock: Callable[[], float]
-    _on_durable: Callable[[], None]
-    """Called on the event loop after each fsync."""
-    _on_failure: Callable[[BaseException], None]
-    """Called with the error of a failed fsync. It is never retried, because the kernel may already
-    have dropped the pages. A full disk is not a failure: a later `start` continues the write."""
+    def __init__(
+        self,
+        journal: Journal,
+        *,
+        offload: BackgroundRunner,
+        clock: Callable[[], float],
+        on_durable: Callable[[], None],
+        on_failure: Callable[[BaseException], None],
+    ) -> None:
+        self._journal = journal
+        self._offload = offload
+        self._clock = clock
+        self._on_durable = on_durable
+        """Called on the event loop after each fsync."""
+        self._on_failure = on_failure
+        """Called with the error of a failed fsync. It is never retried, because the kernel may
+        already have dropped the pages. A full disk is not a failure: a later `start` continues the
+        write."""
 
-    def __post_init__(self) -> None:
         self._running: asyncio.Future[None] | None = None
         self._started_at = 0.0
         self._retry_at = 0.0

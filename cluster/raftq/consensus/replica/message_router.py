@@ -7,7 +7,6 @@ while the peer installs it.
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from typing import Final
 
 from msgspec import structs
@@ -47,23 +46,32 @@ _REPLICATION_MESSAGES: Final = (AppendEntries, AppendEntriesResponse)
 _HEARTBEAT_MESSAGES: Final = (Heartbeat, HeartbeatResponse)
 
 
-@dataclass(eq=False, repr=False)
 class MessageRouter:
     """Implements `LinkReceiver` for the links, `Wire` for the guard and `Outbox` for the engine.
 
     The components that send through the router are constructed after it, and passed to `join`.
     """
 
-    _links: TcpLinks
-    _progress: ProgressTracker
-    _clock: Callable[[], float]
-    _boot_id: str
-    on_messages: Callable[[], None]
-    _wake: Callable[[], None]
-    _stop_with: Callable[[BaseException], None]
+    def __init__(
+        self,
+        links: TcpLinks,
+        progress: ProgressTracker,
+        boot_id: str,
+        *,
+        clock: Callable[[], float],
+        on_messages: Callable[[], None],
+        wake: Callable[[], None],
+        stop_with: Callable[[BaseException], None],
+    ) -> None:
+        self._links = links
+        self._progress = progress
+        self._clock = clock
+        self._boot_id = boot_id
+        self.on_messages = on_messages
+        self._wake = wake
+        self._stop_with = stop_with
 
-    def __post_init__(self) -> None:
-        self._snapshot_sender = SnapshotSender(self._boot_id)
+        self._snapshot_sender = SnapshotSender(boot_id)
         self._transfers: dict[str, Transfer] = {}
         self._paused: dict[str, float] = {}
         """When replication to each paused peer resumes, in the order in which the pauses began."""

@@ -61,7 +61,9 @@ def open_replica(
         DivergenceMarker(files, data_dir.path),
     )
     environment = Environment(
-        links=TcpLinks(config.node, listen, random, network or TornadoNetwork(), proven_node),
+        links=TcpLinks(
+            config.node, listen, random, network or TornadoNetwork(), proven_node=proven_node
+        ),
         clock=asyncio.get_running_loop().time,
         wall_ms=lambda: time.time_ns() // 1_000_000,
         random=random,

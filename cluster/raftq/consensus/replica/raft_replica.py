@@ -97,7 +97,9 @@ class RaftReplica:
         if not disk.identity.directory_id:
             disk.identity.record_directory_id(f"{environment.random.getrandbits(128):032x}")
         self.state = ReplicatedState(
-            disk.identity, lambda index: self.log.command_at(index), disk.journal.open_segments
+            disk.identity,
+            command_at=lambda index: self.log.command_at(index),
+            open_log=disk.journal.open_segments,
         )
         history = MemberHistory(bootstrap_list(config, disk.identity))
         self.log = RaftLog(
@@ -108,17 +110,17 @@ class RaftReplica:
             history,
             self.state,
             environment.background,
-            environment.clock,
-            lambda index: self.leadership.followers_passed(index),
+            clock=environment.clock,
+            followers_passed=lambda index: self.leadership.followers_passed(index),
         )
         self.router = MessageRouter(
             self.links,
             self.progress,
-            environment.clock,
             boot_id,
-            self.on_messages,
-            self.wake,
-            self.stop_with,
+            clock=environment.clock,
+            on_messages=self.on_messages,
+            wake=self.wake,
+            stop_with=self.stop_with,
         )
         self.engine = Engine(
             config.node,
@@ -136,8 +138,10 @@ class RaftReplica:
         founds_at = environment.clock() + config.founding_seconds
         probation = Probation(
             disk.identity,
-            lambda: self.log.stored_term,
-            lambda: environment.clock() < founds_at and not all(self.links.reachable().values()),
+            term=lambda: self.log.stored_term,
+            expects_others=lambda: (
+                environment.clock() < founds_at and not all(self.links.reachable().values())
+            ),
         )
         self.steady_clock = SteadyClock(
             environment.wall_ms,
@@ -145,33 +149,37 @@ class RaftReplica:
             lambda: self.clock.carried_ms,
         )
         self.clock: LeaderClock = LeaderClock(
-            environment.uptime or environment.clock,
-            self.steady_clock.read,
-            lambda: self.elector.quorum.majority,
-            lambda: self.elector.quorum.voters,
-            lambda: self.steady_clock.held_jump_ms,
+            monotonic=environment.uptime or environment.clock,
+            own_wall_ms=self.steady_clock.read,
+            majority=lambda: self.elector.quorum.majority,
+            voters=lambda: self.elector.quorum.voters,
+            own_held_jump_ms=lambda: self.steady_clock.held_jump_ms,
         )
         self.commit = GroupCommit(
-            disk.journal, environment.offload, environment.clock, self.on_durable, self.stop_with
+            disk.journal,
+            offload=environment.offload,
+            clock=environment.clock,
+            on_durable=self.on_durable,
+            on_failure=self.stop_with,
         )
         self.health = NodeHealth(
-            lambda: self.commit.waited_seconds,
-            environment.clock,
             config.times.timeout,
-            lambda: disk.journal.lacks_space,
-            lambda: not disk.vote.has_copy,
+            sync_waited=lambda: self.commit.waited_seconds,
+            clock=environment.clock,
+            journal_lacks_space=lambda: disk.journal.lacks_space,
+            vote_lacks_space=lambda: not disk.vote.has_copy,
         )
         self.elector = Elector(
             self.engine,
             self.log,
             config.times,
-            environment.clock,
-            environment.random.random,
-            self.router.send,
             self.clock,
             self.progress,
             probation,
             self.health,
+            clock=environment.clock,
+            random=environment.random.random,
+            send=self.router.send,
         )
         self.membership = Membership(
             Introduction(
@@ -185,28 +193,32 @@ class RaftReplica:
             self.guard,
             self.links,
             self.progress,
-            self.router.send,
-            self.stop_with,
             DataDirectories(environment.clock),
-            lambda: self.state.machine.entry_version,
+            send=self.router.send,
+            stop_with=self.stop_with,
+            applied_version=lambda: self.state.machine.entry_version,
         )
         self.forwarder = Forwarder(self.router.send, environment.clock)
         self.divergence = DivergenceDetector(
             config.node,
             self.state.hashes,
-            self.router.send,
-            self.links.is_linked,
-            environment.clock,
-            lambda: disk.identity.cluster_id is not None,
+            send=self.router.send,
+            is_linked=self.links.is_linked,
+            clock=environment.clock,
+            has_data=lambda: disk.identity.cluster_id is not None,
         )
         self.resolution = Resolution(
             config.node,
-            environment.clock,
+            clock=environment.clock,
             divergence=self.divergence,
             engine=self.engine,
             snapshotter=self.snapshotter,
             transfer=StateTransfer(
-                self.links, self.engine, disk.snapshots, self.snapshotter, self.request_snapshot
+                self.links,
+                self.engine,
+                disk.snapshots,
+                self.snapshotter,
+                request_snapshot=self.request_snapshot,
             ),
             marker=disk.divergence_marker,
             preserve=environment.preserve,
@@ -224,23 +236,23 @@ class RaftReplica:
             self.snapshotter.identity,
         )
         self.proposer = Proposer(
-            self.engine.propose,
             self.clock,
-            self._writing.schedule,
             self.state,
-            lambda: self.membership.entry_version,
+            propose=self.engine.propose,
+            wake=self._writing.schedule,
+            entry_version=lambda: self.membership.entry_version,
         )
         self._ack_delay = AckDelay(
             self.proposer,
-            self._is_next_entry_awaited,
-            lambda token: self.state.machine.ack_may_wait(token),
-            self._writing.schedule,
+            is_awaited=self._is_next_entry_awaited,
+            may_wait=lambda token: self.state.machine.ack_may_wait(token),
+            wake=self._writing.schedule,
         )
         self.leadership = Leadership(
             config.node,
-            environment.clock,
             environment.random,
-            self.wake,
+            now=environment.clock,
+            wake=self.wake,
             engine=self.engine,
             elector=self.elector,
             guard=self.guard,

@@ -1,6 +1,5 @@
 """Decides whether a running replica is ready to serve, and how far it may lag."""
 
-from dataclasses import dataclass
 from typing import Final
 
 from raftq.consensus.guards.elector import Elector
@@ -13,7 +12,6 @@ _ENTRIES_BEHIND_MAX: Final = 1_000
 """A follower that lacks more committed entries than this is not ready."""
 
 
-@dataclass(eq=False, repr=False)
 class Readiness:
     """Compares one replica's progress with the commit index that its leader reports.
 
@@ -21,14 +19,22 @@ class Readiness:
     known to have been up to date when the message arrived. Network delay is not included.
     """
 
-    _leadership: Leadership
-    _engine: Engine
-    _guard: Guard
-    _elector: Elector
-    _health: NodeHealth
-    _timeout: float
+    def __init__(
+        self,
+        leadership: Leadership,
+        engine: Engine,
+        guard: Guard,
+        elector: Elector,
+        health: NodeHealth,
+        timeout: float,
+    ) -> None:
+        self._leadership = leadership
+        self._engine = engine
+        self._guard = guard
+        self._elector = elector
+        self._health = health
+        self._timeout = timeout
 
-    def __post_init__(self) -> None:
         self._caught_up_term = 0
         self._updates_received = 0
         self._received_at = 0.0

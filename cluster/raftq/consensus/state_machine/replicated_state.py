@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
 
 from raftq.consensus.background.pausable import pause
 from raftq.consensus.state_machine.hash_history import HashHistory
@@ -17,15 +16,20 @@ from raftq.storage.data_dir import DataDir
 _log = logging.getLogger(__name__)
 
 
-@dataclass(eq=False, repr=False)
 class ReplicatedState:
     """Holds the state machine. `PayloadStore` explains `command_at` and `open_log`."""
 
-    _identity: DataDir
-    _command_at: Callable[[int], bytes]
-    _open_log: Callable[[], list[int]]
+    def __init__(
+        self,
+        identity: DataDir,
+        *,
+        command_at: Callable[[int], bytes],
+        open_log: Callable[[], list[int]],
+    ) -> None:
+        self._identity = identity
+        self._command_at = command_at
+        self._open_log = open_log
 
-    def __post_init__(self) -> None:
         self.payloads = self.new_payloads()
         self.spill_files: SpillFiles | None = None
         self.machine = Machine(self.payloads, pause, self.spill)

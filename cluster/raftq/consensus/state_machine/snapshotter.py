@@ -10,7 +10,6 @@ import gc
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 from typing import Final, Literal, Protocol, TypeAlias
@@ -58,21 +57,29 @@ class Background(Protocol):
         ...
 
 
-@dataclass(eq=False, repr=False)
 class Snapshotter:
     """Writes and loads one node's snapshots."""
 
-    _store: SnapshotStore
-    _members: MemberHistory
-    """Supplies the member list that each snapshot stores."""
-    _state: ReplicatedState
-    _background: Background
-    _clock: Callable[[], float]
-    _followers_passed: Callable[[int], bool]
-    """Returns whether every connected follower has the log up to an index."""
+    def __init__(
+        self,
+        store: SnapshotStore,
+        members: MemberHistory,
+        state: ReplicatedState,
+        background: Background,
+        *,
+        clock: Callable[[], float],
+        followers_passed: Callable[[int], bool],
+    ) -> None:
+        self._store = store
+        self._members = members
+        """Supplies the member list that each snapshot stores."""
+        self._state = state
+        self._background = background
+        self._clock = clock
+        self._followers_passed = followers_passed
+        """Returns whether every connected follower has the log up to an index."""
 
-    def __post_init__(self) -> None:
-        self.path: Path = self._store.current
+        self.path: Path = store.current
         self._writing: SnapshotMeta | None = None
         self._last_sequence = 0  # Of the newest task in the snapshot that is being written.
         self._written: ChunkIndex | None = None  # The new file, until payloads are read from it.
@@ -85,8 +92,8 @@ class Snapshotter:
         """Called before the current snapshot is loaded."""
         self.may_fork: Callable[[], bool] = lambda: True
         """Returns whether a child's copy of the state fits into memory."""
-        self.unforked = UnforkedWriter(self._store)
-        self._writer: Background | UnforkedWriter = self._background
+        self.unforked = UnforkedWriter(store)
+        self._writer: Background | UnforkedWriter = background
         self.chosen_node = ""
         """See `SnapshotMeta.chosen_node`."""
         self.written_total = 0

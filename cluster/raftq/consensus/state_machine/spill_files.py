@@ -48,7 +48,6 @@ class _SpilledFile:
         self.owner.unused.append(self.number)
 
 
-@dataclass(eq=False, repr=False, kw_only=True)
 class SpillFiles:
     """Keeps one file for each blob, so that the file system reclaims its space.
 
@@ -58,12 +57,19 @@ class SpillFiles:
         on_damage: Stops the node.
     """
 
-    directory: Path
-    memory_is_short: Callable[[], bool]
-    spare_disk_bytes: Callable[[], int]
-    on_damage: Callable[[CorruptRecord], None]
+    def __init__(
+        self,
+        *,
+        directory: Path,
+        memory_is_short: Callable[[], bool],
+        spare_disk_bytes: Callable[[], int],
+        on_damage: Callable[[CorruptRecord], None],
+    ) -> None:
+        self.directory = directory
+        self.memory_is_short = memory_is_short
+        self.spare_disk_bytes = spare_disk_bytes
+        self.on_damage = on_damage
 
-    def __post_init__(self) -> None:
         self.unused: deque[int] = deque()
         """The numbers of the files to which the state no longer refers."""
         self._last_number = 0

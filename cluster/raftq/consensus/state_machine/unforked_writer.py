@@ -7,7 +7,6 @@ docs/decisions/snapshots.md.
 import logging
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass
 
 from raftq.consensus.background.forked_child import Precondition
 from raftq.storage.record_chain import Chunk
@@ -16,14 +15,12 @@ from raftq.storage.snapshots import SnapshotMeta, SnapshotStore
 _log = logging.getLogger(__name__)
 
 
-@dataclass(eq=False, repr=False)
 class UnforkedWriter:
     """Writes the file at once, and makes it current after `precondition`, as a child would."""
 
-    _store: SnapshotStore
-    precondition: Precondition = lambda then: then()
-
-    def __post_init__(self) -> None:
+    def __init__(self, store: SnapshotStore) -> None:
+        self._store = store
+        self.precondition: Precondition = lambda then: then()
         self._pending: object | None = None
         """Identifies the snapshot that waits for the precondition."""
         self._has_succeeded = False
