@@ -65,7 +65,7 @@ class Server:
         tokens = partial(node_tokens, access.tokens)
         self.service = Service(replica, cluster_status, reserve, random, history, tokens)
         self._upkeep = Upkeep(
-            replica, self.service.history, self.service.queries.results.until_applied
+            replica, self.service.history, until_applied=self.service.queries.results.until_applied
         )
         self._background: list[asyncio.Task[None]] = []
         self.metrics = Metrics(
@@ -79,7 +79,9 @@ class Server:
         if authenticator.tokens is not None:
             end_revoked = partial(self.service.events.end_revoked, authenticator.is_valid)
             authenticator.tokens.on_change.append(end_revoked)
-        self.backups = Backups(replica, self.service, lambda: time.time_ns() // 1_000_000, version)
+        self.backups = Backups(
+            replica, self.service, version, wall_ms=lambda: time.time_ns() // 1_000_000
+        )
         self._open_requests: set[HTTPConnection] = set()
         http_timeouts = http_timeouts or HttpTimeouts()
         context = HttpContext(

@@ -133,11 +133,15 @@ class Node:
             lambda then: self.server.service.history.sync(then),
         )
         self._disk = DiskWatch(
-            data_dir.free_bytes, self.replica, time.monotonic, state=lambda: self.replica.machine
+            self.replica,
+            free_bytes=data_dir.free_bytes,
+            clock=time.monotonic,
+            state=lambda: self.replica.machine,
         )
-        usage = NodeMemory(time.monotonic, state=lambda: self.replica.machine)
-        random, memory = SystemRandom(), MemoryWatch(time.monotonic, usage.used_and_allowed)
-        without_copy = MemoryWatch(time.monotonic, usage.used_without_copy)
+        usage = NodeMemory(clock=time.monotonic, state=lambda: self.replica.machine)
+        random = SystemRandom()
+        memory = MemoryWatch(clock=time.monotonic, used_and_allowed=usage.used_and_allowed)
+        without_copy = MemoryWatch(clock=time.monotonic, used_and_allowed=usage.used_without_copy)
         self._spill_files = self.replica.state.spill_files = SpillFiles(
             directory=config.data_dir / SPILL_NAME,
             memory_is_short=without_copy.is_short,
@@ -153,7 +157,7 @@ class Node:
                 memory_is_short=memory.is_short,
                 spare_disk_bytes=self._disk.spare_bytes,
                 memory_left=memory.spare_bytes,
-                room=WorkingRoom(without_copy.spare_bytes),
+                room=WorkingRoom(memory_left=without_copy.spare_bytes),
             ),
             Uuid7(lambda: time.time_ns() // 1_000_000, random.getrandbits),
             random,
@@ -201,7 +205,7 @@ class Node:
         for which in credentials.certificates.expire_at:
             self.server.metrics.add_certificate(which, partial(credentials.expiry_seconds, which))
         self._stop_requested = asyncio.Event()
-        allowed = [limit for _, limit in NodeMemory(time.monotonic).used_and_allowed()]
+        allowed = [limit for _, limit in NodeMemory(clock=time.monotonic).used_and_allowed()]
         self.server.service.client_memory.fit_into(
             min(allowed, default=sys.maxsize), open_files_max()
         )

@@ -12,7 +12,6 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -39,7 +38,6 @@ _HANDOVER_SECONDS: Final = 1.0
 _HAND_OVER_AGAIN_SECONDS: Final = 60.0
 
 
-@dataclass(eq=False, repr=False)
 class DiskWatch:
     """Monitors the free space of the data directory's disk, at most once in `every` seconds.
 
@@ -49,13 +47,21 @@ class DiskWatch:
     snapshot must fit on the disk.
     """
 
-    _free_bytes: Callable[[], int]
-    _replica: Replica
-    clock: Callable[[], float]
-    every: float = _CHECK_SECONDS
-    state: Callable[[], Machine] | None = None
+    def __init__(
+        self,
+        replica: Replica,
+        *,
+        free_bytes: Callable[[], int],
+        clock: Callable[[], float],
+        every: float = _CHECK_SECONDS,
+        state: Callable[[], Machine] | None = None,
+    ) -> None:
+        self._free_bytes = free_bytes
+        self._replica = replica
+        self.clock = clock
+        self.every = every
+        self.state = state
 
-    def __post_init__(self) -> None:
         self._check_at = -1.0  # This is when to measure the disk next; -1 means at once.
         self._hand_over_at = -1.0  # A leader with a full disk may transfer leadership from then on.
         self._is_full = False
@@ -136,14 +142,17 @@ _PRIVATE_KIB: Final = re.compile(rb"^Private_Dirty: +(\d+) kB", re.MULTILINE)
 _PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 
 
-@dataclass(eq=False, repr=False)
 class MemoryWatch:
     """Monitors a node's memory. `used_and_allowed` yields (used, limit) pairs in bytes."""
 
-    _clock: Callable[[], float]
-    used_and_allowed: Callable[[], Iterator[tuple[int, int]]]
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        *,
+        clock: Callable[[], float],
+        used_and_allowed: Callable[[], Iterator[tuple[int, int]]],
+    ) -> None:
+        self._clock = clock
+        self.used_and_allowed = used_and_allowed
         self._check_at = -1.0
         self._pairs: list[tuple[int, int]] = []
         self._spare_bytes: dict[int, int] = {}
@@ -173,23 +182,28 @@ class _Free(NamedTuple):
     """The part of `in_pools` that a forked child does not touch."""
 
 
-@dataclass(eq=False, repr=False)
 class NodeMemory:
     """Measures a node and its children. `system` is the directory with `proc` and `sys`.
 
     `state` returns the state machine, of which a forked snapshot makes a copy.
     """
 
-    _clock: Callable[[], float]
-    system: Path = Path("/")
-    state: Callable[[], Machine] | None = None
+    def __init__(
+        self,
+        *,
+        clock: Callable[[], float],
+        system: Path = Path("/"),
+        state: Callable[[], Machine] | None = None,
+    ) -> None:
+        self._clock = clock
+        self.system = system
+        self.state = state
 
-    def __post_init__(self) -> None:
         self._free = _Free()  # This caches `_measure_free` until `_check_heap_at`.
         self._check_heap_at = -1.0
-        self._proc = self.system / "proc"
+        self._proc = system / "proc"
         self._statm = self._proc / "self/statm"
-        self._limit_files = _cgroup_limit_files(self.system)
+        self._limit_files = _cgroup_limit_files(system)
         self._allowed = self._children_bytes = 0  # The memory limit and the child processes' use.
         self._slow_check_at = -1.0  # This is when to read those two again; -1 means at once.
         self._resident = self._file_backed = self._data = 0

@@ -14,7 +14,6 @@ import tempfile
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Final
 
@@ -127,17 +126,20 @@ class SpooledBackup:
         """Do nothing, because the thread ends when the caller closes `output`."""
 
 
-@dataclass(eq=False, repr=False)
 class Backups:
     """Runs one backup at a time, because each may double the node's memory use."""
 
-    replica: Replica
-    service: Service
-    wall_ms: Callable[[], int]
-    version: str
-    spool_directory: Callable[[], Path | None] = lambda: None
-    """Returns where to write a backup first if a child's copy would not fit, and otherwise None."""
-    _running: Backup | None = None
+    def __init__(
+        self, replica: Replica, service: Service, version: str, *, wall_ms: Callable[[], int]
+    ) -> None:
+        self.replica = replica
+        self.service = service
+        self.wall_ms = wall_ms
+        self.version = version
+        self.spool_directory: Callable[[], Path | None] = lambda: None
+        """Returns where to write a backup first if a child's copy would not fit, and otherwise
+        None."""
+        self._running: Backup | None = None
 
     async def begin(self, consistency: Consistency, deadline: float) -> Backup:
         """Start a backup of this node's state machine. The caller must call `end` on the result.

@@ -166,9 +166,9 @@ class Service:
         evicted = EvictedTasks(
             replica,
             self.queries.lookups,
-            self._propose,
-            lambda: reserve.recall_error(replica.machine),
-            self._explained,
+            submit=self._propose,
+            shortage=lambda: reserve.recall_error(replica.machine),
+            explain=self._explained,
         )
         self.propose: Final = evicted.propose
         """Admits a command on the leader and replicates it. If it raises a `RaftqError`, the
@@ -186,9 +186,11 @@ class Service:
         self.client_memory = ClientMemory(reserve.memory_is_short)
         self._payload_reads = asyncio.Semaphore(_PAYLOAD_READS_MAX)
         self.feeds = FeedReaders(replica, self.queries.lookups, self.catch_up, self.client_memory)
-        self.erasing = Erasing(replica, self.queries.lookups, self.execute, self.catch_up)
+        self.erasing = Erasing(
+            replica, self.queries.lookups, execute=self.execute, catch_up=self.catch_up
+        )
         stacks = self.queries.workers.stacks
-        self.problems = TaskProblems(replica, self.history, self._expiry.served, stacks)
+        self.problems = TaskProblems(replica, self.history, stacks, served=self._expiry.served)
         self.events = EventHub(replica, self.acknowledged_index)
         self._forwarded_polls: set[asyncio.Future[Reply]] = set()
         self.calls_running = 0

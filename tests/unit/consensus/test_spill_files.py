@@ -97,7 +97,7 @@ def test_a_result_that_a_child_needs_counts_where_it_is(node, is_short):
     node.finish(1, LARGE)
     assert (node.machine.held_bytes < len(LARGE)) is is_short
     assert node.machine.snapshot_bytes > len(LARGE)
-    disk = DiskWatch(lambda: 200 * MIB, None, float, state=lambda: node.machine)
+    disk = DiskWatch(None, free_bytes=lambda: 200 * MIB, clock=float, state=lambda: node.machine)
     assert disk.spare_bytes() - disk.spillable_bytes() == len(LARGE)
 
 

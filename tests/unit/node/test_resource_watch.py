@@ -29,7 +29,7 @@ class Node:
         self.fails = False
         self.is_leader = is_leader
         self.handovers: list[float] = []
-        self.watch = DiskWatch(self.free_bytes, self, lambda: self.now)
+        self.watch = DiskWatch(self, free_bytes=self.free_bytes, clock=lambda: self.now)
 
     def free_bytes(self) -> int:
         self.checks += 1
@@ -100,9 +100,15 @@ async def test_failed_transfer_is_not_propagated() -> None:
     assert await node.is_full() and len(node.handovers) == 1
 
 
+def watching(used_and_allowed):
+    return MemoryWatch(clock=float, used_and_allowed=used_and_allowed)
+
+
 def test_enqueues_are_rejected_above_85_percent_of_any_memory_limit() -> None:
     now, used = [0.0], [86]
-    watch = MemoryWatch(lambda: now[0], lambda: iter([(1, 1_000), (used[0], 100)]))
+    watch = MemoryWatch(
+        clock=lambda: now[0], used_and_allowed=lambda: iter([(1, 1_000), (used[0], 100)])
+    )
     assert watch.is_short()
     used[0] = 84
     assert watch.is_short(), "checks are rate limited"
@@ -128,7 +134,10 @@ def test_children_count_against_the_limit_of_a_cgroup(tmp_path, membership, limi
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     now = [0.0]
-    watch = MemoryWatch(lambda: now[0], NodeMemory(lambda: now[0], tmp_path).used_and_allowed)
+    watch = MemoryWatch(
+        clock=lambda: now[0],
+        used_and_allowed=NodeMemory(clock=lambda: now[0], system=tmp_path).used_and_allowed,
+    )
     assert watch.is_short() and watch.spare_bytes() > 0
     (tmp_path / "proc/8/smaps").unlink()
     now[0] += 1
@@ -143,7 +152,7 @@ def test_a_real_child_counts_without_the_memory_that_it_shares(tmp_path) -> None
     (tmp_path / "sys/fs/cgroup/memory.max").write_text("1")
 
     def used_mib() -> float:
-        return [*NodeMemory(float, tmp_path).used_and_allowed()][-1][0] / limits.MIB
+        return [*NodeMemory(clock=float, system=tmp_path).used_and_allowed()][-1][0] / limits.MIB
 
     shared = b"x" * (64 * limits.MIB)
     before, forked = used_mib(), ForkedChild()
@@ -160,18 +169,20 @@ def test_a_real_child_counts_without_the_memory_that_it_shares(tmp_path) -> None
 
 
 def test_a_process_without_a_limit_is_never_short() -> None:
-    assert not MemoryWatch(lambda: 0.0, lambda: iter(())).is_short()
+    assert not MemoryWatch(clock=lambda: 0.0, used_and_allowed=lambda: iter(())).is_short()
 
 
 def test_this_process_is_measured() -> None:
-    assert not MemoryWatch(float, NodeMemory(float).used_and_allowed).is_short()
+    assert not watching(NodeMemory(clock=float).used_and_allowed).is_short()
 
 
 @asynchronous
 async def test_the_disk_keeps_free_space_for_a_snapshot_of_the_state() -> None:
     node, gib = Node(), 1_024 * limits.MIB
     state = MagicMock(snapshot_bytes=2 * gib, retained_bytes=gib)
-    watch = DiskWatch(node.free_bytes, node, lambda: node.now, every=0, state=lambda: state)
+    watch = DiskWatch(
+        node, free_bytes=node.free_bytes, clock=lambda: node.now, every=0, state=lambda: state
+    )
     node.free = 3 * gib
     assert not watch.is_full()
     node.free = 2 * gib
@@ -183,7 +194,7 @@ async def test_the_disk_keeps_free_space_for_a_snapshot_of_the_state() -> None:
 
 
 def test_workers_have_memory_left_when_new_tasks_are_rejected() -> None:
-    short, used_up = (MemoryWatch(float, lambda n=n: iter([(n, 100)])) for n in (86, 97))
+    short, used_up = (watching(lambda n=n: iter([(n, 100)])) for n in (86, 97))
     assert short.is_short() and short.spare_bytes() > 0
     assert used_up.spare_bytes() < 0
 
@@ -197,7 +208,7 @@ def memory_watch(system, used_mib, state=None):
     pages = used_mib * limits.MIB // resource.getpagesize()
     (system / "proc/self").mkdir(parents=True, exist_ok=True)
     (system / "proc/self/statm").write_text(f"{pages} {pages} 0 0 0 {pages} 0")
-    return MemoryWatch(float, NodeMemory(float, system, state).used_and_allowed)
+    return watching(NodeMemory(clock=float, system=system, state=state).used_and_allowed)
 
 
 @pytest.mark.parametrize(
@@ -240,7 +251,7 @@ def test_free_memory_is_measured_again_when_a_node_maps_more_near_its_limit(tmp_
     assert watch.spare_bytes() > 0
     monkeypatch.setattr(resource_watch, "free_pool_bytes", int)
     memory_watch(tmp_path, 239)
-    assert MemoryWatch(float, watch.used_and_allowed).spare_bytes() < 0
+    assert watching(watch.used_and_allowed).spare_bytes() < 0
 
 
 @pytest.mark.parametrize(("bulk_mib", "expected"), [(0, True), (200, False)])
@@ -264,7 +275,7 @@ def container(system, monkeypatch, resident_mib, unused_mib=0):
     }.items():
         (system / name).parent.mkdir(parents=True)
         (system / name).write_text(text)
-    return NodeMemory(float, system, lambda: MagicMock(bulk_bytes=0))
+    return NodeMemory(clock=float, system=system, state=lambda: MagicMock(bulk_bytes=0))
 
 
 @pytest.mark.parametrize(
@@ -282,18 +293,18 @@ def test_the_copy_of_a_snapshot_stops_new_tasks_but_not_accepted_ones(
     tmp_path, monkeypatch, resident_mib, unused_mib, is_short, may_fork, has_memory_for_work
 ):
     usage = container(tmp_path, monkeypatch, resident_mib, unused_mib)
-    assert MemoryWatch(float, usage.used_and_allowed).is_short() is is_short
+    assert watching(usage.used_and_allowed).is_short() is is_short
     assert usage.may_fork() is may_fork
-    assert (MemoryWatch(float, usage.used_without_copy).spare_bytes() > 0) is has_memory_for_work
+    assert (watching(usage.used_without_copy).spare_bytes() > 0) is has_memory_for_work
 
 
 def test_a_running_fork_takes_its_memory_from_accepted_work_and_from_a_second_fork(
     tmp_path, monkeypatch
 ):
     usage = container(tmp_path, monkeypatch, 240)
-    assert usage.may_fork() and MemoryWatch(float, usage.used_without_copy).spare_bytes() > 0
+    assert usage.may_fork() and watching(usage.used_without_copy).spare_bytes() > 0
     ForkedChild.running.add(1)
-    assert not usage.may_fork() and MemoryWatch(float, usage.used_without_copy).spare_bytes() < 0
+    assert not usage.may_fork() and watching(usage.used_without_copy).spare_bytes() < 0
 
 
 @pytest.mark.only_if(platform.libc_ver() >= ("glibc", "2.33"), reason="it needs mallinfo2")
@@ -317,7 +328,7 @@ def test_limit_of_another_cgroup_named_memory_is_ignored(tmp_path) -> None:
     }.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
-    *_, (_, allowed_bytes) = NodeMemory(lambda: 0.0, tmp_path).used_and_allowed()
+    *_, (_, allowed_bytes) = NodeMemory(clock=lambda: 0.0, system=tmp_path).used_and_allowed()
     assert allowed_bytes == 100 * limits.MIB
 
 
@@ -325,7 +336,9 @@ def test_limit_of_another_cgroup_named_memory_is_ignored(tmp_path) -> None:
 def test_results_are_removed_after_tasks_are_rejected_and_before_a_drain_stalls(snapshot_mib):
     node, size_bytes = Node(is_leader=False), snapshot_mib * limits.MIB
     state = SimpleNamespace(snapshot_bytes=size_bytes, retained_bytes=size_bytes)
-    watch = DiskWatch(node.free_bytes, node, lambda: node.now, every=0, state=lambda: state)
+    watch = DiskWatch(
+        node, free_bytes=node.free_bytes, clock=lambda: node.now, every=0, state=lambda: state
+    )
 
     node.free = floor = watch.results_floor_bytes(size_bytes)
     assert watch.spare_bytes() > 32 * limits.RESULT_BYTES_MAX

@@ -307,7 +307,9 @@ def consults_history(call, machine):
     if hasattr(call, "items") and hasattr(call.items[0], "tasks"):
         call = type(call)([structs.replace(call.items[0], tasks=[bytes(16)])])
     propose = MagicMock(side_effect=UnknownTask(""))
-    evicted = EvictedTasks(MagicMock(machine=machine), MagicMock(), propose, lambda: None)
+    evicted = EvictedTasks(
+        MagicMock(machine=machine), MagicMock(), submit=propose, shortage=lambda: None
+    )
     try:
         answer = evicted.propose(call, 0, None)
     except UnknownTask:

@@ -102,7 +102,7 @@ def test_only_a_freeze_after_the_lease_check_excuses_a_late_start(
     faults, journal = FaultPeriods(), tmp_path / "journal"
     faults.periods.append(FaultPeriod(fault, 10.0, 20.0))
     violations: list[Violation] = []
-    checker = TaskChecker(LogReader(journal), [], faults, violations.append)
+    checker = TaskChecker(LogReader(journal), [], faults, report=violations.append)
     checker.add(TrackedTask(Mock(), "", Mock(id="a"), 9.0, False, finished_at=12.0))
     checker.open.clear()
     entry = AttemptLogEntry(14.0, "a", "t", 1, 2, 3, STARTED, is_lease_overdue)

@@ -32,7 +32,7 @@ class Leader:
         self.driver.run(1, result=b"result")
         self.history = {PARENT: self.machine.task(PARENT)}
         self.driver.forget()
-        self.tasks = EvictedTasks(self, self, self.propose, lambda: None)
+        self.tasks = EvictedTasks(self, self, submit=self.propose, shortage=lambda: None)
 
     def view(self):
         return SimpleNamespace(term=self.term)
@@ -76,7 +76,7 @@ async def test_a_retry_gets_the_first_response_from_a_leader_that_rejects_new_wo
 
     leader, key = Leader(), IdempotencyKey(bytes(16))
     await leader.send(CHILD, key)
-    leader.tasks = EvictedTasks(leader, leader, reject, lambda: None)
+    leader.tasks = EvictedTasks(leader, leader, submit=reject, shortage=lambda: None)
     assert (await leader.send(CHILD, key)).tasks[0].created
 
 

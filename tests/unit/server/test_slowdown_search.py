@@ -40,7 +40,7 @@ async def test_a_search_that_times_out_is_reported_and_not_repeated_at_once(monk
     monkeypatch.setattr(findings, "LongReads", InlineReads)
     monkeypatch.setattr(findings, "_REUSE_PER_READ_SECOND", 1_000_000)
     replica, history = SimpleNamespace(machine=Machine(), wall_ms=0), SlowHistory()
-    problems = findings.TaskProblems(replica, history, lambda: bool, ReportedStacks(int))
+    problems = findings.TaskProblems(replica, history, ReportedStacks(int), served=lambda: bool)
     for report in await asyncio.gather(problems.find([]), problems.find([])):
         assert [each.code for each in report.findings] == ["failing_task"]
         assert not report.coverage.is_available and "too slow" in report.coverage.notice

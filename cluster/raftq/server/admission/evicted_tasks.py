@@ -8,7 +8,6 @@ See docs/decisions/history.md.
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
-from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
 from msgspec import structs
@@ -83,7 +82,6 @@ _ACTIONS: Final[dict[type, str]] = {
 _NOT_READY: Final = SettledTask(None, NotReady.code)
 
 
-@dataclass(eq=False, repr=False)
 class EvictedTasks:
     """Proposes the commands of clients, and consults the history about tasks that memory lacks.
 
@@ -93,14 +91,23 @@ class EvictedTasks:
         explain: Adds the names of the nodes that are behind to a rejection.
     """
 
-    replica: Replica
-    lookups: Lookups
-    submit: Propose
-    shortage: Callable[[], UnavailableError | None]
-    explain: Callable[[RaftqError], RaftqError] = lambda error: error
-    _loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
-    _erased_by_recall: dict[object, set[bytes]] = field(default_factory=dict[object, set[bytes]])
-    """For each running recall, the tasks whose erasure has been proposed since it began."""
+    def __init__(
+        self,
+        replica: Replica,
+        lookups: Lookups,
+        *,
+        submit: Propose,
+        shortage: Callable[[], UnavailableError | None],
+        explain: Callable[[RaftqError], RaftqError] = lambda error: error,
+    ) -> None:
+        self.replica = replica
+        self.lookups = lookups
+        self.submit = submit
+        self.shortage = shortage
+        self.explain = explain
+        self._loop = asyncio.get_running_loop()
+        self._erased_by_recall: dict[object, set[bytes]] = {}
+        """For each running recall, the tasks whose erasure has been proposed since it began."""
 
     def propose(
         self, command: ClientCommand, deadline: float, key: IdempotencyKey | None = None

@@ -15,7 +15,6 @@ import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from raftq.consensus.contract import Replica
@@ -51,19 +50,26 @@ class _Allowance(NamedTuple):
     chosen: list[int]
 
 
-@dataclass(eq=False, repr=False)
 class LeaseGate:
     """Decides how many tasks of a queue the leader may lease."""
 
-    _replica: Replica
-    _memory_left: Callable[[int], int]
-    """Returns the bytes that are free below a percentage of the memory limit."""
-    _room: WorkingRoom
-    _on_ready: Callable[[Iterable[str]], None]
-    """Serves the lease calls that wait on some queues."""
-    _history: History | None
+    def __init__(
+        self,
+        replica: Replica,
+        room: WorkingRoom,
+        history: History | None,
+        *,
+        memory_left: Callable[[int], int],
+        on_ready: Callable[[Iterable[str]], None],
+    ) -> None:
+        self._replica = replica
+        self._memory_left = memory_left
+        """Returns the bytes that are free below a percentage of the memory limit."""
+        self._room = room
+        self._on_ready = on_ready
+        """Serves the lease calls that wait on some queues."""
+        self._history = history
 
-    def __post_init__(self) -> None:
         self.is_active = False
         self._windows: defaultdict[str, dict[int, _Kind]] = defaultdict(dict)
         """By queue and sequence number, each task's kind of place."""

@@ -2,7 +2,6 @@
 
 from bisect import bisect_left
 from collections.abc import Iterable
-from dataclasses import dataclass, field
 from itertools import islice, takewhile
 
 from raftq.core.machine import Machine
@@ -11,21 +10,21 @@ from raftq.protocol import limits
 from raftq.protocol.commands import WAITING
 
 
-@dataclass(eq=False, repr=False)
 class NewestTasks:
     """Searches downwards, and passes each task that it does not select only once."""
 
-    queue: str | None
-    """Selects a queue's ready, parked and leased tasks, or with None, all unfinished tasks."""
-    _stack: list[int] = field(default_factory=list[int])
-    """The sequence numbers that have not been ruled out, ascending."""
-    _highest: int = 0
-    _lowest: int = 0
-    """The search has covered the range between these two."""
-    _window: list[int] = field(default_factory=list[int])
-    _window_at: tuple[int, int] | None = None
-    is_complete: bool = False
-    """Whether the last window lacks no task. A long search continues after the next entry."""
+    def __init__(self, queue: str | None) -> None:
+        self.queue = queue
+        """Selects a queue's ready, parked and leased tasks, or with None, all unfinished tasks."""
+        self._stack: list[int] = []
+        """The sequence numbers that have not been ruled out, ascending."""
+        self._highest = 0
+        self._lowest = 0
+        """The search has covered the range between these two."""
+        self._window: list[int] = []
+        self._window_at: tuple[int, int] | None = None
+        self.is_complete = False
+        """Whether the last window lacks no task. A long search continues after the next entry."""
 
     def window(self, machine: Machine) -> list[int]:
         """Return up to `LEASE_WINDOW_TASKS` sequence numbers, newest first."""

@@ -99,7 +99,7 @@ class Reserve:
         self.memory_is_short = memory_is_short
         self.spare_disk_bytes = spare_disk_bytes
         self.memory_left = memory_left
-        self.room: Final = room or WorkingRoom(memory_left)
+        self.room: Final = room or WorkingRoom(memory_left=memory_left)
         self._finishing_tokens: set[int] = set()
         """The leases that may use the last memory for their steps."""
         self._overdraft_bytes = 0

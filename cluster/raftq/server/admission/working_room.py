@@ -7,7 +7,6 @@ since then by a fixed amount. See docs/decisions/admission-control.md.
 
 import sys
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final
 
@@ -45,7 +44,6 @@ class Purpose(IntEnum):
     """Retries, results, values and single follow-ups."""
 
 
-@dataclass(eq=False, repr=False)
 class WorkingRoom:
     """Measures the room of a leader. Its state is not replicated.
 
@@ -54,9 +52,8 @@ class WorkingRoom:
             reserves nothing for the copy of a snapshot, which can be written without one.
     """
 
-    memory_left: Callable[[int], int]
-
-    def __post_init__(self) -> None:
+    def __init__(self, *, memory_left: Callable[[int], int]) -> None:
+        self.memory_left = memory_left
         self._lowest_bytes = sys.maxsize
         self._taken_bytes = self._taken_at_index = 0
         self._critical_sequence = self._critical_at_index = 0

@@ -4,7 +4,6 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
 from typing import Final
 
 from raftq.consensus.contract import Replica
@@ -29,16 +28,23 @@ _ENTRIES_BEFORE_SNAPSHOT: Final = 3
 """One entry ends the journal's segment, and the snapshot has a copy of the last two."""
 
 
-@dataclass(eq=False, repr=False)
 class Erasing:
     """`execute` runs a call on the leader, and `catch_up` applies all acknowledged writes here."""
 
-    replica: Replica
-    lookups: Lookups
-    execute: Callable[[Call, float], Awaitable[Reply]]
-    catch_up: Callable[[float], Awaitable[None]]
-    _loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
-    _erased_index: int = 0
+    def __init__(
+        self,
+        replica: Replica,
+        lookups: Lookups,
+        *,
+        execute: Callable[[Call, float], Awaitable[Reply]],
+        catch_up: Callable[[float], Awaitable[None]],
+    ) -> None:
+        self.replica = replica
+        self.lookups = lookups
+        self.execute = execute
+        self.catch_up = catch_up
+        self._loop = asyncio.get_running_loop()
+        self._erased_index = 0
 
     async def delete_result(self, call: Erase, deadline: float) -> None:
         """Delete a finished task's Celery or Dramatiq result from the key-value store.

@@ -4,7 +4,6 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
 from operator import lt
 from typing import Final
 
@@ -40,14 +39,20 @@ _REFILL_GROWTH: Final = 1.25
 _LOST_TOPIC: Final = "lost"
 
 
-@dataclass(eq=False, repr=False)
 class Upkeep:
     """`until_applied` waits until this node has applied a log index, or until a deadline."""
 
-    replica: Replica
-    history: History
-    until_applied: Callable[[int, float], Awaitable[None]]
-    _loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
+    def __init__(
+        self,
+        replica: Replica,
+        history: History,
+        *,
+        until_applied: Callable[[int, float], Awaitable[None]],
+    ) -> None:
+        self.replica = replica
+        self.history = history
+        self.until_applied = until_applied
+        self._loop = asyncio.get_running_loop()
 
     async def fill_gaps(self) -> None:
         """Run until cancelled."""

@@ -169,22 +169,28 @@ def _protocol_error(head: bytes) -> RaftqError:
     )
 
 
-@dataclass(eq=False, repr=False)
 class _BoundedBody(HTTPMessageDelegate):
     """Passes a request on, unless it is unauthorized or its body is too large.
 
     An unauthorized request is rejected by its headers, so its body is never buffered.
     """
 
-    inner: HTTPMessageDelegate
-    connection: HTTPConnection
-    context: HttpContext
-    client: ClientConnection
-    _bytes: int = 0
-    _expected_bytes: int = 0
-    _has_key: bool = False
-    _is_head: bool = False
-    _is_rejected: bool = False
+    def __init__(
+        self,
+        inner: HTTPMessageDelegate,
+        connection: HTTPConnection,
+        context: HttpContext,
+        client: ClientConnection,
+    ) -> None:
+        self.inner = inner
+        self.connection = connection
+        self.context = context
+        self.client = client
+        self._bytes = 0
+        self._expected_bytes = 0
+        self._has_key = False
+        self._is_head = False
+        self._is_rejected = False
 
     def headers_received(
         self, start_line: RequestStartLine | ResponseStartLine, headers: HTTPHeaders

@@ -3,7 +3,6 @@
 import asyncio
 import shlex
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from itertools import islice
 from typing import Final, NamedTuple
 from uuid import UUID
@@ -51,18 +50,24 @@ _Failures = tuple[list[tuple[str, str, int, int]], list[list[ScheduleRun]]]
 _Slowdowns = list[tuple[str, str, Slowdown]]
 
 
-@dataclass(eq=False, repr=False)
 class TaskProblems:
     """Runs on the leader. `served` returns a test of whether a queue has a worker."""
 
-    replica: Replica
-    history: History
-    served: Callable[[], Callable[[str], bool]]
-    stacks: ReportedStacks
+    def __init__(
+        self,
+        replica: Replica,
+        history: History,
+        stacks: ReportedStacks,
+        *,
+        served: Callable[[], Callable[[str], bool]],
+    ) -> None:
+        self.replica = replica
+        self.history = history
+        self.served = served
+        self.stacks = stacks
 
-    def __post_init__(self) -> None:
-        self.backlogs = GrowingBacklogs(self.replica)
-        self._reads: LongReads[list[TaskFinding]] = LongReads(self.replica)
+        self.backlogs = GrowingBacklogs(replica)
+        self._reads: LongReads[list[TaskFinding]] = LongReads(replica)
         self._last_search: tuple[_Slowdowns, str] = [], ""
         self._fresh_until = 0.0
         self._searching = asyncio.Lock()

@@ -84,8 +84,10 @@ class LeaseWaiters:
         history: History | None = None,
         room: WorkingRoom | None = None,
     ) -> None:
-        room = self._room = room or WorkingRoom(memory_left)
-        self.gate = LeaseGate(replica, memory_left, room, self.on_ready, history)
+        room = self._room = room or WorkingRoom(memory_left=memory_left)
+        self.gate = LeaseGate(
+            replica, room, history, memory_left=memory_left, on_ready=self.on_ready
+        )
         self._replica = replica
         self._loop = asyncio.get_running_loop()
         self._waiters_by_queue: dict[QueueName, deque[_Waiter]] = {}

@@ -10,7 +10,6 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -48,7 +47,6 @@ _SHOWN = 5
 """How many violations of each rule are printed. The rest are only counted."""
 
 
-@dataclass(eq=False)
 class WorkerChaos:
     """A single-use run.
 
@@ -58,23 +56,31 @@ class WorkerChaos:
         note: Called with progress messages.
     """
 
-    directory: Path
-    seed: str
-    names: Sequence[str]
-    report: Callable[[Violation], None]
-    note: Callable[[str], None]
+    def __init__(
+        self,
+        directory: Path,
+        seed: str,
+        names: Sequence[str],
+        *,
+        report: Callable[[Violation], None],
+        note: Callable[[str], None],
+    ) -> None:
+        self.directory = directory
+        self.seed = seed
+        self.names = names
+        self.report = report
+        self.note = note
 
-    def __post_init__(self) -> None:
         self._misbehaviours = [
-            each for name in MISBEHAVIOURS if name in self.names for each in TASKS[name]
+            each for name in MISBEHAVIOURS if name in names for each in TASKS[name]
         ]
-        self._faults = [name for name in FAULTS if name in self.names]
+        self._faults = [name for name in FAULTS if name in names]
         self._faults_seen = FaultPeriods()
-        self._story_names = [name for name in STORIES if name in self.names]
-        self.stories = Stories(self.directory, self._faults_seen, self.report)
-        self._workers = [WorkerCommand(self.directory / name) for name in ("w1", "w2")]
-        journal = LogReader(self.directory / "journal")
-        self.checker = TaskChecker(journal, self._workers, self._faults_seen, self.report)
+        self._story_names = [name for name in STORIES if name in names]
+        self.stories = Stories(directory, self._faults_seen, report)
+        self._workers = [WorkerCommand(directory / name) for name in ("w1", "w2")]
+        journal = LogReader(directory / "journal")
+        self.checker = TaskChecker(journal, self._workers, self._faults_seen, report=report)
         self._replaced_at: dict[str, deque[float]] = {}
         """When each worker recently replaced its process without a backoff."""
         self._enqueue_count = 0
@@ -299,7 +305,7 @@ def run(options: SimpleNamespace, directory: Path, evidence: Path, seed: str) ->
 
     place = directory / "workers"
     place.mkdir()
-    chaos = WorkerChaos(place, seed, chosen or NAMES, report, note)
+    chaos = WorkerChaos(place, seed, chosen or NAMES, report=report, note=note)
     try:
         asyncio.run(chaos.run(minutes * 60))
     finally:

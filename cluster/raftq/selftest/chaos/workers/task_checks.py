@@ -47,16 +47,22 @@ class TrackedTask:
     is_late: bool = False
 
 
-@dataclass(eq=False)
 class TaskChecker:
     """Tracks tasks until they finish, and calls `report` with each violation."""
 
-    _journal: LogReader
-    _workers: Sequence[WorkerCommand]
-    _faults_seen: FaultPeriods
-    _report: Callable[[Violation], None]
+    def __init__(
+        self,
+        journal: LogReader,
+        workers: Sequence[WorkerCommand],
+        faults_seen: FaultPeriods,
+        *,
+        report: Callable[[Violation], None],
+    ) -> None:
+        self._journal = journal
+        self._workers = workers
+        self._faults_seen = faults_seen
+        self._report = report
 
-    def __post_init__(self) -> None:
         self._entries: dict[str, list[AttemptLogEntry]] = {}
         self._enqueued: dict[str, TrackedTask] = {}
         self.open: list[TrackedTask] = []

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
 
 from raftq.selftest.history import History
 from raftq.selftest.simulation.environment.event_loop import SimClock, SimProcess, new_process
@@ -10,23 +9,32 @@ from raftq.selftest.simulation.environment.network import HostNetwork, SimNetwor
 from raftq.selftest.workload import ClientContext, Program, RecordingClient
 
 
-@dataclass(eq=False)
 class ClientMachine:
-    network: SimNetwork
-    history: History
-    name: str
-    addresses: list[str]
-    """The addresses that the program gets at its next start."""
-    program: Program
-    call_timeout: float
-    on_bug: Callable[[str, str], None]
-    process: SimProcess | None = None
-    is_stopping: bool = False
-    is_finished: bool = False
+    def __init__(
+        self,
+        network: SimNetwork,
+        history: History,
+        name: str,
+        addresses: list[str],
+        call_timeout: float,
+        *,
+        program: Program,
+        on_bug: Callable[[str, str], None],
+    ) -> None:
+        self.network = network
+        self.history = history
+        self.name = name
+        self.addresses = addresses
+        """The addresses that the program gets at its next start."""
+        self.program = program
+        self.call_timeout = call_timeout
+        self.on_bug = on_bug
+        self.process: SimProcess | None = None
+        self.is_stopping = False
+        self.is_finished = False
 
-    def __post_init__(self) -> None:
-        self._world = self.network.world
-        self._clock = SimClock(self._world, self.name, drift=0.01)
+        self._world = network.world
+        self._clock = SimClock(self._world, name, drift=0.01)
         self._lives = 0
 
     def start(self) -> None:

@@ -198,7 +198,9 @@ class SimCluster:
         history = self.history if is_recorded else History()
         addresses = [f"{node.name}:{NATIVE_PORT}" for node in self.nodes]
         timeout = self.plan.load.call_timeout
-        return ClientMachine(self.network, history, name, addresses, program, timeout, self._on_bug)
+        return ClientMachine(
+            self.network, history, name, addresses, timeout, program=program, on_bug=self._on_bug
+        )
 
     def start_client(self, name: str, program: Program, *, is_recorded: bool = False) -> None:
         """Add a client to the load of a running scenario."""

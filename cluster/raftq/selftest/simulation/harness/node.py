@@ -102,7 +102,6 @@ class ObservedReplica(RaftReplica):
         return applied
 
 
-@dataclass(eq=False)
 class SimNode:
     """A host with its disk and, while it is up, its node process.
 
@@ -110,19 +109,27 @@ class SimNode:
     the host's name.
     """
 
-    world: World
-    network: SimNetwork
-    name: str
-    members: tuple[str, ...]
-    settings: NodeSettings
-    files_of: dict[str, ProcessFiles]
-    node_id: str = ""
+    def __init__(
+        self,
+        world: World,
+        network: SimNetwork,
+        name: str,
+        members: tuple[str, ...],
+        settings: NodeSettings,
+        files_of: dict[str, ProcessFiles],
+        node_id: str = "",
+    ) -> None:
+        self.world = world
+        self.network = network
+        self.name = name
+        self.members = members
+        self.settings = settings
+        self.files_of = files_of
+        self.node_id = node_id or name
 
-    def __post_init__(self) -> None:
-        self.node_id = self.node_id or self.name
-        self.disk = SimDisk(self.world, self.name)
+        self.disk = SimDisk(world, name)
         self.disk.on_failed_sync = self._on_failed_sync
-        self.clock = SimClock(self.world, self.name, drift=CLOCK_DRIFT)
+        self.clock = SimClock(world, name, drift=CLOCK_DRIFT)
         self.process: SimProcess | None = None
         self.replica: ObservedReplica | None = None
         self.server: Server | None = None
@@ -297,7 +304,7 @@ class SimNode:
         self.replica = replica
         self.on_started(self)
         self.is_wiped = False
-        watch = DiskWatch(self._free_bytes, replica, process.time, every=0.0)
+        watch = DiskWatch(replica, free_bytes=self._free_bytes, clock=process.time, every=0.0)
         server = self.server = Server(
             replica,
             lambda: cluster_status(replica),

@@ -2,7 +2,6 @@
 
 import asyncio
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
@@ -54,14 +53,14 @@ async def with_early_follow_ups(act: Act, installation: SimInstallation) -> None
         worker.kill()
 
 
-@dataclass(slots=True)
 class _Shop:
-    _installation: SimInstallation
-    orders: set[bytes] = field(default_factory=set[bytes])
-    """The ids of the acknowledged orders."""
-    receipts: set[bytes] = field(default_factory=set[bytes])
-    """The ids of the orders whose follow-up has run."""
-    has_used_extra_group: asyncio.Event = field(default_factory=asyncio.Event)
+    def __init__(self, installation: SimInstallation) -> None:
+        self._installation = installation
+        self.orders: set[bytes] = set()
+        """The ids of the acknowledged orders."""
+        self.receipts: set[bytes] = set()
+        """The ids of the orders whose follow-up has run."""
+        self.has_used_extra_group = asyncio.Event()
 
     async def order(self, context: ClientContext) -> None:
         while True:
