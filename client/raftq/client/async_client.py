@@ -170,10 +170,12 @@ class AsyncClient(
         transport = connect(endpoints)
         self._cluster_route = ClusterRoute(endpoints, name, secrets, random, transport)
         home = RaftGroup(HOME, endpoints, transport)
-        directory = Directory(home, connect, random, loop_time, view_key if shares_view else "")
+        directory = Directory(
+            home, random, connect=connect, clock=loop_time, view_key=view_key if shares_view else ""
+        )
         self._initialize(directory, timeout, TaskIds(wall_ms or now_ms, random))
         self._manager: SubscriptionManager | None = SubscriptionManager(
-            seeds, random, loop_time, name, secrets
+            seeds, random, clock=loop_time, name=name, credentials=secrets
         )
         self._manager.endpoints.identity = endpoints.identity
         # A client of some of a file's nodes, such as a health check, must keep to those.
@@ -199,7 +201,7 @@ class AsyncClient(
         """Create a client on a custom transport, such as `raftq.testing`'s in-memory broker."""
         client = cls.__new__(cls)
         home = RaftGroup(HOME, Endpoints([], random, loop_time), calls)
-        directory = Directory(home, None, random, loop_time)
+        directory = Directory(home, random, connect=None, clock=loop_time)
         client._initialize(directory, timeout, TaskIds(wall_ms, random))
         client._manager = follower  # It provides the event subscriptions.
         return client

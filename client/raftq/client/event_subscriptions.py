@@ -8,7 +8,6 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
-from dataclasses import InitVar, dataclass, field
 from functools import partial
 from random import Random
 from typing import Any, Final, NamedTuple, Protocol, cast
@@ -185,20 +184,26 @@ class _Heartbeat(Struct, array_like=True, frozen=True):
     number: int | None
 
 
-@dataclass(eq=False, repr=False)
 class SubscriptionManager:
     """Opens and tracks the event subscriptions of one client."""
 
-    seeds: InitVar[list[Address]]
-    random: Random
-    _clock: Callable[[], float]
-    _name: str = ""
-    _credentials: ClientCredentials = field(default_factory=ClientCredentials)
+    def __init__(
+        self,
+        seeds: list[Address],
+        random: Random,
+        *,
+        clock: Callable[[], float],
+        name: str = "",
+        credentials: ClientCredentials | None = None,
+    ) -> None:
+        self.random = random
+        self._clock = clock
+        self._name = name
+        self._credentials = ClientCredentials() if credentials is None else credentials
 
-    def __post_init__(self, seeds: list[Address]) -> None:
         # Calls have their own endpoints, which prefer the leader. Events are better served by other
         # nodes.
-        self.endpoints = Endpoints(seeds, self.random, self._clock)
+        self.endpoints = Endpoints(seeds, random, clock)
         self._open: dict[EventStream, None] = {}
         """Modified only by atomic operations, because the loops may run on different threads."""
         self._is_closed = False
@@ -207,7 +212,9 @@ class SubscriptionManager:
 
     def for_group(self, directory: Directory, number: int) -> SubscriptionManager:
         """Return a new manager for the nodes of one Raft group. It is closed with this one."""
-        child = SubscriptionManager([], self.random, self._clock, self._name, self._credentials)
+        child = SubscriptionManager(
+            [], self.random, clock=self._clock, name=self._name, credentials=self._credentials
+        )
         child._group, child._is_closed = (directory, number), self._is_closed
         self._children[id(child)] = child
         return child
@@ -306,18 +313,23 @@ class WantedEvents(NamedTuple):
     """Filtered by the client, because nodes do not filter by name."""
 
 
-@dataclass(eq=False, repr=False)
 class EventStream:
     """The buffered events of one group. After an error, the next `fill` resumes without a gap."""
 
-    _manager: SubscriptionManager
-    _wanted: WantedEvents
-    position: Position | None
-    """The position after the last taken event, or None until the starting point is known."""
-    _timeout: float
+    def __init__(
+        self,
+        manager: SubscriptionManager,
+        wanted: WantedEvents,
+        position: Position | None,
+        timeout: float,
+    ) -> None:
+        self._manager = manager
+        self._wanted = wanted
+        self.position = position
+        """The position after the last taken event, or None until the starting point is known."""
+        self._timeout = timeout
 
-    def __post_init__(self) -> None:
-        self._received = self.position
+        self._received = position
         """The position after everything received, or None until the starting point is known."""
         self._buffer: deque[TaskEvent] = deque()
         self._link: Link | None = None

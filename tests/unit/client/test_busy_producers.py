@@ -48,7 +48,9 @@ class Installation:
     async def connect(self):
         random = Random(len(self.producers))
         home = RaftGroup(0, Endpoints([], random, now), self)
-        self.producers.append(directory := Directory(home, lambda _: self, random, now))
+        self.producers.append(
+            directory := Directory(home, random, connect=lambda _: self, clock=now)
+        )
         await directory.refresh(1)
         return directory
 

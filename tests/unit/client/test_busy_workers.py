@@ -73,10 +73,10 @@ class Installation:
         self.groups = [Group(number, self.granted) for number in range(4)]
         latency = Latency()
         latency.record(ack_seconds)
-        own = OwnGroups(Assignment(self, 1, Random(0), now), latency)
+        own = OwnGroups(Assignment(self, 1, Random(0), clock=now), latency)
         sources, tiers = dict.fromkeys(range(4), queues), [[queue] for queue in queues]
         terms = LeaseTerms("worker", 30.0, False, now)
-        self.leases = GroupLeases(self, terms, lambda: sources, tiers, own)
+        self.leases = GroupLeases(self, terms, wanted_sources=lambda: sources, tiers=tiers, own=own)
 
     def group(self, number):
         return self.groups[number]

@@ -22,7 +22,7 @@ def ack(token, follow_ups):
 class Node:
     def __init__(self):
         self.rejected_tokens, self.batches = set(), []
-        self.settlements = Settlements(self, Mock(), Mock())
+        self.settlements = Settlements(self, on_settled=Mock(), on_error=Mock())
 
     async def ack_many(self, items):
         tokens = [item.token for item in items]

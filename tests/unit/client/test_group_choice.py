@@ -21,4 +21,4 @@ class GrowingCalls:
 def test_a_group_is_chosen_while_its_load_changes():
     home = RaftGroup(0, Endpoints([], Random(), float), None)
     home.calls = GrowingCalls()
-    assert Directory(home, None, Random(), float).choose(["q"]) is home
+    assert Directory(home, Random(), connect=None, clock=float).choose(["q"]) is home

@@ -47,7 +47,7 @@ def merged(answers, call):
     table = GroupTable(groups=[GroupEntry(x, "c", ["h:1"], GroupState.OPEN) for x in numbers])
     home = RaftGroup(0, Endpoints([], Random(), float), Answering(answers[0], table))
     others = map(Answering, answers[1:])
-    directory = Directory(home, lambda _: next(others), Random(), float)
+    directory = Directory(home, Random(), connect=lambda _: next(others), clock=float)
     return asyncio.run(history.HANDLERS[type(call)](directory, call, 1))
 
 

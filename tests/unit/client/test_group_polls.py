@@ -52,7 +52,7 @@ class Installation:
         self.groups = [Group(), Group()]
         self.requeued = []
         terms = LeaseTerms("worker", 30.0, False, lambda: 0.0)
-        self.leases = GroupLeases(self, terms, lambda: {0: ["q"], 1: ["q"]})
+        self.leases = GroupLeases(self, terms, wanted_sources=lambda: {0: ["q"], 1: ["q"]})
 
     def group(self, number):
         return self.groups[number]
@@ -175,7 +175,7 @@ async def test_progress_does_not_wait_for_a_group_that_is_down():
         return [SimpleNamespace(error_code="")]
 
     client = SimpleNamespace(extend_many=extend_many)
-    leases = HeldLeases(client, 3_600.0, lambda: 0.0, lambda held, code: None)
+    leases = HeldLeases(client, 3_600.0, clock=lambda: 0.0, on_lost=lambda held, code: None)
     extending = asyncio.create_task(leases.keep_alive())
     async with asyncio.timeout(20):
         for token in (home, extra):

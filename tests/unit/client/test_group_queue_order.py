@@ -63,7 +63,9 @@ class Installation:
         self.groups = [Group(), Group(), Group()]
         sources = {0: queues, 1: spread, 2: spread}
         terms = LeaseTerms("worker", 30.0, False, lambda: 0.0)
-        self.leases = GroupLeases(self, terms, lambda: sources, [[each] for each in queues])
+        self.leases = GroupLeases(
+            self, terms, wanted_sources=lambda: sources, tiers=[[each] for each in queues]
+        )
 
     def group(self, number):
         return self.groups[number]

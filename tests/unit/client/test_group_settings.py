@@ -38,7 +38,7 @@ class Group:
 
 def delete_queue(groups):
     home, extra = RaftGroup(0, Endpoints([], Random(), float), groups[0]), iter(groups[1:])
-    directory = Directory(home, lambda _: next(extra), Random(), float)
+    directory = Directory(home, Random(), connect=lambda _: next(extra), clock=float)
     asyncio.run(settings.HANDLERS[DeleteQueue](directory, DeleteQueue("q"), 1))
 
 

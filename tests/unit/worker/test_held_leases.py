@@ -32,7 +32,9 @@ async def test_leases_are_extended_and_requeued_in_several_batches() -> None:
 
     async with FakeCluster(1) as cluster, AsyncClient(cluster.addresses) as client:
         cluster["n1"].fallback = respond
-        holding = HeldLeases[AttemptLease](client, 3.0, machine_seconds, lambda held, code: None)
+        holding = HeldLeases[AttemptLease](
+            client, 3.0, clock=machine_seconds, on_lost=lambda held, code: None
+        )
         for token in range(1, COUNT + 1):
             holding.add(
                 AttemptLease(token, run=Run(bytes(16), "q", token, 1, b"")), machine_seconds()
@@ -55,7 +57,9 @@ async def test_only_a_successful_extension_advances_held_until() -> None:
     runs = [Run(bytes(16), "q", token, 1, b"") for token in answers]
     async with FakeCluster(1) as cluster, AsyncClient(cluster.addresses) as client:
         cluster["n1"].fallback = respond
-        holding = HeldLeases[AttemptLease](client, 0.3, machine_seconds, lambda held, code: None)
+        holding = HeldLeases[AttemptLease](
+            client, 0.3, clock=machine_seconds, on_lost=lambda held, code: None
+        )
         for run in runs:
             holding.add(AttemptLease(run.token, run=run), machine_seconds())
         before = [run.held_until for run in runs]
@@ -69,7 +73,9 @@ async def test_only_a_successful_extension_advances_held_until() -> None:
 @asynchronous
 async def test_released_lease_leaves_no_reference_cycle() -> None:
     async with FakeCluster(1) as cluster, AsyncClient(cluster.addresses) as client:
-        holding = HeldLeases[AttemptLease](client, 3.0, machine_seconds, lambda held, code: None)
+        holding = HeldLeases[AttemptLease](
+            client, 3.0, clock=machine_seconds, on_lost=lambda held, code: None
+        )
         gc.collect()
         gc.disable()
         try:

@@ -114,15 +114,18 @@ class Consumer:
         self._held = HeldLeases[HeldLease](
             client,
             self._lease_seconds,
-            time.monotonic,
-            self._on_lost,
+            clock=time.monotonic,
+            on_lost=self._on_lost,
             on_error=self._on_error,
             batch_size=limits.SETTLED_AT_ONCE,
         )
         self._settling: set[int] = set()
         """These leases free their capacity, but are extended until their outcomes are recorded."""
         self._settlements = Settlements(
-            client, self._on_settled, self._on_error, limits.SETTLED_AT_ONCE
+            client,
+            on_settled=self._on_settled,
+            on_error=self._on_error,
+            batch_size=limits.SETTLED_AT_ONCE,
         )
         self._reports = AttemptReports(client)
         self._extending = self._start(self._keep_alive())

@@ -118,7 +118,6 @@ class _Source:
         self.is_drained = len(leases) < grantable_count and not may_be_cut_short
 
 
-@dataclass(eq=False, repr=False)
 class GroupLeases:
     """Leases from one list of queues in several groups, for one caller at a time.
 
@@ -129,14 +128,22 @@ class GroupLeases:
         own: Selects the groups that this worker serves first. By default, those are all.
     """
 
-    _client: AsyncClient
-    _terms: LeaseTerms
-    _wanted_sources: Callable[[], Mapping[int, Sequence[str]]]
-    _tiers: Sequence[Sequence[str]] = ()
-    _own: OwnGroups = field(default_factory=OwnGroups)
+    def __init__(
+        self,
+        client: AsyncClient,
+        terms: LeaseTerms,
+        *,
+        wanted_sources: Callable[[], Mapping[int, Sequence[str]]],
+        tiers: Sequence[Sequence[str]] = (),
+        own: OwnGroups | None = None,
+    ) -> None:
+        self._client = client
+        self._terms = terms
+        self._wanted_sources = wanted_sources
+        self._tiers = tiers
+        self._own = OwnGroups() if own is None else own
 
-    def __post_init__(self) -> None:
-        self._last_tier = max(len(self._tiers) - 1, 0)
+        self._last_tier = max(len(tiers) - 1, 0)
         self._groups: Mapping[int, Sequence[str]] = {}  # The last result of `_wanted_sources`.
         self._sources: dict[tuple[int, int], _Source] = {}
         """By group and tier, in the order of their turns."""

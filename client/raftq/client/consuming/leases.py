@@ -163,7 +163,6 @@ class HeldLease:
         self.held_until = held_until
 
 
-@dataclass(eq=False, repr=False)
 class HeldLeases(Generic[Lease]):
     """The leases of one owner by fencing token, which are extended together.
 
@@ -174,16 +173,26 @@ class HeldLeases(Generic[Lease]):
         batch_size: The maximum number of leases in one request.
     """
 
-    client: AsyncClient
-    lease_seconds: float
-    clock: Callable[[], float]
-    on_lost: Callable[[Lease, str], None]
-    on_removed: Callable[[int], None] = lambda token: None
-    on_error: ErrorReporter = _log_error
-    batch_size: int = limits.SETTLEMENTS_PER_CALL_MAX
+    def __init__(
+        self,
+        client: AsyncClient,
+        lease_seconds: float,
+        *,
+        clock: Callable[[], float],
+        on_lost: Callable[[Lease, str], None],
+        on_removed: Callable[[int], None] = lambda token: None,
+        on_error: ErrorReporter = _log_error,
+        batch_size: int = limits.SETTLEMENTS_PER_CALL_MAX,
+    ) -> None:
+        self.client = client
+        self.lease_seconds = lease_seconds
+        self.clock = clock
+        self.on_lost = on_lost
+        self.on_removed = on_removed
+        self.on_error = on_error
+        self.batch_size = batch_size
 
-    def __post_init__(self) -> None:
-        self._interval = self.lease_seconds / _EXTENSIONS_PER_LEASE
+        self._interval = lease_seconds / _EXTENSIONS_PER_LEASE
         self._held: dict[int, Lease] = {}
         self._has_progress = asyncio.Event()
 
@@ -393,7 +402,6 @@ class _Outbox:
     is_sending: bool = False
 
 
-@dataclass(eq=False, repr=False)
 class Settlements:
     """Sends the outcomes of leases in batches, and retries until the cluster has answered.
 
@@ -409,14 +417,23 @@ class Settlements:
         on_answered: Called with the duration of each request in seconds. None by default.
     """
 
-    client: AsyncClient
-    on_settled: Callable[[Settlement, SettledTask], None]
-    on_error: ErrorReporter = _log_error
-    batch_size: int = limits.SETTLEMENTS_PER_CALL_MAX
-    leases: HeldLeases[Any] | None = None
-    on_answered: Callable[[float], None] | None = None
+    def __init__(
+        self,
+        client: AsyncClient,
+        *,
+        on_settled: Callable[[Settlement, SettledTask], None],
+        on_error: ErrorReporter = _log_error,
+        batch_size: int = limits.SETTLEMENTS_PER_CALL_MAX,
+        leases: HeldLeases[Any] | None = None,
+        on_answered: Callable[[float], None] | None = None,
+    ) -> None:
+        self.client = client
+        self.on_settled = on_settled
+        self.on_error = on_error
+        self.batch_size = batch_size
+        self.leases = leases
+        self.on_answered = on_answered
 
-    def __post_init__(self) -> None:
         self._outboxes: dict[tuple[_Send, int, bool, int], _Outbox] = {}
 
     def add(self, item: Settlement, *, may_wait: bool = False) -> None:

@@ -5,7 +5,6 @@ The times follow the latency of the worker's acks, so that they suit fast and ov
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from typing import Final
 
 from raftq.client.groups.assignment import Assignment
@@ -20,14 +19,14 @@ _POLL_ACKS: Final = 2
 _POLL_SECONDS_MAX: Final = 0.25
 
 
-@dataclass(eq=False, repr=False)
 class OwnGroups:
     """The assigned groups while they have tasks, and otherwise all groups."""
 
-    _assignment: Assignment | None = None
-    _ack_latency: Latency = field(default_factory=Latency)
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self, assignment: Assignment | None = None, ack_latency: Latency | None = None
+    ) -> None:
+        self._assignment = assignment
+        self._ack_latency = Latency() if ack_latency is None else ack_latency
         self.numbers: Sequence[int] = ()
         self._assigned: Sequence[int] = ()
         self._had_tasks_at = -math.inf

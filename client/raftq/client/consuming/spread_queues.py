@@ -7,7 +7,6 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from itertools import groupby
 from typing import Final
 
@@ -57,15 +56,20 @@ async def declare(client: AsyncClient, queues: Collection[str]) -> bool:
     return True
 
 
-@dataclass(eq=False, repr=False)
 class SpreadQueues:
-    client: AsyncClient
-    _queues: frozenset[str]
-    terms: LeaseTerms
-    _about: WorkerDescription | None
+    def __init__(
+        self,
+        client: AsyncClient,
+        queues: frozenset[str],
+        terms: LeaseTerms,
+        about: WorkerDescription | None,
+    ) -> None:
+        self.client = client
+        self._queues = queues
+        self.terms = terms
+        self._about = about
 
-    def __post_init__(self) -> None:
-        self._directory = self.client._directory
+        self._directory = client._directory
         self._prepared: dict[int, None] = {}
         """The extra groups that have the settings of the queues, and so can be leased from."""
         self._missed_pauses: dict[int, Collection[str]] = {}
@@ -104,7 +108,9 @@ class SpreadQueues:
             runs = groupby(key, lambda queue: queue if queue in self._queues else None)
             tiers = [list(names) for _, names in runs]
             own = OwnGroups(self._directory.new_assignment(worker_pool(key)), self.ack_latency)
-            poller = self._pollers[key] = GroupLeases(self.client, self.terms, sources, tiers, own)
+            poller = self._pollers[key] = GroupLeases(
+                self.client, self.terms, wanted_sources=sources, tiers=tiers, own=own
+            )
         return poller
 
     async def find_groups(self, queues: Sequence[str]) -> None:

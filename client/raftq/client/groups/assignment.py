@@ -9,7 +9,6 @@ import math
 import zlib
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from random import Random
 from typing import Final, NamedTuple, TypeVar, cast
 
@@ -50,19 +49,20 @@ class _Assigned(NamedTuple):
     """The tasks in one measurement for which it is good."""
 
 
-@dataclass(eq=False, repr=False)
 class Assignment:
     """Measures a client's rate of tasks, and renews its assignment while it is busy.
 
     Several threads may share it. A lost update only makes one measurement less exact.
     """
 
-    _home: RaftGroup
-    _pool: int
-    _random: Random
-    _clock: Callable[[], float]
+    def __init__(
+        self, home: RaftGroup, pool: int, random: Random, *, clock: Callable[[], float]
+    ) -> None:
+        self._home = home
+        self._pool = pool
+        self._random = random
+        self._clock = clock
 
-    def __post_init__(self) -> None:
         self._client_id: int | None = None
         self._tasks = 0
         """The tasks since `_measured_at`."""

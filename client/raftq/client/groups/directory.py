@@ -13,7 +13,6 @@ import asyncio
 import math
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from random import Random
 from typing import Final, cast
@@ -74,22 +73,29 @@ def _least_busy(
     return random.choice([group for group in groups if loads[group] == fewest])
 
 
-@dataclass(eq=False, repr=False)
 class Directory:
     """The groups that one client knows. Its clock is that of the home group's endpoints.
 
     Clients with the same `view_key` share what they learn. Without one, nothing is shared.
     """
 
-    home: RaftGroup
-    _connect: Callable[[Endpoints], CallTransport] | None
-    _random: Random
-    _clock: Callable[[], float]
-    _view_key: str = ""
+    def __init__(
+        self,
+        home: RaftGroup,
+        random: Random,
+        *,
+        connect: Callable[[Endpoints], CallTransport] | None,
+        clock: Callable[[], float],
+        view_key: str = "",
+    ) -> None:
+        self.home = home
+        self._connect = connect
+        self._random = random
+        self._clock = clock
+        self._view_key = view_key
 
-    def __post_init__(self) -> None:
-        self._groups: dict[int, RaftGroup] = {HOME: self.home}
-        self._stay = _Stay(self.home)
+        self._groups: dict[int, RaftGroup] = {HOME: home}
+        self._stay = _Stay(home)
         self._assignment = self.new_assignment(PRODUCERS)
         self._shared: SharedView | None = None
         """The shared view that was last taken over or published."""
@@ -100,8 +106,8 @@ class Directory:
         """Borrowed groups that turned out to belong to another installation."""
         self._read_failed_at = self._probe_requested_at = -math.inf
         """When reading the table last failed, and when `_renew_table` last requested a read."""
-        if self._view_key:
-            self.home.endpoints.on_groups_changed = lambda: self.keep_fresh(all_groups=False)
+        if view_key:
+            home.endpoints.on_groups_changed = lambda: self.keep_fresh(all_groups=False)
 
     @property
     def has_groups(self) -> bool:
@@ -130,7 +136,7 @@ class Directory:
 
     def new_assignment(self, pool: int) -> Assignment:
         """Return an assignment of groups, which the caller closes."""
-        return Assignment(self.home, pool, self._random, self._clock)
+        return Assignment(self.home, pool, self._random, clock=self._clock)
 
     def known(self, number: int) -> RaftGroup | None:
         return self._groups.get(number)

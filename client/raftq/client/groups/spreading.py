@@ -6,7 +6,6 @@ nothing. After an unknown outcome, the tasks stay with their group, so that none
 
 import math
 from collections.abc import Awaitable, Callable, Collection
-from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeVar
 
@@ -37,7 +36,6 @@ def can_always_move() -> bool:
     return True
 
 
-@dataclass(eq=False, repr=False, slots=True)
 class SpreadEnqueue:
     """One enqueue call, which may try several groups.
 
@@ -46,13 +44,16 @@ class SpreadEnqueue:
         skips_outages: Whether it leaves a group that is down. This needs unseen ids.
     """
 
-    queues: Collection[str]
-    skips_outages: bool
-    _skips: int = 0
-    _full_until: float = math.inf
-    """When it stops looking for a group with capacity."""
-    _too_late: tuple[RaftGroup, ...] = ()
-    """The full groups that have asked for a longer wait than that."""
+    __slots__ = ("_full_until", "_skips", "_too_late", "queues", "skips_outages")
+
+    def __init__(self, queues: Collection[str], *, skips_outages: bool) -> None:
+        self.queues = queues
+        self.skips_outages = skips_outages
+        self._skips = 0
+        self._full_until = math.inf
+        """When it stops looking for a group with capacity."""
+        self._too_late: tuple[RaftGroup, ...] = ()
+        """The full groups that have asked for a longer wait than that."""
 
     async def send_to(
         self,

@@ -14,7 +14,6 @@ import os
 import ssl
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 
@@ -57,27 +56,45 @@ class _PossibleMove(NamedTuple):
     cluster_id: str
 
 
-@dataclass(slots=True)
 class ClientCredentials:
-    token: str | None = field(default=None, repr=False)
-    tls: ssl.SSLContext | None = None
-    address_map: Mapping[Address, Address] = field(default_factory=dict[Address, Address])
-    ca_file: "CaFile | None" = None
-    """The source of `tls`, unless that is the system's trust store."""
-    on_admitted: Callable[[str], None] = field(default=lambda _cluster_id: None, repr=False)
-    """Called with the cluster id after the handshake of a connection from `for_connection`."""
-    is_snapshot: bool = False
-    """Whether these are the values for one connection, which do not follow their files."""
-    _reader: "BackgroundReader | None" = field(default=None, init=False, repr=False)
-    _identity: _KnownCluster | None = field(default=None, init=False, repr=False)
-    """The cluster of a client that follows the addresses in its URL file."""
-    _own_map: Mapping[Address, Address] = field(init=False, repr=False)
-    """The entries of `address_map` that are not from the URL file, and override it."""
-    _move: _PossibleMove | None = field(default=None, init=False, repr=False)
+    __slots__ = (
+        "_identity",
+        "_move",
+        "_own_map",
+        "_reader",
+        "address_map",
+        "ca_file",
+        "is_snapshot",
+        "on_admitted",
+        "tls",
+        "token",
+    )
 
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        token: str | None = None,
+        tls: ssl.SSLContext | None = None,
+        address_map: Mapping[Address, Address] | None = None,
+        ca_file: "CaFile | None" = None,
+        *,
+        is_snapshot: bool = False,
+    ) -> None:
+        self.token = token
+        self.tls = tls
+        self.address_map: Mapping[Address, Address] = {} if address_map is None else address_map
+        self.ca_file = ca_file
+        """The source of `tls`, unless that is the system's trust store."""
+        self.on_admitted: Callable[[str], None] = lambda _cluster_id: None
+        """Called with the cluster id after the handshake of a connection from `for_connection`."""
+        self.is_snapshot = is_snapshot
+        """Whether these are the values for one connection, which do not follow their files."""
+        self._reader: BackgroundReader | None = None
+        self._identity: _KnownCluster | None = None
+        """The cluster of a client that follows the addresses in its URL file."""
         self._own_map = self.address_map
-        if not self.is_snapshot and (self.ca_file or isinstance(self.token, FileToken)):
+        """The entries of `address_map` that are not from the URL file, and override it."""
+        self._move: _PossibleMove | None = None
+        if not is_snapshot and (ca_file or isinstance(token, FileToken)):
             from raftq.client.transport.credential_files import BackgroundReader
 
             self._reader = BackgroundReader()

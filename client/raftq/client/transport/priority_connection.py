@@ -6,7 +6,6 @@ large results. The second connection is opened only when such a call finds the m
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from typing import Final
 
 from raftq.client.transport.attempt_timeout import AttemptTimeouts
@@ -21,7 +20,6 @@ _IDLE_SECONDS_MAX: Final = 5.0
 """A NAT gateway may have dropped an idle connection, and a short lease cannot wait to find out."""
 
 
-@dataclass(eq=False, repr=False)
 class PriorityConnection:
     """Opens the second connection on demand, and again after it was lost.
 
@@ -29,11 +27,18 @@ class PriorityConnection:
         connect: Connects to the address of `main`, with a timeout for each step.
     """
 
-    main: Connection
-    connect: Callable[[float], Awaitable[tuple[Connection, HelloReply]]]
-    new_timeouts: Callable[[Connection], AttemptTimeouts]
-    opening: asyncio.Task[None] | None = None
-    _opened: tuple[Connection, AttemptTimeouts] | None = None
+    def __init__(
+        self,
+        main: Connection,
+        *,
+        connect: Callable[[float], Awaitable[tuple[Connection, HelloReply]]],
+        new_timeouts: Callable[[Connection], AttemptTimeouts],
+    ) -> None:
+        self.main = main
+        self.connect = connect
+        self.new_timeouts = new_timeouts
+        self.opening: asyncio.Task[None] | None = None
+        self._opened: tuple[Connection, AttemptTimeouts] | None = None
 
     async def get(self, wait_seconds: float) -> tuple[Connection, AttemptTimeouts] | None:
         """Return the connection, or None if the call must use the main one after all."""

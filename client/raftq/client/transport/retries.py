@@ -12,7 +12,6 @@ import math
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from copy import copy
-from dataclasses import dataclass
 from functools import partial
 from operator import attrgetter
 from random import Random
@@ -151,7 +150,6 @@ def _new_key_source(random: Random, clock: Callable[[], float]) -> IdempotencyKe
     return IdempotencyKeySource(new_idempotency_key(random.getrandbits), clock)
 
 
-@dataclass(eq=False, repr=False)
 class ClusterTransport:
     """Executes calls on a cluster from one event loop, and owns that loop's connections.
 
@@ -162,13 +160,20 @@ class ClusterTransport:
             counting DNS lookups. None means until its deadline.
     """
 
-    _endpoints: Endpoints
-    _name: str
-    _random: Random
-    _credentials: ClientCredentials
-    _connect_seconds: float | None
+    def __init__(
+        self,
+        endpoints: Endpoints,
+        name: str,
+        random: Random,
+        credentials: ClientCredentials,
+        connect_seconds: float | None,
+    ) -> None:
+        self._endpoints = endpoints
+        self._name = name
+        self._random = random
+        self._credentials = credentials
+        self._connect_seconds = connect_seconds
 
-    def __post_init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self.connections: dict[Address, Connection] = {}
         self._attempt_timeouts: dict[Address, AttemptTimeouts] = {}
@@ -472,7 +477,9 @@ class ClusterTransport:
                 identity=self._endpoints.identity,
             )
             new_timeouts = partial(AttemptTimeouts, endpoints=self._endpoints, address=address)
-            self._priority[address] = PriorityConnection(main, connect, new_timeouts)
+            self._priority[address] = PriorityConnection(
+                main, connect=connect, new_timeouts=new_timeouts
+            )
         return self._priority[address]
 
     async def _connected(self, address: Address, deadline: float) -> Connection:

@@ -210,7 +210,6 @@ def _shares(
     return shares
 
 
-@dataclass(eq=False, repr=False)
 class SlotLender:
     """Lends out the slots of attempts that wait for other tasks, for memory or for a group.
 
@@ -218,13 +217,16 @@ class SlotLender:
     other groups, would never run.
     """
 
-    _slots: Slots
-    _leases: HeldLeases[AttemptLease]
-    _on_lent: Callable[[], None]
-    _waiting: dict[int, tuple[Run, Sequence[UUID]]] = field(default_factory=lambda: {})
-    """By token, with the longest wait first."""
-    lent: set[int] = field(default_factory=set[int])
-    _timer: asyncio.TimerHandle | None = None
+    def __init__(
+        self, slots: Slots, leases: HeldLeases[AttemptLease], *, on_lent: Callable[[], None]
+    ) -> None:
+        self._slots = slots
+        self._leases = leases
+        self._on_lent = on_lent
+        self._waiting: dict[int, tuple[Run, Sequence[UUID]]] = {}
+        """By token, with the longest wait first."""
+        self.lent: set[int] = set()
+        self._timer: asyncio.TimerHandle | None = None
 
     def set_awaited(self, token: int, ids: Sequence[UUID]) -> None:
         """Record the tasks that an attempt waits for. An empty sequence means that it has

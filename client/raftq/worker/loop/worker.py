@@ -187,9 +187,9 @@ class Worker:
         self._isolation = Isolation()
         self._keeper = LeaseKeeper.of(client, lease_seconds) if uses_keeper else LeaseKeeper()
         self._leases = HeldLeases[AttemptLease](
-            client, lease_seconds, clock, self._on_lost, self._on_removed
+            client, lease_seconds, clock=clock, on_lost=self._on_lost, on_removed=self._on_removed
         )
-        self._waits = SlotLender(self._slots, self._leases, self._on_slot_free)
+        self._waits = SlotLender(self._slots, self._leases, on_lent=self._on_slot_free)
         # A worker first stops leasing, then drains, and may finally abandon its attempts.
         self._stopping = asyncio.Event()
         self._draining = asyncio.Event()
@@ -213,7 +213,7 @@ class Worker:
         self._deferred_failures: list[FailItem] = []
         """Failures of attempts that cannot be stopped. They are recorded last, at shutdown."""
         self._is_requeueing = False
-        self._settlements = Settlements(client, self._on_settled, leases=self._leases)
+        self._settlements = Settlements(client, on_settled=self._on_settled, leases=self._leases)
         if self._spread is not None:
             self._settlements.on_answered = self._spread.ack_latency.record
         self._feeds = FeedSender(client, self._leases)

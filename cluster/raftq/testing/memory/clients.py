@@ -118,7 +118,7 @@ class MemoryFollower(SubscriptionManager):
     """Subscribes to an in-memory broker as if it were the cluster's only node."""
 
     def __init__(self, broker: MemoryBroker) -> None:
-        super().__init__([("memory", 1)], broker.random, lambda: broker.clock.wall_ms / 1_000)
+        super().__init__([("memory", 1)], broker.random, clock=lambda: broker.clock.wall_ms / 1_000)
         self._broker = broker
 
     async def link(
