@@ -5,7 +5,6 @@ import os
 import threading
 import time
 from collections.abc import Generator, Iterable, Sequence
-from dataclasses import dataclass, field
 from typing import Any, cast
 
 import dramatiq
@@ -186,16 +185,18 @@ def _as_sent(arguments: Sequence[object]) -> Generator[None]:
         message.queue_name = message.consumer.queue
 
 
-@dataclass(eq=False, repr=False)
 class _Consumer(dramatiq.Consumer):
     """Keeps its leases until its last message finishes, because Dramatiq may replace it earlier."""
 
-    queue: str
-    _leaser: Consumer
-    _woken: threading.Event
-    _wait_seconds: float
-    _open: set[int] = field(default_factory=set[int])
-    _is_closed: bool = False
+    def __init__(
+        self, queue: str, leaser: Consumer, woken: threading.Event, wait_seconds: float
+    ) -> None:
+        self.queue = queue
+        self._leaser = leaser
+        self._woken = woken
+        self._wait_seconds = wait_seconds
+        self._open: set[int] = set()
+        self._is_closed = False
 
     def __next__(self) -> MessageProxy | None:
         self._woken.clear()

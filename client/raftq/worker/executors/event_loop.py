@@ -12,7 +12,6 @@ import threading
 import time
 from collections.abc import Callable, Collection, Coroutine
 from concurrent.futures import Future
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
@@ -32,7 +31,7 @@ from raftq.common import started_programs
 from raftq.common.asyncio_tasks import cancel_and_wait
 from raftq.worker.executors.loop_threads import ABANDONED_MAX, DefaultPool, follow_thread_calls
 from raftq.worker.executors.thread_bridge import BatchedBridge, LoopBridge
-from raftq.worker.executors.timed_run import TaskExecutor, TimedRun
+from raftq.worker.executors.timed_run import GRACE_SECONDS, TaskExecutor, TimedRun
 
 _log = logging.getLogger(__name__)
 _CHECK_SECONDS: Final = 1.0
@@ -42,7 +41,6 @@ _LATE_SECONDS: Final = 0.25
 """A loop that takes longer than this to cancel an attempt was blocked."""
 
 
-@dataclass(eq=False, repr=False)
 class LoopExecutor(TaskExecutor):
     """Runs tasks on an event loop in a separate thread. Use it as an async context manager.
 
@@ -52,10 +50,19 @@ class LoopExecutor(TaskExecutor):
         give_up: Called on the worker's loop with a problem that only a new process can fix.
     """
 
-    close: Callable[[], Coroutine[Any, Any, None]] | None = None
-    give_up: Callable[[str], None] = lambda _reason: None
+    def __init__(
+        self,
+        worker_loop: LoopBridge,
+        *,
+        grace_seconds: float = GRACE_SECONDS,
+        is_debugged: bool = False,
+        close: Callable[[], Coroutine[Any, Any, None]] | None = None,
+        give_up: Callable[[str], None] = lambda _reason: None,
+    ) -> None:
+        super().__init__(worker_loop, grace_seconds=grace_seconds, is_debugged=is_debugged)
+        self.close = close
+        self.give_up = give_up
 
-    def __post_init__(self) -> None:
         self._thread = threading.Thread(target=self._work, name="raftq-loop", daemon=True)
         self._is_closing = False
         self._created = Future[asyncio.AbstractEventLoop]()
@@ -67,8 +74,8 @@ class LoopExecutor(TaskExecutor):
         self.loop.set_default_executor(self.threads)
         follow_thread_calls(self.loop)
         self.unfinished: set[_LoopRun] = set()
-        self.to_tasks = BatchedBridge(self.worker_loop.loop, LoopBridge(self.loop))
-        self.to_worker = BatchedBridge(self.loop, self.worker_loop)
+        self.to_tasks = BatchedBridge(worker_loop.loop, LoopBridge(self.loop))
+        self.to_worker = BatchedBridge(self.loop, worker_loop)
         self._is_blocked = False
 
     async def __aenter__(self) -> LoopExecutor:

@@ -16,7 +16,6 @@ import subprocess
 import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from typing import ClassVar, Final
 
@@ -42,7 +41,8 @@ from raftq.common import started_programs
 from raftq.common.interpreter import module_command
 from raftq.common.nameless_files import nameless_file
 from raftq.worker.executors import child_messages
-from raftq.worker.executors.timed_run import TaskExecutor, TimedRun
+from raftq.worker.executors.thread_bridge import LoopBridge
+from raftq.worker.executors.timed_run import GRACE_SECONDS, TaskExecutor, TimedRun
 
 _log = logging.getLogger(__name__)
 _BACKOFF_SECONDS: Final = 1.0
@@ -411,7 +411,6 @@ def _failure(failure: child_messages.RunFailure | None) -> Exception | None:
     return RunFailed(failure.text, failure.delay_ms, failure.is_final)
 
 
-@dataclass(eq=False, repr=False)
 class ProcessExecutor(TaskExecutor):
     """Runs tasks in child processes. Use it as an async context manager.
 
@@ -422,13 +421,24 @@ class ProcessExecutor(TaskExecutor):
         clean_up_by: Returns the `time.monotonic` time at which a stopping worker cuts that short.
     """
 
-    size: int
-    _options: ChildOptions
-    clean_up_seconds: float = _EXIT_SECONDS
-    clean_up_by: Callable[[], float] = lambda: math.inf
+    def __init__(
+        self,
+        worker_loop: LoopBridge,
+        size: int,
+        options: ChildOptions,
+        clean_up_seconds: float = _EXIT_SECONDS,
+        *,
+        grace_seconds: float = GRACE_SECONDS,
+        is_debugged: bool = False,
+        clean_up_by: Callable[[], float] = lambda: math.inf,
+    ) -> None:
+        super().__init__(worker_loop, grace_seconds=grace_seconds, is_debugged=is_debugged)
+        self.size = size
+        self._options = options
+        self.clean_up_seconds = clean_up_seconds
+        self.clean_up_by = clean_up_by
 
-    def __post_init__(self) -> None:
-        self._slots = asyncio.Semaphore(self.size)
+        self._slots = asyncio.Semaphore(size)
         self._waiting = 0
         """The number of children that wait for other tasks, and may lend their slots meanwhile."""
         self._owed = 0

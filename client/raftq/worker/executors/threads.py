@@ -9,7 +9,6 @@ import signal
 import threading
 import time
 from contextlib import suppress
-from dataclasses import dataclass
 from queue import SimpleQueue
 from typing import Final, Literal
 
@@ -23,14 +22,14 @@ from raftq.app.tasks.task import Invocation
 from raftq.client.green_threads import green_threads_problem
 from raftq.client.interrupts import clear_in_thread, thread_traceback
 from raftq.common import started_programs
-from raftq.worker.executors.timed_run import TaskExecutor, TimedRun
+from raftq.worker.executors.thread_bridge import LoopBridge
+from raftq.worker.executors.timed_run import GRACE_SECONDS, TaskExecutor, TimedRun
 
 _log = logging.getLogger(__name__)
 _REQUEUE_DELAY_SECONDS: Final = 2.0
 """The requeue delay of a task for which no thread can be started."""
 
 
-@dataclass(eq=False, repr=False)
 class ThreadExecutor(TaskExecutor):
     """Runs tasks in a pool of threads that start on demand.
 
@@ -39,9 +38,17 @@ class ThreadExecutor(TaskExecutor):
         grace_seconds: How long interrupted code may take to finish.
     """
 
-    size: int
+    def __init__(
+        self,
+        worker_loop: LoopBridge,
+        size: int,
+        *,
+        grace_seconds: float = GRACE_SECONDS,
+        is_debugged: bool = False,
+    ) -> None:
+        super().__init__(worker_loop, grace_seconds=grace_seconds, is_debugged=is_debugged)
+        self.size = size
 
-    def __post_init__(self) -> None:
         self._runs: SimpleQueue[_ThreadRun | None] = SimpleQueue()
         self._unfinished: set[_ThreadRun] = set()
         """There are at least as many unfinished attempts as busy threads."""

@@ -13,7 +13,6 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Protocol
 from uuid import UUID
@@ -52,14 +51,20 @@ _LEND_SECONDS: Final = 0.1
 """How long an attempt waits before it lends its slot. Most waits for finished tasks are shorter."""
 
 
-@dataclass(eq=False, repr=False)
 class TaskExecutor:
     """The base of executors. `grace_seconds` is how long interrupted code may take to finish."""
 
-    worker_loop: LoopBridge
-    grace_seconds: float = field(default=GRACE_SECONDS, kw_only=True)
-    is_debugged: bool = field(default=False, kw_only=True)
-    """Whether a debugger may pause the code, so that no time limit applies."""
+    def __init__(
+        self,
+        worker_loop: LoopBridge,
+        *,
+        grace_seconds: float = GRACE_SECONDS,
+        is_debugged: bool = False,
+    ) -> None:
+        self.worker_loop = worker_loop
+        self.grace_seconds = grace_seconds
+        self.is_debugged = is_debugged
+        """Whether a debugger may pause the code, so that no time limit applies."""
 
     def lend(self, is_waiting: bool) -> None:
         """Add capacity while an attempt waits for other tasks. An unlimited executor needs none."""

@@ -73,14 +73,16 @@ class AppWorker:
         self._plan = plan
         worker_loop = LoopBridge(asyncio.get_running_loop())
         is_debugged = settings.is_debugged
-        self._loops = LoopExecutor(worker_loop, app.aclose, self._give_up, is_debugged=is_debugged)
+        self._loops = LoopExecutor(
+            worker_loop, close=app.aclose, give_up=self._give_up, is_debugged=is_debugged
+        )
         self._threads = ThreadExecutor(worker_loop, settings.threads_max, is_debugged=is_debugged)
         self._processes = ProcessExecutor(
             worker_loop,
             settings.children_max,
             settings,
             settings.drain_seconds,
-            lambda: self.worker._clean_up_by,
+            clean_up_by=lambda: self.worker._clean_up_by,
         )
         self._first_seen_at: dict[bytes, float] = {}
         """When this worker first failed to decode each unreadable task."""

@@ -4,7 +4,6 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Final
 
 from raftq.client.async_client import AsyncClient
@@ -20,18 +19,25 @@ _UNREACHABLE_SECONDS: Final = 60.0
 """A cron job must not wait for ever, because its successors would accumulate."""
 
 
-@dataclass(eq=False, repr=False)
 class Burst:
-    """Calls `_on_idle` once the worker's queues have no work.
+    """Calls `on_idle` once the worker's queues have no work.
 
     If they cannot be read, it stops the worker instead.
     """
 
-    _client: AsyncClient
-    _app_worker: AppWorker
-    _registration: Registration
-    _on_idle: Callable[[], object]
-    has_failed: bool = False
+    def __init__(
+        self,
+        client: AsyncClient,
+        app_worker: AppWorker,
+        registration: Registration,
+        *,
+        on_idle: Callable[[], object],
+    ) -> None:
+        self._client = client
+        self._app_worker = app_worker
+        self._registration = registration
+        self._on_idle = on_idle
+        self.has_failed = False
 
     async def run(self) -> None:
         try:

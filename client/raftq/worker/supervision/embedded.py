@@ -100,7 +100,7 @@ class EmbeddedRuntime:
             worker = app_worker.worker
             self._running.set_result((asyncio.get_running_loop(), worker))
             registration = Registration(self._app, self._settings, self._plan, client, worker)
-            burst = Burst(client, app_worker, registration, worker._drain)
+            burst = Burst(client, app_worker, registration, on_idle=worker._drain)
             background = [asyncio.create_task(self._report_start(registration))]
 
             async def on_started() -> None:

@@ -11,7 +11,6 @@ import socket
 import sys
 import threading
 from contextlib import suppress
-from dataclasses import dataclass
 from types import FrameType
 from typing import Final, NoReturn
 
@@ -42,19 +41,28 @@ _log = logging.getLogger("raftq.worker.supervision.process")  # `__name__` is "_
 _ALIVE_SECONDS: Final = 1.0
 
 
-@dataclass(eq=False, repr=False)
 class WorkerRuntime:
     """Runs an App's tasks, and handles signals and the messages on the `parent` socket."""
 
-    _app: App
-    _settings: WorkerSettings
-    _plan: QueuePlan
-    _parent: socket.socket
-    _logs: LogRouting
-    _is_registered: bool
-    _has_pending_limits: bool = False
-    _signals: int = 0
-    has_stuck_attempts: bool = False
+    def __init__(
+        self,
+        app: App,
+        settings: WorkerSettings,
+        plan: QueuePlan,
+        parent: socket.socket,
+        logs: LogRouting,
+        is_registered: bool,
+        has_pending_limits: bool = False,
+    ) -> None:
+        self._app = app
+        self._settings = settings
+        self._plan = plan
+        self._parent = parent
+        self._logs = logs
+        self._is_registered = is_registered
+        self._has_pending_limits = has_pending_limits
+        self._signals = 0
+        self.has_stuck_attempts = False
 
     async def run(self) -> int:
         """Run until the worker stops, and return the exit status."""
@@ -81,7 +89,7 @@ class WorkerRuntime:
                 is_registered=self._is_registered,
                 has_pending_limits=self._has_pending_limits,
             )
-            burst = Burst(client, app_worker, registration, lambda: writer.write(link.IDLE))
+            burst = Burst(client, app_worker, registration, on_idle=lambda: writer.write(link.IDLE))
             background = [
                 asyncio.create_task(self._listen(reader, worker, recycling)),
                 asyncio.create_task(_send_heartbeats(writer, recycling)),

@@ -3,7 +3,6 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection
-from dataclasses import dataclass
 from typing import Final
 
 from raftq.app.application.app import App
@@ -30,7 +29,6 @@ _PROBE_SECONDS: Final = 5.0
 _POLL_SECONDS: Final = 0.1
 
 
-@dataclass(eq=False, repr=False)
 class Registration:
     """Registers the App of one worker. The caller must `close` it.
 
@@ -40,16 +38,27 @@ class Registration:
         has_pending_limits: Whether it was waiting for an upgrade to declare the limits.
     """
 
-    _app: App
-    _settings: WorkerSettings
-    _plan: QueuePlan
-    _client: AsyncClient
-    _worker: Worker
-    notify: Callable[[bytes], object] = lambda _message: None
-    is_registered: bool = False
-    has_pending_limits: bool = False
+    def __init__(
+        self,
+        app: App,
+        settings: WorkerSettings,
+        plan: QueuePlan,
+        client: AsyncClient,
+        worker: Worker,
+        *,
+        notify: Callable[[bytes], object] = lambda _message: None,
+        is_registered: bool = False,
+        has_pending_limits: bool = False,
+    ) -> None:
+        self._app = app
+        self._settings = settings
+        self._plan = plan
+        self._client = client
+        self._worker = worker
+        self.notify = notify
+        self.is_registered = is_registered
+        self.has_pending_limits = has_pending_limits
 
-    def __post_init__(self) -> None:
         self.rejection: RequestError | None = None
         """The error with which the cluster rejected the App's declarations."""
         self.is_ready = False

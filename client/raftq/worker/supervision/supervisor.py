@@ -80,11 +80,11 @@ class Supervisor:
         return WorkerProcess(
             number,
             self._settings,
-            on_loaded,
-            self._on_retired,
-            _on_gave_up=self._report_health,
-            _on_idle=self._stop_with,
-            _on_crashed=self._crashes.add,
+            on_loaded=on_loaded,
+            on_retired=self._on_retired,
+            on_gave_up=self._report_health,
+            on_idle=self._stop_with,
+            on_crashed=self._crashes.add,
         )
 
     def _call_later(self, seconds: float, function: Callable[[], None]) -> None:

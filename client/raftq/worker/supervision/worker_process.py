@@ -9,7 +9,6 @@ import subprocess
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import BinaryIO, Final
 
 import msgspec
@@ -28,39 +27,49 @@ _KILL_ROUNDS_MAX: Final = 10
 _KILL_ROUND_SECONDS: Final = 0.01
 
 
-@dataclass(eq=False, repr=False)
 class WorkerProcess:
     """One of the supervisor's numbered processes. The same object is reused for restarts.
 
-    `_on_loaded` is called when the process has imported the App, and `_on_retired` when it has
-    reached a limit and stopped leasing. `_on_gave_up` and `_on_idle` are called for the messages
-    `link.GAVE_UP` and `link.IDLE`. `_on_crashed` gets the leases that it left, and how it ended.
+    `on_loaded` is called when the process has imported the App, and `on_retired` when it has
+    reached a limit and stopped leasing. `on_gave_up` and `on_idle` are called for the messages
+    `link.GAVE_UP` and `link.IDLE`. `on_crashed` gets the leases that it left, and how it ended.
     """
 
-    number: int
-    _settings: WorkerSettings
-    _on_loaded: Callable[[], None]
-    _on_retired: Callable[[WorkerProcess], None] = lambda _: None
-    _on_gave_up: Callable[[], None] = lambda: None
-    _on_idle: Callable[[], None] = lambda: None
-    _on_crashed: Callable[[LeftLeases, str], None] = lambda _left, _reason: None
-    _process: subprocess.Popen[bytes] | None = None
-    _socket: socket.socket | None = None
-    _leases: BinaryIO | None = None
-    _kill_reason: str | None = None
-    """Why the supervisor has killed the process, if it has."""
-    started_at: float = 0.0
-    heartbeat_at: float | None = None
-    """When the process last sent a message, or None if it has not yet."""
-    is_ready: bool = False
-    has_given_up: bool = False
-    was_asked_to_stop: bool = False
-    follows_retirement: bool = False
-    """Whether it was started in place of a retired process, and has not been ready yet."""
-    is_registered: bool = False
-    """Whether it, or a retired process that it follows, has stored the App's declarations."""
-    has_pending_limits: bool = False
-    """Whether those of its limits wait for an upgrade of the cluster."""
+    def __init__(
+        self,
+        number: int,
+        settings: WorkerSettings,
+        *,
+        on_loaded: Callable[[], None],
+        on_retired: Callable[[WorkerProcess], None] = lambda _: None,
+        on_gave_up: Callable[[], None] = lambda: None,
+        on_idle: Callable[[], None] = lambda: None,
+        on_crashed: Callable[[LeftLeases, str], None] = lambda _left, _reason: None,
+    ) -> None:
+        self.number = number
+        self._settings = settings
+        self._on_loaded = on_loaded
+        self._on_retired = on_retired
+        self._on_gave_up = on_gave_up
+        self._on_idle = on_idle
+        self._on_crashed = on_crashed
+        self._process: subprocess.Popen[bytes] | None = None
+        self._socket: socket.socket | None = None
+        self._leases: BinaryIO | None = None
+        self._kill_reason: str | None = None
+        """Why the supervisor has killed the process, if it has."""
+        self.started_at = 0.0
+        self.heartbeat_at: float | None = None
+        """When the process last sent a message, or None if it has not yet."""
+        self.is_ready = False
+        self.has_given_up = False
+        self.was_asked_to_stop = False
+        self.follows_retirement = False
+        """Whether it was started in place of a retired process, and has not been ready yet."""
+        self.is_registered = False
+        """Whether it, or a retired process that it follows, has stored the App's declarations."""
+        self.has_pending_limits = False
+        """Whether those of its limits wait for an upgrade of the cluster."""
 
     @property
     def is_running(self) -> bool:

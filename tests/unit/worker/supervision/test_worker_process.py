@@ -23,7 +23,7 @@ def test_a_process_that_cannot_be_started_leaves_nothing_open(
         raise BlockingIOError("no more processes")
 
     monkeypatch.setattr(subprocess, "Popen", fail_to_start)
-    process = WorkerProcess(1, WorkerSettings(target="module:app"), lambda: None)
+    process = WorkerProcess(1, WorkerSettings(target="module:app"), on_loaded=lambda: None)
     with warnings.catch_warnings(record=True) as left_open:
         with pytest.raises(OSError, match="no more"):
             process.start(SLEEPER)
@@ -33,7 +33,7 @@ def test_a_process_that_cannot_be_started_leaves_nothing_open(
 
 @asynchronous
 async def test_a_process_that_reads_no_commands_does_not_block_the_supervisor():
-    process = WorkerProcess(1, WorkerSettings(target="module:app"), lambda: None)
+    process = WorkerProcess(1, WorkerSettings(target="module:app"), on_loaded=lambda: None)
     process.start(SLEEPER)
     for _ in range(20_000):  # The socket buffers fewer commands.
         process.request_stop(link.DRAIN)
