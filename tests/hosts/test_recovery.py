@@ -33,7 +33,7 @@ assert release.enqueue().result(timeout="2m") == 2
 """
 PRINT_MEMORY_LIMIT = (
     "import time; from raftq.node.resource_watch import NodeMemory; "
-    "print(min(limit for _, limit in NodeMemory(time.monotonic).used_and_allowed()))"
+    "print(min(limit for _, limit in NodeMemory(clock=time.monotonic).used_and_allowed()))"
 )
 # A node that is short of space rejects new tasks, but these writes use up its journal's padding.
 WRITE_UNTIL_IT_FAILS = """

@@ -101,11 +101,18 @@ class Node:
         if not len(self.log):
             self.log.add(NO_OP, 1, TERM)
         self.state = ReplicatedState(
-            NoIdentity(), lambda index: self.log.command_at(index), journal.open_segments
+            NoIdentity(),
+            command_at=lambda index: self.log.command_at(index),
+            open_log=journal.open_segments,
         )
         self.child = Child(snapshots)
         self.snapshotter = Snapshotter(
-            snapshots, members, self.state, self.child, lambda: 0.0, lambda index: True
+            snapshots,
+            members,
+            self.state,
+            self.child,
+            clock=lambda: 0.0,
+            followers_passed=lambda index: True,
         )
         self.applied = 1
         if snapshots.read_meta() is not None:

@@ -163,8 +163,8 @@ class Outcomes:
         self.responses, self.events = [], []
         self.settlements = Settlements(
             client,
-            lambda _, response: self.responses.append(response.state),
-            lambda _, event, __, **___: self.events.append(event),
+            on_settled=lambda _, response: self.responses.append(response.state),
+            on_error=lambda _, event, __, **___: self.events.append(event),
         )
         for token in tokens:
             self.settlements.add(AckItem(token, bytes(result_bytes)))

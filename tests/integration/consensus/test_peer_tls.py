@@ -92,7 +92,7 @@ class Side:
             ("127.0.0.1", self.port),
             Random(1),
             self.network,
-            None if files is None else proven_node,
+            proven_node=None if files is None else proven_node,
         )
         self.links.set_peers(addresses)
 

@@ -269,7 +269,7 @@ def test_an_urgent_ack_does_not_queue_behind_delayed_ones_in_the_worker(play, de
     async def program(busy):
         leases = [await busy.lease() for _ in range(delayed_count)]
         urgent = await busy.lease(order_key="k")
-        settlements = Settlements(busy.client, lambda *_: None)
+        settlements = Settlements(busy.client, on_settled=lambda *_: None)
         for lease in leases:
             settlements.add(AckItem(lease.token), may_wait=True)
             await asyncio.sleep(0.01)

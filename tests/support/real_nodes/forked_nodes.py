@@ -11,8 +11,8 @@ from raftq.node import process
 process.ElectionTimes = lambda timeout, heartbeat: ElectionTimes(max(timeout, 3.0), heartbeat)
 create = Elector.__init__
 
-def create_without_leader(elector, *arguments):
-    create(elector, *arguments)
+def create_without_leader(elector, *arguments, **callbacks):
+    create(elector, *arguments, **callbacks)
     if elector._raft.term == 0 or lacks_quorum:
         elector.on_leader_connection_lost()
 
