@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from uuid import UUID
 
-from raftq.app.errors import TaskFailed
+from raftq.app.errors.exceptions import TaskFailed
 from raftq.app.errors.remote_error import RemoteError, local_exception
 from raftq.client.arguments.ids import task_uuid
 from raftq.protocol.fields import TaskState

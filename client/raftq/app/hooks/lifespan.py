@@ -15,7 +15,7 @@ from contextlib import (
 from contextvars import copy_context
 from functools import partial
 
-from raftq.app.hooks import Hook
+from raftq.app.hooks.hook import Hook
 
 _log = logging.getLogger(__name__)
 
