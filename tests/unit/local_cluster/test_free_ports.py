@@ -9,7 +9,7 @@ from raftq.local_cluster import is_free
 
 
 def test_a_port_is_given_out_once_even_before_its_node_listens(monkeypatch):
-    monkeypatch.setattr("raftq.local_cluster.SystemRandom", lambda: Random(1))
+    monkeypatch.setattr("raftq.local_cluster.ports.SystemRandom", lambda: Random(1))
     ports = free_ports(3) + free_ports(3)
     assert len(set(ports)) == 6 and not any(map(is_free, ports))
     for port in ports:
