@@ -7,23 +7,6 @@ The URL scheme is registered at startup. Import this package only if Python skip
 as it does in a frozen program.
 """
 
-from contextlib import suppress
+from raftq.celery import registration
 
-from kombu.transport import TRANSPORT_ALIASES
-
-TRANSPORT_ALIASES.setdefault("raftq", "raftq.celery.transport:Transport")
-with suppress(ImportError):  # kombu can be installed without Celery.
-    from celery.app.backends import BACKEND_ALIASES
-
-    from raftq.celery import celery_internals, continuations
-
-    celery_internals.patch_url_masking()
-    continuations.observe_tasks()
-    BACKEND_ALIASES.setdefault("raftq", "raftq.celery.backend:Backend")
-
-
-def _modules_to_freeze() -> object:  # pyright: ignore[reportUnusedFunction]
-    """Never called. Tools such as PyInstaller follow import statements, but not the aliases."""
-    from raftq.celery import backend, transport
-
-    return backend, transport
+registration.register()
