@@ -1,23 +1,6 @@
-"""The faults by name."""
+"""The faults that a chaos round injects into real nodes, with one module for each kind."""
 
-from typing import Final
-
-from raftq.selftest.chaos.faults import (
-    backups,
-    clocks,
-    connections,
-    disks,
-    members,
-    mixed,
-    networks,
-    processes,
-)
+from raftq.selftest.chaos.faults.catalog import FAULTS, SHORT
 from raftq.selftest.chaos.faults.fault import Fault, Need
 
 __all__ = ["FAULTS", "SHORT", "Fault", "Need"]
-
-_GROUPS: Final = (processes, networks, connections, disks, members, clocks, backups, mixed)
-FAULTS: Final[dict[str, Fault]] = {fault.name: fault for group in _GROUPS for fault in group.FAULTS}
-
-SHORT: Final = ("kill-leader", "partition-leader", "power-cut-all", "freeze-workers")
-"""One fault of each kind, for `--short`."""

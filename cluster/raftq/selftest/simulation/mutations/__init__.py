@@ -4,38 +4,7 @@ A mutation patches production code from the outside for one run. A surviving mut
 check that cannot fail, a missing scenario or an unnecessary safeguard.
 """
 
-from collections.abc import Generator
-from contextlib import contextmanager
-from importlib import import_module
-from pkgutil import iter_modules
-from typing import Final
-
-from raftq.selftest.patching import WatchedPatches, patched
-from raftq.selftest.simulation.mutations.mutation import MUTATIONS, Mutation
+from raftq.selftest.simulation.mutations.catalog import MUTATIONS, UNSEEN, mutated
+from raftq.selftest.simulation.mutations.mutation import Mutation
 
 __all__ = ["MUTATIONS", "UNSEEN", "Mutation", "mutated"]
-
-# Importing a module registers its mutations.
-for _module in iter_modules(__path__):
-    import_module(f"{__name__}.{_module.name}")
-
-
-@contextmanager
-def mutated(name: str | None) -> Generator[WatchedPatches]:
-    """Apply a mutation during the block. None applies no mutation."""
-    watched = WatchedPatches([] if name is None else MUTATIONS[name].patches())
-    with patched(watched.patches):
-        yield watched
-
-
-UNSEEN: Final[dict[str, str]] = {
-    "waiters-promises": "a lease that finds nothing costs a log entry and changes nothing",
-    "give-back": "a lease whose caller has gone expires anyway; requeueing it is only faster",
-    "boot-silence": "votes are durable and reads ask a quorum, so a node that votes at once after "
-    "its start disturbs, at worst",
-    "pickle": "nothing is unpickled; hostile bytes are tried at the peer port's own tests",
-    "forwarding-ids": "PySyncObj's forwarding of commands is not used",
-    "32-bit-journal": "PySyncObj's journal is not used",
-    "code-versions": "PySyncObj's code versions are not used",
-}
-"""Safeguards that have no mutation, with the reason."""
