@@ -55,7 +55,8 @@ from raftq.django.interface import (
     task_finished,
     task_started,
 )
-from raftq.django.json_values import JsonValueSerializer, plain_json, with_secret_parameters
+from raftq.django.json_values import JsonValueSerializer, plain_json
+from raftq.django.secret_parameters import with_secret_parameters
 from raftq.django.transactions import CHECK_QUEUE_PREFIX, DjangoHook
 from raftq.protocol.errors import InvalidRequest, QueueFull, RequestError
 from raftq.protocol.fields import FINISHED_STATES
