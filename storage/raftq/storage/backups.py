@@ -13,9 +13,10 @@ import msgspec
 
 from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.versions import BACKUP_FORMAT_VERSION, BACKUP_FORMATS_READABLE
+from raftq.storage.chunk_index import ChunkIndex, LoadedChain
 from raftq.storage.files import Files, write_large
 from raftq.storage.record import BACKUP_HEADER
-from raftq.storage.record_chain import ChainFormat, Chunk, ChunkIndex, LoadedChain
+from raftq.storage.record_chain import ChainFormat, Chunk
 
 
 class BackupMeta(msgspec.Struct, frozen=True):

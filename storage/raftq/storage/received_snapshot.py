@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from raftq.protocol import limits
 from raftq.protocol.errors import CorruptRecord
+from raftq.storage.chunk_index import ChunkPositions
 from raftq.storage.files import (
     SYNC_INTERVAL_BYTES,
     Files,
@@ -24,7 +25,7 @@ from raftq.storage.files import (
     check_journal_reserve,
 )
 from raftq.storage.record import crc32c
-from raftq.storage.record_chain import ChainFormat, ChunkPositions, IncomingChain
+from raftq.storage.record_chain import ChainFormat, IncomingChain
 from raftq.storage.sync_job import sync_failed
 
 _SUFFIX: Final = ".1.tmp"

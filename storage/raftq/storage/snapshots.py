@@ -12,10 +12,11 @@ import msgspec
 
 from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.versions import SNAPSHOT_FORMAT_VERSION, SNAPSHOT_FORMATS_READABLE
+from raftq.storage.chunk_index import ChunkIndex, ChunkPositions, LoadedChain
 from raftq.storage.files import Files, ReadableFile, write_large
 from raftq.storage.received_snapshot import ReceivedSnapshot
 from raftq.storage.record import FILE_HEADER, corrupt
-from raftq.storage.record_chain import ChainFormat, Chunk, ChunkIndex, ChunkPositions, LoadedChain
+from raftq.storage.record_chain import ChainFormat, Chunk
 from raftq.storage.sync_job import sync_failed
 
 SNAPSHOT_NAME: Final = "current.snapshot"

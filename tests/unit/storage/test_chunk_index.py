@@ -7,7 +7,8 @@ import pytest
 
 from raftq.protocol.errors import CorruptRecord, StorageError
 from raftq.selftest.memory_files import MemoryFiles
-from raftq.storage.record_chain import Chunk, ChunkIndex, KeyedChunk
+from raftq.storage.chunk_index import ChunkIndex
+from raftq.storage.record_chain import Chunk, KeyedChunk
 from raftq.storage.snapshots import SnapshotMeta, SnapshotStore
 
 DIRECTORY = Path("/data/snapshots")
