@@ -139,7 +139,9 @@ class App(Declarations):
         """The names of the spread queues."""
         placement: Placement = HOME_ONLY
         if self.spread:
-            placement = Spreading(self.spread, lambda: self._access, self.new_async_client)
+            placement = Spreading(
+                self.spread, access=lambda: self._access, new_client=self.new_async_client
+            )
         super().__init__(serializer or MsgpackSerializer(), placement)
         self.strict_values = strict_values
         self._codecs = live_codecs = Codecs(listed("codecs", codecs))

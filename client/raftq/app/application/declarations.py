@@ -3,7 +3,6 @@
 import inspect
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any, Final, ParamSpec, TypeVar, Unpack, overload
 from weakref import WeakValueDictionary, ref
 
@@ -389,12 +388,18 @@ class Declarations:
         self._registry.add(task)
 
 
-@dataclass(eq=False, repr=False)
 class TaskDecorator:
-    _declarations: Declarations
-    _options: DeclarationOptions
-    _version: int = 0
-    _patches: PatchStages | None = None
+    def __init__(
+        self,
+        declarations: Declarations,
+        options: DeclarationOptions,
+        version: int = 0,
+        patches: PatchStages = NO_PATCHES,
+    ) -> None:
+        self._declarations = declarations
+        self._options = options
+        self._version = version
+        self._patches = patches
 
     @overload
     def __call__(  # type: ignore[overload-overlap]
@@ -404,15 +409,17 @@ class TaskDecorator:
     def __call__(self, function: Callable[P, R], /) -> SyncTask[P, R]: ...
     def __call__(self, function: Callable[..., Any], /) -> Task[..., Any]:
         task = self._declarations._declare(function, self._options)
-        task.version, task._patches = self._version, self._patches or NO_PATCHES
+        task.version, task._patches = self._version, self._patches
         return task
 
 
-@dataclass(eq=False, repr=False)
 class BatchDecorator:
-    _declarations: Declarations
-    _options: DeclarationOptions
-    _batching: Batching
+    def __init__(
+        self, declarations: Declarations, options: DeclarationOptions, batching: Batching
+    ) -> None:
+        self._declarations = declarations
+        self._options = options
+        self._batching = batching
 
     @overload
     def __call__(

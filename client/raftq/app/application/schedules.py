@@ -11,7 +11,6 @@ name of a schedule is taken for another queue, it is stored as a stand-in named 
 import asyncio
 import logging
 from collections.abc import Container, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from hashlib import blake2b
 from typing import Any, Final, ParamSpec, Protocol, TypeVar
@@ -50,19 +49,25 @@ _RECHECK_SECONDS: Final = 0.5
 therefore checks its new schedules again after this time."""
 
 
-@dataclass(eq=False)
 class DeclaredSchedule:
-    name: str
-    _source: Enqueueable[..., Any]
-    _timing: Schedule
-    _call: CallArguments
-    is_named: bool = False
-    """Whether the name is explicit, so that it identifies the schedule on any queue."""
-
-    def __post_init__(self) -> None:
-        checked_name("the name of a schedule", self.name)
-        self._source._policy.check_route("schedule", sorted(self._source._overrides))
-        self.task = self._source._task
+    def __init__(
+        self,
+        name: str,
+        source: Enqueueable[..., Any],
+        timing: Schedule,
+        call: CallArguments,
+        *,
+        is_named: bool = False,
+    ) -> None:
+        checked_name("the name of a schedule", name)
+        source._policy.check_route("schedule", sorted(source._overrides))
+        self.name = name
+        self.task = source._task
+        self.is_named = is_named
+        """Whether the name is explicit, so that it identifies the schedule on any queue."""
+        self._source = source
+        self._timing = timing
+        self._call = call
 
     def __repr__(self) -> str:
         return f"<schedule {self.name!r} of {self.task!r}>"
@@ -85,16 +90,25 @@ class _ScheduleOwner(TaskOwner, Protocol):
     def _add_schedule(self, declared: DeclaredSchedule) -> None: ...
 
 
-@dataclass(frozen=True, eq=False, repr=False)
 class ScheduleDecorator:
     """What `App.schedule` returns. Decorate a task with it, or call `save` at run time."""
 
-    _app: _ScheduleOwner
-    _name: str | None
-    _timing: Schedule
-    _args: Sequence[object]
-    _kwargs: Mapping[str, object]
-    _paused: bool | None
+    # The parameters were released with their underscores.
+    def __init__(
+        self,
+        _app: _ScheduleOwner,
+        _name: str | None,
+        _timing: Schedule,
+        _args: Sequence[object],
+        _kwargs: Mapping[str, object],
+        _paused: bool | None,
+    ) -> None:
+        self._app: Final = _app
+        self._name: Final = _name
+        self._timing: Final = _timing
+        self._args: Final = _args
+        self._kwargs: Final = _kwargs
+        self._paused: Final = _paused
 
     def __call__(self, task: T, /) -> T:
         task = without_staticmethod(task)
@@ -104,7 +118,7 @@ class ScheduleDecorator:
         name, call = self._name or task.name, CallArguments(self._args, dict(self._kwargs))
         try:
             task._arguments.named(call)
-            declared = DeclaredSchedule(name, task, self._timing, call, bool(self._name))
+            declared = DeclaredSchedule(name, task, self._timing, call, is_named=bool(self._name))
         except InvalidRequest as error:
             raise InvalidTask(f"the schedule of task {task.name!r}: {error}") from None
         self._app._add_schedule(declared)

@@ -154,16 +154,19 @@ class AsyncBatchTask(BatchTask[T, R]):
         return cast("Coroutine[Any, Any, Sequence[R | Exception]]", self._of_list(items))
 
 
-@dataclass(eq=False, repr=False)
 class BatchCall:
-    """One call of a batch function. `_invocations` are the decoded `_items`."""
+    """One call of a batch function. `invocations` are the decoded `items`."""
 
-    _task: BatchTask[Any, Any]
-    _items: Sequence[LeasedItem]
-    _invocations: Sequence[Invocation]
-
-    def __post_init__(self) -> None:
-        self.secrets = SecretMask.union(invocation.secrets for invocation in self._invocations)
+    def __init__(
+        self,
+        task: BatchTask[Any, Any],
+        items: Sequence[LeasedItem],
+        invocations: Sequence[Invocation],
+    ) -> None:
+        self._task = task
+        self._items = items
+        self._invocations = invocations
+        self.secrets = SecretMask.union(invocation.secrets for invocation in invocations)
         self.errors: dict[int, BaseException] = {}
         """The exceptions of single items by position, once the call has run in this process."""
 

@@ -9,7 +9,6 @@ A *spread* task may go to any group, which its id names. All others go to the ho
 
 from collections.abc import Callable, Collection, Coroutine, Generator, Iterable, Mapping, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar, cast
 from uuid import UUID
@@ -129,15 +128,21 @@ class Placement:
 HOME_ONLY: Final = Placement()
 
 
-@dataclass(eq=False, repr=False)
 class Spreading(Placement):
     """The placement of an App with spread queues."""
 
-    queues: frozenset[str]
-    _access: Callable[[], Connections]
-    _new_client: Callable[[], AsyncClient]
-    _directory: Directory | None = None
-    """That of the client that was used last."""
+    def __init__(
+        self,
+        queues: frozenset[str],
+        *,
+        access: Callable[[], Connections],
+        new_client: Callable[[], AsyncClient],
+    ) -> None:
+        self.queues = queues
+        self._access = access
+        self._new_client = new_client
+        self._directory: Directory | None = None
+        """That of the client that was used last."""
 
     # ------------------------------------------------------------ drafting
 
