@@ -1,7 +1,7 @@
 """docs/reference/task-states.md matches the table of state transitions."""
 
 import pytest
-from tests.tidy.lifecycle import PAGE, generated, renewed
+from tests.generators.lifecycle import PAGE, generated, renewed
 
 from raftq.core.tasks.task import DONE, TRANSITIONS, Blocked
 from raftq.protocol.fields import TaskState
@@ -9,7 +9,7 @@ from raftq.protocol.fields import TaskState
 
 def test_the_table_is_up_to_date() -> None:
     page = PAGE.read_text()
-    assert page == renewed(page), "stale: run `python -m tests.tidy.lifecycle`"
+    assert page == renewed(page), "stale: run `python -m tests.generators.lifecycle`"
 
 
 def test_every_state_and_blocking_reason_is_explained() -> None:

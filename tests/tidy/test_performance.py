@@ -8,12 +8,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from tests.peers.record import CURRENT, Record
-from tests.peers.tables import FAILOVER, MISSING
-from tests.support.benchmarks.bench_program import bench_inside
-from tests.support.benchmarks.bench_records import record as any_record
-from tests.tidy import performance
-from tests.tidy.performance import (
+from tests.generators import performance
+from tests.generators.performance import (
     MARKED_PLACE,
     PAGE,
     PAGES,
@@ -26,6 +22,10 @@ from tests.tidy.performance import (
     tables,
     with_tables,
 )
+from tests.peers.record import CURRENT, Record
+from tests.peers.tables import FAILOVER, MISSING
+from tests.support.benchmarks.bench_program import bench_inside
+from tests.support.benchmarks.bench_records import record as any_record
 
 from raftq.selftest.bench.results import BenchRecord
 
@@ -45,7 +45,7 @@ def test_the_pages_have_every_table_once_and_up_to_date() -> None:
     written = "".join(path.read_text() for path in PAGES)
     contents = tables(saved_records(), saved_peers())
     assert sorted(MARKED_PLACE.findall(written)) == sorted(contents)
-    assert written == with_tables(written, contents), "run `python -m tests.tidy.performance`"
+    assert written == with_tables(written, contents), "run `python -m tests.generators.performance`"
 
 
 def test_every_table_is_measured_and_names_its_machine() -> None:

@@ -5,8 +5,9 @@ import subprocess
 import sys
 
 import pytest
+from tests.generators.public_api import FIXTURES, PUBLIC_MODULES, ROOT
 from tests.support.compatibility.released import RELEASES
-from tests.tidy.public_api import FIXTURES, PUBLIC_MODULES, ROOT, breaking_changes
+from tests.tidy.api_changes import breaking_changes
 
 import raftq
 
@@ -25,7 +26,7 @@ COMPATIBLE = {
 @pytest.mark.parametrize("release", sorted({*RELEASES, *(x.stem for x in FIXTURES.glob("*.txt"))}))
 def test_the_api_of_a_release_still_works(release):
     # A new process has none of the patches that conftest.py applies to public classes.
-    command = [sys.executable, "-m", "tests.tidy.public_api", "--check", release]
+    command = [sys.executable, "-m", "tests.tidy.api_changes", release]
     changes = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
     assert [change for change in changes if change not in COMPATIBLE] == []
 

@@ -5,8 +5,8 @@ from functools import cache
 
 import pytest
 import typer
-from tests.tidy.http_reference import NOTES
-from tests.tidy.reference import DIRECTORY, pages, readable
+from tests.generators.http_reference import NOTES
+from tests.generators.reference import DIRECTORY, pages, readable
 
 from raftq.cli.commands import build
 from raftq.protocol.errors import ERRORS_BY_CODE
@@ -18,7 +18,7 @@ made_pages = cache(pages)
 @pytest.mark.parametrize("name", sorted(made_pages()))
 def test_a_generated_page_is_up_to_date(name: str) -> None:
     written = (DIRECTORY / name).read_text()
-    assert written == made_pages()[name], "stale: run `python -m tests.tidy.reference`"
+    assert written == made_pages()[name], "stale: run `python -m tests.generators.reference`"
 
 
 def test_pages_do_not_depend_on_when_and_where_they_are_made() -> None:

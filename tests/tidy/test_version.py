@@ -4,8 +4,8 @@ import re
 import tomllib
 
 import pytest
+from tests.generators.public_api import ROOT
 from tests.support.compatibility.released import RELEASES, unpack
-from tests.tidy.public_api import ROOT
 
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 FORMAT = re.compile(r"^(\w*(?:VERSION|FORMAT))(?:: \S+)? = (\d+)$", re.M)

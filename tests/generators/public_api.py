@@ -1,13 +1,12 @@
-"""Records the Python API of a release, and finds what today's code no longer offers.
+"""Records the Python API of a release, which tests/tidy/api_changes.py compares with today's.
 
-    python -m tests.tidy.public_api COMMIT
+    python -m tests.generators.public_api COMMIT
 
 This writes tests/fixtures/api/COMMIT.txt, which has a line for each import path. A public function
 or class also has its parameters, and a class is followed by its bases and members.
 
 The names are read from the imported package, because griffe's loader sees neither the lazy exports
-nor the aliases, which exist only at run time. Griffe finds the attributes that constructors set,
-and decides whether a change of parameters is compatible.
+nor the aliases, which exist only at run time. Griffe finds the attributes that constructors set.
 """
 
 import ast
@@ -44,14 +43,14 @@ PUBLIC_MODULES = (
 )
 """The modules whose `__all__` is public. docs/reference/public-api.md lists them too."""
 _INTERNAL_PAGES = {"decisions", "development", "internals"}
-_MISSING = object()
+MISSING = object()
 
 
 def lookup(path):
     try:
         return resolve_name(path)
     except ImportError, AttributeError:
-        return _MISSING
+        return MISSING
 
 
 def signature(thing):
@@ -151,7 +150,7 @@ def record(release):
     first_paths = {}
     for path in sorted(exported | public, key=lambda path: path.rpartition(".")[::2]):
         thing = lookup(path)
-        if thing is _MISSING:  # For example, the file name raftq.toml.
+        if thing is MISSING:  # For example, the file name raftq.toml.
             assert path not in exported, f"cannot import {path}"
         elif path not in public or not (inspect.isroutine(thing) or inspect.isclass(thing)):
             yield path
@@ -177,51 +176,8 @@ def write_fixture(commit):
     (FIXTURES / f"{commit}.txt").write_bytes(lines)
 
 
-# ------------------------------------------------------------ checking
-
-
-def breaking_changes(fixture):
-    """Yield a message for everything in the text of a fixture that would fail today."""
-    path, thing = "", _MISSING
-    for line in fixture.splitlines():
-        names, parenthesis, parameters = line.partition("(")
-        released = parenthesis + parameters
-        if not line.startswith(" "):
-            path, _, same = names.partition(" = ")
-            if (thing := lookup(path)) is _MISSING:
-                yield f"{path}: cannot be imported"
-            elif same and thing != lookup(same):
-                yield f"{path}: is no longer {same}"
-            elif released:
-                yield from _incompatibilities(path, released, signature(thing))
-        elif thing is not _MISSING:
-            current = members(thing) if inspect.isclass(thing) else {}
-            for name in names.split():
-                if name not in current:
-                    yield f"{path}.{name}: was removed"
-                elif released:
-                    yield from _incompatibilities(f"{path}.{name}", released, current[name])
-
-
-def _incompatibilities(path, released, current):
-    if released == current:
-        return
-    if not current or released.endswith("async") != current.endswith("async"):
-        yield f"{path}: is no longer the same kind of callable"
-        return
-    old, new = (
-        griffe.visit("api", Path("api.py"), f"def function{text.removesuffix(' async')}: ...")
-        for text in (released, current)
-    )
-    for change in griffe.find_breaking_changes(old, new):
-        yield f"{path}({(change.old_value or change.new_value).name}): {change.kind.value}"
-
-
 if __name__ == "__main__":
     if sys.argv[1] == "--record":
         print(*record(Path(sys.argv[2])), sep="\n")
-    elif sys.argv[1] == "--check":
-        for change in breaking_changes((FIXTURES / f"{sys.argv[2]}.txt").read_text()):
-            print(change)
     else:
         write_fixture(sys.argv[1])

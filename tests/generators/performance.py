@@ -1,7 +1,7 @@
 """Generate the figures of the README and the manual from saved benchmark runs.
 
-    python -m tests.tidy.performance                    write the tables
-    python -m tests.tidy.performance record [RUN …]     measure and save, then write them
+    python -m tests.generators.performance                    write the tables
+    python -m tests.generators.performance record [RUN …]     measure and save, then write them
 
 The runs of `raftq bench` are saved as docs/benchmarks/RUN.json, and `make bench-peers` saves
 peers.json. A missing figure is shown as not measured. Each table is stored and shown with its own
