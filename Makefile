@@ -199,10 +199,10 @@ dbos: setup
 	@command -v initdb >/dev/null || test -d /usr/lib/postgresql || apt-get install --yes postgresql
 
 bench-record: setup ## Update the published figures of `raftq bench`; ARGS selects runs.
-	$(BIN)/python -m tests.tidy.performance record $(ARGS)
+	$(BIN)/python -m tests.generators.performance record $(ARGS)
 
 bench-plots: setup ## Measure throughput against backlog size and worker count.
-	$(BIN)/python -m tests.tidy.performance record curves
+	$(BIN)/python -m tests.generators.performance record curves
 
 ## Generated files
 
@@ -210,15 +210,15 @@ release: setup helm ## Build the wheel, the source archive, the image and the ch
 	.ci/release $(TAG)
 
 reference: setup ## Regenerate the reference pages in docs/reference.
-	$(BIN)/python -m tests.tidy.reference
-	$(BIN)/python -m tests.tidy.lifecycle
+	$(BIN)/python -m tests.generators.reference
+	$(BIN)/python -m tests.generators.lifecycle
 
 manifests: setup helm ## Regenerate the plain manifests in deploy/kubernetes from the Helm chart.
 	$(BIN)/python -m tests.support.deployment.manifests
 
 # The built files are kept in git, so that installing with pip does not need Node.js.
 dashboard: ## Build the web dashboard (needs Node.js).
-	cd cluster/dashboard && npm install --silent --no-package-lock --legacy-peer-deps && npm run --silent build
+	cd cluster/dashboard && npm ci --loglevel=error --no-audit --no-fund && npm run --silent build
 
 screenshots: setup ## Take the manual's screenshots of the dashboard.
 	$(BIN)/python -m tests.dashboard.pictures docs/images

@@ -65,7 +65,7 @@ def _collect_once():
 
 def pytest_configure():
     ram_disk.use_for_temporary_files()
-    local_cluster.free_ports = ports.free_ports
+    local_cluster.free_ports = local_cluster.cluster.free_ports = ports.free_ports
     # A shell script starts background commands with SIGINT ignored, and their children inherit
     # that. The programs that tests start must react to Ctrl-C.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

@@ -12,13 +12,13 @@ from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
+from tests.generators.performance import publish_peers
 from tests.peers import baseline
 from tests.peers.plan import TABLES, TARGET_TABLES, Measurement, Plan
 from tests.peers.processes import NotMeasured, find_program, output_of
 from tests.peers.record import BASELINE, CURRENT, STEPS_BASELINE, Record
 from tests.peers.tables import page_tables
 from tests.peers.targets import targets_table
-from tests.tidy.performance import publish_peers
 
 from raftq.client import RaftqError
 from raftq.local_cluster import raise_keyboard_interrupts

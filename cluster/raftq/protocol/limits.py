@@ -1,7 +1,7 @@
 """Every fixed limit of raftq. A number that limits something is either here or a setting.
 
 The docstrings of the limits that users can meet are published in docs/reference/limits.md.
-`LIMIT_GROUPS` in tests/tidy/reference.py groups them.
+`LIMIT_GROUPS` in tests/generators/reference.py groups them.
 """
 
 from typing import Final

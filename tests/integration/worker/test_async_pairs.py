@@ -10,8 +10,8 @@ from functools import partial
 from uuid import uuid4
 
 import pytest
+from tests.generators.public_api import PUBLIC_MODULES, ROOT, lookup
 from tests.support.real_nodes.clusters import start_raftq
-from tests.tidy.public_api import PUBLIC_MODULES, ROOT, lookup
 
 from raftq import App, Context, Draft, Flow, Job, Jobs, Task, TaskState, UnknownTask, current
 from raftq import testing as helpers

@@ -15,6 +15,13 @@ MODULES = {}
 NAMES = {
     "raftq.cli.backup_download": {"OutOfSpace": None},
     "raftq.client.frame_internals": {"garbage_collection_paused": "contextlib:nullcontext"},
+    "raftq.django.json_values": {
+        "with_secret_parameters": "raftq.django.secret_parameters:with_secret_parameters"
+    },
+    "raftq.local_cluster": {
+        "SystemRandom": "raftq.local_cluster.ports:SystemRandom",
+        "free_ports": "raftq.local_cluster.cluster:free_ports",
+    },
     "raftq.worker.supervision.process": {
         name: f"raftq.worker.supervision.registration:{name}"
         for name in ("declare", "declare_once", "left_over", "sync_limits", "sync_schedules")
@@ -76,6 +83,8 @@ class _WithOldNames(SourceFileLoader):
             def __setattr__(self, name, value):
                 if not names.get(name):
                     return super().__setattr__(name, value)
+                if name in vars(self):  # The module still exports the name.
+                    super().__setattr__(name, value)
                 path, _, new_name = names[name].partition(":")
                 new_module = import_module(path)
                 patches.setdefault(name, (new_module, new_name, getattr(new_module, new_name)))

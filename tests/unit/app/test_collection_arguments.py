@@ -20,7 +20,7 @@ from pathlib import Path
 import dramatiq
 import pytest
 from freezegun import freeze_time
-from tests.tidy.public_api import PUBLIC_MODULES
+from tests.generators.public_api import PUBLIC_MODULES
 
 import raftq
 from raftq import App, AsyncClient, Client, InvalidRequest, InvalidStep, InvalidTask

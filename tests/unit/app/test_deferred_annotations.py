@@ -77,7 +77,7 @@ from types import SimpleNamespace
 from django.conf import settings
 settings.configure()
 from raftq import App, Secret
-from raftq.django.json_values import with_secret_parameters
+from raftq.django.secret_parameters import with_secret_parameters
 
 def log_in(user: Missing, password: Secret[str], key: Secret[Missing]): ...
 def run(*args, **kwargs) -> None: ...

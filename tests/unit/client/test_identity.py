@@ -98,5 +98,4 @@ def test_only_one_module_opens_sockets_so_that_all_connections_use_the_same_sett
     source = Path(__file__).parents[3] / "client/raftq"
     connects = re.compile(r"create_connection\(|wrap_socket\(|asyncio\.open_connection\((?!sock=)")
     files = {path for path in source.rglob("*.py") if connects.search(path.read_text())}
-    files.discard(source / "local_cluster/__init__.py")  # It probes its own nodes' ports.
     assert files == {source / "client/transport/dialling.py"}

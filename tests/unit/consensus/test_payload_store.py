@@ -15,7 +15,8 @@ from raftq.protocol.commands import Command, Enqueue
 from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.options import NewTask
 from raftq.selftest.memory_files import MemoryFiles
-from raftq.storage.record_chain import ChunkIndex, KeyedChunk
+from raftq.storage.chunk_index import ChunkIndex
+from raftq.storage.record_chain import KeyedChunk
 from raftq.storage.snapshots import SnapshotMeta, SnapshotStore
 
 DIRECTORY = Path("/snapshots")

@@ -25,7 +25,8 @@ from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.options import NewTask
 from raftq.protocol.topics import FAMILY_BYTES, Publish, family_of
 from raftq.protocol.wire.entries import decode_entry
-from raftq.storage.record_chain import Chunk, ChunkIndex, KeyedChunk
+from raftq.storage.chunk_index import ChunkIndex
+from raftq.storage.record_chain import Chunk, KeyedChunk
 
 Key = TypeVar("Key")
 _OVERHEAD_BYTES: Final = 120

@@ -26,8 +26,8 @@ from raftq.consensus.state_machine.unforked_writer import UnforkedWriter
 from raftq.core.machine import Machine
 from raftq.protocol import limits
 from raftq.protocol.errors import CorruptRecord
+from raftq.storage.chunk_index import ChunkIndex
 from raftq.storage.journal import JournalEntry
-from raftq.storage.record_chain import ChunkIndex
 from raftq.storage.snapshots import SnapshotMeta, SnapshotStore
 
 _log = logging.getLogger(__name__)
