@@ -11,7 +11,6 @@ import typer
 from raftq.cli import output, usage
 from raftq.cli.options import Commands
 from raftq.cli.typer_internals import CommandLineError
-from raftq.common.platforms import not_on_windows
 
 _GROUPS: Final[dict[str, dict[str, tuple[str, str]]]] = {
     "Commands": {
@@ -148,6 +147,8 @@ def run(arguments: Sequence[str]) -> None:
         arguments = ["worker list", *arguments[2:]]  # Any other second word names an App.
     first = usage.spelling(next((word for word in arguments if word != "--"), ""))
     if not _is_available(first):
+        from raftq.common.platforms import not_on_windows
+
         output.notify(f"raftq: {not_on_windows(f'`raftq {first}`')}")
         sys.exit(output.EXIT_FAILED)
     if first in _COMMANDS:

@@ -11,7 +11,6 @@ import msgspec
 import typer
 
 from raftq.cli import output, times
-from raftq.cli.call_arguments import json_or_text
 from raftq.cli.commands.task_follow import follow
 from raftq.cli.commands.task_list import list_names, list_tasks
 from raftq.cli.commands.task_repair import repair
@@ -310,6 +309,8 @@ def retry(
     tasks. For a running task, use `raftq task restart`. If a durable task has continued after a
     failed step, use `raftq task repair`.
     """
+    from raftq.cli.call_arguments import json_or_text  # Only this subcommand loads it.
+
     values: dict[str, object] = {}
     for assignment in edits or ():
         key, has_value, value = assignment.partition("=")

@@ -13,7 +13,6 @@ from raftq.cli.options import StreamOptions, option
 from raftq.cli.suggestions import explain_unknown, read_id
 from raftq.cli.task_text import stored_value_text
 from raftq.client import AsyncClient, TaskState, UnavailableError, UnknownTask
-from raftq.presentation.feed_items import item_json
 from raftq.protocol.feeds import FeedOrigin, FeedRecord, parse_cursor
 
 _WAIT_SECONDS: Final = 20
@@ -69,6 +68,8 @@ async def follow(
 
 def _print(record: FeedRecord, previous: int, origin: FeedOrigin, as_json: bool) -> None:
     if as_json:
+        from raftq.presentation.feed_items import item_json  # Only this subcommand loads it.
+
         fields = msgspec.to_builtins(item_json(record))
         output.print_json({**fields, "cursor": origin.cursor(record.position)})
         return

@@ -16,7 +16,6 @@ from raftq.client.arguments.ids import AnyId
 from raftq.client.arguments.times import seconds
 from raftq.presentation import timeline_periods
 from raftq.presentation.task_code import code_of
-from raftq.presentation.tracebacks import fold_traceback
 from raftq.protocol import limits
 from raftq.protocol.errors import RequestError
 from raftq.protocol.fields import TaskState
@@ -224,6 +223,8 @@ def _print_stack(status: TaskStatus, stack: LiveStack | None, is_unfolded: bool)
 
 
 def _print_frames(title: str, text: str, is_unfolded: bool) -> None:
+    from raftq.presentation.tracebacks import fold_traceback  # Most tasks have no frames to show.
+
     shown = text if is_unfolded else fold_traceback(text)
     print(f"\n{title}", *task_text.error_lines(shown), sep="\n")
     if shown != text:
