@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftq.cli import settings_text, times
+from raftq.cli import times
+from raftq.cli.settings import read_count, read_weights
 from raftq.cli.settings_text import backoff_text, rate_text, settings_fields, weights_text
 from raftq.cli.suggestions import _is_near  # pyright: ignore[reportPrivateUsage]  # The rule.
 from raftq.client import Backoff, BackoffKind, QueueSettings, Rate
@@ -94,22 +95,22 @@ def test_invalid_size_or_number_is_rejected(text: str) -> None:
     with pytest.raises(InvalidRequest):
         size_bytes(text)
     with pytest.raises(InvalidRequest):
-        settings_text.read_count(text)
+        read_count(text)
 
 
 def test_weights_are_set_one_by_one_and_a_weight_of_one_is_left_out() -> None:
     present = {"gold": 3, "silver": 2}
-    assert settings_text.read_weights(["gold=4", "a=b=5"], present) == {
+    assert read_weights(["gold=4", "a=b=5"], present) == {
         "gold": 4,
         "silver": 2,
         "a=b": 5,
     }
-    assert settings_text.read_weights(["gold=1"], present) == {"silver": 2}
-    assert settings_text.read_weights(["none", "new=2"], present) == {"new": 2}
+    assert read_weights(["gold=1"], present) == {"silver": 2}
+    assert read_weights(["none", "new=2"], present) == {"new": 2}
     assert weights_text({"gold": 3, "a\x1bb": 2}) == "gold=3, a\\x1bb=2"
     for wrong in ("gold", "gold=", "=3", "gold=-1", "gold=²"):
         with pytest.raises(InvalidRequest, match="KEY=WEIGHT"):
-            settings_text.read_weights([wrong], present)
+            read_weights([wrong], present)
 
 
 def test_every_setting_of_a_queue_is_shown_by_the_name_of_its_option() -> None:

@@ -14,7 +14,7 @@ from raftq.cli.bulk_enqueue import (
 )
 from raftq.cli.json_lines import Line, looks_like_json_lines
 from raftq.cli.options import CommonOptions, given_bytes, option
-from raftq.cli.settings_text import task_keywords
+from raftq.cli.settings import task_keywords
 from raftq.client import (
     AsyncClient,
     EnqueuedTask,

@@ -6,9 +6,10 @@ from typing import Annotated
 import typer
 from msgspec import structs
 
-from raftq.cli import output, settings_text
+from raftq.cli import output
 from raftq.cli.options import Commands, CommonOptions, option
-from raftq.cli.settings_text import Concurrency, LeaseRate, settings_fields
+from raftq.cli.settings import Concurrency, LeaseRate, bounds
+from raftq.cli.settings_text import settings_fields
 from raftq.cli.suggestions import home_queues
 from raftq.client import AsyncClient, KeyLimit, LimitStatus, QueueLimits, RaftqError
 from raftq.client.arguments.error_messages import did_you_mean
@@ -46,7 +47,7 @@ async def set_limit(
     """Set the limits of a key across all queues. Omitted options keep their values."""
     if concurrency is rate is None:
         output.abort("nothing to set: pass --concurrency, --rate or both")
-    changes = settings_text.bounds(concurrency=concurrency, rate=rate)
+    changes = bounds(concurrency=concurrency, rate=rate)
     present = next((row for row in await client.limits() if row.key == key), None)
     wanted = structs.replace(present.limit if present else KeyLimit(), **changes)
     is_changed = await client.set_limit(key, concurrency=wanted.concurrency, rate=wanted.rate)
@@ -94,7 +95,7 @@ async def override(
     It applies at once, also to waiting calls. Omitted options keep their values, and
     `raftq queue show` lists the overrides.
     """
-    changes = settings_text.bounds(concurrency=concurrency, rate=rate)
+    changes = bounds(concurrency=concurrency, rate=rate)
     if is_removal == bool(changes):
         output.abort("pass either --remove, or --concurrency, --rate or both")
     report = await client.queue_limits(queue)

@@ -10,7 +10,8 @@ from raftq.cli.confirm_bulk import BulkOptions, Effect, change_many, print_total
 from raftq.cli.filters import InQueueFilters
 from raftq.cli.options import Commands, CommonOptions, GroupOptions, option
 from raftq.cli.queue_limits_text import print_limits
-from raftq.cli.settings_text import Concurrency, LeaseRate, TasksMax, settings_fields
+from raftq.cli.settings import Concurrency, LeaseRate, TasksMax, bounds, read_weights
+from raftq.cli.settings_text import settings_fields
 from raftq.cli.suggestions import home_queues, no_queue, require_queue
 from raftq.cli.terminal import Toned
 from raftq.cli.typer_internals import PlainGroup
@@ -215,7 +216,7 @@ async def set_queue(
 
     Settings are replicated and apply to the whole cluster immediately.
     """
-    changes = settings_text.bounds(
+    changes = bounds(
         concurrency=concurrency,
         rate=rate,
         tasks_max=tasks_max,
@@ -234,7 +235,7 @@ async def set_queue(
         changes["history"] = None if history.strip().lower() == "default" else history
     if backoff is not None:
         changes["backoff"] = backoff_of(backoff)
-    settings_text.read_weights(fair_weight or [], {})  # Validate before connecting.
+    read_weights(fair_weight or [], {})  # Validate before connecting.
     if not changes and not fair_weight:
         output.abort(
             "nothing to set: pass an option such as --concurrency 5; see `raftq queue set -h`"
@@ -244,7 +245,7 @@ async def set_queue(
         no_queue(name, list(existing), advice="--create creates it")
     if fair_weight:
         present = existing.get(name, QueueSettings()).fair_weights
-        changes["fair_weights"] = settings_text.read_weights(fair_weight, present)
+        changes["fair_weights"] = read_weights(fair_weight, present)
     is_changed = await client.set_queue(name, **cast(QueueKeywords, changes))
     status = await client.group(HOME).queue(name)
     fields = {"queue": name, "is_changed": is_changed, "settings": output.json_of(status.settings)}

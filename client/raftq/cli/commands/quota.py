@@ -4,9 +4,10 @@ from typing import Annotated
 
 from msgspec import structs
 
-from raftq.cli import output, settings_text
+from raftq.cli import output
 from raftq.cli.options import Commands, GroupOptions, option
-from raftq.cli.settings_text import TasksMax, settings_fields
+from raftq.cli.settings import TasksMax, bounds
+from raftq.cli.settings_text import settings_fields
 from raftq.client import AsyncClient, Quota
 
 app = Commands(
@@ -41,7 +42,7 @@ def set_quota(
     An enqueue that exceeds the quota is rejected and can be retried later. The quota never prevents
     a worker from settling a task. Each Raft group has its own quota.
     """
-    changes = settings_text.bounds(
+    changes = bounds(
         tasks_max=tasks_max, payload_bytes_max=payload_bytes_max, enqueue_rate=enqueue_rate
     )
     if not changes:

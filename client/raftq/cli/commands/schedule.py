@@ -10,7 +10,7 @@ import typer
 
 from raftq.cli import output, times
 from raftq.cli.options import Commands, CommonOptions, given_bytes
-from raftq.cli.settings_text import task_keywords
+from raftq.cli.settings import task_keywords
 from raftq.cli.task_text import (
     HISTORY_ADVICE,
     call_fields,
