@@ -13,10 +13,11 @@ from uuid import UUID
 
 import typer
 
-from raftq.cli import output, usage
+from raftq.cli import output
 from raftq.cli.bulk_progress import ProgressBar
 from raftq.cli.json_lines import Line, read_lines
 from raftq.cli.options import option
+from raftq.cli.output import usage
 from raftq.client import AsyncClient, NewTask
 from raftq.client.arguments.ids import task_uuid
 from raftq.protocol import limits

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias, cast
 
 import msgspec
 
-from raftq.cli import usage
+from raftq.cli.output import usage
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.wire.envelope import UNREADABLE, call_payload, json_argument
 from raftq.protocol.wire.json_numbers import parse_exact

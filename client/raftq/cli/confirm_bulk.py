@@ -19,8 +19,8 @@ import typer
 
 from raftq.cli import output
 from raftq.cli.bulk_progress import progress
-from raftq.cli.listed_calls import print_examples
 from raftq.cli.options import CommonOptions, Yes, given_bytes
+from raftq.cli.output.listed_calls import print_examples
 from raftq.cli.suggestions import explain_unknown, read_id, require_queue
 from raftq.client import (
     AsyncClient,

@@ -11,9 +11,10 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from raftq.cli import output, usage
+from raftq.cli import output
 from raftq.cli.options import Commands
-from raftq.cli.typer_internals import CommandLineError
+from raftq.cli.output import usage
+from raftq.cli.output.typer_internals import CommandLineError
 
 _GROUPS: Final[dict[str, dict[str, tuple[str, str]]]] = {
     "Commands": {

@@ -5,7 +5,7 @@ from typing import Annotated, Any, Final, cast
 
 from raftq.cli import output
 from raftq.cli.options import OptionSet, option
-from raftq.cli.times import read_past
+from raftq.cli.output.times import read_past
 from raftq.client import FilterKeywords
 from raftq.protocol import limits
 from raftq.protocol.history import ShownState

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, TypeVar, get_args
 import typer
 
 from raftq.cli import output
-from raftq.cli.typer_internals import PlainCommand, PlainGroup
+from raftq.cli.output.typer_internals import PlainCommand, PlainGroup
 
 if TYPE_CHECKING:
     from raftq.client import AsyncClient

@@ -3,9 +3,9 @@
 from collections.abc import Callable, Mapping, Sequence
 from typing import Annotated, Any
 
-from raftq.cli import usage
 from raftq.cli.options import option
-from raftq.cli.settings_text import NOTHING
+from raftq.cli.output import usage
+from raftq.cli.output.settings_text import NOTHING
 from raftq.client.arguments.rates import rate_of
 from raftq.client.arguments.sizes import size_bytes
 from raftq.client.arguments.task_options import TASK_KEYWORDS, read_option

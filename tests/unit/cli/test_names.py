@@ -10,7 +10,7 @@ import pytest
 from tests.support.command_tree import commands
 from tests.support.real_nodes.clusters import raftq_inside
 
-from raftq.cli import usage
+from raftq.cli.output import usage
 
 ROOT = Path(__file__).parents[3]
 HIDDEN_COMMANDS = {"status", "task names", "queue retry", "queue redrive"}

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftq.cli import terminal
 from raftq.cli.commands.statistics import _print_names
+from raftq.cli.output import terminal
 from raftq.protocol.history import Coverage, NameStatistics, Percentiles, Statistics, StatisticsSort
 
 TIMES = Percentiles(120, 450, 900)

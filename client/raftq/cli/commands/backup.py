@@ -7,10 +7,11 @@ from typing import Annotated
 
 import typer
 
-from raftq.cli import output, times
+from raftq.cli import output
 from raftq.cli.commands.restore import verify
 from raftq.cli.options import Addresses, AsJson, Commands, CommonOptions, Group, GroupOptions
-from raftq.cli.typer_internals import PlainGroup, takes_words
+from raftq.cli.output import times
+from raftq.cli.output.typer_internals import PlainGroup, takes_words
 from raftq.client import AsyncClient, Consistency
 from raftq.client.arguments.times import seconds
 from raftq.common.paths import expand_home

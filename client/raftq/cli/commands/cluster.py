@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from raftq.cli import output
 from raftq.cli.options import Addresses, AsJson, Commands, Group, GroupOptions, Timeout
+from raftq.cli.output.terminal import Toned
+from raftq.cli.output.typer_internals import PlainGroup
 from raftq.cli.survey import finding_text, in_group, survey
-from raftq.cli.terminal import Toned
-from raftq.cli.typer_internals import PlainGroup
 from raftq.client import AsyncClient, RaftqError, UnavailableError
 from raftq.protocol.replies import ClusterStatus, NodeStatus
 from raftq.protocol.upgrades import nodes_behind

@@ -9,8 +9,9 @@ from typing import Final
 import typer
 from msgspec.structs import replace
 
-from raftq.cli import output, terminal, times
+from raftq.cli import output
 from raftq.cli.options import CommonOptions
+from raftq.cli.output import terminal, times
 from raftq.cli.reached_quotas import QUOTA_REACHED, quota_findings
 from raftq.cli.survey import (
     UNAVAILABLE,

@@ -5,7 +5,7 @@ from uuid import UUID
 
 import typer
 
-from raftq.cli import output, times, usage
+from raftq.cli import output
 from raftq.cli.bulk_enqueue import (
     FirstLine,
     JsonLines,
@@ -14,6 +14,7 @@ from raftq.cli.bulk_enqueue import (
 )
 from raftq.cli.json_lines import Line, looks_like_json_lines
 from raftq.cli.options import CommonOptions, given_bytes, option
+from raftq.cli.output import times, usage
 from raftq.cli.settings import task_keywords
 from raftq.client import (
     AsyncClient,

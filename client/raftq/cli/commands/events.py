@@ -7,9 +7,10 @@ from typing import Annotated, Final
 
 import typer
 
-from raftq.cli import output, terminal, times
+from raftq.cli import output
 from raftq.cli.options import Commands, CommonOptions, option
-from raftq.cli.task_text import toned
+from raftq.cli.output import terminal, times
+from raftq.cli.output.task_text import toned
 from raftq.client import AsyncClient, Events
 from raftq.protocol.errors import Conflict, InvalidRequest, UnavailableError
 from raftq.protocol.events import Position, TaskEvent

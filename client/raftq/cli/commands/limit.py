@@ -8,8 +8,8 @@ from msgspec import structs
 
 from raftq.cli import output
 from raftq.cli.options import Commands, CommonOptions, option
+from raftq.cli.output.settings_text import settings_fields
 from raftq.cli.settings import Concurrency, LeaseRate, bounds
-from raftq.cli.settings_text import settings_fields
 from raftq.cli.suggestions import home_queues
 from raftq.client import AsyncClient, KeyLimit, LimitStatus, QueueLimits, RaftqError
 from raftq.client.arguments.error_messages import did_you_mean

@@ -5,16 +5,17 @@ from typing import Annotated, Final, cast
 
 import typer
 
-from raftq.cli import output, settings_text, times
+from raftq.cli import output
 from raftq.cli.confirm_bulk import BulkOptions, Effect, change_many, print_total
 from raftq.cli.filters import InQueueFilters
 from raftq.cli.options import Commands, CommonOptions, GroupOptions, option
-from raftq.cli.queue_limits_text import print_limits
+from raftq.cli.output import settings_text, times
+from raftq.cli.output.queue_limits_text import print_limits
+from raftq.cli.output.settings_text import settings_fields
+from raftq.cli.output.terminal import Toned
+from raftq.cli.output.typer_internals import PlainGroup
 from raftq.cli.settings import Concurrency, LeaseRate, TasksMax, bounds, read_weights
-from raftq.cli.settings_text import settings_fields
 from raftq.cli.suggestions import home_queues, no_queue, require_queue
-from raftq.cli.terminal import Toned
-from raftq.cli.typer_internals import PlainGroup
 from raftq.client import (
     AsyncClient,
     QueueKeywords,

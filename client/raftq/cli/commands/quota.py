@@ -6,8 +6,8 @@ from msgspec import structs
 
 from raftq.cli import output
 from raftq.cli.options import Commands, GroupOptions, option
+from raftq.cli.output.settings_text import settings_fields
 from raftq.cli.settings import TasksMax, bounds
-from raftq.cli.settings_text import settings_fields
 from raftq.client import AsyncClient, Quota
 
 app = Commands(

@@ -8,10 +8,10 @@ from zoneinfo import ZoneInfo
 
 import typer
 
-from raftq.cli import output, times
+from raftq.cli import output
 from raftq.cli.options import Commands, CommonOptions, given_bytes
-from raftq.cli.settings import task_keywords
-from raftq.cli.task_text import (
+from raftq.cli.output import times
+from raftq.cli.output.task_text import (
     HISTORY_ADVICE,
     call_fields,
     call_json,
@@ -20,6 +20,7 @@ from raftq.cli.task_text import (
     report_coverage,
     toned,
 )
+from raftq.cli.settings import task_keywords
 from raftq.client import AsyncClient, MissedRuns, OnConflict, Overlap, Schedule, ScheduleStatus
 from raftq.client.arguments.error_messages import did_you_mean
 from raftq.protocol import limits

@@ -4,11 +4,11 @@ from typing import Annotated, Final
 
 import typer
 
-from raftq.cli import output, times, usage
+from raftq.cli import output
 from raftq.cli.options import CommonOptions, GroupOptions, option
-from raftq.cli.output import safe
-from raftq.cli.task_text import HISTORY_ADVICE, error_line, report_coverage
-from raftq.cli.terminal import Toned
+from raftq.cli.output import safe, times, usage
+from raftq.cli.output.task_text import HISTORY_ADVICE, error_line, report_coverage
+from raftq.cli.output.terminal import Toned
 from raftq.client import AsyncClient
 from raftq.protocol.history import (
     NameStatistics,

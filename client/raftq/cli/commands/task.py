@@ -10,7 +10,7 @@ from uuid import UUID
 import msgspec
 import typer
 
-from raftq.cli import output, times
+from raftq.cli import output
 from raftq.cli.commands.task_follow import follow
 from raftq.cli.commands.task_list import list_names, list_tasks
 from raftq.cli.commands.task_repair import repair
@@ -30,8 +30,9 @@ from raftq.cli.confirm_bulk import (
 )
 from raftq.cli.filters import Filters
 from raftq.cli.options import Commands, CommonOptions, given_bytes, option
+from raftq.cli.output import times
+from raftq.cli.output.task_text import reason_text, signal_names, stack_fields, step_names
 from raftq.cli.suggestions import named_task
-from raftq.cli.task_text import reason_text, signal_names, stack_fields, step_names
 from raftq.client import (
     AsyncClient,
     Conflict,

@@ -7,11 +7,12 @@ from typing import Annotated, Final
 import msgspec
 import typer
 
-from raftq.cli import output, terminal
+from raftq.cli import output
 from raftq.cli.commands.task_show import Id
 from raftq.cli.options import StreamOptions, option
+from raftq.cli.output import terminal
+from raftq.cli.output.task_text import stored_value_text
 from raftq.cli.suggestions import explain_unknown, read_id
-from raftq.cli.task_text import stored_value_text
 from raftq.client import AsyncClient, TaskState, UnavailableError, UnknownTask
 from raftq.protocol.feeds import FeedOrigin, FeedRecord, parse_cursor
 

@@ -5,13 +5,14 @@ from typing import Annotated, Final
 
 import typer
 
-from raftq.cli import output, times
+from raftq.cli import output
 from raftq.cli.filters import Filters
-from raftq.cli.listed_calls import read_calls
 from raftq.cli.options import CommonOptions, GroupOptions
+from raftq.cli.output import times
+from raftq.cli.output.listed_calls import read_calls
+from raftq.cli.output.task_text import error_line, toned, wait_text
+from raftq.cli.output.terminal import Toned
 from raftq.cli.suggestions import require_queue
-from raftq.cli.task_text import error_line, toned, wait_text
-from raftq.cli.terminal import Toned
 from raftq.client import AsyncClient, FilterKeywords, TaskPage, TaskStatus
 from raftq.protocol import limits
 from raftq.protocol.commands import WAITING

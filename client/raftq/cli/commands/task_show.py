@@ -7,10 +7,11 @@ from typing import Annotated, NamedTuple
 import typer
 from msgspec import structs
 
-from raftq.cli import output, task_text, timeline_text, times
+from raftq.cli import output
 from raftq.cli.options import CommonOptions, option
+from raftq.cli.output import task_text, timeline_text, times
+from raftq.cli.output.terminal import Toned
 from raftq.cli.suggestions import explain_unknown, read_id
-from raftq.cli.terminal import Toned
 from raftq.client import AsyncClient, Consistency, RaftqError, TaskStatus, UnknownTask
 from raftq.client.arguments.ids import AnyId
 from raftq.client.arguments.times import seconds

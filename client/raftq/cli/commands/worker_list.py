@@ -5,10 +5,11 @@ from typing import Annotated, Final
 
 import typer
 
-from raftq.cli import output, times
-from raftq.cli.listed_calls import read_calls
+from raftq.cli import output
 from raftq.cli.options import GroupOptions
-from raftq.cli.terminal import Toned
+from raftq.cli.output import times
+from raftq.cli.output.listed_calls import read_calls
+from raftq.cli.output.terminal import Toned
 from raftq.client import AsyncClient, UnavailableError, WorkerStatus
 from raftq.protocol import limits
 from raftq.protocol.placement import HOME

@@ -4,11 +4,12 @@ from typing import Annotated, Final
 
 import typer
 
-from raftq.cli import output, times
-from raftq.cli.listed_calls import read_calls
+from raftq.cli import output
 from raftq.cli.options import Commands, CommonOptions, option
+from raftq.cli.output import times
+from raftq.cli.output.listed_calls import read_calls
+from raftq.cli.output.task_text import HISTORY_ADVICE, report_coverage, toned
 from raftq.cli.suggestions import read_id
-from raftq.cli.task_text import HISTORY_ADVICE, report_coverage, toned
 from raftq.client import AsyncClient
 from raftq.protocol import limits
 from raftq.protocol.history import WorkflowList

@@ -8,9 +8,8 @@ from rich.console import Group, RenderableType
 from rich.table import Column, Table
 from rich.text import Text
 
-from raftq.cli import times
-from raftq.cli.output import safe
-from raftq.cli.terminal import GAP, cut
+from raftq.cli.output import safe, times
+from raftq.cli.output.terminal import GAP, cut
 from raftq.cli.top.sampling import NodeView, QueueView, TopView
 
 _LINES_AROUND: Final = 8

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from raftq.app.serialization import envelope
-from raftq.cli.task_text import call_fields, call_json
+from raftq.cli.output.task_text import call_fields, call_json
 
 
 def payload(*args: object, serializer: str = envelope.MSGPACK, **kwargs: object) -> bytes:

@@ -3,8 +3,7 @@
 from collections.abc import Mapping
 from typing import Final
 
-from raftq.cli import times, usage
-from raftq.cli.output import printable
+from raftq.cli.output import printable, times, usage
 from raftq.client import Backoff, KeyLimit, QueueSettings, Quota, Rate
 from raftq.client.arguments.sizes import size_in_words
 

@@ -14,10 +14,10 @@ from uuid import UUID
 
 import msgspec
 
-from raftq.cli import output, times
-from raftq.cli.output import counted, printable, safe
-from raftq.cli.settings_text import backoff_text
-from raftq.cli.terminal import Tone, Toned, fold, width_of
+from raftq.cli import output
+from raftq.cli.output import counted, printable, safe, times
+from raftq.cli.output.settings_text import backoff_text
+from raftq.cli.output.terminal import Tone, Toned, fold, width_of
 from raftq.client import Reason, TaskStatus
 from raftq.presentation.timeline_periods import attempt_numbers
 from raftq.protocol.error_texts import was_retried

@@ -4,10 +4,10 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 from uuid import UUID
 
-from raftq.cli import output, times
-from raftq.cli.output import safe
-from raftq.cli.task_text import error_line, stored_value_text
-from raftq.cli.terminal import Tone, Toned, cut
+from raftq.cli import output
+from raftq.cli.output import safe, times
+from raftq.cli.output.task_text import error_line, stored_value_text
+from raftq.cli.output.terminal import Tone, Toned, cut
 from raftq.protocol.history import AttemptRecord
 from raftq.protocol.steps import StepList
 from raftq.protocol.timeline import Bar, Relative, Timeline

@@ -4,7 +4,8 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 
-from raftq.cli import output, terminal
+from raftq.cli import output
+from raftq.cli.output import terminal
 from raftq.client import AsyncClient, RaftqError, TaskStatus
 from raftq.protocol import limits
 from raftq.protocol.history import WorkflowSummary, WorkflowTask

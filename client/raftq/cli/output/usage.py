@@ -9,7 +9,7 @@ from contextvars import ContextVar
 from itertools import chain
 from typing import Any, Final
 
-from raftq.cli.typer_internals import CommandLineError
+from raftq.cli.output.typer_internals import CommandLineError
 
 ARGUMENTS: Final[ContextVar[Sequence[str]]] = ContextVar("arguments", default=())
 """The arguments of the running command."""

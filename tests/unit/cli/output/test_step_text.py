@@ -5,7 +5,7 @@ import re
 from contextlib import suppress
 
 from raftq import App, current
-from raftq.cli.timeline_text import print_timeline
+from raftq.cli.output.timeline_text import print_timeline
 from raftq.presentation.timeline_periods import build
 
 

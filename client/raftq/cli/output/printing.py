@@ -1,4 +1,4 @@
-"""Output, error messages and exit statuses of the command line."""
+"""Print results and error messages, and exit with the status that belongs to an error."""
 
 import json
 import re
@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias, TypeVar, cast
 
 import typer
 
-from raftq.cli import terminal, usage
-from raftq.cli.terminal import print_table as print_table
+from raftq.cli.output import terminal, usage
 from raftq.common.addresses import mask_url_tokens
 from raftq.protocol.error_texts import for_people
 from raftq.protocol.errors import OutcomeUnknown, RaftqError, UnavailableError

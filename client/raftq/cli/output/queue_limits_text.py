@@ -5,8 +5,9 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from raftq.cli import output, terminal, times
-from raftq.cli.settings_text import rate_text
+from raftq.cli import output
+from raftq.cli.output import terminal, times
+from raftq.cli.output.settings_text import rate_text
 from raftq.client import Backlog, KeyLimit, LimitUse, Override, QueueLimits, QueueStatus
 
 _NAMES_SHOWN_MAX: Final = 5
