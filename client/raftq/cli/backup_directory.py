@@ -22,7 +22,7 @@ import typer
 
 from raftq.cli import output
 from raftq.cli.backup_download import usable_bytes
-from raftq.cli.options import CommonOptions
+from raftq.cli.inputs.options import CommonOptions
 from raftq.cli.output import times
 from raftq.client import AsyncClient, RaftqError
 from raftq.common.directories import create_directory, sync_directory

@@ -18,7 +18,7 @@ from typing import BinaryIO, Final, NamedTuple, NoReturn, cast
 import typer
 
 from raftq.cli import output
-from raftq.cli.config_file import client_settings
+from raftq.cli.inputs.config_file import client_settings
 from raftq.client.transport.credentials import ClientCredentials
 from raftq.client.transport.dialling import dial_blocking
 from raftq.client.transport.identity import ADDRESS_MAP_ADVICE, other_cluster

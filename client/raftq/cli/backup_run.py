@@ -14,7 +14,7 @@ import typer
 
 from raftq.cli import backup_download, output
 from raftq.cli.backup_download import Sources
-from raftq.cli.options import GroupOptions
+from raftq.cli.inputs.options import GroupOptions
 from raftq.cli.survey import survey
 from raftq.client import AsyncClient, Consistency
 from raftq.client.arguments.times import seconds

@@ -15,8 +15,8 @@ import typer
 
 from raftq.cli import output
 from raftq.cli.bulk_progress import ProgressBar
-from raftq.cli.json_lines import Line, read_lines
-from raftq.cli.options import option
+from raftq.cli.inputs.json_lines import Line, read_lines
+from raftq.cli.inputs.options import option
 from raftq.cli.output import usage
 from raftq.client import AsyncClient, NewTask
 from raftq.client.arguments.ids import task_uuid

@@ -19,9 +19,9 @@ import typer
 
 from raftq.cli import output
 from raftq.cli.bulk_progress import progress
-from raftq.cli.options import CommonOptions, Yes, given_bytes
+from raftq.cli.inputs.options import CommonOptions, Yes, given_bytes
+from raftq.cli.inputs.suggestions import explain_unknown, read_id, require_queue
 from raftq.cli.output.listed_calls import print_examples
-from raftq.cli.suggestions import explain_unknown, read_id, require_queue
 from raftq.client import (
     AsyncClient,
     FilterKeywords,

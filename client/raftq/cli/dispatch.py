@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from raftq.cli import output
-from raftq.cli.options import Commands
+from raftq.cli.inputs.options import Commands
 from raftq.cli.output import usage
 from raftq.cli.output.typer_internals import CommandLineError
 

@@ -12,8 +12,8 @@ from msgspec import structs
 
 from raftq.cli import output
 from raftq.cli.backup_download import abort_unwritable, check_reserve, open_private
-from raftq.cli.config_file import client_settings
-from raftq.cli.options import GroupOptions
+from raftq.cli.inputs.config_file import client_settings
+from raftq.cli.inputs.options import GroupOptions
 from raftq.client.transport.connection import Connection, open_connection
 from raftq.client.transport.endpoints import parse_addresses
 from raftq.client.transport.identity import ClusterIdentity

@@ -7,7 +7,7 @@ from contextlib import closing
 from http.client import HTTPConnection, HTTPException
 from typing import Final
 
-from raftq.cli.config_location import find
+from raftq.cli.inputs.config_location import find
 
 DEFAULT_HTTP: Final = "127.0.0.1:7611"
 DEFAULT_SECONDS: Final = 2.0

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple, cast
 from msgspec import structs
 
 from raftq.cli import output
-from raftq.cli.config_file import client_settings
+from raftq.cli.inputs.config_file import client_settings
 from raftq.client import AsyncClient, Consistency, QueueStatus, RaftqError, RequestError
 from raftq.client.groups.membership import table_if_running
 from raftq.client.transport.connection import open_connection

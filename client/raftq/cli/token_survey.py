@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, cast
 
-from raftq.cli.config_file import client_settings
+from raftq.cli.inputs.config_file import client_settings
 from raftq.client import Consistency, RaftqError
 from raftq.client.transport.connection import Connection, open_connection
 from raftq.client.transport.credentials import ClientCredentials

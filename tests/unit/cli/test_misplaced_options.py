@@ -4,7 +4,8 @@ import pytest
 from tests.support.command_tree import commands
 from tests.support.real_nodes.clusters import raftq_inside
 
-from raftq.cli import filters, output
+from raftq.cli import output
+from raftq.cli.inputs import filters
 
 GROUPS = [name for name, command in commands().items() if name and hasattr(command, "commands")]
 
@@ -36,7 +37,7 @@ def test_a_member_is_removed_from_the_cluster_that_precedes_the_subcommand(monke
     def run(common, _body):
         raise Connected(common.address)
 
-    monkeypatch.setattr("raftq.cli.options.CommonOptions.run", run)
+    monkeypatch.setattr("raftq.cli.inputs.options.CommonOptions.run", run)
     with pytest.raises(Connected, match="given:1"):
         raftq_inside("cluster", *options.split(), "remove", "n1", RAFTQ_ADDRESSES="default:1")
 

@@ -266,5 +266,7 @@ def test_a_last_column_is_cut_on_a_terminal_only(
 def test_a_quota_is_validated_before_its_group_is_looked_up(
     options: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftq.cli.options.group_client", lambda *_: pytest.fail("it connected"))
+    monkeypatch.setattr(
+        "raftq.cli.inputs.options.group_client", lambda *_: pytest.fail("it connected")
+    )
     assert raftq_inside("quota", "set", "--group", "1", *options).code == 2

@@ -9,7 +9,7 @@ import typer
 
 from raftq.cli import output
 from raftq.cli.commands.restore import verify
-from raftq.cli.options import Addresses, AsJson, Commands, CommonOptions, Group, GroupOptions
+from raftq.cli.inputs.options import Addresses, AsJson, Commands, CommonOptions, Group, GroupOptions
 from raftq.cli.output import times
 from raftq.cli.output.typer_internals import PlainGroup, takes_words
 from raftq.client import AsyncClient, Consistency

@@ -8,13 +8,14 @@ from uuid import UUID
 import typer
 from msgspec import structs
 
-from raftq.cli import config_file, output
+from raftq.cli import output
 from raftq.cli.bulk_enqueue import FirstLine, JsonLines, enqueue_lines, lines_to_enqueue
-from raftq.cli.call_arguments import GivenArguments, as_annotated, split_words
 from raftq.cli.commands.enqueue import NewId, retry_advice
 from raftq.cli.commands.task_show import final_status
-from raftq.cli.json_lines import Line
-from raftq.cli.options import CommonOptions, option
+from raftq.cli.inputs import config_file
+from raftq.cli.inputs.call_arguments import GivenArguments, as_annotated, split_words
+from raftq.cli.inputs.json_lines import Line
+from raftq.cli.inputs.options import CommonOptions, option
 from raftq.cli.output import times
 from raftq.cli.output.task_text import error_lines, value_text
 from raftq.client import AsyncClient, EnqueuedTask, NewTask, Schedule, TaskStatus

@@ -9,7 +9,7 @@ import typer
 
 from raftq.cli import output
 from raftq.cli.certificates import CA_DAYS, BadCertificate, CertifiedKey, new_ca, new_node
-from raftq.cli.options import AsJson, Commands, require_name
+from raftq.cli.inputs.options import AsJson, Commands, require_name
 from raftq.common.directories import create_directory, sync_name
 from raftq.common.paths import expand_home
 

@@ -8,7 +8,7 @@ import typer
 from msgspec.structs import replace
 
 from raftq.cli import output
-from raftq.cli.options import Addresses, AsJson, Commands, Group, GroupOptions, Timeout
+from raftq.cli.inputs.options import Addresses, AsJson, Commands, Group, GroupOptions, Timeout
 from raftq.cli.output.terminal import Toned
 from raftq.cli.output.typer_internals import PlainGroup
 from raftq.cli.survey import finding_text, in_group, survey

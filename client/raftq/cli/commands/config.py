@@ -3,8 +3,8 @@
 import os
 
 from raftq.cli import output
-from raftq.cli.config_file import SourcedValue, client_settings
-from raftq.cli.options import Addresses, AsJson, Commands
+from raftq.cli.inputs.config_file import SourcedValue, client_settings
+from raftq.cli.inputs.options import Addresses, AsJson, Commands
 
 app = Commands(help="Show how the command line connects to the cluster.")
 

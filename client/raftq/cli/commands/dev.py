@@ -10,7 +10,7 @@ import typer
 
 from raftq.cli import output
 from raftq.cli.dev_worker import DevWorker
-from raftq.cli.options import Debug
+from raftq.cli.inputs.options import Debug
 from raftq.client import AsyncClient
 from raftq.common.paths import expand_home
 from raftq.local_cluster import (

@@ -10,7 +10,7 @@ import typer
 from msgspec.structs import replace
 
 from raftq.cli import output
-from raftq.cli.options import CommonOptions
+from raftq.cli.inputs.options import CommonOptions
 from raftq.cli.output import terminal, times
 from raftq.cli.reached_quotas import QUOTA_REACHED, quota_findings
 from raftq.cli.survey import (

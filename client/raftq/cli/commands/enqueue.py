@@ -12,10 +12,10 @@ from raftq.cli.bulk_enqueue import (
     enqueue_lines,
     lines_to_enqueue,
 )
-from raftq.cli.json_lines import Line, looks_like_json_lines
-from raftq.cli.options import CommonOptions, given_bytes, option
+from raftq.cli.inputs.json_lines import Line, looks_like_json_lines
+from raftq.cli.inputs.options import CommonOptions, given_bytes, option
+from raftq.cli.inputs.settings import task_keywords
 from raftq.cli.output import times, usage
-from raftq.cli.settings import task_keywords
 from raftq.client import (
     AsyncClient,
     EnqueuedTask,

@@ -8,7 +8,7 @@ from typing import Annotated, Final
 import typer
 
 from raftq.cli import output
-from raftq.cli.options import Commands, CommonOptions, option
+from raftq.cli.inputs.options import Commands, CommonOptions, option
 from raftq.cli.output import terminal, times
 from raftq.cli.output.task_text import toned
 from raftq.client import AsyncClient, Events

@@ -7,7 +7,7 @@ from typing import Annotated, Final
 import typer
 
 from raftq.cli import output
-from raftq.cli.options import Commands, CommonOptions, Yes, group_client, option
+from raftq.cli.inputs.options import Commands, CommonOptions, Yes, group_client, option
 from raftq.cli.output.terminal import Toned
 from raftq.cli.survey import GroupReport, best_leader, survey_groups
 from raftq.client import AsyncClient

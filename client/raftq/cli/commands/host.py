@@ -24,7 +24,7 @@ from raftq.cli.host_options import (
     scp_command,
     url_file,
 )
-from raftq.cli.options import AsJson, Commands, CommonOptions, Timeout
+from raftq.cli.inputs.options import AsJson, Commands, CommonOptions, Timeout
 from raftq.client import AsyncClient
 from raftq.common.paths import expand_home
 from raftq.protocol.limits import MEMBERS_MAX

@@ -28,7 +28,7 @@ from raftq.cli.host_options import (
     scp_command,
     url_file,
 )
-from raftq.cli.options import AsJson, CommonOptions, Timeout, Yes, option
+from raftq.cli.inputs.options import AsJson, CommonOptions, Timeout, Yes, option
 from raftq.client.arguments.times import seconds
 from raftq.protocol.replies import ClusterStatus, PeerCertificates
 

@@ -17,7 +17,7 @@ from raftq.cli.host_options import (
     checked_host,
     url_file,
 )
-from raftq.cli.options import AsJson, CommonOptions, Timeout, option
+from raftq.cli.inputs.options import AsJson, CommonOptions, Timeout, option
 from raftq.client import AsyncClient
 from raftq.client.arguments.times import seconds
 from raftq.client.transport.credentials import ClientCredentials

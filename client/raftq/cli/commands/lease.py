@@ -7,9 +7,9 @@ from uuid import UUID
 import typer
 
 from raftq.cli import output
-from raftq.cli.options import CommonOptions, given_bytes
+from raftq.cli.inputs.options import CommonOptions, given_bytes
+from raftq.cli.inputs.suggestions import home_queues
 from raftq.cli.output import print_state, printable
-from raftq.cli.suggestions import home_queues
 from raftq.client import AsyncClient
 from raftq.client.arguments.error_messages import did_you_mean
 

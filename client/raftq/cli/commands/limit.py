@@ -7,10 +7,10 @@ import typer
 from msgspec import structs
 
 from raftq.cli import output
-from raftq.cli.options import Commands, CommonOptions, option
+from raftq.cli.inputs.options import Commands, CommonOptions, option
+from raftq.cli.inputs.settings import Concurrency, LeaseRate, bounds
+from raftq.cli.inputs.suggestions import home_queues
 from raftq.cli.output.settings_text import settings_fields
-from raftq.cli.settings import Concurrency, LeaseRate, bounds
-from raftq.cli.suggestions import home_queues
 from raftq.client import AsyncClient, KeyLimit, LimitStatus, QueueLimits, RaftqError
 from raftq.client.arguments.error_messages import did_you_mean
 from raftq.protocol.errors import Forbidden

@@ -5,8 +5,8 @@ from typing import Annotated
 
 import typer
 
-from raftq.cli.config_file import client_settings
-from raftq.cli.options import AsJson, Commands
+from raftq.cli.inputs.config_file import client_settings
+from raftq.cli.inputs.options import AsJson, Commands
 from raftq.cli.readiness import DEFAULT_HTTP, DEFAULT_SECONDS, report
 
 app = Commands(help="Check a single node.")

@@ -7,15 +7,15 @@ import typer
 
 from raftq.cli import output
 from raftq.cli.confirm_bulk import BulkOptions, Effect, change_many, print_total
-from raftq.cli.filters import InQueueFilters
-from raftq.cli.options import Commands, CommonOptions, GroupOptions, option
+from raftq.cli.inputs.filters import InQueueFilters
+from raftq.cli.inputs.options import Commands, CommonOptions, GroupOptions, option
+from raftq.cli.inputs.settings import Concurrency, LeaseRate, TasksMax, bounds, read_weights
+from raftq.cli.inputs.suggestions import home_queues, no_queue, require_queue
 from raftq.cli.output import settings_text, times
 from raftq.cli.output.queue_limits_text import print_limits
 from raftq.cli.output.settings_text import settings_fields
 from raftq.cli.output.terminal import Toned
 from raftq.cli.output.typer_internals import PlainGroup
-from raftq.cli.settings import Concurrency, LeaseRate, TasksMax, bounds, read_weights
-from raftq.cli.suggestions import home_queues, no_queue, require_queue
 from raftq.client import (
     AsyncClient,
     QueueKeywords,

@@ -5,9 +5,9 @@ from typing import Annotated
 from msgspec import structs
 
 from raftq.cli import output
-from raftq.cli.options import Commands, GroupOptions, option
+from raftq.cli.inputs.options import Commands, GroupOptions, option
+from raftq.cli.inputs.settings import TasksMax, bounds
 from raftq.cli.output.settings_text import settings_fields
-from raftq.cli.settings import TasksMax, bounds
 from raftq.client import AsyncClient, Quota
 
 app = Commands(

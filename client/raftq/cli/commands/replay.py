@@ -21,9 +21,9 @@ from raftq.cli.bulk_progress import progress
 from raftq.cli.commands.doctor import print_finding
 from raftq.cli.commands.task_list import read_tasks
 from raftq.cli.commands.worker import Includes, with_modules
-from raftq.cli.filters import Filters
-from raftq.cli.options import AsJson, CommonOptions, Timeout, option
-from raftq.cli.suggestions import require_queue
+from raftq.cli.inputs.filters import Filters
+from raftq.cli.inputs.options import AsJson, CommonOptions, Timeout, option
+from raftq.cli.inputs.suggestions import require_queue
 from raftq.client import AsyncClient, FilterKeywords
 from raftq.client.arguments.times import seconds
 from raftq.common.paths import expand_home

@@ -9,7 +9,7 @@ from typing import Annotated, NoReturn
 
 import typer
 
-from raftq.cli.options import AsJson
+from raftq.cli.inputs.options import AsJson
 from raftq.common.interpreter import module_command
 from raftq.common.paths import expand_home
 

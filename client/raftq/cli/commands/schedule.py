@@ -9,7 +9,8 @@ from zoneinfo import ZoneInfo
 import typer
 
 from raftq.cli import output
-from raftq.cli.options import Commands, CommonOptions, given_bytes
+from raftq.cli.inputs.options import Commands, CommonOptions, given_bytes
+from raftq.cli.inputs.settings import task_keywords
 from raftq.cli.output import times
 from raftq.cli.output.task_text import (
     HISTORY_ADVICE,
@@ -20,7 +21,6 @@ from raftq.cli.output.task_text import (
     report_coverage,
     toned,
 )
-from raftq.cli.settings import task_keywords
 from raftq.client import AsyncClient, MissedRuns, OnConflict, Overlap, Schedule, ScheduleStatus
 from raftq.client.arguments.error_messages import did_you_mean
 from raftq.protocol import limits

@@ -6,8 +6,8 @@ from typing import Annotated, Any, Final
 import typer
 
 from raftq.cli import output
-from raftq.cli.filters import Filters
-from raftq.cli.options import StreamOptions, option
+from raftq.cli.inputs.filters import Filters
+from raftq.cli.inputs.options import StreamOptions, option
 from raftq.cli.output import terminal, times
 from raftq.cli.output.task_text import HISTORY_ADVICE, error_line, report_coverage, toned, wait_text
 from raftq.client import AsyncClient

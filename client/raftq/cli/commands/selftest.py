@@ -11,7 +11,7 @@ from typing import Annotated
 
 import typer
 
-from raftq.cli.options import AsJson, option
+from raftq.cli.inputs.options import AsJson, option
 from raftq.common.interpreter import module_command
 
 

@@ -5,7 +5,7 @@ from typing import Annotated, Final
 import typer
 
 from raftq.cli import output
-from raftq.cli.options import CommonOptions, GroupOptions, option
+from raftq.cli.inputs.options import CommonOptions, GroupOptions, option
 from raftq.cli.output import safe, times, usage
 from raftq.cli.output.task_text import HISTORY_ADVICE, error_line, report_coverage
 from raftq.cli.output.terminal import Toned

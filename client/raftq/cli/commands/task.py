@@ -28,11 +28,11 @@ from raftq.cli.confirm_bulk import (
     matching,
     print_total,
 )
-from raftq.cli.filters import Filters
-from raftq.cli.options import Commands, CommonOptions, given_bytes, option
+from raftq.cli.inputs.filters import Filters
+from raftq.cli.inputs.options import Commands, CommonOptions, given_bytes, option
+from raftq.cli.inputs.suggestions import named_task
 from raftq.cli.output import times
 from raftq.cli.output.task_text import reason_text, signal_names, stack_fields, step_names
-from raftq.cli.suggestions import named_task
 from raftq.client import (
     AsyncClient,
     Conflict,
@@ -310,7 +310,7 @@ def retry(
     tasks. For a running task, use `raftq task restart`. If a durable task has continued after a
     failed step, use `raftq task repair`.
     """
-    from raftq.cli.call_arguments import json_or_text  # Only this subcommand loads it.
+    from raftq.cli.inputs.call_arguments import json_or_text  # Only this subcommand loads it.
 
     values: dict[str, object] = {}
     for assignment in edits or ():

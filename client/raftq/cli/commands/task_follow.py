@@ -9,10 +9,10 @@ import typer
 
 from raftq.cli import output
 from raftq.cli.commands.task_show import Id
-from raftq.cli.options import StreamOptions, option
+from raftq.cli.inputs.options import StreamOptions, option
+from raftq.cli.inputs.suggestions import explain_unknown, read_id
 from raftq.cli.output import terminal
 from raftq.cli.output.task_text import stored_value_text
-from raftq.cli.suggestions import explain_unknown, read_id
 from raftq.client import AsyncClient, TaskState, UnavailableError, UnknownTask
 from raftq.protocol.feeds import FeedOrigin, FeedRecord, parse_cursor
 

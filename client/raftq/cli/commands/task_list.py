@@ -6,13 +6,13 @@ from typing import Annotated, Final
 import typer
 
 from raftq.cli import output
-from raftq.cli.filters import Filters
-from raftq.cli.options import CommonOptions, GroupOptions
+from raftq.cli.inputs.filters import Filters
+from raftq.cli.inputs.options import CommonOptions, GroupOptions
+from raftq.cli.inputs.suggestions import require_queue
 from raftq.cli.output import times
 from raftq.cli.output.listed_calls import read_calls
 from raftq.cli.output.task_text import error_line, toned, wait_text
 from raftq.cli.output.terminal import Toned
-from raftq.cli.suggestions import require_queue
 from raftq.client import AsyncClient, FilterKeywords, TaskPage, TaskStatus
 from raftq.protocol import limits
 from raftq.protocol.commands import WAITING

@@ -8,9 +8,9 @@ import typer
 
 from raftq.cli import output
 from raftq.cli.confirm_bulk import Descendants, Effect, given_ids
-from raftq.cli.options import CommonOptions, Yes
+from raftq.cli.inputs.options import CommonOptions, Yes
+from raftq.cli.inputs.suggestions import named_task
 from raftq.cli.output.task_text import step_names
-from raftq.cli.suggestions import named_task
 from raftq.client import AsyncClient, Conflict, RequestError
 from raftq.protocol.repairs import RepairPlan
 

@@ -8,10 +8,10 @@ import typer
 from msgspec import structs
 
 from raftq.cli import output
-from raftq.cli.options import CommonOptions, option
+from raftq.cli.inputs.options import CommonOptions, option
+from raftq.cli.inputs.suggestions import explain_unknown, read_id
 from raftq.cli.output import task_text, timeline_text, times
 from raftq.cli.output.terminal import Toned
-from raftq.cli.suggestions import explain_unknown, read_id
 from raftq.client import AsyncClient, Consistency, RaftqError, TaskStatus, UnknownTask
 from raftq.client.arguments.ids import AnyId
 from raftq.client.arguments.times import seconds

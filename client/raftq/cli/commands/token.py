@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 
 from raftq.cli import output
-from raftq.cli.options import AsJson, Commands, CommonOptions, option, require_name
+from raftq.cli.inputs.options import AsJson, Commands, CommonOptions, option, require_name
 from raftq.client.arguments.times import seconds
 from raftq.protocol.auth.credentials import new_token, token_hash
 from raftq.protocol.auth.grants import Grant, Role, patterns_of, roles_of

@@ -6,9 +6,9 @@ from uuid import UUID
 import typer
 
 from raftq.cli import output
-from raftq.cli.call_arguments import json_or_text
 from raftq.cli.commands.enqueue import retry_advice
-from raftq.cli.options import Commands, CommonOptions, given_bytes, option
+from raftq.cli.inputs.call_arguments import json_or_text
+from raftq.cli.inputs.options import Commands, CommonOptions, given_bytes, option
 from raftq.client import AsyncClient, Copy
 from raftq.protocol.task_limits import without_opt_out
 from raftq.protocol.topics import matches

@@ -9,7 +9,7 @@ import typer
 
 from raftq.app.execution.logs import Level, LogRouting, Style
 from raftq.cli import output
-from raftq.cli.options import Debug, option
+from raftq.cli.inputs.options import Debug, option
 from raftq.client.arguments.sizes import size_bytes
 from raftq.client.arguments.task_options import read_option
 from raftq.client.arguments.times import seconds

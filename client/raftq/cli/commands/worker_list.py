@@ -6,7 +6,7 @@ from typing import Annotated, Final
 import typer
 
 from raftq.cli import output
-from raftq.cli.options import GroupOptions
+from raftq.cli.inputs.options import GroupOptions
 from raftq.cli.output import times
 from raftq.cli.output.listed_calls import read_calls
 from raftq.cli.output.terminal import Toned

@@ -5,11 +5,11 @@ from typing import Annotated, Final
 import typer
 
 from raftq.cli import output
-from raftq.cli.options import Commands, CommonOptions, option
+from raftq.cli.inputs.options import Commands, CommonOptions, option
+from raftq.cli.inputs.suggestions import read_id
 from raftq.cli.output import times
 from raftq.cli.output.listed_calls import read_calls
 from raftq.cli.output.task_text import HISTORY_ADVICE, report_coverage, toned
-from raftq.cli.suggestions import read_id
 from raftq.client import AsyncClient
 from raftq.protocol import limits
 from raftq.protocol.history import WorkflowList

@@ -8,8 +8,8 @@ from typing import Annotated, Final
 import typer
 
 from raftq.cli import output
-from raftq.cli.config_file import client_settings
-from raftq.cli.options import Addresses, AsJson, CommonOptions, Timeout, option
+from raftq.cli.inputs.config_file import client_settings
+from raftq.cli.inputs.options import Addresses, AsJson, CommonOptions, Timeout, option
 from raftq.cli.top.sampling import NodeConnections, Sampler, as_json
 from raftq.client import AsyncClient, RaftqError
 from raftq.client.arguments.times import seconds

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftq.cli.inputs.settings import read_count, read_weights
+from raftq.cli.inputs.suggestions import _is_near  # pyright: ignore[reportPrivateUsage]  # The rule.
 from raftq.cli.output import times
 from raftq.cli.output.settings_text import backoff_text, rate_text, settings_fields, weights_text
-from raftq.cli.settings import read_count, read_weights
-from raftq.cli.suggestions import _is_near  # pyright: ignore[reportPrivateUsage]  # The rule.
 from raftq.client import Backoff, BackoffKind, QueueSettings, Rate
 from raftq.client.arguments.rates import backoff_of, rate_of
 from raftq.client.arguments.sizes import size_bytes

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping, Sequence
 from typing import Annotated, Any
 
-from raftq.cli.options import option
+from raftq.cli.inputs.options import option
 from raftq.cli.output import usage
 from raftq.cli.output.settings_text import NOTHING
 from raftq.client.arguments.rates import rate_of

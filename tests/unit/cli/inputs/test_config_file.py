@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from tests.support.real_nodes.clusters import raftq_inside
 
-from raftq.cli.config_file import client_settings, read
+from raftq.cli.inputs.config_file import client_settings, read
 from raftq.client.transport.credentials import DEFAULT_ADDRESSES
 from raftq.protocol.errors import InvalidRequest
 

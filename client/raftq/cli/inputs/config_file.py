@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, cast
 
-from raftq.cli.config_location import find
+from raftq.cli.inputs.config_location import find
 from raftq.client.arguments.error_messages import did_you_mean
 from raftq.client.transport.credentials import (
     DEFAULT_ADDRESSES,

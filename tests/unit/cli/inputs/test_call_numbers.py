@@ -11,9 +11,9 @@ from tests.support.values.value_routes import task_of
 
 from raftq.app.serialization.serializer import MsgpackSerializer
 from raftq.app.serialization.stored_results import signal_type
-from raftq.cli.call_arguments import GivenArguments, as_annotated, json_or_text
 from raftq.cli.commands.task import _encode_json_signal
-from raftq.cli.json_lines import Line
+from raftq.cli.inputs.call_arguments import GivenArguments, as_annotated, json_or_text
+from raftq.cli.inputs.json_lines import Line
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.wire.edited_calls import Replacement, edited_payload
 from raftq.protocol.wire.envelope import call_payload

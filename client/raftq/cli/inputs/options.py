@@ -64,7 +64,7 @@ class CommonOptions:
 
         An error is printed, with any `advice` for it, and exits.
         """
-        from raftq.cli.config_file import client_settings
+        from raftq.cli.inputs.config_file import client_settings
         from raftq.client import AsyncClient
 
         async def main() -> T:

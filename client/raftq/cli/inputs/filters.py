@@ -4,7 +4,7 @@ from inspect import Parameter
 from typing import Annotated, Any, Final, cast
 
 from raftq.cli import output
-from raftq.cli.options import OptionSet, option
+from raftq.cli.inputs.options import OptionSet, option
 from raftq.cli.output.times import read_past
 from raftq.client import FilterKeywords
 from raftq.protocol import limits

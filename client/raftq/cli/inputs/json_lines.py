@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from raftq.cli import output
-from raftq.cli.options import given_bytes
+from raftq.cli.inputs.options import given_bytes
 from raftq.common.paths import expand_home
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.wire.json_numbers import parse_exact
