@@ -23,7 +23,7 @@ from tests.support.real_nodes.nodes import call, new_queue
 from tests.support.real_nodes.secured import token_line
 
 from raftq.app.durable.notes import Note, encode
-from raftq.cli import confirm_bulk
+from raftq.cli.bulk import actions
 from raftq.client import AsyncClient, Client, Conflict, UnknownTask
 from raftq.client.transport.retries import ClusterTransport
 from raftq.local_cluster import LocalCluster
@@ -162,7 +162,7 @@ def test_a_task_that_dies_again_is_restarted_once(client, raftq, queue, monkeypa
 
 def test_a_rejected_task_does_not_stop_the_others(client, raftq, queue, monkeypatch):
     first, _ = dead_with_steps(client, queue), dead_with_steps(client, queue)
-    monkeypatch.setattr(confirm_bulk, "_confirm", lambda *_: client.cancel(first))
+    monkeypatch.setattr(actions, "_confirm", lambda *_: client.cancel(first))
     ended = raftq("task", "retry", "-q", queue, "--from-step", "charge", "--json", code=6)
     assert totals(ended) == (1, [first])
 
@@ -222,8 +222,8 @@ def test_a_release_waits_for_a_task_that_a_worker_checks(client, raftq, queue, m
 
 def test_a_task_that_resumes_during_the_confirmation_is_reported(client, raftq, queue, monkeypatch):
     id = leave_to_newer_code(client, diverged(client, queue))
-    monkeypatch.setattr(confirm_bulk, "_confirm", lambda *_: client.retry(id))
-    monkeypatch.setattr("raftq.cli.confirm_bulk.seconds", lambda _: 0)
+    monkeypatch.setattr(actions, "_confirm", lambda *_: client.retry(id))
+    monkeypatch.setattr("raftq.cli.bulk.actions.seconds", lambda _: 0)
     assert totals(raftq("task", "release", "-q", queue, "--json", code=6)) == (0, [id])
     assert unread(client, id) == []
 
@@ -503,7 +503,7 @@ def test_a_restart_spares_an_attempt_that_began_during_the_question(
         client.requeue(lease.token)
         client.lease(queue, worker="w2", takes_steps=True)
 
-    monkeypatch.setattr(confirm_bulk, "_confirm", start_another_attempt)
+    monkeypatch.setattr(actions, "_confirm", start_another_attempt)
     assert totals(raftq("task", "restart", "-q", queue, "--json")) == (0, [str(lease.uuid)])
     assert client.task(lease.uuid).state == "leased"
 

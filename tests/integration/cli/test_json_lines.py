@@ -8,7 +8,7 @@ from uuid import uuid4
 import pytest
 from tests.support.real_nodes.shells import Shell, Terminal
 
-from raftq.cli import bulk_enqueue
+from raftq.cli.bulk import enqueue as bulk_enqueue
 from raftq.client import AsyncClient
 from raftq.local_cluster import LocalCluster
 from raftq.protocol.errors import ConnectionLost

@@ -9,7 +9,7 @@ import typer
 from msgspec import structs
 
 from raftq.cli import output
-from raftq.cli.bulk_enqueue import FirstLine, JsonLines, enqueue_lines, lines_to_enqueue
+from raftq.cli.bulk.enqueue import FirstLine, JsonLines, enqueue_lines, lines_to_enqueue
 from raftq.cli.commands.enqueue import NewId, retry_advice
 from raftq.cli.commands.task_show import final_status
 from raftq.cli.inputs import config_file

@@ -6,7 +6,7 @@ from uuid import UUID
 import typer
 
 from raftq.cli import output
-from raftq.cli.bulk_enqueue import (
+from raftq.cli.bulk.enqueue import (
     FirstLine,
     JsonLines,
     enqueue_lines,

@@ -6,7 +6,7 @@ from typing import Annotated, Final, cast
 import typer
 
 from raftq.cli import output
-from raftq.cli.confirm_bulk import BulkOptions, Effect, change_many, print_total
+from raftq.cli.bulk.actions import BulkOptions, Effect, change_many, print_total
 from raftq.cli.inputs.filters import InQueueFilters
 from raftq.cli.inputs.options import Commands, CommonOptions, GroupOptions, option
 from raftq.cli.inputs.settings import Concurrency, LeaseRate, TasksMax, bounds, read_weights

@@ -17,7 +17,7 @@ from raftq.app.replaying.records import TaskRecords
 from raftq.app.replaying.replayer import Replayer, ReplayReport, diverted
 from raftq.app.replaying.survey import DeclaredPatchUse, DeploymentSurvey, PatchUse, shape_of
 from raftq.cli import output
-from raftq.cli.bulk_progress import progress
+from raftq.cli.bulk.progress import progress
 from raftq.cli.commands.doctor import print_finding
 from raftq.cli.commands.task_list import read_tasks
 from raftq.cli.commands.worker import Includes, with_modules

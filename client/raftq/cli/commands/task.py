@@ -11,11 +11,7 @@ import msgspec
 import typer
 
 from raftq.cli import output
-from raftq.cli.commands.task_follow import follow
-from raftq.cli.commands.task_list import list_names, list_tasks
-from raftq.cli.commands.task_repair import repair
-from raftq.cli.commands.task_show import Freshness, Id, show
-from raftq.cli.confirm_bulk import (
+from raftq.cli.bulk.actions import (
     BulkOptions,
     Descendants,
     Effect,
@@ -28,6 +24,10 @@ from raftq.cli.confirm_bulk import (
     matching,
     print_total,
 )
+from raftq.cli.commands.task_follow import follow
+from raftq.cli.commands.task_list import list_names, list_tasks
+from raftq.cli.commands.task_repair import repair
+from raftq.cli.commands.task_show import Freshness, Id, show
 from raftq.cli.inputs.filters import Filters
 from raftq.cli.inputs.options import Commands, CommonOptions, given_bytes, option
 from raftq.cli.inputs.suggestions import named_task

@@ -7,7 +7,7 @@ from uuid import UUID
 import typer
 
 from raftq.cli import output
-from raftq.cli.confirm_bulk import Descendants, Effect, given_ids
+from raftq.cli.bulk.actions import Descendants, Effect, given_ids
 from raftq.cli.inputs.options import CommonOptions, Yes
 from raftq.cli.inputs.suggestions import named_task
 from raftq.cli.output.task_text import step_names

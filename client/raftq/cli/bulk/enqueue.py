@@ -14,7 +14,7 @@ from uuid import UUID
 import typer
 
 from raftq.cli import output
-from raftq.cli.bulk_progress import ProgressBar
+from raftq.cli.bulk.progress import ProgressBar
 from raftq.cli.inputs.json_lines import Line, read_lines
 from raftq.cli.inputs.options import option
 from raftq.cli.output import usage

@@ -18,7 +18,7 @@ from uuid import UUID
 import typer
 
 from raftq.cli import output
-from raftq.cli.bulk_progress import progress
+from raftq.cli.bulk.progress import progress
 from raftq.cli.inputs.options import CommonOptions, Yes, given_bytes
 from raftq.cli.inputs.suggestions import explain_unknown, read_id, require_queue
 from raftq.cli.output.listed_calls import print_examples

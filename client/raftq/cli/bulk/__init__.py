@@ -1,0 +1,1 @@
+"""Commands that enqueue or change many tasks, with their confirmation and progress bar."""
