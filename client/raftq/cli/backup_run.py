@@ -14,8 +14,8 @@ import typer
 
 from raftq.cli import backup_download, output
 from raftq.cli.backup_download import Sources
+from raftq.cli.checks.survey import survey
 from raftq.cli.inputs.options import GroupOptions
-from raftq.cli.survey import survey
 from raftq.client import AsyncClient, Consistency
 from raftq.client.arguments.times import seconds
 from raftq.common.directories import sync_directory

@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
+from raftq.cli.checks.survey import survey, survey_groups
 from raftq.cli.host_directory import address_of
-from raftq.cli.survey import survey, survey_groups
 from raftq.client import AsyncClient
 from raftq.common.addresses import parse_address
 from raftq.protocol.groups import GroupState

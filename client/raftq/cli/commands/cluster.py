@@ -8,10 +8,10 @@ import typer
 from msgspec.structs import replace
 
 from raftq.cli import output
+from raftq.cli.checks.survey import finding_text, in_group, survey
 from raftq.cli.inputs.options import Addresses, AsJson, Commands, Group, GroupOptions, Timeout
 from raftq.cli.output.terminal import Toned
 from raftq.cli.output.typer_internals import PlainGroup
-from raftq.cli.survey import finding_text, in_group, survey
 from raftq.client import AsyncClient, RaftqError, UnavailableError
 from raftq.protocol.replies import ClusterStatus, NodeStatus
 from raftq.protocol.upgrades import nodes_behind

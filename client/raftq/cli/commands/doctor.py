@@ -10,10 +10,8 @@ import typer
 from msgspec.structs import replace
 
 from raftq.cli import output
-from raftq.cli.inputs.options import CommonOptions
-from raftq.cli.output import terminal, times
-from raftq.cli.reached_quotas import QUOTA_REACHED, quota_findings
-from raftq.cli.survey import (
+from raftq.cli.checks.reached_quotas import QUOTA_REACHED, quota_findings
+from raftq.cli.checks.survey import (
     UNAVAILABLE,
     GroupReport,
     Survey,
@@ -23,7 +21,9 @@ from raftq.cli.survey import (
     survey,
     survey_groups,
 )
-from raftq.cli.token_survey import survey_tokens
+from raftq.cli.checks.token_survey import survey_tokens
+from raftq.cli.inputs.options import CommonOptions
+from raftq.cli.output import terminal, times
 from raftq.client import AsyncClient, QueueStatus, RaftqError, RequestError
 from raftq.client.arguments.times import seconds
 from raftq.protocol.auth.token_notes import token_notes

@@ -7,9 +7,9 @@ from typing import Annotated, Final
 import typer
 
 from raftq.cli import output
+from raftq.cli.checks.survey import GroupReport, best_leader, survey_groups
 from raftq.cli.inputs.options import Commands, CommonOptions, Yes, group_client, option
 from raftq.cli.output.terminal import Toned
-from raftq.cli.survey import GroupReport, best_leader, survey_groups
 from raftq.client import AsyncClient
 from raftq.client.arguments.times import seconds
 from raftq.protocol.groups import GroupEntry, GroupState

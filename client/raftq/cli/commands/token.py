@@ -63,8 +63,8 @@ def list_tokens(
     are unknown, and with 1 if a node has no tokens file. With status 0 the list is complete, even
     if it is empty.
     """
-    from raftq.cli.token_survey import survey_tokens
-    from raftq.cli.token_table import print_tokens
+    from raftq.cli.checks.token_survey import survey_tokens
+    from raftq.cli.checks.token_table import print_tokens
 
     if name is not None:
         require_name("name", name)

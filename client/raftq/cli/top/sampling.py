@@ -8,8 +8,8 @@ from dataclasses import asdict, dataclass, field
 from functools import cached_property
 from typing import Final, cast
 
+from raftq.cli.checks.survey import is_foreign
 from raftq.cli.output import times
-from raftq.cli.survey import is_foreign
 from raftq.client import AsyncClient, Consistency, QueueStatus, RaftqError
 from raftq.client.transport.connection import Connection, open_connection
 from raftq.client.transport.credentials import ClientCredentials

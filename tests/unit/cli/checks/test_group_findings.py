@@ -1,6 +1,6 @@
 """Leaders are spread over hosts, and `raftq doctor` finds groups that do not fit together."""
 
-from raftq.cli.survey import GroupReport, best_leader, in_group, installation_findings
+from raftq.cli.checks.survey import GroupReport, best_leader, in_group, installation_findings
 from raftq.protocol.groups import GroupEntry, GroupState, GroupTable
 from raftq.protocol.replies import ClusterStatus, Finding, NodeStatus
 

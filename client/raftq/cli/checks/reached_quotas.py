@@ -9,8 +9,8 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raftq.cli import output
+from raftq.cli.checks.survey import unfinished_in
 from raftq.cli.output.settings_text import NOTHING, rough_size
-from raftq.cli.survey import unfinished_in
 from raftq.client import AsyncClient, QueueSettings, QueueStatus, Quota, RaftqError
 from raftq.client.arguments.sizes import size_in_words
 from raftq.protocol.replies import Finding

@@ -5,8 +5,8 @@ from typing import Final, NamedTuple
 from msgspec import structs
 
 from raftq.cli import output
-from raftq.cli.survey import finding_text
-from raftq.cli.token_survey import TokenSurvey
+from raftq.cli.checks.survey import finding_text
+from raftq.cli.checks.token_survey import TokenSurvey
 from raftq.protocol.auth.token_notes import expiry_text, rejected_file_notes
 from raftq.protocol.replies import ListedToken
 
