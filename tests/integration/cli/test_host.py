@@ -13,7 +13,7 @@ from tests.support.real_nodes.clusters import raftq_inside
 from tests.support.real_nodes.host_directories import Namespace, access, contents, edit, init
 from tests.support.real_nodes.nodes import wait_until
 
-from raftq.cli.host_directory import HostDirectory
+from raftq.cli.hosts.directory import HostDirectory
 from raftq.client.transport.urls import parse_url
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="`raftq host` needs root")

@@ -9,8 +9,8 @@ import pytest
 from tests.support.real_nodes.clusters import raftq_inside
 from tests.support.real_nodes.host_directories import Hosts, access, contents
 
-from raftq.cli.certificates import CA_DAYS, certificates_in, new_ca, new_node
-from raftq.cli.host_directory import CA_FILES, write_files
+from raftq.cli.hosts.certificates import CA_DAYS, certificates_in, new_ca, new_node
+from raftq.cli.hosts.directory import CA_FILES, write_files
 
 pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="`raftq host` needs root"),

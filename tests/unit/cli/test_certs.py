@@ -12,7 +12,7 @@ from cryptography import x509
 from tests.support.real_nodes.clusters import Ended, raftq_inside
 from tests.support.tls.handshakes import Refused, shake_hands
 
-from raftq.cli.certificates import CA_DAYS, BadCertificate, new_ca, new_node
+from raftq.cli.hosts.certificates import CA_DAYS, BadCertificate, new_ca, new_node
 
 NOW = datetime(2026, 11, 1, tzinfo=UTC)
 

@@ -8,7 +8,7 @@ from typing import Annotated, Final
 import typer
 
 from raftq.cli import output
-from raftq.cli.certificates import CA_DAYS, BadCertificate, CertifiedKey, new_ca, new_node
+from raftq.cli.hosts.certificates import CA_DAYS, BadCertificate, CertifiedKey, new_ca, new_node
 from raftq.cli.inputs.options import AsJson, Commands, require_name
 from raftq.common.directories import create_directory, sync_name
 from raftq.common.paths import expand_home

@@ -13,9 +13,9 @@ import typer
 from raftq.cli import output
 from raftq.cli.commands.host_certificates import renew, replace_ca
 from raftq.cli.commands.host_move import move
-from raftq.cli.host_directory import SETTINGS_FILE, HostDirectory, address_of, create, write_files
-from raftq.cli.host_nodes import hosts_at_default_ports, is_any_node_running
-from raftq.cli.host_options import (
+from raftq.cli.hosts.directory import SETTINGS_FILE, HostDirectory, address_of, create, write_files
+from raftq.cli.hosts.nodes import hosts_at_default_ports, is_any_node_running
+from raftq.cli.hosts.options import (
     DEFAULT_DIRECTORY,
     Compose,
     Directory,

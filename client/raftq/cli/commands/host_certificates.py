@@ -8,7 +8,7 @@ from typing import Annotated, Final
 import typer
 
 from raftq.cli import output
-from raftq.cli.ca_replacement import (
+from raftq.cli.hosts.ca_replacement import (
     NEW_CA_FILE,
     CaReplacement,
     Phase,
@@ -17,10 +17,10 @@ from raftq.cli.ca_replacement import (
     has_switched,
     trusted_cas,
 )
-from raftq.cli.certificates import certificates_in, hosts_in
-from raftq.cli.host_directory import CERTIFICATE_FILE, HostDirectory, write_files
-from raftq.cli.host_nodes import HostNodes, hosts_of
-from raftq.cli.host_options import (
+from raftq.cli.hosts.certificates import certificates_in, hosts_in
+from raftq.cli.hosts.directory import CERTIFICATE_FILE, HostDirectory, write_files
+from raftq.cli.hosts.nodes import HostNodes, hosts_of
+from raftq.cli.hosts.options import (
     DEFAULT_DIRECTORY,
     Compose,
     Directory,

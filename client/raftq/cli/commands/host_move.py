@@ -7,9 +7,9 @@ from typing import Annotated, Final
 import typer
 
 from raftq.cli import output
-from raftq.cli.host_directory import PORTS, HostDirectory, address_of, write_files
-from raftq.cli.host_nodes import HostNodes, hosts_at_default_ports
-from raftq.cli.host_options import (
+from raftq.cli.hosts.directory import PORTS, HostDirectory, address_of, write_files
+from raftq.cli.hosts.nodes import HostNodes, hosts_at_default_ports
+from raftq.cli.hosts.options import (
     DEFAULT_DIRECTORY,
     Compose,
     Directory,

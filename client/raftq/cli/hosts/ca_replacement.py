@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Final
 
-from raftq.cli.certificates import (
+from raftq.cli.hosts.certificates import (
     BadCertificate,
     CertifiedKey,
     certificates_in,
@@ -23,7 +23,7 @@ from raftq.cli.certificates import (
     read_ca,
     to_pem,
 )
-from raftq.cli.host_directory import CA_FILES, HostDirectory, write_files
+from raftq.cli.hosts.directory import CA_FILES, HostDirectory, write_files
 from raftq.protocol.replies import PeerCertificates
 
 NEW_CA_FILE: Final = "new-ca.pem"

@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftq.cli.checks.survey import survey, survey_groups
-from raftq.cli.host_directory import address_of
+from raftq.cli.hosts.directory import address_of
 from raftq.client import AsyncClient
 from raftq.common.addresses import parse_address
 from raftq.protocol.groups import GroupState

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote, urlencode
 
-from raftq.cli.certificates import (
+from raftq.cli.hosts.certificates import (
     CA_DAYS,
     CertifiedKey,
     certificates_in,

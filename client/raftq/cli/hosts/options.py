@@ -11,8 +11,8 @@ from typing import Annotated, Final
 import typer
 
 from raftq.cli import output
-from raftq.cli.certificates import ExpiredCa
-from raftq.cli.host_directory import SETTINGS_FILE, HostDirectory
+from raftq.cli.hosts.certificates import ExpiredCa
+from raftq.cli.hosts.directory import SETTINGS_FILE, HostDirectory
 from raftq.common.paths import expand_home
 from raftq.common.system_errors import explained
 
