@@ -120,7 +120,7 @@ def take(
     full disk. The last intact backup and those of other clusters are never deleted. An incomplete
     backup is kept in the subdirectory `incomplete`, and does not count.
     """
-    from raftq.cli.backup_run import BackupRun
+    from raftq.cli.backups.run import BackupRun
 
     common = GroupOptions(address, timeout, as_json, group)
     run = BackupRun(common, http, consistency, overwrite, history, is_in_directory=bool(keep))
@@ -133,7 +133,7 @@ def take(
     if http or overwrite or group is not None or consistency is not Consistency.LINEARIZABLE:
         text = "--keep adds a current backup of all groups"
         output.abort(text, "omit --http, --group, --consistency and --overwrite")
-    from raftq.cli.backup_directory import BackupSchedule
+    from raftq.cli.backups.directory import BackupSchedule
 
     interval, alert_seconds = _schedule_seconds(every, alert_after, timeout)
     schedule = BackupSchedule(file, run, keep, free_percent, alert_seconds, common)
@@ -164,7 +164,7 @@ def list_backups(
     as_json: AsJson = False,
 ) -> None:
     """List the backups in a directory, with the cluster and the unfinished tasks of each."""
-    from raftq.cli.backup_directory import BackupDirectory
+    from raftq.cli.backups.directory import BackupDirectory
 
     directory = expand_home(directory)
     if not directory.is_dir() or not os.access(directory, os.R_OK | os.X_OK):

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import typer
 
-from raftq.cli.backup_download import Sources, download
+from raftq.cli.backups.download import Sources, download
 from raftq.protocol import limits
 from raftq.storage.backups import BackupMeta, encode_backup
 

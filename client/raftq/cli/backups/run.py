@@ -12,8 +12,9 @@ from typing import Final, cast
 
 import typer
 
-from raftq.cli import backup_download, output
-from raftq.cli.backup_download import Sources
+from raftq.cli import output
+from raftq.cli.backups import download
+from raftq.cli.backups.download import Sources
 from raftq.cli.checks.survey import survey
 from raftq.cli.inputs.options import GroupOptions
 from raftq.client import AsyncClient, Consistency
@@ -112,7 +113,7 @@ class BackupRun:
         def add_history(metadata: dict[str, object]) -> dict[str, object]:
             if not self.with_history:
                 return {}
-            from raftq.cli.history_download import download_history
+            from raftq.cli.backups.history_download import download_history
 
             try:
                 return download_history(file, metadata, address, deadline - time.monotonic(), group)
@@ -124,7 +125,7 @@ class BackupRun:
                 return {"is_incomplete": True}
             return {"is_incomplete": True, "file": str(_incomplete(file, metadata["cluster_id"]))}
 
-        summary = backup_download.download(
+        summary = download.download(
             file, lambda: self._sources(group), self.consistency, timeout, address, add_history
         )
         saved = Path(str(summary["file"]))
@@ -145,12 +146,12 @@ class BackupRun:
     def _measure_group(self, group: int | None) -> tuple[int, dict[str, object]]:
         address, timeout = self.common.address, seconds(self.common.timeout)
         deadline = time.monotonic() + timeout
-        metadata = backup_download.measure(
+        metadata = download.measure(
             lambda: self._sources(group), self.consistency, timeout, address
         )
         size_bytes = cast("int", metadata["bytes"])
         if self.with_history:
-            from raftq.cli.history_download import measure_history
+            from raftq.cli.backups.history_download import measure_history
 
             index = cast("int", metadata["index"])
             size_bytes += measure_history(index, address, deadline - time.monotonic(), group)

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import structs
 
 from raftq.cli import output
-from raftq.cli.backup_download import abort_unwritable, check_reserve, open_private
+from raftq.cli.backups.download import abort_unwritable, check_reserve, open_private
 from raftq.cli.inputs.config_file import client_settings
 from raftq.cli.inputs.options import GroupOptions
 from raftq.client.transport.connection import Connection, open_connection

@@ -21,7 +21,7 @@ import msgspec
 import typer
 
 from raftq.cli import output
-from raftq.cli.backup_download import usable_bytes
+from raftq.cli.backups.download import usable_bytes
 from raftq.cli.inputs.options import CommonOptions
 from raftq.cli.output import times
 from raftq.client import AsyncClient, RaftqError

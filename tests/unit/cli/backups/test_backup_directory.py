@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 import typer
 
-from raftq.cli import backup_directory
-from raftq.cli.backup_directory import BackupDirectory, SavedBackup
+from raftq.cli.backups import directory as backup_directory
+from raftq.cli.backups.directory import BackupDirectory, SavedBackup
 from raftq.storage.backups import BackupMeta, encode_backup
 
 NEW = 99
@@ -206,7 +206,7 @@ def test_a_shared_disk_keeps_space_for_the_node_and_the_next_backup(
 
 SIGNAL_IN_ANOTHER_THREAD = """
 import signal, threading
-from raftq.cli.backup_directory import BackupSchedule
+from raftq.cli.backups.directory import BackupSchedule
 
 def run(self, interval_seconds):
     threading.Timer(0.2, signal.raise_signal, [signal.SIGTERM]).start()

@@ -1,0 +1,1 @@
+"""Download backups, keep them in a directory and take them on a schedule, for `raftq backup`."""
