@@ -133,7 +133,7 @@ def take(
     if http or overwrite or group is not None or consistency is not Consistency.LINEARIZABLE:
         text = "--keep adds a current backup of all groups"
         output.abort(text, "omit --http, --group, --consistency and --overwrite")
-    from raftq.cli.backups.directory import BackupSchedule
+    from raftq.cli.backups.schedule import BackupSchedule
 
     interval, alert_seconds = _schedule_seconds(every, alert_after, timeout)
     schedule = BackupSchedule(file, run, keep, free_percent, alert_seconds, common)

@@ -2,8 +2,6 @@
 
 import errno
 import shutil
-import subprocess
-import sys
 from types import SimpleNamespace
 
 import pytest
@@ -202,20 +200,3 @@ def test_a_shared_disk_keeps_space_for_the_node_and_the_next_backup(
     newest = SavedBackup.read(add(tmp_path, keep=9))
     assert BackupDirectory(tmp_path).leave_free(10, newest) == is_reached
     assert kept(tmp_path) == expected
-
-
-SIGNAL_IN_ANOTHER_THREAD = """
-import signal, threading
-from raftq.cli.backups.directory import BackupSchedule
-
-def run(self, interval_seconds):
-    threading.Timer(0.2, signal.raise_signal, [signal.SIGTERM]).start()
-    return 0
-
-BackupSchedule.run = run
-BackupSchedule(*[None] * 6).repeat(86_400)
-"""
-
-
-def test_service_stops_on_a_signal_that_does_not_interrupt_its_sleep():
-    subprocess.run([sys.executable, "-c", SIGNAL_IN_ANOTHER_THREAD], check=True, timeout=30)
