@@ -326,7 +326,7 @@ class TaskByTask:
     `act` changes a task, or only checks it if passed True.
     """
 
-    def __init__(self, done: str, act: Action, options: BulkOptions) -> None:
+    def __init__(self, done: str, options: BulkOptions, *, act: Action) -> None:
         self.done, self.act, self.options = done, act, options
         self._left: dict[UUID, Skipped | RequestError] = {}
 

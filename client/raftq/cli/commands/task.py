@@ -272,7 +272,7 @@ def cancel(
         change_each(task_ids or [], cancel_one, options, Effect.LOSE)
     elif grace_ms:
         action = TaskByTask(
-            f"cancelled with a grace period of {grace}", cancel_unless_dead, options
+            f"cancelled with a grace period of {grace}", options, act=cancel_unless_dead
         )
         action.run(matching(where, SweepAction.CANCEL))
     else:
@@ -324,7 +324,7 @@ def retry(
     if from_step is not None:
         output.notify(f"warning: --from-step {RESTART_EFFECT}")
     if is_by_filter and from_step is not None:
-        action = TaskByTask("retried", partial(_retry_from, from_step), options)
+        action = TaskByTask("retried", options, act=partial(_retry_from, from_step))
         action.run(matching(where, SweepAction.REDRIVE), effect=Effect.RESUME)
     elif not task_ids:
         if_none = "no dead task matches; for running ones, use `raftq task restart`"
@@ -442,7 +442,7 @@ def restart(
         "stays blocked for a minute, its worker process restarts, with the other tasks in it"
     )
     advice = {"outcome_unknown": "repeat it with --running-for, which skips the restarted tasks"}
-    TaskByTask("restarted", restart_one, options).run(select, warning, advice=advice)
+    TaskByTask("restarted", options, act=restart_one).run(select, warning, advice=advice)
 
 
 @app.command()
@@ -485,7 +485,7 @@ def release(where: Filters, options: BulkOptions, task_ids: Ids = None) -> None:
     )
     named = partial(_named, given_ids(task_ids or []))
     select = named if is_by_id else matching(where, SweepAction.CANCEL)
-    TaskByTask("released", release_one, options).run(select, warning)
+    TaskByTask("released", options, act=release_one).run(select, warning)
 
 
 @app.command()

@@ -155,11 +155,11 @@ class TopView:
         return _total(self.queues)
 
 
-@dataclass
 class SampleHistory:
     """The recent samples, from which rates are computed."""
 
-    _samples: deque[ClusterSample] = field(default_factory=lambda: deque(maxlen=_SAMPLES_MAX))
+    def __init__(self) -> None:
+        self._samples: deque[ClusterSample] = deque(maxlen=_SAMPLES_MAX)
 
     def add(self, sample: ClusterSample) -> TopView:
         self._samples.append(sample)
