@@ -1,9 +1,8 @@
 """`raftq worker`: run an App's tasks."""
 
 import asyncio
-from enum import StrEnum, auto
 from pathlib import Path
-from typing import Annotated, cast
+from typing import Annotated
 
 import typer
 
@@ -28,20 +27,6 @@ Includes = Annotated[
     list[str] | None,
     option("MODULE", "Also import this module for its tasks. Repeatable.", "--include", "-I"),
 ]
-
-
-# Older versions of Typer accept an enum as a choice, but not a `Literal`.
-class _LevelChoice(StrEnum):
-    DEBUG = auto()
-    INFO = auto()
-    WARNING = auto()
-    ERROR = auto()
-
-
-class _StyleChoice(StrEnum):
-    AUTO = auto()
-    JSON = auto()
-    TEXT = auto()
 
 
 def worker(
@@ -152,12 +137,12 @@ def worker(
         ),
     ] = False,
     log_level: Annotated[
-        _LevelChoice, typer.Option(case_sensitive=False, description="The minimum log level.")
-    ] = _LevelChoice.INFO,
+        Level, typer.Option(case_sensitive=False, description="The minimum log level.")
+    ] = "info",
     log_style: Annotated[
-        _StyleChoice,
+        Style,
         typer.Option(description="auto selects text on a terminal and json otherwise."),
-    ] = _StyleChoice.AUTO,
+    ] = "auto",
     log_runs: Annotated[
         bool, typer.Option("--log-runs", "-v", description="Also log each successful attempt.")
     ] = False,
@@ -212,8 +197,8 @@ def worker(
         memory_max_bytes=_memory_limit("--max-child-memory", child_memory_max),
         process_tasks_max=process_tasks_max,
         process_memory_max_bytes=_memory_limit("--max-process-memory", process_memory_max),
-        log_level=cast(Level, log_level.value),
-        log_style=cast(Style, log_style.value),
+        log_level=log_level,
+        log_style=log_style,
         log_runs=log_runs,
         health_file=health_file,
         is_burst=burst,
