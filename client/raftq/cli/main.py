@@ -1,7 +1,7 @@
 """The entry point of `raftq`.
 
 `raftq node ready` runs every few seconds in a container, so its simple forms avoid importing Typer.
-Everything else goes through `raftq.cli.dispatch`.
+Everything else goes through `raftq.cli.commands`.
 """
 
 import io
@@ -25,7 +25,7 @@ def main() -> None:
             code = quick_ready(arguments[2:], os.environ)
             if code is not None:
                 sys.exit(code)
-        from raftq.cli.dispatch import run
+        from raftq.cli.commands import run
 
         run(arguments)
     except KeyboardInterrupt:  # During imports. A running command handles Ctrl-C itself.

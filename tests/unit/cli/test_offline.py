@@ -17,7 +17,7 @@ import typer.main
 from tests.support.real_nodes.clusters import ENVIRONMENT, raftq, raftq_inside
 
 from raftq.cli import output
-from raftq.cli.dispatch import build
+from raftq.cli.commands import build
 from raftq.cli.main import main
 from raftq.protocol.errors import ERRORS_BY_CODE, OutcomeUnknown, UnavailableError
 
@@ -148,7 +148,7 @@ def test_an_interrupt_while_modules_are_loaded_ends_with_130_too(
     def interrupted(_: list[str]) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("raftq.cli.dispatch.run", interrupted)
+    monkeypatch.setattr("raftq.cli.commands.run", interrupted)
     monkeypatch.setattr("sys.argv", ["raftq", "queue", "q"])
     with pytest.raises(SystemExit) as ended:
         main()
