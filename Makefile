@@ -28,7 +28,8 @@ test: .venv/testable ## Run the quick tests, which need only Python; ARGS goes t
 
 # Windows cannot run nodes, the worker's processes or the commands in `_NOT_ON_WINDOWS`.
 NOT_ON_WINDOWS := raftq/(node|consensus|history|selftest|local_cluster)/ worker/(executors|supervision)/ \
-	/(history/link|keeper/process|real_cluster|backup_[a-z]+|host_directory|commands/(host|certs))[.]py
+	/(history/link|keeper/process|real_cluster|backup_file|commands/(host|certs))[.]py \
+	cli/(backups/(directory|download|run|schedule)|hosts/directory)[.]py
 # Pyright is faster with a larger young generation.
 lint: setup ## Run the linters and the type checkers.
 	$(BIN)/ruff check .

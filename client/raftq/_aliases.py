@@ -25,7 +25,7 @@ MOVED_MODULES = {
     "raftq.app.tasks.durable_waits": "raftq.app.durable.waits",
     "raftq.app.tasks.enqueue_hooks": "raftq.app.tasks.drafts",
     "raftq.cli.bench": "raftq.selftest.bench",
-    "raftq.cli.config_place": "raftq.cli.config_location",
+    "raftq.cli.config_place": "raftq.cli.inputs.config_location",
     "raftq.cli.control": "raftq.cli.commands",
     "raftq.cli.control.status": "raftq.cli.commands.task_show",
     "raftq.cli.local_cluster": "raftq.local_cluster",

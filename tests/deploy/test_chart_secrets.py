@@ -11,7 +11,7 @@ from tests.support.deployment.chart import pod_templates, render
 from tests.support.deployment.files import ROOT, load_yaml
 from tests.support.real_nodes.secured import token_line
 
-from raftq.cli.certificates import new_ca, new_node
+from raftq.cli.hosts.certificates import new_ca, new_node
 from raftq.kubernetes import __main__ as program
 from raftq.protocol.auth.credentials import token_hash
 from raftq.protocol.auth.grants import parse_grant

@@ -17,9 +17,9 @@ from tests.support.routes import expected as option_outcomes
 from tests.support.routes.trial import Outcome
 from tests.support.values import channel_exceptions
 
-from raftq.cli import config_file
 from raftq.cli.commands import build
-from raftq.cli.typer_internals import shown_names
+from raftq.cli.inputs import config_file
+from raftq.cli.output.typer_internals import shown_names
 from raftq.client.transport import credentials
 from raftq.node.settings import SETTINGS
 from raftq.protocol import errors, limits

@@ -15,7 +15,7 @@ from tests.kubernetes.installation import CHART, NODES, TIMEOUT, Installation, n
 from tests.kubernetes.manual import commands_under
 from tests.support.deployment.files import DEPLOY, ROOT
 
-from raftq.cli.certificates import new_ca
+from raftq.cli.hosts.certificates import new_ca
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(3_600)]
 DRY_RUN = ("apply", "--dry-run=server", "--validate=strict", "--warnings-as-errors", "--filename=-")

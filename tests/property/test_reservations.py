@@ -8,7 +8,7 @@ from itertools import product
 import pytest
 from tests.support.state_machine.contests import HOUR_MS, Contest, limit_of
 
-from raftq.cli.queue_limits_text import _limit_key
+from raftq.cli.output.queue_limits_text import _limit_key
 from raftq.core.limiting.reservations import Reservations
 from raftq.core.queries.memory import _limiter_bytes
 from raftq.protocol.commands import Cancel, SetQueue, SetTimeBack

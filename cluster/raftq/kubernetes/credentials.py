@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 from cryptography import x509
 
-from raftq.cli.certificates import CA_DAYS, BadCertificate, CertifiedKey, new_ca, new_node
+from raftq.cli.hosts.certificates import CA_DAYS, BadCertificate, CertifiedKey, new_ca, new_node
 from raftq.kubernetes.api import KubernetesApi, Secret
 from raftq.protocol.auth.credentials import new_token, token_hash
 from raftq.protocol.auth.grants import Grant, patterns_of, roles_of

@@ -31,7 +31,7 @@ from tests.support.real_nodes.nodes import follower_of, state_hash, wait_until
 
 from raftq.app.codecs.encryption import Key
 from raftq.app.errors import UndecodableValue
-from raftq.cli.backup_directory import BackupDirectory
+from raftq.cli.backups.directory import BackupDirectory
 from raftq.client import Client
 from raftq.consensus.background.forked_child import ForkedChild
 from raftq.consensus.state_machine.payload_store import PayloadStore

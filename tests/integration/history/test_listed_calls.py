@@ -7,7 +7,7 @@ from tests.support.real_nodes.history import finish, found, payload
 from tests.support.real_nodes.shells import Shell
 
 from raftq import App
-from raftq.cli import terminal
+from raftq.cli.output import terminal
 from raftq.client import Client, InvalidRequest
 from raftq.codecs import Encrypt
 from raftq.local_cluster import LocalCluster

@@ -62,7 +62,7 @@ COMMANDS = ["enqueue q x", "task list", "queue pause q", "queue purge q -y", "wo
 @pytest.mark.parametrize("state", ["dead", "frozen", "on probation"])
 def test_no_command_waits_for_an_unusable_node(three, state, monkeypatch):
     # A backup may still try the frozen node first, and continues with another after this time.
-    monkeypatch.setattr("raftq.cli.backup_download._READ_TIMEOUT_SECONDS", 3.0)
+    monkeypatch.setattr("raftq.cli.backups.download._READ_TIMEOUT_SECONDS", 3.0)
     leader, node = three.wait_leader(), follower_of(three)
     (other,) = set(three.nodes) - {leader, node}
     if state == "frozen":

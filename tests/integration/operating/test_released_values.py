@@ -9,8 +9,8 @@ import pytest
 from tests.support.compatibility import released
 from tests.support.fork_server import Program
 
-from raftq.cli.call_arguments import json_or_text
 from raftq.cli.commands.task import _encode_json_signal
+from raftq.cli.inputs.call_arguments import json_or_text
 from raftq.protocol.wire.envelope import call_payload
 
 PROGRAM = Path(released.__file__).with_name("released_programs") / "generated_table.py"

@@ -9,11 +9,35 @@ from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 
-MODULES = {}
+MODULES = {
+    "raftq.cli.backup_directory": "raftq.cli.backups.directory",
+    "raftq.cli.backup_download": "raftq.cli.backups.download",
+    "raftq.cli.bulk_enqueue": "raftq.cli.bulk.enqueue",
+    "raftq.cli.call_arguments": "raftq.cli.inputs.call_arguments",
+    "raftq.cli.certificates": "raftq.cli.hosts.certificates",
+    "raftq.cli.config_file": "raftq.cli.inputs.config_file",
+    "raftq.cli.confirm_bulk": "raftq.cli.bulk.actions",
+    "raftq.cli.filters": "raftq.cli.inputs.filters",
+    "raftq.cli.host_directory": "raftq.cli.hosts.directory",
+    "raftq.cli.json_lines": "raftq.cli.inputs.json_lines",
+    "raftq.cli.options": "raftq.cli.inputs.options",
+    "raftq.cli.settings_text": "raftq.cli.output.settings_text",
+    "raftq.cli.suggestions": "raftq.cli.inputs.suggestions",
+    "raftq.cli.survey": "raftq.cli.checks.survey",
+    "raftq.cli.task_text": "raftq.cli.output.task_text",
+    "raftq.cli.terminal": "raftq.cli.output.terminal",
+    "raftq.cli.timeline_text": "raftq.cli.output.timeline_text",
+    "raftq.cli.times": "raftq.cli.output.times",
+    "raftq.cli.typer_internals": "raftq.cli.output.typer_internals",
+    "raftq.cli.usage": "raftq.cli.output.usage",
+}
 """Maps an old module to its new path. A package's entry also covers its submodules."""
 
 NAMES = {
-    "raftq.cli.backup_download": {"OutOfSpace": None},
+    "raftq.cli.backups.download": {"OutOfSpace": None},
+    "raftq.cli.output.settings_text": {
+        name: f"raftq.cli.inputs.settings:{name}" for name in ("read_count", "read_weights")
+    },
     "raftq.client.frame_internals": {"garbage_collection_paused": "contextlib:nullcontext"},
     "raftq.django.json_values": {
         "with_secret_parameters": "raftq.django.secret_parameters:with_secret_parameters"

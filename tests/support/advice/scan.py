@@ -24,7 +24,7 @@ ADVICE = re.compile(
 _WITHOUT_ADVICE = (
     "selftest/",
     "core/tasks/task.py",
-    "cli/commands/__init__.py",
+    "cli/dispatch.py",
     "protocol/error_texts.py",
 )
 """These have test tools, the labels of a diagram, summaries for --help, and patterns."""

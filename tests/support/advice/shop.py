@@ -19,7 +19,7 @@ class Shop:
         self.after_paying = {}
         self._monkeypatch = monkeypatch
         monkeypatch.setattr("raftq.client.AsyncClient", lambda *_, **__: testing.async_client())
-        monkeypatch.setattr("raftq.cli.times.now_ms", lambda: testing.clock.wall_ms)
+        monkeypatch.setattr("raftq.cli.output.times.now_ms", lambda: testing.clock.wall_ms)
 
         @app.durable(queue="shop", name="shop_order", max_attempts=1)
         def order(name: str, sleeps: bool = False, note: str = "") -> None:

@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from raftq.cli.certificates import CertifiedKey, new_ca, new_node
+from raftq.cli.hosts.certificates import CertifiedKey, new_ca, new_node
 
 
 class Authority:

@@ -9,7 +9,7 @@ from tests.support.windows import shop
 from tests.support.windows.commands import python, raftq
 
 from raftq import App, Client, TaskFailed, UnavailableError
-from raftq.cli.commands import _COMMANDS, _NOT_ON_WINDOWS
+from raftq.cli.dispatch import _COMMANDS, _NOT_ON_WINDOWS
 from raftq.client import AsyncClient
 from raftq.client.arguments.user_warnings import warn_caller
 from raftq.codecs import Encrypt, Offload

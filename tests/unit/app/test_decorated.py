@@ -15,7 +15,7 @@ from raftq.app.errors import InvalidArguments
 from raftq.app.serialization import envelope
 from raftq.app.tasks.arguments import CallArguments
 from raftq.app.tasks.task import Task
-from raftq.cli.call_arguments import as_annotated
+from raftq.cli.inputs.call_arguments import as_annotated
 
 
 @dataclass

@@ -23,7 +23,7 @@ from tests.unit.app.test_decorated import (
 
 from raftq import AmbiguousKeyWarning, App, InvalidArguments, InvalidTask, current
 from raftq.app.serialization import envelope
-from raftq.cli.call_arguments import as_annotated
+from raftq.cli.inputs.call_arguments import as_annotated
 
 
 def audited(function):

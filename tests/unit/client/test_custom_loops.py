@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from raftq.cli.certificates import new_ca, new_node
+from raftq.cli.hosts.certificates import new_ca, new_node
 from raftq.client.transport.connection import open_connection
 from raftq.client.transport.credentials import ClientCredentials
 from raftq.protocol.errors import NoLeader

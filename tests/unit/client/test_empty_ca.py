@@ -5,7 +5,7 @@ import os
 import pytest
 
 from raftq import App, Client
-from raftq.cli.config_file import client_settings
+from raftq.cli.inputs.config_file import client_settings
 from raftq.client.consuming import cluster_url
 from raftq.client.transport.credentials import _warn_once_of_empty_ca
 

@@ -8,7 +8,7 @@ import pytest
 from tests.support.real_nodes.clusters import raftq
 
 from raftq import App
-from raftq.cli.config_file import client_settings
+from raftq.cli.inputs.config_file import client_settings
 from raftq.client import AsyncClient, Client
 from raftq.client.consuming.cluster_url import ClusterUrl
 from raftq.client.transport.endpoints import parse_addresses

@@ -15,7 +15,7 @@ from tests.support.durability import durably
 from tests.support.real_nodes.clusters import raftq_inside, wait_until
 
 from raftq.app.codecs.offloading import DirectoryStore
-from raftq.cli import host_directory
+from raftq.cli.hosts import directory as host_directory
 from raftq.common.directories import sync_directory
 from raftq.consensus.background.forked_child import ForkedChild
 from raftq.history import backup_file, database
