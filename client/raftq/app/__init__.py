@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from raftq.app.application.declarations import shared_task
     from raftq.app.application.schedules import SavedSchedule
     from raftq.app.context import Context, current
-    from raftq.app.durable.waits import ReceivedSignal
+    from raftq.app.durable.operations.signal_waits import ReceivedSignal
     from raftq.app.errors import (
         AmbiguousKeyWarning,
         ArgumentChangedWarning,
@@ -103,7 +103,7 @@ _EXPORTS = {
     "raftq.app.tasks.batch": "BatchTask",
     "raftq.app.context": "Context current",
     "raftq.app.tasks.drafts": "Draft",
-    "raftq.app.durable.waits": "ReceivedSignal",
+    "raftq.app.durable.operations.signal_waits": "ReceivedSignal",
     "raftq.app.tasks.flows": "Chain Flow Group Signature Step",
     "raftq.app.tasks.task": "BatchItem Task",
     "raftq.client": "AsyncClient Client TaskState backoff",

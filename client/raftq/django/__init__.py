@@ -5,7 +5,7 @@ See docs/integrations/django.md and docs/guide/sql-steps.md.
 
 from typing import TYPE_CHECKING
 
-from raftq.app.durable.transactions import TransactionInDoubt
+from raftq.app.durable.sql.transactions import TransactionInDoubt
 from raftq.django.steps import prune, transactional
 from raftq.django.transactions import DjangoHook, enqueue_with_commit
 

@@ -23,7 +23,7 @@ from django.core.cache import caches
 from django.db import close_old_connections, connections
 from django.db.backends.signals import connection_created
 
-from raftq.app.durable.step_calls import step_thread_scope
+from raftq.app.durable.drivers.step_calls import step_thread_scope
 from raftq.app.errors.frozen import contextmanager
 from raftq.client.transport.forks import after_fork
 from raftq.common.asyncio_internals import running_loop

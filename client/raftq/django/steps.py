@@ -11,8 +11,8 @@ from django.db import DEFAULT_DB_ALIAS, IntegrityError, connections, transaction
 from django.utils.encoding import force_str
 from msgspec import structs
 
-from raftq.app.durable.transaction_guard import AUTOCOMMIT, TransactionGuard, is_write
-from raftq.app.durable.transactions import (
+from raftq.app.durable.sql.guard import AUTOCOMMIT, TransactionGuard, is_write
+from raftq.app.durable.sql.rows import (
     POSTGRESQL_LIMITS,
     PRUNE_BATCH_ROWS,
     Finish,
@@ -20,10 +20,10 @@ from raftq.app.durable.transactions import (
     RowWrite,
     StepRow,
     cutoff_ms,
-    transactional_step,
 )
+from raftq.app.durable.sql.transactions import transactional_step
 from raftq.app.errors import InvalidStep
-from raftq.app.serialization.stored_results import log_once
+from raftq.app.serialization.value_channels import log_once
 from raftq.client.arguments.iterables import strings
 from raftq.client.arguments.times import Duration
 from raftq.client.arguments.user_warnings import warn_caller

@@ -12,8 +12,8 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
-from raftq.app.durable.transaction_guard import AUTOCOMMIT, TransactionGuard
-from raftq.app.durable.transactions import (
+from raftq.app.durable.sql.guard import AUTOCOMMIT, TransactionGuard
+from raftq.app.durable.sql.rows import (
     POSTGRESQL_LIMITS,
     PRUNE_BATCH_ROWS,
     Finish,
@@ -21,8 +21,8 @@ from raftq.app.durable.transactions import (
     RowWrite,
     StepRow,
     cutoff_ms,
-    transactional_step,
 )
+from raftq.app.durable.sql.transactions import transactional_step
 from raftq.app.errors import InvalidStep
 from raftq.client.arguments.times import Duration
 from raftq.sqlalchemy.sqlalchemy_internals import has_autocommit_level

@@ -1,7 +1,7 @@
 """An operator's request to run the failed steps of a dead durable task again.
 
 A repair is the signal `REPAIR_SIGNAL`, followed by an ordinary retry. The worker that receives the
-task decides whether it is safe; see `app/durable/repair.py`.
+task decides whether it is safe; see `app/durable/repair`.
 """
 
 from hashlib import blake2b

@@ -24,7 +24,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from raftq.app.replaying.replayer import ReplayFinding
+    from raftq.app.deployment_check.replayer import ReplayFinding
     from raftq.app.testing.records import EnqueuedCall, RunRecord
     from raftq.app.testing.session import Testing
     from raftq.local_cluster import LocalCluster
@@ -34,7 +34,7 @@ _HOMES: Final = {
     "EnqueuedCall": "raftq.app.testing.records",
     "LocalCluster": "raftq.local_cluster",
     "MemoryBroker": "raftq.testing.memory.broker",
-    "ReplayFinding": "raftq.app.replaying.replayer",
+    "ReplayFinding": "raftq.app.deployment_check.replayer",
     "RunRecord": "raftq.app.testing.records",
     "Testing": "raftq.app.testing.session",
 }

@@ -9,7 +9,7 @@ import sqlalchemy
 from tests.support.advice.ledger import command_in
 
 from raftq import App, current
-from raftq.app.durable.recorder import StepRecorder
+from raftq.app.durable.recording.recorder import StepRecorder
 from raftq.codecs import Offload
 from raftq.sqlalchemy import transactional
 

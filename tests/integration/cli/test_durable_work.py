@@ -22,7 +22,7 @@ from tests.support.real_nodes.durable_tasks import (
 from tests.support.real_nodes.nodes import call, new_queue
 from tests.support.real_nodes.secured import token_line
 
-from raftq.app.durable.notes import Note, encode
+from raftq.app.durable.records.notes import Note, encode
 from raftq.cli.bulk import actions
 from raftq.client import AsyncClient, Client, Conflict, UnknownTask
 from raftq.client.transport.retries import ClusterTransport

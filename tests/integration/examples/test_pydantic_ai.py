@@ -15,7 +15,7 @@ from tests.support.processes import kill_tree
 from tests.support.real_nodes.nodes import wait_until
 from tests.support.recipes.deployment import WAIT_SECONDS, Deployment
 
-from raftq.app.durable import stalls
+from raftq.app.durable.ordering import stalls
 from raftq.local_cluster import LocalCluster
 
 SOURCE = DOCS / "examples" / "assistant"

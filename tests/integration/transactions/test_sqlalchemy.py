@@ -21,8 +21,8 @@ from tests.support.postgres import new_database, postgres_server  # noqa: F401
 from tests.support.replays import Down, retry, run_out
 
 from raftq import App, DoNotRetry, InvalidStep, StepTimeout, TimeLimitExceeded, current
-from raftq.app.durable import transactions
-from raftq.app.durable.recorder import StepRecorder
+from raftq.app.durable.recording.recorder import StepRecorder
+from raftq.app.durable.sql import transactions
 from raftq.codecs import Encrypt, Offload
 from raftq.protocol import limits
 from raftq.sqlalchemy import aprune, metadata, prune, transactional
@@ -651,7 +651,7 @@ def test_interruption_after_the_commit_is_not_a_failure(app, postgres, monkeypat
             return "unpaid"
 
     unpaid = []
-    monkeypatch.setattr("raftq.app.durable.step_calls._Timeout.start", expire_after_commit)
+    monkeypatch.setattr("raftq.app.durable.drivers.step_calls._Timeout.start", expire_after_commit)
     around_commit(monkeypatch, postgres, stall)
     with app.testing(realistic=True) as testing:
         result = outcome(testing, task.enqueue())
@@ -692,12 +692,12 @@ def test_time_limit_reaches_a_thread_only_before_the_commit(
 
 def test_stale_run_that_reads_a_later_fence_does_not_start(app, testing, sqlite, monkeypatch):
     """The first run stalls before it reads the row, and a second one fails in the meantime."""
-    read, calls = transactions._Transaction._query, []
+    read, calls = transactions.Transaction._query, []
 
     async def stall(transaction, *arguments):
-        monkeypatch.setattr(transactions._Transaction, "_query", read)
+        monkeypatch.setattr(transactions.Transaction, "_query", read)
         with testing.client() as client:
-            client.requeue(transaction._journal.attempt.token)
+            client.requeue(transaction._attempt.token)
         with ThreadPoolExecutor(1) as other:
             other.submit(testing.run_one).result()
         return await read(transaction, *arguments)
@@ -707,7 +707,7 @@ def test_stale_run_that_reads_a_later_fence_does_not_start(app, testing, sqlite,
         if len(calls) == 1:
             raise Down
 
-    monkeypatch.setattr(transactions._Transaction, "_query", stall)
+    monkeypatch.setattr(transactions.Transaction, "_query", stall)
     monkeypatch.setattr("raftq.app.testing.call.InlineControl.is_lost", False)
     job = saga(app, transactional(sqlite, fail_once))
     assert (outcome(testing, job), len(calls), entries(sqlite)) == ("Down", 1, [])

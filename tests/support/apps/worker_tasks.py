@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from raftq.app.durable import step_calls
+from raftq.app.durable.drivers import step_calls
 from raftq.client.thread_bridge import wait_for_lock
 from raftq.worker import App, TimeLimitExceeded, current
 

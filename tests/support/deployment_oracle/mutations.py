@@ -32,21 +32,20 @@ from tests.support.deployment_oracle.programs import (
     Wait,
 )
 
-from raftq.app.durable import (
-    added_signals,
-    declared_patches,
-    journal,
-    missing_classes,
-    other_releases,
-    replay,
-    spawns,
-)
-from raftq.app.durable.patch_trials import UndeclaredPatches
-from raftq.app.durable.patches import Patches
-from raftq.app.durable.recorder import StepRecorder
-from raftq.app.durable.replay import Replay
-from raftq.app.durable.signals import Signals
-from raftq.app.replaying import replayer
+from raftq.app.deployment_check import replayer
+from raftq.app.durable import journal
+from raftq.app.durable.code_changes import declared_patches, renamed_steps, repeated_work
+from raftq.app.durable.code_changes.added_signals import AddedSignals
+from raftq.app.durable.code_changes.missing_classes import MissingClasses
+from raftq.app.durable.code_changes.newer_code import NewerCode
+from raftq.app.durable.code_changes.patches import Patches
+from raftq.app.durable.code_changes.repeated_work import RepeatedWorkGuard
+from raftq.app.durable.code_changes.undeclared_patches import UndeclaredPatches
+from raftq.app.durable.operations.spawn_matcher import SpawnMatcher
+from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.records import loaded
+from raftq.app.durable.records.cursor import ReplayCursor
+from raftq.app.durable.records.loaded import LoadedRecords
 from raftq.app.tasks import task
 
 
@@ -69,7 +68,7 @@ def _renamed(declaration, failure="none"):
     return edit("rename", declaration, step, replace(step, is_renamed=True))
 
 
-def _without_delay(*args, original=other_releases._wait_for_newer_code):
+def _without_delay(*args, original=NewerCode._wait_for):
     return replace(original(*args), timeout_ms=1)
 
 
@@ -77,14 +76,14 @@ def _declared(*releases, first=()):
     return deploy(releases, *first, changed_value("patched", Step("offer")), declares_patches=True)
 
 
-def _with_unbound_marker(recorder, name, operation, _before, original=StepRecorder.add_marker):
-    original(recorder, name, operation, operation.name)
+def _with_unbound_marker(outbox, name, operation, _next, original=Outbox.add_marker):
+    original(outbox, name, operation, operation.name)
 
 
 @contextmanager
 def _unbound():
     """Either the stages or the marker alone would keep older code from the task."""
-    marker = patch.object(StepRecorder, "add_marker", _with_unbound_marker)
+    marker = patch.object(Outbox, "add_marker", _with_unbound_marker)
     with marker, patch.object(journal, "missing_code", return_value=None):
         yield
 
@@ -101,15 +100,16 @@ MUTATIONS = {
         deploy(AT_ONCE, Sleep("first"), replaced("patched")),
     ),
     "a patch has no marker": Mutation(
-        _returning(StepRecorder, "add_marker"),
+        _returning(Outbox, "add_marker"),
         # With this seed, the new step is interrupted between its effect and its record.
         replace(deploy(ROLLBACK, replaced("patched"), seed=1), fault_spacing=6),
     ),
     "a failed try has not passed a patch": Mutation(
-        _returning(Replay, "tries_ahead", []), deploy(AT_ONCE, replaced("patched", "escapes"))
+        _returning(ReplayCursor, "unfinished_ahead", []),
+        deploy(AT_ONCE, replaced("patched", "escapes")),
     ),
     "a failed try does not bind older code": Mutation(
-        _returning(other_releases, "check_tries"),
+        _returning(RepeatedWorkGuard, "check_unfinished_steps"),
         deploy(ROLLBACK, Flag("edit"), Step("first"), replaced("patched flag", "escapes")),
     ),
     "the other branch is never tried": Mutation(
@@ -117,7 +117,7 @@ MUTATIONS = {
         deploy(ROLLBACK, Flag("edit"), Sleep("first"), replaced("patched flag")),
     ),
     "only its if reaches a marker": Mutation(
-        _returning(Replay, "note_call"), deploy((NEW, CLEANED), replaced("patched"))
+        _returning(ReplayCursor, "note_call"), deploy((NEW, CLEANED), replaced("patched"))
     ),
     "a declared patch does not bind": Mutation(partial(_unbound), _declared(*ROLLBACK)),
     "a retired patch does not bind": Mutation(partial(_unbound), _declared(CLEANED, OLD, NEW)),
@@ -129,58 +129,64 @@ MUTATIONS = {
         _declared(NEW, CLEANED, first=[Sleep("first")]),
     ),
     "retired code misses the marker": Mutation(
-        _returning(Replay, "reach_marker"), _declared(NEW, CLEANED)
+        _returning(ReplayCursor, "pass_marker"), _declared(NEW, CLEANED)
     ),
     "a dropped patch binds": Mutation(
-        _replacing(replay, "PatchStage", SimpleNamespace(DROPPED=None)), _declared(DROPPED, REMOVED)
+        _replacing(loaded, "PatchStage", SimpleNamespace(DROPPED=None)), _declared(DROPPED, REMOVED)
     ),
     "a shutdown records no try": Mutation(
-        _returning(StepRecorder, "note_start"), EXAMPLES["shutdown in the old branch"]
+        _returning(Outbox, "note_start"), EXAMPLES["shutdown in the old branch"]
     ),
     "a missing class ends the task": Mutation(
-        _returning(missing_classes, "stop_if_missing"), EXAMPLES["moved exception"]
+        _returning(MissingClasses, "stop_if_missing"), EXAMPLES["moved exception"]
     ),
     "a former name is ignored": Mutation(
-        _replacing(Replay, "step_names", lambda _replay, name, former: (name, former)),
+        _replacing(
+            renamed_steps, "recorded_names", lambda _records, _cursor, name, former: (name, former)
+        ),
         deploy(AT_ONCE, _renamed("formerly")),
     ),
     "a renamed step has a new key": Mutation(
-        _replacing(Replay, "step_names", lambda _replay, name, _former: (name, "")),
+        _replacing(
+            renamed_steps, "recorded_names", lambda _records, _cursor, name, _former: (name, "")
+        ),
         deploy(AT_ONCE, _renamed("formerly", "escapes")),
     ),
     "a higher version is not binding": Mutation(
-        _replacing(Replay, "_binds", lambda replay, _at, note: note.version == replay.version),
+        _replacing(
+            LoadedRecords, "_is_checked", lambda records, _at, note: note.version == records.version
+        ),
         deploy(ROLLBACK, replaced("version")),
     ),
     "older code never leaves a task": Mutation(
-        _returning(other_releases, "stop_if_unreproduced"), deploy(ROLLBACK, replaced("version"))
+        _returning(NewerCode, "stop_if_replay_failed"), deploy(ROLLBACK, replaced("version"))
     ),
     "a task is left without a delay": Mutation(
-        _replacing(other_releases, "_wait_for_newer_code", _without_delay),
+        _replacing(NewerCode, "_wait_for", _without_delay),
         deploy(ROLLBACK, replaced("version")),
     ),
     "a release is ignored": Mutation(
-        _returning(Signals, "arrivals", []), deploy((NEW, OLD), replaced("version"))
+        _returning(LoadedRecords, "signal_arrivals", []), deploy((NEW, OLD), replaced("version"))
     ),
     "a version repeats a renamed step": Mutation(
-        _returning(other_releases, "_is_same_work", False), deploy(AT_ONCE, _renamed("version"))
+        _returning(repeated_work, "_is_same_work", False), deploy(AT_ONCE, _renamed("version"))
     ),
     "a version stops at every new step": Mutation(
-        _returning(other_releases, "_is_same_work", True), deploy(AT_ONCE, replaced("version"))
+        _returning(repeated_work, "_is_same_work", True), deploy(AT_ONCE, replaced("version"))
     ),
     "a version accepts a changed group": Mutation(
-        _returning(spawns, "_match_children", range(2)),
+        _returning(SpawnMatcher, "match_drafted", range(2)),
         deploy(AT_ONCE, edit("group", "version", Spawn("jobs"), Spawn("jobs", "cab"))),
     ),
     "replaced steps have no warning": Mutation(
-        _returning(other_releases, "warn_if_replaced"),
+        _returning(RepeatedWorkGuard, "warn_if_replaced"),
         deploy(AT_ONCE, replaced("version"), Step("later")),
     ),
     "a wait is not widened": Mutation(
-        _returning(added_signals, "prefer_older_signal"), deploy(AT_ONCE, _WIDENED)
+        _returning(AddedSignals, "prefer_older_signal"), deploy(AT_ONCE, _WIDENED)
     ),
     "older code takes an added signal": Mutation(
-        _returning(added_signals, "diverge_if_other_signal"), deploy((OLD, *ROLLBACK), _WIDENED)
+        _returning(AddedSignals, "check_signal"), deploy((OLD, *ROLLBACK), _WIDENED)
     ),
     "an optional field changes a child": Mutation(
         _replacing(task, "without_defaults", lambda value, encode: encode(value)),

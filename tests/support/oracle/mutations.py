@@ -11,27 +11,33 @@ from msgspec import structs
 from raftq import current
 from raftq.app.codecs.pipeline import Codecs
 from raftq.app.codecs.step_records import StepCodec
-from raftq.app.durable import (
-    asyncio_order,
-    changed_arguments,
-    digests,
-    ending,
-    feed,
-    rules,
-    spawns,
-    steps,
-)
-from raftq.app.durable import failures as step_failures
-from raftq.app.durable import waits as durable_waits
-from raftq.app.durable.failures import Failures
-from raftq.app.durable.feed import FeedWriter, RunFeed
-from raftq.app.durable.journal import StepJournal
-from raftq.app.durable.recorder import StepRecorder
-from raftq.app.durable.replay import Replay
-from raftq.app.durable.signals import Signals
-from raftq.app.durable.stalls import Stalls
-from raftq.app.durable.state import RunState
-from raftq.app.durable.turns import RestDetector, Turn, Turns
+from raftq.app.durable.drivers.driver import StepDriver
+from raftq.app.durable.ending import final_stops
+from raftq.app.durable.failures import causes, exception_records, verdict
+from raftq.app.durable.failures.received import Failures
+from raftq.app.durable.feeds import writer
+from raftq.app.durable.feeds.run_feed import RunFeed
+from raftq.app.durable.feeds.writer import FeedWriter
+from raftq.app.durable.mistakes import changed_arguments, repeated_enqueues
+from raftq.app.durable.operations.interruptions import Interruptions
+from raftq.app.durable.operations.performer import Performer
+from raftq.app.durable.operations.signal_values import SignalValues
+from raftq.app.durable.operations.step_retries import StepRetries
+from raftq.app.durable.operations.steps import Steps
+from raftq.app.durable.operations.suspender import Suspender
+from raftq.app.durable.ordering import asyncio_order
+from raftq.app.durable.ordering.cancellations import DeferredCancellations
+from raftq.app.durable.ordering.idle_detector import IdleDetector
+from raftq.app.durable.ordering.stalls import Stalls
+from raftq.app.durable.ordering.tickets import Turn
+from raftq.app.durable.ordering.turns import Turns
+from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.reader import RecordReader
+from raftq.app.durable.recording.recorder import StepRecorder
+from raftq.app.durable.records import spawn_digests
+from raftq.app.durable.records.cursor import ReplayCursor
+from raftq.app.durable.records.loaded import LoadedRecords
+from raftq.app.durable.run.state import RunState
 from raftq.app.jobs import job
 from raftq.app.jobs.feed_buffer import FeedBuffer
 from raftq.app.testing.call import InlineControl
@@ -60,7 +66,7 @@ _numbers = itertools.count()
 # ---------------------------------------------------------------- failures
 
 
-@_replacing(rules, "record_seen_failures")
+@_replacing(Performer, "_record_seen_failures")
 async def failures_are_not_recorded_before_a_step(_original, *_args):
     pass
 
@@ -76,52 +82,52 @@ def failed_tries_are_not_recorded_with_the_value(original, failures, operation):
     return [x for x in original(failures, operation) if x.stored.name != operation.name]
 
 
-@_replacing(rules.exception_records, "record_of")
+@_replacing(exception_records, "record_of")
 def only_the_class_of_an_exception_is_recorded(original, error, only_class=False):
     return original(error, only_class=True)
 
 
-@_replacing(step_failures, "decide")
-def strict_tasks_retry_a_handled_failure(original, failures, error, _is_strict):
-    return original(failures, error, False)
+@_replacing(verdict, "decide")
+def strict_tasks_retry_a_handled_failure(original, *args, is_strict):
+    return original(*args, is_strict=False)
 
 
-@_replacing(step_failures, "decide")
-def other_tasks_do_not_retry_a_handled_failure(original, failures, error, _is_strict):
-    return original(failures, error, True)
+@_replacing(verdict, "decide")
+def other_tasks_do_not_retry_a_handled_failure(original, *args, is_strict):
+    return original(*args, is_strict=True)
 
 
-@_replacing(StepRecorder, "forget")
-def escaped_failures_are_not_forgotten(_original, *_args, **_kwargs):
+@_replacing(Outbox, "withdraw")
+def escaped_failures_are_not_withdrawn(_original, *_args, **_kwargs):
     pass
 
 
-@_replacing(StepRecorder, "forget")
-def the_steps_of_a_skipped_handler_stay_binding(original, recorder, stored, has_dependents):
-    original(recorder, stored, has_dependents=False)
+@_replacing(Outbox, "withdraw")
+def the_steps_of_a_skipped_handler_stay_required(original, outbox, stored, has_dependents):
+    original(outbox, stored, has_dependents=False)
 
 
-@_replacing(step_failures, "_replaced_by")
+@_replacing(causes, "_replaced_by")
 def a_translated_failure_does_not_count_as_escaped(_original, _error, _context):
     return None
 
 
-@_replacing(step_failures, "_replaced_by")
+@_replacing(causes, "_replaced_by")
 def a_failure_in_a_handler_replaces_the_first_one(_original, error, _context):
     return error.__cause__ or error.__context__
 
 
-@_replacing(step_failures, "_with_consequences")
-def cancellations_outlive_the_failure_that_caused_them(_original, forgotten, _received):
-    return list(forgotten)
+@_replacing(verdict, "_with_consequences")
+def cancellations_outlive_the_failure_that_caused_them(_original, repeated, _received):
+    return list(repeated)
 
 
-@_replacing(step_failures, "_replaced_by")
+@_replacing(causes, "_replaced_by")
 def an_accident_in_a_handler_is_no_escape(original, error, *args):
     return None if isinstance(error, KeyError) else original(error, *args)
 
 
-@_replacing(step_failures, "_is_raised_from")
+@_replacing(verdict, "_is_raised_from")
 def any_error_in_a_handler_ends_a_strict_task(_original, *_args):
     return True
 
@@ -129,7 +135,7 @@ def any_error_in_a_handler_ends_a_strict_task(_original, *_args):
 # ---------------------------------------------------------------- mistakes
 
 
-@_replacing(RunState, "reject")
+@_replacing(RunState, "note_own_error")
 def a_strict_task_survives_an_invalid_step(_original, _state, _error):
     pass
 
@@ -139,7 +145,7 @@ def changed_arguments_are_not_noticed(_original, *_args):
     return lambda: None
 
 
-@_replacing(spawns, "check_enqueue")
+@_replacing(repeated_enqueues, "check_enqueue")
 def an_enqueue_outside_a_step_is_not_noticed(_original, *_args, **_kwargs):
     pass
 
@@ -147,12 +153,12 @@ def an_enqueue_outside_a_step_is_not_noticed(_original, *_args, **_kwargs):
 # ---------------------------------------------------------------- signals and open waits
 
 
-@_replacing(Signals, "advise_and_mark_escaped")
+@_replacing(SignalValues, "advise_and_mark_escaped")
 def a_malformed_signal_is_never_skipped(_original, *_args):
     pass
 
 
-@_replacing(Signals, "_has_readable")
+@_replacing(SignalValues, "_has_readable")
 async def a_malformed_signal_is_skipped_without_a_correction(_original, *_args):
     return True
 
@@ -167,12 +173,12 @@ def the_signals_of_a_step_share_one_key(original, send, _key, *args):
     return original(send, current().idempotency_key, *args)
 
 
-@_replacing(durable_waits, "_combined_request")
+@_replacing(Suspender, "_combined_request")
 def waits_always_happen_one_at_a_time(_original, *_args):
     return None
 
 
-@_replacing(durable_waits, "_combined_request")
+@_replacing(Suspender, "_combined_request")
 def a_listener_takes_the_cancellation(original, *args):
     item = original(*args)
     return item and structs.replace(item, name=item.waits[0].name)
@@ -183,42 +189,42 @@ def each_suspension_restarts_the_timers(original, table, _known, open_now):
     return original(table, NO_STEPS, open_now)
 
 
-@_replacing(StepRecorder, "decoded")
-async def a_signal_that_has_arrived_is_not_decoded(_original, _recorder, _driver, step):
+@_replacing(RecordReader, "decode_step")
+async def a_signal_that_has_arrived_is_not_decoded(_original, _reader, _driver, step):
     return step
 
 
 # ---------------------------------------------------------------- retries of a step
 
 
-@_replacing(StepRecorder, "add_unsent")
-def tries_are_not_counted(_original, _recorder, _stored):
+@_replacing(Outbox, "add_failure")
+def tries_are_not_counted(_original, _outbox, _stored):
     pass
 
 
-@_replacing(steps.StepCall, "_suspend_if_retried")
-async def the_last_try_is_not_final(original, call, step, error):
-    await original(call, step, error)
+@_replacing(StepRetries, "suspend_if_retried")
+async def the_last_try_is_not_final(original, retries, driver, step, *args):
+    await original(retries, driver, step, *args)
     step.note.is_final = False
 
 
 # ---------------------------------------------------------------- children and keys
 
 
-@_replacing(digests, "pair_jobs")
+@_replacing(spawn_digests, "pair_jobs")
 def children_are_matched_by_position(_original, planned, _recorded):
     return range(len(planned))
 
 
-@_replacing(StepJournal, "idempotency_key")
-def each_run_has_its_own_idempotency_keys(original, journal, step):
-    return original(journal, structs.replace(step, name=f"{step.name} {journal.attempt.token}"))
+@_replacing(Steps, "idempotency_key")
+def each_run_has_its_own_idempotency_keys(original, steps, step):
+    return original(steps, structs.replace(step, name=f"{step.name} {step.token}"))
 
 
 # ---------------------------------------------------------------- concurrency
 
 
-@_replacing(rules, "wait_for_order")
+@_replacing(StepDriver, "wait_to_return")
 async def outcomes_return_in_any_order(_original, _driver, operation, position):
     operation.position = position
 
@@ -229,19 +235,19 @@ async def new_operations_do_not_wait_for_the_replay(original, turns, operation, 
         await original(turns, operation, turn)
 
 
-@_replacing(RestDetector, "check")
-def operations_do_not_wait_for_rest(_original, _detector):
+@_replacing(IdleDetector, "check")
+def operations_do_not_wait_until_idle(_original, _detector):
     return True
 
 
-@_replacing(rules, "_hold_interruption")
-def cancelled_operations_are_not_recorded(original, journal, operation, error):
-    if journal.attempt.is_unwanted:
-        original(journal, operation, error)
+@_replacing(Interruptions, "handle")
+def cancelled_operations_are_not_recorded(original, interruptions, *args):
+    if interruptions._attempt.is_unwanted:
+        original(interruptions, *args)
 
 
-@_replacing(Turns, "_overtakes")
-def cancellations_are_replayed_in_the_order_of_their_timers(_original, _turns, _record):
+@_replacing(DeferredCancellations, "_overtakes")
+def cancellations_are_replayed_in_the_order_of_their_timers(_original, *_args):
     return False
 
 
@@ -250,8 +256,8 @@ def a_late_step_is_in_time_in_a_replay(_original, _stalls, _call):
     return 0.0
 
 
-@_replacing(Stalls, "note_outcome")
-def a_late_call_counts_only_once_it_is_recorded(_original, _stalls, _operation):
+@_replacing(Stalls, "note_new_outcome")
+def a_delayed_call_counts_only_once_it_is_recorded(_original, _stalls, _operation):
     pass
 
 
@@ -260,15 +266,15 @@ def asyncio_orders_tasks_by_their_addresses(_original):
     return None
 
 
-@_replacing(Replay, "finish_call")
-def repeated_calls_get_the_same_record(_original, _replay, _name):
+@_replacing(ReplayCursor, "finish_call")
+def repeated_calls_get_the_same_record(_original, _cursor, _name):
     pass
 
 
 # ---------------------------------------------------------------- the feed
 
 
-@_replacing(FeedWriter, "hold")
+@_replacing(FeedWriter, "keep_replayed")
 def a_replay_repeats_its_items(_original, feed, name, value):
     feed.add(name, value, None, 0)
 
@@ -284,7 +290,7 @@ async def outcomes_overtake_items(original, buffer, client):
         await original(buffer, client)
 
 
-@_replacing(FeedWriter, "_mark")
+@_replacing(FeedWriter, "_add_marker")
 def items_outside_steps_are_never_discarded(original, feed, step, first, keys):
     if step is not None:
         original(feed, step, first, keys)
@@ -296,27 +302,25 @@ def only_a_new_run_discards_the_items_of_a_step(original, feed, name):
         original(feed, name)
 
 
-@_replacing(Replay, "ended_steps")
-def the_items_of_recorded_steps_are_discarded(_original, _replay):
+@_replacing(LoadedRecords, "finished_names")
+def the_items_of_recorded_steps_are_discarded(_original, _records):
     return set()
 
 
-@_replacing(feed, "_digest")
+@_replacing(writer, "_digest")
 def a_record_does_not_keep_the_items_of_its_inner_steps(_original, _step):
     return str(next(_numbers))
 
 
-@_replacing(FeedWriter, "_mark")
+@_replacing(FeedWriter, "_add_marker")
 def markers_discard_the_items_of_earlier_rounds(original, feed, step, _first, keys):
     original(feed, step, 1, keys)
 
 
-@_replacing(Replay, "__init__")
-def the_items_of_a_skipped_handler_are_final(original, replay, recorded, version):
-    original(replay, recorded, version)
-    for record in [record for calls in replay._pending.values() for record in calls]:
-        if record.note.call > replay.last_call:
-            replay.last_called, replay.last_call = record, record.note.call
+@_replacing(LoadedRecords, "last_called")
+def the_items_of_a_skipped_handler_are_final(_original, records):
+    numbered = [record for record in records.outcomes if record.note.call_number]
+    return max(numbered, key=lambda record: record.note.call_number, default=None)
 
 
 # ---------------------------------------------------------------- rounds and cancellation
@@ -327,8 +331,8 @@ def a_round_drops_unread_signals(original, old, payload):
     return structs.replace(original(old, payload), signals=())
 
 
-@_replacing(StepJournal, "idempotency_key")
-def rounds_share_their_idempotency_keys(_original, _journal, step):
+@_replacing(Steps, "idempotency_key")
+def rounds_share_their_idempotency_keys(_original, _steps, step):
     return step.name
 
 
@@ -351,7 +355,7 @@ def every_wait_receives_the_cancellation(original, table, task, durable):
     original(table, task, durable)
 
 
-@_replacing(ending, "_is_cancel_request")
+@_replacing(final_stops, "_is_cancel_request")
 def an_escaped_cancellation_is_a_failure(_original, _error):
     return False
 

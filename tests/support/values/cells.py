@@ -16,7 +16,7 @@ from tests.support.values.channels import CHANNELS, NOTHING, Program
 from tests.support.values.kinds import Money
 
 from raftq import App, RaftqError
-from raftq.app.serialization import stored_results
+from raftq.app.serialization import value_channels
 
 
 class Outcome(StrEnum):
@@ -116,7 +116,7 @@ class Cell:
 @contextmanager
 def reports():
     """Yield two lists, which receive the Python warnings and the log lines when the block ends."""
-    stored_results._logged_changes.clear()  # A process logs each change only once.
+    value_channels._logged_changes.clear()  # A process logs each change only once.
     logger, handler = logging.getLogger("raftq.app"), BufferingHandler(10_000)
     handler.setLevel(logging.WARNING)
     logger.addHandler(handler)

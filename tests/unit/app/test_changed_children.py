@@ -8,7 +8,7 @@ import pydantic
 import pytest
 
 from raftq import App, current
-from raftq.app.durable import digests, notes
+from raftq.app.durable.records import notes, spawn_digests
 from raftq.protocol import limits
 
 
@@ -146,13 +146,13 @@ def test_a_model_with_other_given_fields_is_another_argument(fields):
 def test_the_stored_digest_of_a_call_does_not_change():
     address = dataclass_of(True)
     draft = child(address).options(queue="mail", fair_key="a").draft(address("Rome"))
-    assert digests.of_calls([[draft._call_outline()]]).hex() == "dcc8c59cd7e3d7a03ba1"
+    assert spawn_digests.of_calls([[draft._call_outline()]]).hex() == "dcc8c59cd7e3d7a03ba1"
 
 
 def test_spawns_share_a_digest_if_they_start_the_same_child():
     def started(task, values):
-        calls = digests.of_calls([[task.draft(value)._call_outline()] for value in values])
-        return digests.of_any_job(notes.Note(child_calls=calls))
+        calls = spawn_digests.of_calls([[task.draft(value)._call_outline()] for value in values])
+        return spawn_digests.of_any_job(notes.Note(child_calls=calls))
 
     assert started(OLD, "ab") & started(MOVED, "bc")
     assert not started(OLD, "ab") & started(MOVED, "cd")

@@ -5,7 +5,7 @@ import sqlalchemy as sa
 from tests.support.replays import Calls, Down, retry, run_out
 
 from raftq import App, CancelRequested, Secret, current
-from raftq.app.durable.recorder import StepRecorder
+from raftq.app.durable.recording.recorder import StepRecorder
 from raftq.codecs import Encrypt, Offload
 from raftq.protocol.steps import RELEASE_SIGNAL
 from raftq.sqlalchemy import transactional

@@ -27,7 +27,7 @@ from raftq import App, InvalidStep, PayloadTooLarge, TaskFailed, current
 from raftq.app.codecs import step_records, texts, threads
 from raftq.app.codecs.offloading import DirectoryStore, MemoryStore
 from raftq.app.codecs.pipeline import Codecs
-from raftq.app.durable import notes
+from raftq.app.durable.records import notes
 from raftq.codecs import Encrypt, Offload, StoreUnavailable, UndecodableValue
 from raftq.protocol import limits
 from raftq.protocol.calls import Call

@@ -17,7 +17,8 @@ from raftq import (
     WaitTimeout,
     current,
 )
-from raftq.app.durable import asyncio_internals, stalls
+from raftq.app.durable.ordering import stalls
+from raftq.app.durable.run import asyncio_internals
 
 
 @pytest.fixture

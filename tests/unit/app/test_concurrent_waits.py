@@ -9,7 +9,7 @@ import pytest
 from tests.support.replays import Calls, retry, run_out
 
 from raftq import App, AsyncClient, CancelRequested, RateLimited, WaitTimeout, current
-from raftq.app.durable import drivers
+from raftq.app.durable.drivers.driver import StepDriver
 from raftq.codecs import Encrypt
 
 
@@ -79,6 +79,7 @@ def test_timeout_of_a_listener_keeps_running_during_a_loop_of_sleeps(app, testin
     assert [step.name for step in job.steps().steps] == ["hour 1", "hour 2", "signal:stop"]
     pass_time(testing, "30m")
     assert job.result() == 3
+    gc.collect()  # One run has not read the listener's timeout, which asyncio must not log later.
 
 
 def test_cancelled_sleep_starts_anew_when_it_is_called_again(app, testing, caplog):
@@ -256,9 +257,7 @@ def test_timer_that_interrupts_the_receipt_of_a_signal_does_not_lose_it(
 
 def test_task_frees_its_slot_if_the_cluster_has_no_memory_to_end_a_wait(app, testing, monkeypatch):
     async def reject(_client, _item):
-        monkeypatch.setattr(
-            drivers.StepDriver, "_check_may_retry", lambda *_: pytest.fail("it is retried")
-        )
+        monkeypatch.setattr(StepDriver, "_check_may_retry", lambda *_: pytest.fail("it is retried"))
         raise RateLimited("the node is short of memory")
 
     monkeypatch.setattr(AsyncClient, "end_wait", reject)

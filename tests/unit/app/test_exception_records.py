@@ -33,8 +33,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftq import DoNotRetry, KeyTaken, RetryLater, StepTimeout, TaskFailed, TimeLimitExceeded
-from raftq.app.durable.exception_records import RECORD_BYTES_MAX, rebuild, record_of
-from raftq.app.durable.exceptions import loaded_classes
+from raftq.app.durable.failures.exception_records import RECORD_BYTES_MAX, rebuild, record_of
+from raftq.app.durable.failures.exceptions import loaded_classes
 from raftq.app.errors import LimitReached
 from raftq.app.errors.remote_error import RemoteError
 from raftq.protocol.fields import TaskState

@@ -10,7 +10,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from tests.support.frozen_errors import KINDS, Frozen, FrozenFinal
 
 from raftq import App, Hook, TaskFailed, current
-from raftq.app.durable.step_calls import step_thread_scope
+from raftq.app.durable.drivers.step_calls import step_thread_scope
 from raftq.app.tracing import Tracing
 
 

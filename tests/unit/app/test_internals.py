@@ -11,8 +11,9 @@ import sqlalchemy
 from tests.support.asyncs import asynchronous
 
 from raftq import TimeLimitExceeded
-from raftq.app.durable import asyncio_internals, digests, function_internals
-from raftq.app.durable.exceptions import interpreter_internals
+from raftq.app.durable.failures.exceptions import interpreter_internals
+from raftq.app.durable.records import function_internals, step_digests
+from raftq.app.durable.run import asyncio_internals
 from raftq.app.errors import LimitReached
 from raftq.app.serialization import pydantic_internals
 from raftq.sqlalchemy.sqlalchemy_internals import has_autocommit_level
@@ -76,7 +77,7 @@ def test_digest_of_a_lambda_is_the_same_in_every_python():
     function.__module__ = "shop"
     assert list(function_internals.captured_values(function)) == [5]
     assert function_internals.names_and_strings(function) == ["print", "real", "charge"]
-    assert digests.of_function(function, (), {}) == 1012902988
+    assert step_digests.of_function(function, (), {}) == 1012902988
 
 
 def test_pydantic_shows_its_aliases_hooks_and_hidden_values():

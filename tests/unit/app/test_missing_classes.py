@@ -10,8 +10,8 @@ import pytest
 from tests.support.replays import retry, run_out
 
 from raftq import App, current
-from raftq.app.durable import missing_classes
-from raftq.app.durable.exceptions import loaded_classes
+from raftq.app.durable.code_changes import missing_classes
+from raftq.app.durable.failures.exceptions import loaded_classes
 
 UNREAD_SECONDS = 3_600
 SOURCE = """
@@ -70,7 +70,9 @@ class Rollout:
 
     @contextmanager
     def without(self, name):
-        hidden = patch("raftq.app.durable.exceptions.loaded_classes._namesakes", return_value=[])
+        hidden = patch(
+            "raftq.app.durable.failures.exceptions.loaded_classes._namesakes", return_value=[]
+        )
         with hidden, patch.object(self.cards, name, None):
             yield
 

@@ -5,7 +5,7 @@ from dataclasses import make_dataclass
 import pytest
 
 from raftq import App, current
-from raftq.app.durable import moved_children
+from raftq.app.durable.code_changes import moved_children
 from raftq.protocol import limits
 
 Old = make_dataclass("Parcel", [("number", int)])

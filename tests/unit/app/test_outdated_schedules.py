@@ -6,8 +6,8 @@ from contextlib import closing
 import pytest
 
 from raftq import App
-from raftq.app.replaying.replayer import Replayer
-from raftq.app.replaying.survey import DeploymentSurvey
+from raftq.app.deployment_check.replayer import Replayer
+from raftq.app.deployment_check.survey import DeploymentSurvey
 
 MANY = {"fair_key": "{tenant}", "rate": "1/s", "priority": 1, "backoff": "5s", "expires": "1h"}
 

@@ -8,9 +8,9 @@ from importlib import import_module
 import msgspec
 import pytest
 
-from raftq.app.durable.exception_records import rebuild
-from raftq.app.durable.exceptions.format import Error, ErrorClass
-from raftq.app.durable.exceptions.loaded_classes import ClassName
+from raftq.app.durable.failures.exception_records import rebuild
+from raftq.app.durable.failures.exceptions.format import Error, ErrorClass
+from raftq.app.durable.failures.exceptions.loaded_classes import ClassName
 from raftq.app.errors import LimitReached
 from raftq.app.errors.remote_error import type_name
 

@@ -7,9 +7,9 @@ import pytest
 from tests.support.replays import Calls, Down, retry, run_out
 
 from raftq import App, Conflict, DoNotRetry, InvalidRequest, WaitTimeout, current
-from raftq.app.durable import repair as repair_module
-from raftq.app.durable import stalls
-from raftq.app.durable.recorder import StepRecorder
+from raftq.app.durable.ordering import stalls
+from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.repair import dry_run
 from raftq.protocol import limits
 
 PAID = ["a", "b", "mail b", "a", "mail a"]
@@ -133,7 +133,7 @@ def test_a_refund_without_a_record_rejects_the_repair(testing, monkeypatch, is_c
             await calls.astep(current(), "refund")
 
     with monkeypatch.context() as patches:
-        patches.setattr(StepRecorder, "forget", lambda *_, **__: None)  # A crash stores no try.
+        patches.setattr(Outbox, "withdraw", lambda *_, **__: None)  # A crash stores no try.
         job = dead(testing, transfer)
     calls.clear()
     assert "not repaired" in repair(testing, job)
@@ -151,7 +151,7 @@ def test_a_failure_that_an_earlier_fan_out_has_tolerated_is_kept(testing):
 
 
 def test_a_function_that_awaits_its_branches_through_a_queue_is_repaired(testing, monkeypatch):
-    monkeypatch.setattr(repair_module, "_UNWIND_SECONDS", 0.01)
+    monkeypatch.setattr(dry_run, "_UNWIND_SECONDS", 0.01)
     calls = Calls(a=1)
 
     async def payroll():

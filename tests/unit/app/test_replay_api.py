@@ -11,9 +11,9 @@ import pytest
 from msgspec.structs import replace
 
 from raftq import App, TaskState, current
-from raftq.app.durable.transactions import transactional_step
-from raftq.app.replaying import files
-from raftq.app.replaying.replayer import Replayer
+from raftq.app.deployment_check import files
+from raftq.app.deployment_check.replayer import Replayer
+from raftq.app.durable.sql.transactions import transactional_step
 from raftq.codecs import Offload
 
 effects = []

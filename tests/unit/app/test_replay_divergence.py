@@ -9,7 +9,7 @@ import pytest
 from tests.support.replays import Calls, Down, retry, run_out
 
 from raftq import App, AsyncClient, InvalidStep, InvalidTask, RetryLater, WaitTimeout, current
-from raftq.app.durable import digests
+from raftq.app.durable.records import step_digests
 
 
 @pytest.fixture
@@ -189,7 +189,7 @@ def test_children_in_another_order_get_their_own_results(app, testing, child, be
 
 def test_digest_covers_scalars_only():
     def digest(*args, **kwargs):
-        return digests.of_arguments(args, kwargs)
+        return step_digests.of_arguments(args, kwargs)
 
     assert digest(object(), [1], a=1, b=2) == digest(object(), [2], b=2, a=1)
     different = [1, 1.0, "1", "0x1", b"1", True, None, 10**5_000, "\ud800"]

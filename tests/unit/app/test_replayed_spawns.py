@@ -9,7 +9,7 @@ from tests.support.benchmarks.python_calls import counting_calls
 from tests.support.replays import run_out
 
 from raftq import App, PayloadTooLarge, current
-from raftq.app.durable import notes
+from raftq.app.durable.records import notes
 from raftq.app.hooks import Hook
 from raftq.protocol import limits
 

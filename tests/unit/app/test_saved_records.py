@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from raftq import App, InvalidRequest, Secret, UnknownTask, current
-from raftq.app.durable import notes
-from raftq.app.replaying.files import _read_file
+from raftq.app.deployment_check.files import _read_file
+from raftq.app.durable.records import notes
 from raftq.codecs import Encrypt, Offload
 
 FORMAT_1 = Path(__file__).parents[2] / "fixtures" / "records_1.json"

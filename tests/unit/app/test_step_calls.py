@@ -13,10 +13,10 @@ import pytest
 from tests.support.asyncs import asynchronous, until
 
 from raftq import App, StepTimeout, current
-from raftq.app.durable import step_calls
-from raftq.app.durable.step_calls import ATTEMPT_THREADS_MAX, acall, call
+from raftq.app.durable.drivers import step_calls, thread_pool
+from raftq.app.durable.drivers.step_calls import ATTEMPT_THREADS_MAX, acall, call
 from raftq.app.errors import LimitReached
-from raftq.app.execution.perform import Limited, interrupt_run
+from raftq.app.execution.interrupting import Limited, interrupt_run
 from raftq.app.jobs.run_control import current_run
 
 DEADLINE = 20
@@ -251,7 +251,7 @@ async def test_the_plain_steps_of_different_attempts_never_wait_for_each_other()
 
 @asynchronous
 async def test_one_attempt_has_a_bounded_number_of_threads_which_end_when_idle(monkeypatch):
-    monkeypatch.setattr(step_calls, "_IDLE_SECONDS", SHORT)
+    monkeypatch.setattr(thread_pool, "_IDLE_SECONDS", SHORT)
     gate, threads = threading.Event(), []
 
     def step():
@@ -271,7 +271,7 @@ def test_the_threads_survive_a_fork_and_do_not_keep_a_process_alive():
     program = """
 import os, time
 from raftq import StepTimeout
-from raftq.app.durable.step_calls import call
+from raftq.app.durable.drivers.step_calls import call
 
 call("before", (int, (), {}), 20)
 if os.fork() == 0:

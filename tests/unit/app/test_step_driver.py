@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock, Mock, call
 
 import pytest
 
-from raftq.app.durable import drivers
+from raftq.app.durable.drivers import driver as drivers
 from raftq.app.jobs.run_control import WAITS_FOR_CAPACITY, WAITS_FOR_GROUP
 from raftq.protocol.errors import (
     DiskFull,

@@ -8,7 +8,7 @@ import pytest
 
 from raftq.app.errors import InvalidStep
 from raftq.app.serialization.serializer import MsgpackSerializer
-from raftq.app.serialization.stored_results import step_type
+from raftq.app.serialization.value_types import step_type
 
 SERIALIZER = MsgpackSerializer()
 DAYS = [date(2026, 12, 24)]

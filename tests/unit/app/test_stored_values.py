@@ -19,9 +19,10 @@ import pydantic
 import pytest
 
 from raftq.app.errors import ArgumentChangedWarning, InvalidArguments, UnstorableResult
-from raftq.app.serialization import stored_results
+from raftq.app.serialization import value_channels
+from raftq.app.serialization.sent_values import pack_progress
 from raftq.app.serialization.serializer import MsgpackSerializer
-from raftq.app.serialization.stored_results import decode_untyped, pack_progress
+from raftq.app.serialization.value_types import decode_untyped
 from raftq.app.tasks.task import Task
 from raftq.protocol import limits
 from raftq.protocol.limits import PROGRESS_BYTES_MAX
@@ -177,7 +178,7 @@ def test_an_argument_that_changes_its_type_causes_one_warning_at_the_caller(
 def test_a_result_that_changes_its_type_is_stored_and_logged_once_without_its_data(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stored_results, "_logged_changes", set())
+    monkeypatch.setattr(value_channels, "_logged_changes", set())
     assert result(None, (1, 2)) == (1, 2) and not caplog.records
     for _ in range(2):
         assert result(None, {"ann": Small(1)}) == {"ann": {"number": 1}}

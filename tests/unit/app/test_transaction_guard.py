@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftq import InvalidStep
-from raftq.app.durable.transaction_guard import TransactionGuard, is_write
+from raftq.app.durable.sql.guard import TransactionGuard, is_write
 
 
 def is_rejected(statement, vendor):

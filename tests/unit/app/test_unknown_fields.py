@@ -14,7 +14,7 @@ from raftq import App, Secret, current
 from raftq.app.errors import InvalidArguments, RunFailed
 from raftq.app.execution.app_attempts import prepare_run
 from raftq.app.execution.run import Run
-from raftq.app.serialization import envelope, stored_results
+from raftq.app.serialization import envelope, value_channels
 from raftq.app.tasks import stored_arguments
 from raftq.app.tasks.arguments import CallArguments
 from raftq.codecs import Encrypt
@@ -25,7 +25,7 @@ from raftq.protocol.wire.envelope import Extras
 
 @pytest.fixture(autouse=True)
 def _no_earlier_warnings(monkeypatch):
-    monkeypatch.setattr(stored_results, "_logged_changes", set())
+    monkeypatch.setattr(value_channels, "_logged_changes", set())
 
 
 def declare(annotation, body=lambda plan: None, app=None):

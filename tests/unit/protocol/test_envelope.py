@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from msgspec import Raw
 from msgspec.msgpack import Ext, encode
 
+from raftq.app.serialization.sent_values import pack_progress
 from raftq.app.serialization.serializer import MsgpackSerializer
-from raftq.app.serialization.stored_results import pack_progress
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.limits import PROGRESS_BYTES_MAX
 from raftq.protocol.wire.envelope import (

@@ -9,7 +9,7 @@ from tests.unit.worker.fake_queue import FakeQueue
 from tests.unit.worker.test_app_worker import working
 
 from raftq import App
-from raftq.app.durable import asyncio_internals
+from raftq.app.durable.run import asyncio_internals
 from raftq.app.errors import InvalidTask
 
 

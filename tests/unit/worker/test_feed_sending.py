@@ -9,7 +9,7 @@ from tests.support.asyncs import asynchronous, until, within
 from tests.support.feed_items import all_values
 
 from raftq import App, Hook, InvalidRequest, NoLeader, NotRunning, RateLimited, TaskFailed, current
-from raftq.app.context import emitting
+from raftq.app.durable.feeds import emitting
 from raftq.app.execution.run import Run
 from raftq.protocol import limits
 from raftq.protocol.errors import CommitTimeout, Forbidden

@@ -21,15 +21,15 @@ from raftq.app.codecs.offloading import Offload
 from raftq.app.codecs.payloads import decode_payload
 from raftq.app.codecs.pipeline import Codecs, is_encoded
 from raftq.app.codecs.texts import decode_text
+from raftq.app.deployment_check import files
+from raftq.app.deployment_check.replayer import ReplayFinding
 from raftq.app.errors import InvalidTask, TimeLimitExceeded
 from raftq.app.hooks import Hook, warn_of_async_methods
 from raftq.app.jobs.connections import Connections, warn_once_that_prefix_is_ignored
 from raftq.app.jobs.job import Completing, Job, agather, gather
-from raftq.app.replaying import files
-from raftq.app.replaying.replayer import ReplayFinding
 from raftq.app.serialization import envelope
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
-from raftq.app.serialization.stored_results import decode_untyped
+from raftq.app.serialization.value_types import decode_untyped
 from raftq.app.tasks.drafts import Draft, around_sending
 from raftq.app.tasks.flows import JOIN, WHEN_FAILED, Chain, Flow, Group, Single
 from raftq.app.tasks.placement import HOME_ONLY, Placement, Spreading, spread_queues

@@ -13,7 +13,7 @@ from msgspec import Raw, structs
 from raftq.app.jobs.connections import Connections
 from raftq.app.jobs.job import Job, Sender
 from raftq.app.serialization.records import is_record
-from raftq.app.serialization.stored_results import encode_message
+from raftq.app.serialization.sent_values import encode_message
 from raftq.app.tasks.arguments import CallArguments
 from raftq.app.tasks.drafts import KEYS, around_sending, outgoing_headers
 from raftq.app.tasks.keys import check_templates, is_template, key_of

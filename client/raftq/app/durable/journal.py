@@ -1,133 +1,327 @@
-"""The parts of a run of a durable task. Each part owns its state, and `rules.py` combines them."""
+"""Creates and connects the parts of one run of a durable task.
+
+This is the only module that knows all parts. Each of them gets just those that it needs, and none
+refers back to the journal.
+"""
 
 import asyncio
-from collections.abc import Callable
 from typing import Final, Protocol
-from uuid import uuid5
 
-from raftq.app.durable import asyncio_order
-from raftq.app.durable.attempt import DurableAttempt, LeasedRun
-from raftq.app.durable.calls import Calls
-from raftq.app.durable.children import Children
-from raftq.app.durable.declared_patches import DeclaredPatches, missing_code
-from raftq.app.durable.drivers import StepDriver
-from raftq.app.durable.failures import Failures
-from raftq.app.durable.feed import RunFeed
-from raftq.app.durable.operation import DurableOperation
-from raftq.app.durable.patch_trials import UndeclaredPatches
-from raftq.app.durable.patches import Patches
-from raftq.app.durable.recorder import StepRecorder
-from raftq.app.durable.repair import Repair, read_request
-from raftq.app.durable.replay import Replay
-from raftq.app.durable.signals import Signals
-from raftq.app.durable.state import RunState
-from raftq.app.durable.turns import Turns
+from raftq.app.codecs.step_records import StepCodec
+from raftq.app.durable.code_changes.added_signals import AddedSignals
+from raftq.app.durable.code_changes.declared_patches import DeclaredPatches, missing_code
+from raftq.app.durable.code_changes.missing_classes import MissingClasses
+from raftq.app.durable.code_changes.newer_code import NewerCode
+from raftq.app.durable.code_changes.patches import Patches
+from raftq.app.durable.code_changes.repeated_work import RepeatedWorkGuard
+from raftq.app.durable.code_changes.undeclared_patches import UndeclaredPatches
+from raftq.app.durable.compat.old_nodes import OldNodesRecorder
+from raftq.app.durable.drivers.driver import StepDriver
+from raftq.app.durable.ending.dry_run_end import DryRunEnd
+from raftq.app.durable.ending.escapes import Escapes
+from raftq.app.durable.ending.final_stops import FinalStops
+from raftq.app.durable.ending.return_checks import ReturnChecks
+from raftq.app.durable.ending.run_end import RunEnd
+from raftq.app.durable.failures.contexts import ExceptionContexts
+from raftq.app.durable.failures.received import Failures
+from raftq.app.durable.feeds.emitting import Emitter
+from raftq.app.durable.feeds.run_feed import RunFeed
+from raftq.app.durable.mistakes.sleep_races import SleepRaces
+from raftq.app.durable.operations.boundary import Boundary
+from raftq.app.durable.operations.children import Children
+from raftq.app.durable.operations.interruptions import Interruptions
+from raftq.app.durable.operations.joins import Joins
+from raftq.app.durable.operations.opener import Opener
+from raftq.app.durable.operations.performer import Performer
+from raftq.app.durable.operations.replayer import RecordReplayer
+from raftq.app.durable.operations.runner import OperationRunner
+from raftq.app.durable.operations.signal_values import SignalValues
+from raftq.app.durable.operations.signal_waits import SignalWaits
+from raftq.app.durable.operations.spawn_matcher import SpawnMatcher
+from raftq.app.durable.operations.spawns import Spawns
+from raftq.app.durable.operations.step_retries import StepRetries
+from raftq.app.durable.operations.steps import Steps
+from raftq.app.durable.operations.suspender import Suspender
+from raftq.app.durable.operations.waits import Waits
+from raftq.app.durable.ordering import asyncio_order
+from raftq.app.durable.ordering.cancellations import DeferredCancellations
+from raftq.app.durable.ordering.stalls import Stalls
+from raftq.app.durable.ordering.turns import Turns
+from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.reader import RecordReader
+from raftq.app.durable.recording.recorder import StepRecorder
+from raftq.app.durable.records.cursor import ReplayCursor
+from raftq.app.durable.records.loaded import LoadedRecords
+from raftq.app.durable.repair.dry_run import Repair
+from raftq.app.durable.repair.request import pending_repair
+from raftq.app.durable.run.attempt import DurableAttempt, LeasedRun
+from raftq.app.durable.run.calls import Calls
+from raftq.app.durable.run.restart_advice import RestartAdvice
+from raftq.app.durable.run.state import RunState
 from raftq.app.errors import InvalidStep
 from raftq.app.errors.groups import drop_tracebacks
 from raftq.app.tasks.patch_stages import PatchStages
-from raftq.protocol.options import NewTask
 from raftq.protocol.steps import StepList
 from raftq.protocol.versions import Since
 
+_NO_RECORDS: Final = LoadedRecords(StepList(b""), 0)
+"""For a task's first run, and for hooks that call operations before `start`."""
+
 
 class DurableRun(LeasedRun, Protocol):
-    """The part of a `Run` that steps need."""
+    """The part of the worker's `Run` that a task's `Context` needs."""
 
-    follow_ups: list[tuple[str, NewTask]]
-    has_steps: bool
-    has_new_steps: bool
-    _feed_position: int
     _is_check: bool
-    _is_final: bool
     _journal: StepJournal | None
 
     def _note_lost_data(self, notice: str) -> None: ...
 
 
 class StepJournal:
-    """The threads of a task may share it."""
+    """The threads of a task may share it. The worker calls `start`, the function, and `end`."""
 
     def __init__(self, attempt: DurableAttempt) -> None:
+        """Create the parts that last for the whole run, with an empty list of records."""
+        restart_advice = RestartAdvice(attempt.task_id)
+        codec = StepCodec(attempt.app._codecs, attempt.task_id.bytes)
+        recorder_class = StepRecorder if attempt.keeps_failures else OldNodesRecorder
+
         self.attempt: Final = attempt
-        self.state: Final = RunState(attempt)
+        self.state: Final = RunState(attempt, restart_advice)
         self.calls: Final = Calls(attempt)
-        self.failures: Final = Failures(attempt.secrets)
+        self._contexts: Final = ExceptionContexts()
+        self.failures: Final = Failures(attempt.secrets, self._contexts)
         self.feed: Final = RunFeed(attempt, self.state)
-        self.recorder: Final = StepRecorder(attempt, self.state, self.failures, self.feed)
-        self.children: Final = Children(attempt, self.state, self.recorder.codec)
-        self.signals: Final = Signals(attempt, self.recorder)
-        self.replay = Replay(StepList(attempt.task_id.bytes), 0)
-        self.patches: Patches = UndeclaredPatches(attempt, self.recorder, self.replay)
-        self.repair: Repair | None = None
-        """Present if this is a dry run that checks an operator's repair."""
-        self.observer: Callable[[DurableOperation], None] | None = None
-        """For `raftq replay`. It is called before an operation begins or returns its record."""
-        self.blocking: Final = StepDriver(attempt.app._access, attempt.control)
+        self.outbox: Final = Outbox(self.failures, publish_tries=attempt.publish_tries)
+        self._reader: Final = RecordReader(attempt, self.state, codec)
+        self.recorder: Final = recorder_class(
+            attempt, self.state, self.failures, self.outbox, self.feed, codec, restart_advice
+        )
+        self.children: Final = Children(attempt, self.state, codec)
+        self._signal_values: Final = SignalValues(
+            attempt, self.outbox, self._reader, restart_advice
+        )
+        self._sleep_races: Final = SleepRaces(attempt, self.state)
+        self.escapes: Final = Escapes(attempt, self.failures, self._contexts, self.outbox)
+        self.emitter: Final = Emitter(attempt, self.state, self.calls, self.feed)
+        self.boundary: Final = Boundary(attempt, self.state, self.failures, self._signal_values)
+        self.blocking_driver: Final = StepDriver(attempt.app._access, attempt.control)
         self._async_drivers: Final[dict[asyncio.AbstractEventLoop, StepDriver]] = {}
 
-    async def start(self, run: DurableRun, version: int, stages: PatchStages) -> None:
-        """Read what earlier runs have recorded. `version` is 0 unless the task is strict."""
+        self._repair: Repair | None = None
+        """Present if this is a dry run that checks an operator's repair."""
+        self.patches: Patches
+        self._use_records(_NO_RECORDS)
+        self._connect_operations()
+
+    # ------------------------------------------------------------ the start of a run
+
+    async def start(self, run: LeasedRun, version: int, stages: PatchStages) -> None:
+        """Prepare the call of the task's function. `version` is 0 unless the task is strict."""
         self.attempt.begin(version, run._caller)
         if version:
             self.state.require_nodes_since(Since.STEP_FAILURES, "@app.durable")
-            if isinstance(self.attempt.caller, asyncio.Task):
+            if self.attempt.is_async:
                 asyncio_order.install()
+        if run.has_steps or run._feed_position or stages:
+            try:
+                await self._load(run, version, stages)
+            finally:
+                self._connect_operations()
+
+    async def _load(self, run: LeasedRun, version: int, stages: PatchStages) -> None:
+        """Read the records and the feed of earlier runs, and apply the declared patches."""
         if run.has_steps:
-            recorded = await self.recorder.read(self.callers_driver())
-            if recorded.signals and self.observer is None:
-                recorded = await self._start_any_repair(recorded)
-            self.replay = Replay(recorded, version)
-            self.patches = UndeclaredPatches(self.attempt, self.recorder, self.replay)
-            version = self.replay.version
-            self.recorder.continue_after(self.replay)
-            self.failures.load(recorded.failures)
-            self.signals.load(recorded.signals, self.replay)
-            self.children.load(recorded.children)
+            await self._load_records(version)
+            version = self.records.version
         if run.has_steps or run._feed_position:
-            await self.feed.load(self.callers_driver(), self.replay, run._feed_position)
-            self._async_drivers.clear()  # Their turns are for an empty journal.
+            await self.feed.load(self._callers_driver(), self.records, run._feed_position)
+            self._async_drivers.clear()  # They were created before the records were known.
             self.attempt.begin(version, run._caller)  # The time for reading does not count.
         if stages:
             self.patches = DeclaredPatches(
-                self.attempt, self.recorder, self.replay, self.state, stages
+                self.attempt, self.records, self.cursor, self.outbox, self.state, stages
             )
-        if run.has_steps and (missing := missing_code(self.replay, stages)):
-            self.patches.needed = missing.code  # The task waits for it; see `other_releases.py`.
-            self.repair = None  # Its request stays pending for that code.
+        if run.has_steps:
+            self._check_has_needed_patches(stages)
+
+    async def _load_records(self, version: int) -> None:
+        """Read the task's records, and pass to each part what it needs of them."""
+        stored = await self._reader.read_records(self._callers_driver())
+        self.recorder.load(stored)
+        if stored.signals and self.attempt.observer is None:
+            stored = await self._start_any_repair(stored)
+        self._use_records(LoadedRecords(stored, version))
+        self.outbox.continue_after(self.records)
+        self.failures.load(stored.failures)
+        self._signal_values.load(self.records)
+        self.children.load(stored.children)
+
+    async def _start_any_repair(self, stored: StepList) -> StepList:
+        """Make this a dry run if a repair is pending, and return the records to replay."""
+        progress = await pending_repair(stored, self._reader, self._callers_driver())
+        if progress is None:
+            return stored
+        self._repair = Repair(progress, stored, self.attempt, self.state, self.outbox)
+        self.feed.is_muted = True
+        self._repair.require_strict_task()
+        return self._repair.records_to_replay()
+
+    def _use_records(self, records: LoadedRecords) -> None:
+        """Start a replay of some records from their beginning."""
+        self.records = records
+        self.cursor = ReplayCursor(records)
+        self.patches = UndeclaredPatches(self.attempt, records, self.cursor, self.outbox)
+
+    def _check_has_needed_patches(self, stages: PatchStages) -> None:
+        """Raise if this code lacks a branch that the task needs. `end` then lets it wait."""
+        if missing := missing_code(self.records, stages):
+            self.patches.needed_code = missing.code
+            self._repair = None  # Its request stays pending for the other code.
             self.state.note_divergence(missing.reason)
             self.state.end_strict_task(InvalidStep(missing.reason))
 
-    async def _start_any_repair(self, recorded: StepList) -> StepList:
-        """Make this a dry run if a repair is pending, and return the records to replay."""
-        progress = await read_request(recorded, self.recorder, self.callers_driver())
-        if progress is None:
-            return recorded
-        self.repair = Repair(progress, recorded, self.attempt, self.state, self.recorder)
-        self.feed.is_muted = True
-        self.repair.require_strict_task()
-        return self.repair.records
+    # ------------------------------------------------------------ operations
+
+    def _connect_operations(self) -> None:
+        """Create the operations for the current records. They have no state of their own."""
+        attempt, state, calls = self.attempt, self.state, self.calls
+        records, cursor, patches = self.records, self.cursor, self.patches
+        failures, outbox, recorder = self.failures, self.outbox, self.recorder
+
+        self.repeated_work = RepeatedWorkGuard(attempt, state, records, cursor, patches)
+        self.added_signals = AddedSignals(
+            attempt, state, calls, records, cursor, patches, self._reader, recorder
+        )
+        runner = self._new_runner()
+        suspender = Suspender(
+            attempt, state, calls, records, failures, outbox, self._reader, recorder
+        )
+        retries = StepRetries(attempt, state, records, failures, outbox, recorder, suspender)
+        matcher = SpawnMatcher(attempt, state, records)
+
+        self.steps = Steps(
+            attempt, state, calls, records, cursor, self.feed, outbox, recorder, retries, runner
+        )
+        self.spawns = Spawns(attempt, state, cursor, self.children, recorder, matcher, runner)
+        self.waits = Waits(
+            attempt,
+            state,
+            calls,
+            cursor,
+            self._contexts,
+            self._sleep_races,
+            self.added_signals,
+            suspender,
+            runner,
+        )
+        self.signal_waits = SignalWaits(
+            attempt, state, calls, self._signal_values, self.added_signals, self.waits
+        )
+        self.joins = Joins(attempt, state, cursor, self.children, self.waits, self.signal_waits)
+
+    def _new_runner(self) -> OperationRunner:
+        """Create the path that all operations share."""
+        attempt, state, calls = self.attempt, self.state, self.calls
+        records, cursor, patches, repair = self.records, self.cursor, self.patches, self._repair
+        failures, feed, outbox, recorder = self.failures, self.feed, self.outbox, self.recorder
+        repeated_work = self.repeated_work
+        return OperationRunner(
+            calls,
+            failures,
+            self._sleep_races,
+            Opener(
+                attempt, state, calls, records, cursor, failures, feed, recorder, patches, repair
+            ),
+            RecordReplayer(attempt, state, cursor, failures, outbox, patches),
+            Performer(
+                attempt,
+                state,
+                calls,
+                cursor,
+                failures,
+                feed,
+                outbox,
+                recorder,
+                repeated_work,
+                repair,
+            ),
+            Interruptions(attempt, state, cursor, failures, outbox),
+        )
+
+    def async_driver(self) -> StepDriver:
+        """Return the driver of async operations on the running loop, and create it on first use."""
+        loop = asyncio.get_running_loop()
+        if (driver := self._async_drivers.get(loop)) is None:
+            asyncio_order.install()
+            driver = StepDriver(self.attempt.app._access, self.attempt.control, self._new_turns())
+            self._async_drivers[loop] = driver
+        return driver
+
+    def _new_turns(self) -> Turns:
+        """Create the scheduler of the async operations on the running loop."""
+        attempt, state = self.attempt, self.state
+        stalls = Stalls(state, self.records, self.cursor, is_strict=attempt.is_strict)
+        deferred = DeferredCancellations(attempt, state, self.records)
+        return Turns(attempt, state, self.calls, self.failures, stalls, deferred, self._sleep_races)
+
+    def _callers_driver(self) -> StepDriver:
+        """Return the driver that suits the task's own function."""
+        return self.async_driver() if self.attempt.is_async else self.blocking_driver
+
+    # ------------------------------------------------------------ the end of a run
+
+    async def end(self, run: LeasedRun, error: BaseException | None) -> bool:
+        """End the run, and return whether a stop, such as a suspension, replaces its outcome.
+
+        This is called inside the hooks' contexts, so that they see a suspension as a normal exit.
+
+        Args:
+            error: What the function has raised, if anything.
+
+        Raises:
+            Exception: The stop's own error, such as a codec's failure, or else an error of raftq's
+                own that a strict task has received, even if it has caught it.
+        """
+        if self._repair is not None:
+            error = self._repair.without_own_cancellation(error)
+        return await self._new_run_end(run).end(error)
+
+    def _new_run_end(self, run: LeasedRun) -> RunEnd:
+        """Create the parts that end the run."""
+        attempt, state, calls, recorder = self.attempt, self.state, self.calls, self.recorder
+        records, cursor, outbox, escapes = self.records, self.cursor, self.outbox, self.escapes
+        final_stops = FinalStops(
+            attempt,
+            state,
+            MissingClasses(attempt, state, cursor, self.failures, self._contexts, outbox, recorder),
+            NewerCode(attempt, state, calls, records, cursor, self.patches, outbox, recorder),
+        )
+        dry_run = None
+        if (repair := self._repair) is not None:
+            dry_run = DryRunEnd(
+                repair, attempt, state, records, cursor, recorder, escapes, final_stops
+            )
+        return RunEnd(
+            run,
+            self._callers_driver(),
+            attempt,
+            state,
+            calls,
+            recorder,
+            self._signal_values,
+            self.repeated_work,
+            escapes,
+            final_stops,
+            ReturnChecks(attempt, state, calls, records, cursor, self.feed, self.repeated_work),
+            dry_run,
+        )
 
     def release(self) -> None:
         """Drop the references to the task's frames, once its outcome has been formatted."""
         stop_error = self.state.stop.error if self.state.stop else None
-        drop_tracebacks([self.state.fatal, stop_error, *self.signals.raised.values()])
+        drop_tracebacks([self.state.fatal, stop_error, *self._signal_values.errors.values()])
         self.failures.release()
-        self.attempt.context = self.repair = None
-
-    def callers_driver(self) -> StepDriver:
-        is_async = isinstance(self.attempt.caller, asyncio.Task)
-        return self.async_driver() if is_async else self.blocking
-
-    def async_driver(self) -> StepDriver:
-        """Return the driver of async operations on the running loop, and create it on first use."""
-        loop, attempt = asyncio.get_running_loop(), self.attempt
-        if (driver := self._async_drivers.get(loop)) is None:
-            asyncio_order.install()
-            turns = Turns(attempt, self.state, self.calls, self.replay, self.failures)
-            driver = StepDriver(attempt.app._access, attempt.control, turns)
-            self._async_drivers[loop] = driver
-        return driver
-
-    def idempotency_key(self, step: DurableOperation) -> str:
-        name = step.note.formerly or step.name
-        return str(uuid5(self.attempt.task_id, f"{self.replay.restarts}:{name}"))
+        self.attempt.context = None
+        if self._repair is not None:
+            self._repair.release()

@@ -1,10 +1,10 @@
-"""Records the steps that a stopping worker has interrupted; see `durable/unrecorded_steps.py`."""
+"""Records the steps that a stopping worker interrupts; see `durable/run/unrecorded_steps.py`."""
 
 import logging
 import time
 from typing import Final
 
-from raftq.app.durable.unrecorded_steps import StepTry
+from raftq.app.durable.run.unrecorded_steps import StepTry
 from raftq.app.execution.run import Run
 from raftq.client.async_client import AsyncClient
 from raftq.protocol.errors import RaftqError
@@ -39,5 +39,4 @@ async def record_interrupted_steps(client: AsyncClient, run: Run, timeout_second
 def _tries_of(run: Run) -> list[StepTry]:
     if run._journal is None:
         return run._child_tries()
-    recorder = run._journal.recorder
-    return recorder.unrecorded.tries(recorder.next_position)
+    return run._journal.outbox.unrecorded_tries()

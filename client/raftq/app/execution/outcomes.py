@@ -9,7 +9,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final
 
-from raftq.app.durable.state import Suspension
+from raftq.app.durable.run.stops import Suspension
 from raftq.app.errors import LimitReached, RunFailed, TimeLimitExceeded
 from raftq.app.errors.groups import leaves
 from raftq.app.errors.remote_error import RemoteError, type_name, with_own_paths

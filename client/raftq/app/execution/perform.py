@@ -2,32 +2,25 @@
 
 Executors call `aperform` on the task loop, and `perform` in a thread or a child process. Any
 exception fails the attempt, except `RunStopped`, with which a durable task ends a run.
-`interrupt_run` and `Limited` stop a task's code by raising an exception in its thread or coroutine.
 """
 
 import asyncio
 import inspect
 import threading
-from collections.abc import Coroutine, Generator, Iterator, Sequence
+from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import AbstractContextManager
-from types import TracebackType
-from typing import Any, Final, TypeVar
+from typing import Any
 
 from raftq.app.codecs.threads import wait_for_future
 from raftq.app.context import Context, running_as
-from raftq.app.durable.drivers import run_blocking
-from raftq.app.durable.ending import end_run, start_round
-from raftq.app.durable.state import stop_for_upgrade
-from raftq.app.durable.step_calls import acall, call
-from raftq.app.errors import LimitReached, UnstorableResult
+from raftq.app.durable.drivers.driver import run_blocking
+from raftq.app.durable.ending.rounds import start_round_if_requested
+from raftq.app.durable.run.stops import stop_for_upgrade
+from raftq.app.errors import UnstorableResult
 from raftq.app.execution.outcomes import RunStopped
 from raftq.app.hooks import Hook, entered
 from raftq.app.serialization.round_trip import KEPT
-from raftq.app.tasks.batch import BatchCall
 from raftq.app.tasks.task import Invocation
-from raftq.client.interrupts import interrupt_thread
-
-R = TypeVar("R")
 
 
 def perform(invocation: Invocation, context: Context) -> bytes | None:
@@ -53,13 +46,12 @@ def perform(invocation: Invocation, context: Context) -> bytes | None:
                         raise UnstorableResult(task.name, problem)
                     result = result_of(result)
             except BaseException as error:
-                if run._journal is None or not run_blocking(end_run(run, error)):
+                if run._journal is None or not run_blocking(run._journal.end(run, error)):
                     raise
             else:
                 if run._journal is not None:
-                    run_blocking(end_run(run, None))
-                    if run._journal.state.has_called_again:
-                        start_round(run, invocation, result)
+                    run_blocking(run._journal.end(run, None))
+                    start_round_if_requested(run._journal.state, run, invocation, result)
     except Exception as error:
         _stop_if_too_old(error)
         raise
@@ -82,13 +74,12 @@ async def aperform(invocation: Invocation, context: Context) -> bytes | None:
             except GeneratorExit:
                 raise
             except BaseException as error:
-                if run._journal is None or not await end_run(run, error):
+                if run._journal is None or not await run._journal.end(run, error):
                     raise
             else:
                 if run._journal is not None:
-                    await end_run(run, None)
-                    if run._journal.state.has_called_again:
-                        start_round(run, invocation, result)
+                    await run._journal.end(run, None)
+                    start_round_if_requested(run._journal.state, run, invocation, result)
     except Exception as error:
         _stop_if_too_old(error)
         raise
@@ -129,50 +120,3 @@ def result_of(coroutine: Coroutine[Any, Any, object]) -> object:
         return wait_for_future(future)
     finally:
         future.cancel()  # This has no effect once it has finished.
-
-
-TASK_CALLERS: Final = (
-    perform.__code__,
-    aperform.__code__,
-    call.__code__,
-    acall.__code__,
-    BatchCall.run.__code__,
-    BatchCall.complete.__code__,
-)
-"""The functions that call task code."""
-
-
-def interrupt_run(thread_id: int, kind: type[BaseException]) -> bool:
-    """Raise an exception in a thread's task if that is safe, and return whether it was."""
-    return interrupt_thread(thread_id, kind, TASK_CALLERS)
-
-
-class Limited(Generator[Any, None, R]):
-    """Wraps a coroutine, and converts the cancellation at its time limit into `LimitReached`."""
-
-    def __init__(self, work: Coroutine[Any, None, R]) -> None:
-        self.work: Final = work
-        self.is_at_limit = False
-        """Whether the next cancellation is for the time limit."""
-
-    def __await__(self) -> Generator[Any, None, R]:
-        return self
-
-    def __next__(self) -> Any:
-        return self.work.send(None)
-
-    def send(self, value: None, /) -> Any:
-        return self.work.send(value)
-
-    def throw(self, kind: Any, value: Any = None, calls: TracebackType | None = None, /) -> Any:
-        error = kind if value is None else value
-        if self.is_at_limit and isinstance(error, asyncio.CancelledError):
-            self.is_at_limit = False
-            task = asyncio.current_task()
-            if task is not None:
-                task.uncancel()  # Later awaits must not see a pending cancellation.
-            error = LimitReached()
-        try:
-            return self.work.throw(error)
-        finally:
-            del error, kind, value  # The exception's traceback refers to this frame.

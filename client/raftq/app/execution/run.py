@@ -15,7 +15,7 @@ from msgspec import structs
 
 from raftq._aliases import released_names
 from raftq.app.durable.journal import StepJournal
-from raftq.app.durable.unrecorded_steps import PublishTries, StepTry
+from raftq.app.durable.run.unrecorded_steps import PublishTries, StepTry
 from raftq.app.errors import (
     RetryLater,
     RunFailed,

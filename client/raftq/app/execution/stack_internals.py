@@ -10,7 +10,7 @@ import traceback
 from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
 from typing import Any, Final, NamedTuple, cast
 
-from raftq.app.execution.perform import Limited
+from raftq.app.execution.interrupting import Limited
 
 _RESUMABLE: Final = (CoroutineType, GeneratorType, AsyncGeneratorType)
 

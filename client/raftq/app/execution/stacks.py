@@ -148,7 +148,7 @@ def _sample(context: Context, strands: list[_Strand]) -> StackSample | None:
     app_stacks = [tuple(filter(_is_app_code, lines)) for lines in shown if _is_app_code(lines[0])]
     main_stack = app_stacks[0] if app_stacks else shown[0]
     innermost = main_stack[-1]
-    steps = [step for step in list(journal.calls.open) if step.is_running] if journal else []
+    steps = journal.calls.running_steps() if journal else []
     step_names = [step.name for step in steps]
     are_steps_limited = bool(steps) and all(step.has_timeout for step in steps)
     return StackSample(

@@ -29,7 +29,7 @@ _ALL: Final = "all"
 
 
 class Diversion(Protocol):
-    """Receives the requests of a task that is only being checked; see `raftq.app.replaying`."""
+    """Receives the requests of a task that is only being checked; see `deployment_check`."""
 
     @property
     def client(self) -> AsyncClient: ...

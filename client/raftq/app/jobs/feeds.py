@@ -32,7 +32,7 @@ from raftq.app.jobs.run_control import waiting_for
 from raftq.app.jobs.timeout_reasons import Situation, explain
 from raftq.app.jobs.waiting import time_left, wait_seconds
 from raftq.app.serialization.serializer import Serializer
-from raftq.app.serialization.stored_results import item_decoder
+from raftq.app.serialization.value_types import item_decoder
 from raftq.client.arguments.times import Duration
 from raftq.client.async_client import AsyncClient
 from raftq.client.transport.clock import monotonic

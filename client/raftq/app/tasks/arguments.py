@@ -28,9 +28,9 @@ from raftq.app.serialization.annotations import is_untyped, shown, signature_of
 from raftq.app.serialization.round_trip import Damage
 from raftq.app.serialization.secrets import is_secret
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
-from raftq.app.serialization.stored_results import RESULT, described
 from raftq.app.serialization.type_hints import decode_kept
 from raftq.app.serialization.typed_values import TypedValues, value_type, with_class_tags
+from raftq.app.serialization.value_channels import RESULT, described
 from raftq.app.serialization.value_check import encode_checked
 from raftq.app.tasks.options import CALL_OPTIONS, documented_name
 from raftq.client.arguments.user_warnings import warn_caller

@@ -18,7 +18,7 @@ from raftq.app.errors import AmbiguousKeyWarning, InvalidArguments, InvalidTask
 from raftq.app.serialization.annotations import signature_of
 from raftq.app.serialization.secrets import is_secret
 from raftq.app.serialization.serializer import Serializer
-from raftq.app.serialization.stored_results import log_once
+from raftq.app.serialization.value_channels import log_once
 from raftq.app.tasks.arguments import Arguments, CallArguments
 from raftq.app.tasks.options import Injection, parameters_in
 from raftq.app.tasks.wrapper_internals import own_signature

@@ -14,8 +14,8 @@ from msgspec import Raw, msgpack, structs
 from raftq.app.codecs.pipeline import ENVELOPE_BYTES
 from raftq.app.serialization import envelope
 from raftq.app.serialization.envelope import Envelope
-from raftq.app.serialization.stored_results import log_once
 from raftq.app.serialization.unknown_fields import scalars_of, unknown_places, with_unknown_fields
+from raftq.app.serialization.value_channels import log_once
 from raftq.app.tasks.arguments import CallArguments, Parameter
 from raftq.app.tasks.task import Invocation
 from raftq.protocol import limits

@@ -40,6 +40,7 @@ from raftq.app.execution.app_attempts import (
     resolve_prepared,
 )
 from raftq.app.execution.bisection import Bisection
+from raftq.app.execution.interrupting import Limited, interrupt_run
 from raftq.app.execution.outcomes import (
     Interrupted,
     LeaseEnded,
@@ -48,7 +49,7 @@ from raftq.app.execution.outcomes import (
     after_time_limit,
     failed,
 )
-from raftq.app.execution.perform import Limited, aperform, interrupt_run, perform
+from raftq.app.execution.perform import aperform, perform
 from raftq.app.execution.run import Run, success, with_retry_delay
 from raftq.app.execution.settlements import (
     failure_for_rejection,

@@ -10,12 +10,12 @@ from typing import Annotated, Final
 import msgspec
 import typer
 
+from raftq.app.deployment_check.files import RecordsWriter
+from raftq.app.deployment_check.records import TaskRecords
+from raftq.app.deployment_check.replayer import Replayer, ReplayReport, diverted
+from raftq.app.deployment_check.survey import DeclaredPatchUse, DeploymentSurvey, PatchUse, shape_of
 from raftq.app.hooks.lifespan import open_in_worker
 from raftq.app.jobs.connections import Connections
-from raftq.app.replaying.files import RecordsWriter
-from raftq.app.replaying.records import TaskRecords
-from raftq.app.replaying.replayer import Replayer, ReplayReport, diverted
-from raftq.app.replaying.survey import DeclaredPatchUse, DeploymentSurvey, PatchUse, shape_of
 from raftq.cli import output
 from raftq.cli.bulk.progress import progress
 from raftq.cli.commands.doctor import print_finding

@@ -26,8 +26,8 @@ from msgspec import structs
 
 from raftq.app.application.app import App
 from raftq.app.application.loading import AppNotFound, load_app
-from raftq.app.durable.step_calls import stop_timed_steps
-from raftq.app.durable.unrecorded_steps import StepTry
+from raftq.app.durable.drivers.step_calls import stop_timed_steps
+from raftq.app.durable.run.unrecorded_steps import StepTry
 from raftq.app.errors import LimitReached
 from raftq.app.execution.app_attempts import limit_seconds, make_context
 from raftq.app.execution.logs import LogRouting, restore_root_logger

@@ -21,7 +21,7 @@ from uuid import UUID
 import msgspec
 from msgspec import Struct
 
-from raftq.app.durable.unrecorded_steps import StepTry
+from raftq.app.durable.run.unrecorded_steps import StepTry
 from raftq.app.execution.stacks import StackSample
 from raftq.app.jobs.feed_buffer import BufferedEntry
 from raftq.protocol import limits

@@ -18,8 +18,9 @@ from typing import Any, Final
 from raftq.app.context import current
 from raftq.app.errors import NotRunning
 from raftq.app.execution.app_attempts import limit_seconds, make_context
+from raftq.app.execution.interrupting import Limited, interrupt_run
 from raftq.app.execution.outcomes import Interrupted, RequeueTask, RunStopped, failed
-from raftq.app.execution.perform import Limited, aperform, interrupt_run, task_loops
+from raftq.app.execution.perform import aperform, task_loops
 from raftq.app.execution.run import Run
 from raftq.app.execution.stacks import StackSample, TaskLoop, coroutine_traceback, sample_attempts
 from raftq.app.jobs.blocked_loop import attempts_by_loop

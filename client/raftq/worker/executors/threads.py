@@ -14,8 +14,9 @@ from typing import Final, Literal
 
 from raftq.app.errors import LimitReached
 from raftq.app.execution.app_attempts import limit_seconds, make_context
+from raftq.app.execution.interrupting import interrupt_run
 from raftq.app.execution.outcomes import Interrupted, RequeueTask, StillRunning, failed
-from raftq.app.execution.perform import interrupt_run, perform
+from raftq.app.execution.perform import perform
 from raftq.app.execution.run import Run
 from raftq.app.jobs.thread_contexts import isolated_context, run_in_context
 from raftq.app.tasks.task import Invocation

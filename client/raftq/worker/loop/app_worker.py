@@ -9,7 +9,7 @@ from typing import Final
 
 from raftq.app.application.app import App
 from raftq.app.codecs.client import with_codecs
-from raftq.app.durable.asyncio_internals import check_asyncio
+from raftq.app.durable.run.asyncio_internals import check_asyncio
 from raftq.app.errors import InvalidArguments, RunFailed
 from raftq.app.execution.app_attempts import (
     UNREADABLE,

@@ -10,7 +10,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
-from raftq.app.durable.state import UPGRADE_POLL_SECONDS, stop_for_upgrade
+from raftq.app.durable.run.stops import UPGRADE_POLL_SECONDS, stop_for_upgrade
 from raftq.app.execution.outcomes import RequeueTask, RunStopped
 from raftq.app.execution.run import Run
 from raftq.client.arguments.times import milliseconds

@@ -10,7 +10,7 @@ import pytest
 from tests.support.values.value_routes import task_of
 
 from raftq.app.serialization.serializer import MsgpackSerializer
-from raftq.app.serialization.stored_results import signal_type
+from raftq.app.serialization.value_types import signal_type
 from raftq.cli.commands.task import _encode_json_signal
 from raftq.cli.inputs.call_arguments import GivenArguments, as_annotated, json_or_text
 from raftq.cli.inputs.json_lines import Line

@@ -12,7 +12,7 @@ from tests.support.asyncs import asynchronous, until, within
 from tests.unit.worker.executors.bench import LONG_GRACE, SHORT_GRACE, TASK_ID, executing
 
 from raftq import App, DoNotRetry, TimeLimitExceeded, current
-from raftq.app.durable import step_calls
+from raftq.app.durable.drivers import step_calls
 from raftq.app.errors import RunFailed, StepTimeout
 from raftq.app.execution.outcomes import StillRunning
 from raftq.app.execution.run import Run

@@ -21,9 +21,9 @@ from tests.unit.worker.executors.bench import (
 
 from raftq.app.errors import RunFailed
 from raftq.app.errors.remote_error import RemoteError
-from raftq.app.execution import perform
+from raftq.app.execution import interrupting
+from raftq.app.execution.interrupting import interrupt_run
 from raftq.app.execution.outcomes import Interrupted, RequeueTask, StillRunning
-from raftq.app.execution.perform import interrupt_run
 from raftq.client.interrupts import clear_in_thread
 from raftq.worker.executors.event_loop import LoopExecutor
 
@@ -238,7 +238,7 @@ def test_withdrawn_interrupt_is_not_raised(monkeypatch: pytest.MonkeyPatch) -> N
             outcomes.append("interrupted")
         ended.set()
 
-    monkeypatch.setattr(perform, "TASK_CALLERS", (run.__code__,))
+    monkeypatch.setattr(interrupting, "TASK_CALLERS", (run.__code__,))
     for take_back in (True, False):
         gate.acquire()
         ended.clear()

@@ -1,0 +1,179 @@
+"""Keeps the outcome of a signal wait correct when a deployment adds a name to it.
+
+An unnamed wait gets a generated step name that lists its signals, such as "signal:a|b#2". So other
+code may have recorded the same wait under another name.
+"""
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from raftq.app.durable.code_changes.patches import Patches
+from raftq.app.durable.drivers.driver import StepDriver
+from raftq.app.durable.recording.reader import RecordReader
+from raftq.app.durable.recording.recorder import StepRecorder
+from raftq.app.durable.records.cursor import ReplayCursor
+from raftq.app.durable.records.loaded import LoadedRecords
+from raftq.app.durable.records.notes import Note
+from raftq.app.durable.records.record import StepRecord
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.calls import Calls
+from raftq.app.durable.run.state import RunState
+from raftq.protocol.commands import WaitItem
+from raftq.protocol.steps import RecordedStep, StepKind
+
+_GENERATED: Final = re.compile(r"signal:(.*?)(?:#\d+)?")
+
+
+class AddedSignals:
+    def __init__(
+        self,
+        attempt: DurableAttempt,
+        state: RunState,
+        calls: Calls,
+        records: LoadedRecords,
+        cursor: ReplayCursor,
+        patches: Patches,
+        reader: RecordReader,
+        recorder: StepRecorder,
+    ) -> None:
+        self._attempt: Final = attempt
+        self._state: Final = state
+        self._calls: Final = calls
+        self._records: Final = records
+        self._cursor: Final = cursor
+        self._patches: Final = patches
+        self._reader: Final = reader
+        self._recorder: Final = recorder
+
+    # ------------------------------------------------------------ finding the record
+
+    def recorded_name(self, name: str, signals: Sequence[str]) -> str:
+        """Return the name that this wait was recorded under with more or fewer signals, or `name`.
+
+        For example, the wait "signal:a|b" takes over the record "signal:a" of older code. Only
+        records that are due at this point of the replay match, so a wait keeps its place in a race.
+        """
+        is_branch = not self._attempt.is_caller
+        for record in self._cursor.due_records(is_branch=is_branch):
+            if record.name == name or self._has_older_record(name, before=record):
+                return name
+            if not record.is_completed:
+                continue
+            if _is_same_wait(record, signals):
+                if not self._cursor.has_record(name):
+                    self._calls.claim(name)  # Later waits then get the same numbers in both codes.
+                return record.name
+            if not is_branch and _has_more_signals(record.step, signals):
+                self.check_signal(record.step, signals)  # A record of `name` may be a later wait's.
+        return name
+
+    def _has_older_record(self, name: str, *, before: StepRecord) -> bool:
+        """Return whether a lower version recorded a wait as `name`, before another unnamed wait."""
+        if not (_signals_in_name(before.name) and self._cursor.has_record(name)):
+            return False
+        return any(
+            record.name == name and record.position < before.position
+            for record in self._records.of_lower_versions
+        )
+
+    def find_substitute(self, signals: Sequence[str]) -> str | None:
+        """Return the name of the oldest unclaimed record that can end a wait which has no record.
+
+        Suppose that other code has recorded "signal:a|b", and this code waits only for "a". If that
+        wait received "a" or timed out, this one uses its record. After "b", the replay diverges.
+        """
+        results = self._cursor.unreceived_results()
+        unclaimed = [step for step in results if not self._calls.is_claimed(step.name)]
+        for step in sorted(unclaimed, key=lambda step: step.position):
+            if _can_end(step, signals):
+                return step.name
+            if _has_more_signals(step, signals):
+                self.check_signal(step, signals)
+        return None
+
+    def note_new_wait(self, note: Note, item: WaitItem) -> None:
+        """Store in a new wait's note what other code needs to recognize its record.
+
+        A name such as "signal:a|b" already lists the signals, but may be confused with another open
+        wait for one of them. `run.first` and waits with other names store their signals.
+        """
+        signals = set(item.signals)
+        if item.is_first or signals != _signals_in_name(item.name):
+            note.signals = item.signals
+        elif signals:
+            waits = [operation.wait for operation in list(self._calls.open) if operation.wait]
+            note.has_competing_wait = any(not signals.isdisjoint(wait.signals) for wait in waits)
+
+    # ------------------------------------------------------------ checking the outcome
+
+    def check_signal(self, step: RecordedStep, signals: Sequence[str]) -> None:
+        """End a strict task if, for example, it waits for "a" and the record has the signal "b"."""
+        if step.signal in signals or not self._attempt.is_strict:
+            return
+        if self._records.is_checked(step):
+            self._state.unknown_signal = step.signal
+            self._state.diverge(f"step {step.name!r} has received the other signal {step.signal!r}")
+
+    def check_timeout(self, item: WaitItem, record: StepRecord) -> None:
+        """Diverge if other code recorded a timeout under this name that cannot be this wait's."""
+        if not (record.is_completed and record.step.kind is StepKind.TIMEOUT):
+            return
+        has_timeout = item.timeout_ms is not None or item.until_ms
+        cannot_expire = not (has_timeout or record.step.is_cancel_request)
+        recorded_signals = set(record.note.signals or ())
+        had_other_signals = bool(recorded_signals) and recorded_signals.isdisjoint(item.signals)
+        if (cannot_expire or had_other_signals) and self._patches.is_from_other_code(record):
+            self._state.diverge(f"step {record.name!r} has the timeout of another wait")
+
+    async def prefer_older_signal(
+        self, driver: StepDriver, signals: Sequence[str], record: StepRecord
+    ) -> None:
+        """Update `record`, which has woken the task, if this code waits for additional signals.
+
+        If the old code waited for "a", this code also accepts "b", and "b" arrived first, "b" wins.
+        """
+        if record.position != self._records.last_position or self._attempt.number > 1:
+            return  # A later record, or an earlier attempt without one, may have acted on it.
+        added = _added_signals(record, signals)
+        if self._records.signal_arrivals(added) and self._attempt.combines_waits:
+            step = await self._recorder.widen_wait(driver, record.name, added)
+            record.stored = await self._reader.decode_step(driver, step)
+
+
+def _signals_in_name(name: str) -> set[str]:
+    """Return the signals in a generated step name, and none for any other name."""
+    generated = _GENERATED.fullmatch(name)
+    return set(generated[1].split("|")) if generated else set()
+
+
+def _has_more_signals(step: RecordedStep, signals: Sequence[str]) -> bool:
+    """Return whether an unnamed wait was for all of these signals and for further ones."""
+    return _signals_in_name(step.name) > set(signals)
+
+
+def _can_end(step: RecordedStep, signals: Sequence[str]) -> bool:
+    """Return whether the record of an unnamed wait could be that of a wait for these signals."""
+    listed = _signals_in_name(step.name)
+    if step.kind is StepKind.TIMEOUT:
+        return not listed.isdisjoint(signals)
+    return bool(listed) and step.signal in signals
+
+
+def _is_same_wait(record: StepRecord, signals: Sequence[str]) -> bool:
+    """Return whether a record is that of this wait, from code with more or fewer signals."""
+    listed, wanted = _signals_in_name(record.name), set(signals)
+    if not (listed < wanted or listed > wanted) or not _can_end(record.step, signals):
+        return False
+    # Such a timeout is that of the later of two concurrent waits, and this may be the earlier one.
+    # A signal is unambiguous, because it goes to the earlier wait.
+    return not (record.note.has_competing_wait and record.step.kind is StepKind.TIMEOUT)
+
+
+def _added_signals(record: StepRecord, signals: Sequence[str]) -> list[str]:
+    """Return the signals that a wait has gained since it was recorded, if it has lost none."""
+    recorded = set(record.note.signals or ()) or _signals_in_name(record.name)
+    are_known = record.note.signals is not None or bool(recorded)
+    if record.is_completed and are_known and recorded < set(signals):
+        return sorted(set(signals) - recorded)
+    return []

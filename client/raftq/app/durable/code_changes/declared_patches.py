@@ -1,0 +1,181 @@
+"""The patches of a task that declares them. See docs/decisions/replays.md.
+
+Each record has the stages that its code declared, and the answers that preceded it. Those decide,
+before the function is called, whether this code has the branches that the task has taken:
+
+- A task on the new branch needs code that declares the patch, unless that was dropped.
+- A task that is or may be on the old branch does not continue on code that has retired the patch.
+"""
+
+from typing import Final, NamedTuple, override
+
+from raftq.app.durable.code_changes.patches import Patches
+from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.records.cursor import ReplayCursor
+from raftq.app.durable.records.loaded import LoadedRecords
+from raftq.app.durable.records.record import StepRecord
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.operation import DurableOperation
+from raftq.app.durable.run.state import RunState
+from raftq.app.errors import InvalidStep
+from raftq.app.tasks.patch_stages import PatchStage, PatchStages
+from raftq.client.arguments.error_messages import did_you_mean
+from raftq.protocol.steps import PATCH_PREFIX
+
+_NO_OPERATION: Final = "\0"
+"""Workers of 0.3.0 ignore stages, and pass a marker at the operation that it names."""
+
+
+class MissingCode(NamedTuple):
+    code: str
+    """The declaration that resumes the task."""
+    reason: str
+
+
+def missing_code(records: LoadedRecords, stages: PatchStages) -> MissingCode | None:
+    """Return why code with these declarations must not continue a task, if there is a reason."""
+    return _missing_new_branch(records, stages) or _missing_old_branch(records, stages)
+
+
+def _missing_new_branch(records: LoadedRecords, stages: PatchStages) -> MissingCode | None:
+    """Find a patch that the task has taken, and that this code does not declare."""
+    for name, stage in records.required_patches.items():
+        if name not in stages:
+            next_stage = PatchStage(stage + 1)
+            code = f"patch {name!r} in {stage.keyword} or {next_stage.keyword}"
+            return MissingCode(code, f"the task has the patch {name!r}, which this code lacks")
+    return None
+
+
+def _missing_old_branch(records: LoadedRecords, stages: PatchStages) -> MissingCode | None:
+    """Find a retired or dropped patch whose old branch the task needs."""
+    if all(record.position < records.released_until for record in records.calls):
+        return None  # The task is new, or an operator has just released it.
+    for name, stage in stages.items():
+        if stage is PatchStage.ACTIVE:
+            continue
+        code = f"patch {name!r} in patches, with its old branch"
+        if recorded_answer(records, name) is False:
+            return MissingCode(code, f"the task has taken the old branch of {name!r}")
+        if stage is PatchStage.RETIRED and may_need_old_branch(records, name):
+            return MissingCode(code, f"code without the patch {name!r} has run the task")
+    return None
+
+
+def recorded_answer(records: LoadedRecords, name: str) -> bool | None:
+    """Return the branch that a task has taken at a patch, or None if no run has asked yet."""
+    if (latest := records.latest_patch_answer(name)) is None:
+        return None
+    released_until = records.released_until
+    if latest.position < released_until:
+        older_code = _made_without_patch(records, name)
+        if any(record.position > released_until for record in older_code):
+            return False  # Since that answer, an operator has let older code continue.
+    return latest.patches.get(name, True)  # A marker itself means True.
+
+
+def may_need_old_branch(records: LoadedRecords, name: str) -> bool:
+    """Return whether a task has taken the old branch of a patch, or older code may have."""
+    answer = recorded_answer(records, name)
+    if answer is None:  # Without the `if`, nothing shows whether older code has passed its place.
+        return bool(_made_without_patch(records, name))
+    return not answer
+
+
+def _made_without_patch(records: LoadedRecords, name: str) -> list[StepRecord]:
+    """Return the records of code that did not declare a patch."""
+    # Only the first unfinished record of a step has a note, so compare those by name.
+    tried_with_patch = {record.name for record in records.unfinished if name in record.stages}
+    return [
+        record
+        for record in records.calls
+        if name not in record.stages and record.name not in tried_with_patch
+    ]
+
+
+class DeclaredPatches(Patches):
+    def __init__(
+        self,
+        attempt: DurableAttempt,
+        records: LoadedRecords,
+        cursor: ReplayCursor,
+        outbox: Outbox,
+        state: RunState,
+        stages: PatchStages,
+    ) -> None:
+        super().__init__(attempt, records, cursor, outbox)
+        self._state: Final = state
+        self.stages = dict(stages)
+        for name, stage in stages.items():
+            if self._is_true_from_the_start(name, stage):
+                self.answers[name] = True
+                cursor.pass_marker(name)
+        retired = [name for name, stage in stages.items() if stage is PatchStage.RETIRED]
+        if retired and not any(name in records.patch_markers for name in retired):
+            self._unmarked.append(retired[-1])  # One marker has the answers of all.
+
+    def _is_true_from_the_start(self, name: str, stage: PatchStage) -> bool:
+        """Return whether code without the `if` runs or has run this task on the new branch."""
+        if stage >= PatchStage.RETIRED:
+            return True
+        was_retired = any(
+            record.stages.get(name, stage) >= PatchStage.RETIRED for record in self._records.calls
+        )
+        return was_retired and recorded_answer(self._records, name) is True
+
+    @override
+    def _answer(self, name: str, has_open_operations: bool) -> bool:
+        """Return the recorded answer, or else decide one, and keep it for the rest of the run."""
+        if name not in self.stages:
+            raise InvalidStep(
+                f"a task that declares patches must declare all of them, so add {name!r} to "
+                f"@app.durable(patches=[…]) and retry the task{did_you_mean(name, self.stages)}"
+            )
+        if name not in self.answers:
+            self._cursor.pass_marker(name)
+            answer = recorded_answer(self._records, name)
+            if answer is None:
+                answer = self._is_first_to_pass(name, has_open_operations)
+                if answer:
+                    self._unmarked.append(name)
+            self.answers[name] = answer
+        return self.answers[name]
+
+    def _is_first_to_pass(self, name: str, has_open_operations: bool) -> bool:
+        """Return whether no earlier run has got past this call of `run.patched`."""
+        if _made_without_patch(self._records, name):
+            return not self._cursor.is_behind_earlier_run(has_open_operations=has_open_operations)
+        # All earlier runs would have asked here, unless their code lacked the `if` by mistake.
+        has_got_further = any(not record.note.is_branch for record in self._cursor.expected)
+        if has_got_further and self._attempt.is_caller:
+            self.needed_code = f"code that declares patch {name!r} without asking for it here"
+            self._state.diverge(f"an earlier run declared {name!r}, but did not ask at this point")
+        return True
+
+    @override
+    def note_call(self, operation: DurableOperation) -> None:
+        """Add the answers and stages to an operation's note, and put markers before a new one."""
+        # A replayed operation needs these too, because its cancellation can be a new record.
+        operation.note.patches = dict(self.answers) or None
+        operation.note.stages = self.stages
+        if operation.record is None and operation.outer is None:
+            while self._unmarked:
+                marker = PATCH_PREFIX + self._unmarked.pop(0)
+                self._outbox.add_marker(marker, operation, _NO_OPERATION)
+
+    @override
+    def _may_be_from_other_branch(self, record: StepRecord) -> bool:
+        """Return whether strict code without a patch made a record after that patch's marker.
+
+        That was possible until the patch was declared.
+        """
+        markers = self._records.patch_markers
+        marked_earlier = [
+            name
+            for name, answer in self.answers.items()
+            if answer and name in markers and markers[name].position < record.position
+        ]
+        lacks_one = any(
+            name not in record.patches and name not in record.stages for name in marked_earlier
+        )
+        return lacks_one and record.note.version > 0

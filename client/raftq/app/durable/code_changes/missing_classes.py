@@ -1,0 +1,133 @@
+"""Leaves a strict task to newer code if this worker lacks a class of a recorded exception.
+
+The class may belong to newer code, or it may have been deleted, so the wait is limited. Its start
+is stored in the task's temporary divergence. All workers share that, and the first replay that gets
+past the class clears it.
+"""
+
+import random
+import re
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime
+from typing import Final
+
+from raftq.app.durable.code_changes.newer_code import backoff_for_code
+from raftq.app.durable.failures import verdict
+from raftq.app.durable.failures.contexts import ExceptionContexts
+from raftq.app.durable.failures.exceptions.unstored import StandIn
+from raftq.app.durable.failures.received import Failures
+from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.recorder import StepRecorder
+from raftq.app.durable.records.cursor import ReplayCursor
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.state import RunState
+from raftq.app.durable.run.stops import Stop
+from raftq.app.durable.run.texts import shortened
+from raftq.app.errors.groups import leaves
+from raftq.protocol.steps import CLASS_PREFIX, TEMPORARY_DIVERGENCE_PREFIX
+from raftq.protocol.waiting import CLASS_ADVICE
+
+_SINCE_PREFIX: Final = f"{TEMPORARY_DIVERGENCE_PREFIX}since "
+"""With the timestamp after it, this is a stored format, which must not be reworded."""
+_SINCE: Final = re.compile(re.escape(_SINCE_PREFIX) + r"([\d-]{10}T[\d:]{8}\+00:00)")
+_DELAY_SECONDS_MIN: Final = 2.0
+_DELAY_SECONDS_MAX: Final = 60.0
+_random: Final = random.SystemRandom()
+"""Tasks may seed the global generator."""
+
+
+class MissingClasses:
+    def __init__(
+        self,
+        attempt: DurableAttempt,
+        state: RunState,
+        cursor: ReplayCursor,
+        failures: Failures,
+        contexts: ExceptionContexts,
+        outbox: Outbox,
+        recorder: StepRecorder,
+    ) -> None:
+        self._attempt: Final = attempt
+        self._state: Final = state
+        self._cursor: Final = cursor
+        self._failures: Final = failures
+        self._contexts: Final = contexts
+        self._outbox: Final = outbox
+        self._recorder: Final = recorder
+
+    def note_unimported_class(self, error: BaseException | None) -> None:
+        """Regard a class whose module is not imported as missing, if the replay failed without it.
+
+        A substitute with the same bases usually suffices, but it matches no `except` clause for a
+        class that has moved.
+        """
+        if self._state.missing_class or not self._cursor.expected:
+            return
+        if self._outbox.has_unrecorded_steps:
+            return  # Each replay during the wait would repeat their effects.
+        if self._would_end_task(error):
+            errors = [failure.error for failure in self._failures.received]
+            self._state.missing_class = next(_unimported_classes(errors), "")
+
+    def _would_end_task(self, error: BaseException | None) -> bool:
+        """Return whether the task would be dead, after a divergence or after its own error."""
+        if self._state.fatal is not None and self._state.divergence is not None:
+            return True
+        if error is None:
+            return False
+        received = self._failures.received
+        return verdict.decide(error, received, self._contexts, is_strict=True).is_final
+
+    def missing_since(self) -> datetime | None:
+        """If this run lacks a class as earlier runs did, return when the first one found that."""
+        if not self._state.missing_class or self._recorder.has_new_steps:
+            return None
+        match = _SINCE.match(self._recorder.earlier_divergence)
+        return datetime.fromisoformat(match[1]) if match else None
+
+    def stop_if_missing(self) -> None:
+        """Replace the failure of a run that lacks a class with a backoff, until the wait ends."""
+        state = self._state
+        if not state.missing_class or state.stop is not None:
+            return
+        now = time.time()
+        first_noticed = self.missing_since()
+        since = first_noticed or datetime.fromtimestamp(int(now), UTC)
+        waited_seconds = max(now - since.timestamp(), 0)
+        seconds_left = self._attempt.unread_seconds - waited_seconds
+        if seconds_left <= 0:
+            return
+        needed = CLASS_PREFIX + state.missing_class
+        state.divergence = shortened(
+            f"{_SINCE_PREFIX}{since.isoformat()}, a recorded exception needs the {needed}"
+        )
+        state.is_left_to_newer_code = True
+        delay_ms = _delay_ms(waited_seconds, seconds_left)
+        backoff = backoff_for_code(self._attempt.token, needed, delay_ms)
+        state.request_stop(Stop(f"the task needs the {needed}", backoff))
+        if first_noticed is None:
+            error = str(state.fatal or state.divergence)
+            self._attempt.warn("newer_code_needed", needs=needed, error=error, advice=CLASS_ADVICE)
+
+
+def _delay_ms(waited_seconds: float, seconds_left: float) -> int:
+    """Return a delay that is short during a rolling deployment, and grows after a rollback."""
+    seconds = min(max(waited_seconds / 5, _DELAY_SECONDS_MIN), _DELAY_SECONDS_MAX)
+    seconds *= _random.uniform(0.5, 1)
+    return 1 + int(1_000 * min(seconds, seconds_left))
+
+
+def _unimported_classes(errors: Iterable[BaseException]) -> Iterator[str]:
+    """Yield the class names of replayed exceptions and causes whose modules are not imported."""
+    pending = list(errors)
+    visited_ids: set[int] = set()
+    while pending:
+        for error in leaves(pending.pop()):
+            kind = type(error)
+            if issubclass(kind, StandIn) and kind.__module__ not in sys.modules:
+                yield f"{kind.__module__}.{kind.__qualname__}"
+            if error.__cause__ is not None and id(error) not in visited_ids:
+                visited_ids.add(id(error))
+                pending.append(error.__cause__)

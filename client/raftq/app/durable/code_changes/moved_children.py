@@ -1,0 +1,88 @@
+"""Matches the recorded calls of child tasks whose functions have moved to another module.
+
+The digests in `Note.child_calls` cover each task's *full name*, such as "shop.tasks.ship", and
+released workers depend on that. A task has moved if its recorded full name no longer exists and it
+is the only task with the short name, which is also how a worker finds it for a waiting call.
+"""
+
+import sys
+from collections.abc import Iterable, Mapping
+from itertools import chain, product
+from typing import Any, Final, TypeAlias
+
+from raftq.app.durable.compat.old_spawns import guess_moves
+from raftq.app.durable.records import spawn_digests
+from raftq.app.durable.records.notes import Note
+from raftq.app.durable.records.spawn_digests import JobOutlines
+from raftq.app.tasks.task import Task
+
+_Tasks: TypeAlias = Mapping[str, Task[..., Any]]
+_NAMES_BYTES_MAX: Final = 1_000
+"""The digests of the largest group leave 4 kB of a note free."""
+
+
+def full_names(calls: JobOutlines) -> list[str] | None:
+    """Return the value of `Note.child_tasks`, or None if it would be too large."""
+    names = sorted(set(spawn_digests.task_names(chain(*calls))))
+    return names if len(" ".join(names).encode()) <= _NAMES_BYTES_MAX else None
+
+
+def as_recorded(tasks: _Tasks, planned: JobOutlines, calls: JobOutlines, note: Note) -> JobOutlines:
+    """Return `calls` with the former names of moved tasks, wherever a recorded digest has them."""
+    full = spawn_digests.task_names(chain(*calls))
+    short = spawn_digests.task_names(chain(*planned))
+    search = _MoveSearch(tasks, dict(zip(full, short, strict=True)))
+    moves = [move for move in search.possible_moves(note.child_tasks) if move]
+    if not (moves and note.child_calls):
+        return calls
+    return spawn_digests.with_recorded_names(calls, moves, note)
+
+
+class _MoveSearch:
+    """Finds the former full names of one spawn's children.
+
+    Args:
+        tasks: The App's tasks, by their short names.
+        children: Maps the current full name of each child to its short name.
+    """
+
+    def __init__(self, tasks: _Tasks, children: dict[str, str]) -> None:
+        self._tasks: Final = tasks
+        self._children: Final = children
+        self._declared: Final = {_full_name(task) for task in tasks.values()}
+
+    def possible_moves(self, recorded_names: list[str] | None) -> Iterable[dict[str, str]]:
+        """Return maps from current full names to former ones, of which one may be right."""
+        movable = [
+            (full_name.removesuffix(f".{name}"), name)
+            for full_name, name in self._children.items()
+            if self._may_have_moved(full_name, name)
+        ]
+        if recorded_names is None:
+            modules = {str(task._home) for task in self._tasks.values()}
+            return guess_moves(movable, modules, is_gone=self._is_gone)
+        move = {
+            f"{module}.{name}": former
+            for (module, name), former in product(movable, recorded_names)
+            if former.endswith(f".{name}") and self._is_gone(former.removesuffix(f".{name}"), name)
+        }
+        return [move]
+
+    def _may_have_moved(self, full_name: str, name: str) -> bool:
+        """Return whether a child belongs to another App, or its short name identifies it."""
+        if full_name not in self._declared:
+            return True
+        return name in self._tasks and full_name == f"{self._tasks[name]._module}.{name}"
+
+    def _is_gone(self, module: str, name: str) -> bool:
+        """Return whether no task of any App has this module and this short name."""
+        full_name = f"{module}.{name}"
+        if full_name in self._declared or full_name in self._children:
+            return False
+        member = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+        is_in_other_app = isinstance(member, Task) and member._module == module
+        return not is_in_other_app
+
+
+def _full_name(task: Task[..., Any]) -> str:
+    return f"{task._module}.{task.name}"

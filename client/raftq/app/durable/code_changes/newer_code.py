@@ -1,0 +1,156 @@
+"""Leaves a strict task to another worker if this one cannot replay what newer code has recorded.
+
+The task is suspended in a backoff that names the code which it needs, and any worker then tries
+again. An operator can *release* the task, so that older code continues it anyway.
+"""
+
+import random
+import time
+from typing import Final
+
+from raftq.app.durable.code_changes.patches import NEXT_TRIAL, Patches
+from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.recorder import StepRecorder
+from raftq.app.durable.records import notes
+from raftq.app.durable.records.cursor import ReplayCursor
+from raftq.app.durable.records.loaded import LoadedRecords
+from raftq.app.durable.records.notes import Note
+from raftq.app.durable.records.record import StepRecord
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.calls import Calls
+from raftq.app.durable.run.state import RunState
+from raftq.app.durable.run.stops import Stop
+from raftq.app.durable.run.texts import shortened
+from raftq.app.errors import UnreadableResult
+from raftq.app.errors.groups import leaves
+from raftq.app.tasks.patch_stages import PatchStage
+from raftq.protocol.commands import WaitItem
+from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL, TEMPORARY_DIVERGENCE_PREFIX
+
+_DELAY_MS_MIN: Final = 2_000
+_DELAY_MS_MAX: Final = 60_000
+_NAME_CHARACTERS_MAX: Final = 128
+_NEWER_ADVICE: Final = "start a worker that has this code; `raftq task why` shows the alternatives"
+_random: Final = random.SystemRandom()
+"""Tasks may seed the global generator."""
+
+
+def backoff_for_code(token: int, needed_code: str, delay_ms: int) -> WaitItem:
+    """Return a backoff whose name shows operators which code the task is waiting for."""
+    name = (NEEDS_PREFIX + needed_code)[:_NAME_CHARACTERS_MAX]
+    return WaitItem(token, name, delay_ms, is_backoff=True)
+
+
+class NewerCode:
+    def __init__(
+        self,
+        attempt: DurableAttempt,
+        state: RunState,
+        calls: Calls,
+        records: LoadedRecords,
+        cursor: ReplayCursor,
+        patches: Patches,
+        outbox: Outbox,
+        recorder: StepRecorder,
+    ) -> None:
+        self._attempt: Final = attempt
+        self._state: Final = state
+        self._calls: Final = calls
+        self._records: Final = records
+        self._cursor: Final = cursor
+        self._patches: Final = patches
+        self._outbox: Final = outbox
+        self._recorder: Final = recorder
+
+    def stop_if_replay_failed(self, error: BaseException | None) -> None:
+        """If this code could not replay the records, try another branch or wait for newer code."""
+        cause = self._state.fatal or error
+        if cause is None or not self._has_failed_in_replay(cause):
+            return
+        if needed_code := self._patches.needed_code or self._find_needed_code():
+            self._leave_to_newer_code(needed_code, cause)
+        else:
+            self._stop_for_next_trial()
+
+    def _has_failed_in_replay(self, error: BaseException) -> bool:
+        """Return whether the run failed while it replayed records, and not in a new operation."""
+        if self._state.divergence is not None or self._cursor.expected:
+            return True
+        if self._calls.has_begun_any:
+            return False
+        if isinstance(self._state.fatal, UnreadableResult):
+            return True
+        # All records were called, but the last may be a signal that only newer code can decode.
+        is_unreadable = any(isinstance(leaf, UnreadableResult) for leaf in leaves(error))
+        return is_unreadable and self._records.newest_version() > self._attempt.version
+
+    def _find_needed_code(self) -> str | None:
+        """Name the version, patch or signal that the records have and this code lacks, if any."""
+        if (version := self._records.newest_version()) > self._attempt.version:
+            return f"version {version}"
+        for record in reversed(self._records.calls):
+            if self._has_got_to(record) and (patch := self._unasked_patch(record)):
+                return patch
+        signal = self._state.unknown_signal
+        return f"signal {signal!r}" if signal else None
+
+    def _has_got_to(self, record: StepRecord) -> bool:
+        """Return whether this run should have asked for the patches that precede a record.
+
+        An ordinary exception may have ended the run before the `run.patched` of a later record.
+        """
+        is_next = record is next(iter(self._cursor.expected), None)
+        is_reached = record.is_called or is_next or self._state.fatal is not None
+        return is_reached and self._records.is_checked(record.stored)
+
+    def _unasked_patch(self, record: StepRecord) -> str | None:
+        """Describe the latest patch before a record for which this run has not asked."""
+        for name, answer in reversed(record.patches.items()):
+            if name in self._patches.answers or record.stages.get(name) is PatchStage.DROPPED:
+                continue
+            if not answer:
+                return f"the old branch of patch {name!r}"
+            if name in self._patches.stages:
+                return f"patch {name!r} in retired_patches, or code that reaches its `if`"
+            return f"patch {name!r}"
+        return None
+
+    def _stop_for_next_trial(self) -> bool:
+        """Requeue the task to try another branch of a patch. Return False if none is left."""
+        if not self._patches.start_next_trial(has_diverged=self._state.fatal is not None):
+            return False
+        self._state.divergence = None
+        self._state.request_stop(NEXT_TRIAL)
+        return True
+
+    def _leave_to_newer_code(self, needed_code: str, cause: BaseException) -> None:
+        """Store why the replay has failed, and suspend the task until a worker tries again."""
+        state = self._state
+        # The text is stored unencrypted, so it omits the error's message, which may quote a value.
+        reason = state.divergence or f"the replay raised {type(cause).__qualname__}"
+        state.divergence = shortened(TEMPORARY_DIVERGENCE_PREFIX + reason)
+        is_first_report = self._recorder.has_unsent  # Otherwise an earlier run has stored it.
+        if is_first_report and self._stop_for_next_trial():
+            return  # Another branch may match the records, and then no newer code is needed.
+        state.is_left_to_newer_code = True
+        state.request_stop(Stop(f"the task needs {needed_code}", self._wait_for(needed_code)))
+        if is_first_report:
+            text = self._attempt.secrets.text(f"{type(cause).__qualname__}: {cause}")
+            self._attempt.warn(
+                "newer_code_needed", needs=needed_code, error=text, advice=_NEWER_ADVICE
+            )
+
+    def _wait_for(self, needed_code: str) -> WaitItem:
+        """Return a backoff or, if an operator has released the task, a wait that records that."""
+        token, position = self._attempt.token, self._outbox.next_position()
+        recorded_at_ms = max(record.stored.at_ms for record in self._records.calls)
+        # Ignore a release from before the latest record, because newer code has continued since.
+        releases_at_ms = self._records.signal_arrivals([RELEASE_SIGNAL])
+        if any(at_ms >= recorded_at_ms for at_ms in releases_at_ms):
+            name = f"{RELEASE_SIGNAL}:{position}"
+            note = notes.encode(Note(is_operator_release=True))
+            return WaitItem(token, name, signals=[RELEASE_SIGNAL], position=position, note=note)
+        # The delay is short during a rolling deployment, and grows after a rollback.
+        waited_ms = int(time.time() * 1_000) - recorded_at_ms
+        delay_ms = min(max(waited_ms // 5, _DELAY_MS_MIN), _DELAY_MS_MAX)
+        return backoff_for_code(token, needed_code, _random.randint(delay_ms // 2, delay_ms))

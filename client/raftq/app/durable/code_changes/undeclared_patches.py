@@ -1,0 +1,163 @@
+"""The patches of a task that does not declare them, whose branches are found by trials.
+
+Code that lacks a patch is either older than it, or so new that the `if` has been deleted. A patch
+is *uncertain* if such code may have passed it, because only a replay of that code's records shows
+which branch it has taken. If the replay diverges, the task is requeued with a *trial* of other
+answers, until one combination reproduces the records. An empty trial means that none does. That
+last replay decides, because each may run on other code.
+"""
+
+from typing import Final, override
+
+from raftq.app.durable.code_changes.patches import Patches
+from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.records import notes
+from raftq.app.durable.records.cursor import ReplayCursor
+from raftq.app.durable.records.loaded import LoadedRecords
+from raftq.app.durable.records.notes import Note
+from raftq.app.durable.records.record import StepRecord
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.operation import DurableOperation
+from raftq.app.errors import InvalidStep
+from raftq.app.tasks.patch_stages import NOTE_BYTES_MAX
+from raftq.protocol.steps import PATCH_PREFIX, FailedStep
+
+_UNCERTAIN_MAX: Final = 6
+"""A trial changes one of this many latest patches, which bounds the number of replays."""
+_TRIAL_TEXT: Final = "the records did not match one branch of a patch, so the other was replayed"
+
+
+class UndeclaredPatches(Patches):
+    def __init__(
+        self, attempt: DurableAttempt, records: LoadedRecords, cursor: ReplayCursor, outbox: Outbox
+    ) -> None:
+        super().__init__(attempt, records, cursor, outbox)
+        self._uncertain: Final[list[str]] = []
+        """The uncertain patches that this run has asked for, in order."""
+        self._unfinished_after: Final[list[list[StepRecord]]] = []
+        """For each one without a recorded answer, the unfinished steps that lay ahead of it. The
+        right branch calls one of them."""
+        self._last_outcome: Final = max([record.position for record in records.outcomes], default=0)
+        self._trial: Final = self._current_trial()
+        """The answers to invert in this run. None means that no trial is in progress."""
+        self._is_last_trial: Final = self._trial == {}
+
+    def _current_trial(self) -> dict[str, bool] | None:
+        """Return the stored trial, unless the task has recorded an outcome since."""
+        trial = self._records.patch_trial
+        if trial is None or trial.note.called_after != self._last_outcome:
+            return None
+        return trial.note.patches
+
+    @override
+    def _answer(self, name: str, has_open_operations: bool) -> bool:
+        """Return the answer of the trial, or else the one that the records suggest."""
+        name = self._attempt.secrets.text(name)
+        if name not in self.answers:
+            if len(notes.encode({**self.answers, name: True})) > NOTE_BYTES_MAX:
+                raise InvalidStep(
+                    f"the names of the task's patches exceed {NOTE_BYTES_MAX} bytes; delete "
+                    "old patches, and use one name for all iterations of a loop"
+                )
+            answer = self._suggested_answer(name, has_open_operations)
+            if self._trial and name in self._uncertain:
+                answer = self._trial.get(name, answer)
+            self.answers[name] = answer
+        return self.answers[name]
+
+    def _suggested_answer(self, name: str, has_open_operations: bool) -> bool:
+        """Return the latest recorded answer or else True if no earlier run got this far."""
+        latest = self._records.latest_patch_answer(name)
+        self._cursor.pass_marker(name)
+        if latest and latest.position < self._records.released_until < self._last_outcome:
+            return False  # Since that answer, an operator has let older code record more steps.
+        if lower_versions := self._cursor.lower_versions_ahead():
+            self._note_if_undecidable(name, latest, lower_versions)
+        else:
+            self._note_if_uncertain(name, latest)
+        if latest is not None:
+            return latest.patches.get(name, True)  # A marker itself means True.
+        if self._cursor.is_behind_earlier_run(has_open_operations=has_open_operations):
+            return False  # An earlier run passed this point without the patch.
+        self._unmarked.append(name)  # The next new operation records its marker.
+        return True
+
+    def _note_if_uncertain(self, name: str, latest_answer: StepRecord | None) -> None:
+        """Allow trials for a patch if the records ahead are newer than its latest answer."""
+        answered_at = latest_answer.position if latest_answer else 0
+        unfinished = self._cursor.unfinished_ahead()
+        if any(record.position > answered_at for record in (*self._cursor.expected, *unfinished)):
+            self._uncertain.append(name)
+            if unfinished and latest_answer is None:
+                self._unfinished_after.append(unfinished)
+
+    def _note_if_undecidable(
+        self, name: str, latest_answer: StepRecord | None, lower_versions: list[StepRecord]
+    ) -> None:
+        """Note a patch that was True before a lower version, which lacks it, continued the task.
+
+        No trial can find that version's branch. A wrong trial must diverge before it runs a step,
+        and the records of a lower version are not checked.
+        """
+        if latest_answer is None or not latest_answer.patches.get(name, True):
+            return
+        later = [record for record in lower_versions if record.position > latest_answer.position]
+        if any(not record.note.is_branch for record in later):
+            self.undecidable = name
+
+    @override
+    def note_call(self, operation: DurableOperation) -> None:
+        """Add the answers to the note of a new operation, and put any markers before it."""
+        if not self.answers or operation.record or operation.outer:
+            return
+        operation.note.patches = dict(self.answers)
+        while self._unmarked:
+            marker = PATCH_PREFIX + self._unmarked.pop(0)
+            self._outbox.add_marker(marker, operation, operation.name)
+
+    @override
+    def _may_be_from_other_branch(self, record: StepRecord) -> bool:
+        """Return whether a later trial may still choose another branch, for any record."""
+        return bool(self._uncertain) and not self._is_last_trial
+
+    @property
+    @override
+    def has_missed_unfinished_steps(self) -> bool:
+        """Whether this run's branch has called no unfinished step, and another one still may."""
+        return not self._is_last_trial and any(
+            all(not step.is_called for step in steps) for steps in self._unfinished_after
+        )
+
+    @override
+    def start_next_trial(self, *, has_diverged: bool = True) -> bool:
+        """After a failed replay, record the answers to try next, and return whether to replay."""
+        if self.needed_code:
+            return False  # No answers can help: the task needs code that declares its patches.
+        if self._is_last_trial:
+            self._record_trial(None)  # No answers match. Reset, so that newer code tries again.
+            return False
+        if not (self._uncertain and (has_diverged or self._trial)):
+            return False  # Only a divergence starts the trials, but any failure continues them.
+        self._record_trial(self._next_trial())
+        return True
+
+    def _next_trial(self) -> dict[str, bool]:
+        """Return the next combination of inverted answers, or {} if all have been tried.
+
+        It counts in binary: for the uncertain patches a and b, it inverts b, then a, then both.
+        """
+        inverted = self._trial or {}
+        for name in reversed(self._uncertain[-_UNCERTAIN_MAX:]):
+            if name not in inverted:
+                earlier = self._uncertain[: self._uncertain.index(name)]
+                kept = {other: inverted[other] for other in earlier if other in inverted}
+                return kept | {name: not self.answers[name]}
+        return {}
+
+    def _record_trial(self, answers: dict[str, bool] | None) -> None:
+        """Store a trial, or None to clear it, as a failure: no other record can be replaced."""
+        earlier = self._records.patch_trial
+        position = earlier.position if earlier else self._outbox.next_position()
+        note = notes.encode(Note(called_after=self._last_outcome, patches=answers))
+        trial = FailedStep(PATCH_PREFIX, position, _TRIAL_TEXT, is_replayed=False, note=note)
+        self._outbox.add_failure(trial)

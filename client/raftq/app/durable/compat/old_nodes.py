@@ -1,0 +1,58 @@
+"""Records steps on nodes before `Since.STEP_FAILURES`, during a rolling upgrade.
+
+These nodes store no failures, notes or positions, and the oldest ones store no steps at all.
+"""
+
+from collections.abc import Sequence
+from typing import Final, override
+
+from msgspec import structs
+
+from raftq.app.durable.drivers.driver import StepDriver
+from raftq.app.durable.failures.received import StepFailure
+from raftq.app.durable.recording.recorder import StepRecorder
+from raftq.app.durable.records.notes import Note
+from raftq.app.durable.run.operation import DurableOperation
+from raftq.client.methods.base import needing_new_nodes
+from raftq.protocol.commands import SuspendItem, WaitItem
+from raftq.protocol.errors import RequestError
+
+_UPGRADE_ADVICE: Final = "upgrade the nodes; until then, a replay runs a failed step again"
+
+
+class OldNodesRecorder(StepRecorder):
+    @override
+    async def require_step_support(self, driver: StepDriver) -> None:
+        """Stop the run if the nodes are too old for steps. No lease shows that, so try a read."""
+        if self.step_count:
+            return
+        try:
+            with needing_new_nodes("durable steps"):
+                await driver.send(lambda client: client.steps(self._attempt.task_id))
+        except RequestError as error:  # Recording the step reports the other errors.
+            self._state.halt_if_nodes_too_old(error)
+
+    @override
+    def _replay_metadata(self, step: DurableOperation) -> tuple[list[StepFailure], int, bytes]:
+        """Return no failures, no position and no note, because the nodes would reject them."""
+        return [], 0, b""
+
+    @override
+    def suspension_for(self, item: WaitItem, note: Note, position: int) -> SuspendItem:
+        """Return a wait with only the fields that the nodes know, which are its first ones."""
+        field_count = len(SuspendItem.__struct_fields__)
+        return SuspendItem(*structs.astuple(item)[:field_count])
+
+    @override
+    async def _send_failures(
+        self,
+        driver: StepDriver,
+        held: Sequence[StepFailure],
+        escaped_wait: str | None,
+        divergence: str | None,
+    ) -> bool:
+        """Send nothing, and warn if the task may act on a failure that a replay will not repeat."""
+        if held:
+            name = held[0].stored.name
+            self._attempt.warn("failure_not_recorded", step=name, advice=_UPGRADE_ADVICE)
+        return False

@@ -1,0 +1,1 @@
+"""How an operation calls a function and sends a request, in blocking and in async code."""

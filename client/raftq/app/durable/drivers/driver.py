@@ -1,0 +1,143 @@
+"""The difference between `step` and `astep`: how to call a function and send a request.
+
+Every operation is written once, as a coroutine that takes a driver. With the blocking driver that
+coroutine never yields, so `run_blocking` completes it without an event loop.
+"""
+
+import asyncio
+import logging
+import threading
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Final, TypeAlias, TypeVar
+from uuid import UUID
+
+from raftq.app.durable.drivers import step_calls
+from raftq.app.durable.ordering.tickets import Turn
+from raftq.app.durable.ordering.turns import Turns
+from raftq.app.durable.run.operation import DurableOperation
+from raftq.app.jobs.connections import Connections
+from raftq.app.jobs.helper_calls import Call
+from raftq.app.jobs.job import Job
+from raftq.app.jobs.run_control import WAITS_FOR_CAPACITY, WAITS_FOR_GROUP, RunControl
+from raftq.client.async_client import AsyncClient
+from raftq.client.consuming.outages import OUTAGE
+from raftq.client.direct_calls import Inline
+from raftq.client.groups import shared_views
+from raftq.client.transport.slow_transfers import allow_slow_transfers
+from raftq.protocol.errors import (
+    DiskFull,
+    ErrorReason,
+    LeaseLost,
+    QueueFull,
+    RaftqError,
+    RateLimited,
+)
+
+T = TypeVar("T")
+Request: TypeAlias = Callable[[AsyncClient], Coroutine[Any, Any, T]]
+CallFunction: TypeAlias = Callable[
+    [str, Call, float | None], Awaitable[tuple[object, Exception | None]]
+]
+"""The signature of `StepDriver.call`."""
+_log: Final = logging.getLogger("raftq.app.durable.drivers")  # Log configurations may name it.
+_RETRY_SECONDS: Final = 0.2
+NO_CAPACITY: Final = (DiskFull, QueueFull, RateLimited)
+
+
+class StepDriver:
+    def __init__(
+        self, access: Connections, control: RunControl, turns: Turns | None = None
+    ) -> None:
+        self._access: Final = access
+        self._control: Final = control
+        self.turns: Final = turns
+        """None in the blocking driver, whose operations continue in the order of their calls."""
+        self.is_blocking: Final = turns is None
+
+    async def wait_to_begin(self, operation: DurableOperation) -> None:
+        """Wait until the replay has returned every record that it can return."""
+        if self.turns is not None and not self.turns.try_begin():
+            await self.turns.wait(operation, Turn.BEGIN)
+
+    async def wait_to_return(self, operation: DurableOperation, position: int) -> None:
+        """Give an outcome its position, and wait until the earlier outcomes have returned."""
+        if not position:  # Older workers recorded no order.
+            return
+        operation.position = position
+        if self.turns is not None and not self.turns.try_return(operation):
+            await self.turns.wait(operation, Turn.RETURN)
+
+    async def call(
+        self, name: str, call: Call, timeout_seconds: float | None
+    ) -> tuple[object, Exception | None]:
+        """Return a function's value or its exception. A coroutine cannot raise StopIteration."""
+        try:
+            if self.is_blocking:
+                return step_calls.call(name, call, timeout_seconds), None
+            return await step_calls.acall(name, call, timeout_seconds), None
+        except Exception as error:
+            return None, error
+
+    async def result(self, job: Job[T]) -> T:
+        """Wait for the result of a job."""
+        return job.result() if self.is_blocking else await job.aresult()
+
+    async def send(self, request: Request[T]) -> T:
+        """Send an idempotent request until it is answered, or raise LeaseLost once the lease is.
+
+        While the request's group is down, other groups may use the task's slot. While the leader's
+        memory is short, any task may, and the leader limits how many start.
+        """
+        has_lent_slot = False
+        try:
+            while True:
+                try:
+                    with allow_slow_transfers():
+                        if self.is_blocking:
+                            return self._access.run(Inline(request))
+                        return await request(await self._access.client())
+                except OUTAGE as error:
+                    self._check_may_retry(error)
+                    reason = _reason_to_lend_slot(error)
+                if reason is not None and not has_lent_slot:
+                    has_lent_slot = True
+                    self._control.wait_for([reason])
+                await self._pause_before_retry()
+        finally:
+            if has_lent_slot:
+                self._control.wait_for(())
+
+    async def _pause_before_retry(self) -> None:
+        if self.is_blocking:
+            threading.Event().wait(_RETRY_SECONDS)  # Unlike a sleep, it can be interrupted.
+        else:
+            await asyncio.sleep(_RETRY_SECONDS)
+
+    def _check_may_retry(self, error: RaftqError) -> None:
+        """After an outage, raise if retrying is pointless, and otherwise log the delay."""
+        if self._control.is_lost:
+            raise LeaseLost("the lease was lost while the cluster was unavailable") from None
+        if not self._access.is_live:
+            raise error  # Nothing changes by itself in testing mode.
+        _log.warning("step_delayed", extra={"error": str(error)})
+
+
+def _reason_to_lend_slot(error: RaftqError) -> UUID | None:
+    """Return what an attempt waits for while other tasks use its slot, or None to keep the slot."""
+    if error.has_reason(ErrorReason.MEMORY_SHORT):
+        return WAITS_FOR_CAPACITY
+    if isinstance(error, NO_CAPACITY):
+        return None  # A full group grants any number of leases, which would all wait too.
+    has_other_groups = not shared_views.is_empty()
+    return WAITS_FOR_GROUP if has_other_groups else None
+
+
+def run_blocking(work: Coroutine[Any, Any, T]) -> T:
+    """Return the result of a coroutine that uses the blocking driver."""
+    try:
+        work.send(None)
+    except StopIteration as finished:
+        result: T = finished.value
+        return result
+    work.close()
+    raise AssertionError("a blocking operation has yielded")

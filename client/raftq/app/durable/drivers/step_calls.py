@@ -1,0 +1,242 @@
+"""Calls a step's function, and enforces the step's timeout.
+
+A plain function runs in a thread of `thread_pool.py` if it has a timeout or an async caller.
+"""
+
+import asyncio
+import inspect
+import threading
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, nullcontext, suppress
+from contextvars import ContextVar, copy_context
+from types import TracebackType
+from typing import Final, cast
+from weakref import WeakValueDictionary
+
+from raftq.app.durable.drivers import thread_pool
+from raftq.app.errors import LimitReached, StepTimeout
+from raftq.app.errors.frozen import entered
+from raftq.app.errors.groups import drop_tracebacks
+from raftq.app.jobs.helper_calls import CALLERS, Call, HelperCall, running_calls
+from raftq.app.jobs.run_control import current_run
+from raftq.app.jobs.thread_contexts import run_in_context
+from raftq.client.interrupts import Callers, acquire_within
+from raftq.common import started_programs
+
+step_thread_scope: Final[ContextVar[Callable[[], AbstractContextManager[None]]]] = ContextVar(
+    "raftq_step_thread_scope", default=nullcontext
+)
+"""Entered around a step's function in a thread of the pool. Hooks run in another thread, so one
+that manages thread-local resources sets this."""
+
+_RETRY_SECONDS: Final = 0.02
+"""How soon to retry when a function is at a place where it cannot be interrupted."""
+_RETRY_SECONDS_MAX: Final = 1.0
+"""The delay grows, because a built-in function that hangs can never be interrupted."""
+_KILL_SECONDS: Final = 5.0
+"""How long the subprocesses of a stopped call may take to exit before they are killed."""
+
+ATTEMPT_THREADS_MAX: Final = 64
+"""How many plain functions one attempt runs at a time. The bound is per attempt, so a task that
+gathers a thousand steps delays no other task."""
+_slots: Final = WeakValueDictionary[tuple[int, int], asyncio.Semaphore]()
+"""The free threads of each attempt that is using some, by the ids of its context and its loop."""
+
+
+def stop_timed_steps() -> None:
+    """Interrupt all steps with a timeout, in a process whose only attempt is being stopped."""
+    for threaded in running_calls.copy():
+        if isinstance(threaded, ThreadedCall) and threaded.is_stoppable:
+            threaded.abandon()
+
+
+class StepInterrupted(BaseException):
+    """Raised in a step's function when its caller has stopped waiting for it."""
+
+    __module__ = "raftq.app.running.durable.step_threads"  # Stored errors contain this name.
+
+
+class ThreadedCall(HelperCall):
+    """One call of a function in a thread of the pool, with its creator's context variables.
+
+    Args:
+        callers: `StepInterrupted` is raised in the code that these functions call.
+        is_stoppable: Whether that happens once the call is abandoned. Otherwise a function that
+            has started runs to its end, unless its attempt fails at its time limit.
+    """
+
+    def __init__(self, work: Call, callers: Callers, is_stoppable: bool = True) -> None:
+        super().__init__(StepInterrupted, callers)
+        self.is_stoppable: Final = is_stoppable
+        self._call = work
+        self._context = copy_context()
+        self._value: object = None
+        self._error: BaseException | None = None
+
+    def start(self, notify: Callable[[], None]) -> None:
+        """Start the call. Its thread calls `notify` when it has finished."""
+
+        def work() -> Callable[[], None]:
+            run_in_context(self._context, self._run)
+            return notify
+
+        thread_pool.submit(work)
+
+    def result(self) -> object:
+        """Return the finished call's value, or raise its exception."""
+        try:
+            if self._error is not None:
+                raise self._error
+            return self._value
+        finally:
+            self._error = None  # Its traceback refers to this object.
+
+    def abandon(self) -> None:
+        """Keep the function from starting. If it is stoppable, also interrupt it and end its
+        subprocesses, without waiting for either."""
+        self.is_abandoned = True
+        programs = self.interrupt() if self.is_stoppable else []
+        if programs is None or programs:
+            with suppress(RuntimeError):  # No thread can be started.
+                thread_pool.submit(lambda: self._finish_stopping(programs))
+
+    def _run(self) -> None:
+        """Call the function in the pool's thread, and keep its value or exception for `result`."""
+        try:
+            with entered([step_thread_scope.get()()]):
+                if self.is_stoppable:  # An interrupt must spare the subprocesses of earlier calls.
+                    earlier = started_programs.started_by_thread(threading.get_native_id(), 0)
+                    self._earlier_pids = [program.pid for program in earlier]
+                self._value = self.call(self._call)
+        except BaseException as error:
+            self._error = error
+            if self.is_abandoned:  # Nothing may call `result`, which would break the cycle.
+                drop_tracebacks([error])
+
+    def _finish_stopping(self, programs: list[started_programs.Program] | None) -> None:
+        """Retry the interrupt until it is delivered, and then kill the remaining subprocesses.
+
+        `programs` are those that were sent SIGTERM, or None if the first interrupt has failed.
+        """
+        delay = _RETRY_SECONDS
+        while programs is None:
+            time.sleep(delay)
+            delay = min(delay * 1.1, _RETRY_SECONDS_MAX)
+            programs = self.interrupt()
+        if programs:
+            started_programs.log_stopped(programs, {})
+            time.sleep(_KILL_SECONDS)
+            started_programs.kill(programs)
+
+
+def call(name: str, work: Call, timeout_seconds: float | None) -> object:
+    """Call a step's function: in this thread, or in another one if it has a timeout.
+
+    The worker recognizes this frame, and may interrupt what it calls.
+
+    Raises:
+        StepTimeout: The function did not return in time.
+    """
+    if timeout_seconds is None:
+        function, args, kwargs = work
+        return function(*args, **kwargs)
+    threaded = ThreadedCall(work, CALLERS)
+    finished = threading.Lock()
+    finished.acquire()
+    try:
+        threaded.start(finished.release)
+        if not acquire_within(finished, timeout_seconds):
+            raise _timed_out(name, timeout_seconds)
+    except BaseException:
+        threaded.abandon()
+        raise
+    return threaded.result()
+
+
+async def acall(
+    name: str, work: Call, timeout_seconds: float | None, callers: Callers = CALLERS
+) -> object:
+    """The equivalent of `call` that awaits an async function, and runs a plain one in a thread."""
+    function, args, kwargs = work
+    is_async = inspect.iscoroutinefunction(function) or getattr(function, "is_async", False) is True
+    if is_async and timeout_seconds is None:
+        return await cast("Awaitable[object]", function(*args, **kwargs))
+    with _Timeout(name, timeout_seconds) as timeout:
+        if is_async:
+            timeout.start()
+            value: object = function(*args, **kwargs)
+        else:
+            threaded = ThreadedCall(work, callers, is_stoppable=timeout_seconds is not None)
+            async with _attempt_slots():
+                timeout.start()  # The wait for a free slot does not count.
+                await _finished(threaded)
+            value = threaded.result()
+        return await cast("Awaitable[object]", value) if inspect.isawaitable(value) else value
+
+
+def _attempt_slots() -> asyncio.Semaphore:
+    """Return the semaphore that limits the threads of the current attempt."""
+    key = id(current_run.get()), id(asyncio.get_running_loop())
+    return _slots.setdefault(key, asyncio.Semaphore(ATTEMPT_THREADS_MAX))
+
+
+async def _finished(threaded: ThreadedCall) -> None:
+    """Start a call and wait for its end. A future would reject a StopIteration as its outcome."""
+    loop, finished = asyncio.get_running_loop(), asyncio.Event()
+
+    def notify() -> None:
+        with suppress(RuntimeError):  # The loop is closed.
+            loop.call_soon_threadsafe(finished.set)
+
+    threaded.start(notify)
+    try:
+        await finished.wait()
+    except BaseException:
+        threaded.abandon()
+        raise
+
+
+class _Timeout:
+    """Cancels a block at a step's timeout, and converts that cancellation into StepTimeout.
+
+    `asyncio.timeout` differs between Python versions: some mistake the task's time limit for their
+    own cancellation, and some do not work in a task that is handling an earlier one.
+    """
+
+    def __init__(self, name: str, seconds: float | None) -> None:
+        self._name = name
+        self._seconds = seconds
+        self._timer: asyncio.TimerHandle | None = None
+        self._cancelled: asyncio.Task[object] | None = None
+        self._earlier_cancellations = 0
+
+    def __enter__(self) -> _Timeout:
+        return self
+
+    def start(self) -> None:
+        """Start the timer, if the step has a timeout."""
+        if self._seconds is not None:
+            task = asyncio.current_task()
+            assert task is not None
+            self._earlier_cancellations = task.cancelling()
+            self._timer = task.get_loop().call_later(self._seconds, self._expire, task)
+
+    def _expire(self, task: asyncio.Task[object]) -> None:
+        self._cancelled = task
+        task.cancel()
+
+    def __exit__(self, _: object, error: BaseException | None, __: TracebackType | None) -> None:
+        """Raise StepTimeout if the block has ended only because this timer has cancelled it."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._cancelled is None or self._seconds is None:
+            return
+        is_only_cause = self._cancelled.uncancel() <= self._earlier_cancellations
+        is_cancellation = isinstance(error, asyncio.CancelledError)
+        if is_only_cause and is_cancellation and not isinstance(error, LimitReached):
+            raise _timed_out(self._name, self._seconds) from error
+
+
+def _timed_out(name: str, seconds: float) -> StepTimeout:
+    return StepTimeout(f"step {name!r} did not finish within its timeout of {seconds:g} s")

@@ -1,0 +1,48 @@
+"""The threads in which steps run plain functions that have a timeout or an async caller.
+
+Each call gets a thread at once: an idle one, or else a new one. The threads are daemons, so a
+function that hangs does not keep the process from exiting.
+"""
+
+import threading
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from queue import Empty, SimpleQueue
+from typing import Final, TypeAlias
+
+from raftq.client.transport.forks import after_fork
+
+_IDLE_SECONDS: Final = 30.0
+"""How long a thread waits for another call before it exits."""
+_Work: TypeAlias = Callable[[], Callable[[], None] | None]
+"""Runs in a thread, and may return a callback to call once that thread is available again."""
+_idle: Final[deque[SimpleQueue[_Work]]] = deque()
+"""The inboxes of the idle threads. The newest is used first, so that surplus threads expire."""
+after_fork(_idle.clear)
+
+
+def submit(work: _Work) -> None:
+    """Run work in an idle thread, or else in a new one."""
+    try:
+        inbox = _idle.pop()
+    except IndexError:
+        inbox = SimpleQueue[_Work]()
+        threading.Thread(target=_serve, args=[inbox], name="raftq-step", daemon=True).start()
+    inbox.put(work)
+
+
+def _serve(inbox: SimpleQueue[_Work]) -> None:
+    """Run the work from a thread's inbox, until the thread has been idle for too long."""
+    while True:
+        try:
+            notify = inbox.get(timeout=_IDLE_SECONDS)()
+        except Empty:
+            with suppress(ValueError):  # A caller has just taken this thread, so it continues.
+                _idle.remove(inbox)
+                return
+        else:
+            _idle.append(inbox)
+            if notify is not None:
+                notify()
+            del notify  # It may refer to large values, and the thread may be idle for long.

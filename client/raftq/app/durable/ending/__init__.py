@@ -1,0 +1,1 @@
+"""What happens when the task's function returns or raises."""

@@ -1,0 +1,59 @@
+"""Ends a dry run of a repair: requeues the task for the next stage, or lets it die again."""
+
+from typing import Final
+
+from raftq.app.durable.drivers.driver import StepDriver
+from raftq.app.durable.ending.escapes import Escapes
+from raftq.app.durable.ending.final_stops import FinalStops, is_interrupt
+from raftq.app.durable.recording.recorder import StepRecorder
+from raftq.app.durable.records.cursor import ReplayCursor
+from raftq.app.durable.records.loaded import LoadedRecords
+from raftq.app.durable.repair.dry_run import Repair
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.state import RunState
+
+
+class DryRunEnd:
+    def __init__(
+        self,
+        repair: Repair,
+        attempt: DurableAttempt,
+        state: RunState,
+        records: LoadedRecords,
+        cursor: ReplayCursor,
+        recorder: StepRecorder,
+        escapes: Escapes,
+        final_stops: FinalStops,
+    ) -> None:
+        self._repair: Final = repair
+        self._attempt: Final = attempt
+        self._state: Final = state
+        self._records: Final = records
+        self._cursor: Final = cursor
+        self._recorder: Final = recorder
+        self._escapes: Final = escapes
+        self._final_stops: Final = final_stops
+
+    async def finish(self, driver: StepDriver, error: BaseException | None) -> None:
+        """Store the result of the dry run, or give the repair up if the run has none."""
+        if self._attempt.is_unwanted:
+            self._state.abandon("the worker has stopped the attempt")
+        if self._attempt.is_past_limit and self._state.stop is None:
+            self._repair.reject("its replay has reached the task's timeout")
+        elif is_interrupt(error) or not self._repair.is_conclusive:
+            self._final_stops.request_if_needed(error)
+            if self._state.stop is None:
+                self._repair.close_request()
+        else:
+            self._conclude(error)
+            # If the cluster rejects this, the attempt must fail, or the run would repeat forever.
+            await self._recorder.record_failures(driver, [])
+
+    def _conclude(self, error: BaseException | None) -> None:
+        """Finish the survey or the check, whichever this dry run was."""
+        self._state.lost_order = None  # A dry run acts on no order.
+        if self._repair.is_survey:
+            escaped = [] if error is None else self._escapes.verdict_of(error).staying()
+            self._repair.finish_survey(escaped, self._escapes.in_branches())
+        else:
+            self._repair.finish_check(self._records, self._cursor)

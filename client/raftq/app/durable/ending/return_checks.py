@@ -1,0 +1,67 @@
+"""Ends the replay of a function that has returned, perhaps before it has called every record."""
+
+from contextlib import suppress
+from typing import Final
+
+from raftq.app.durable.code_changes.repeated_work import RepeatedWorkGuard
+from raftq.app.durable.drivers.driver import StepDriver
+from raftq.app.durable.feeds.run_feed import RunFeed
+from raftq.app.durable.records.cursor import ReplayCursor
+from raftq.app.durable.records.loaded import LoadedRecords
+from raftq.app.durable.records.notes import Note
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.calls import Calls
+from raftq.app.durable.run.divergence import check_nothing_skipped
+from raftq.app.durable.run.operation import DurableOperation
+from raftq.app.durable.run.state import RunState
+from raftq.app.errors import InvalidStep, Suspended
+
+
+class ReturnChecks:
+    def __init__(
+        self,
+        attempt: DurableAttempt,
+        state: RunState,
+        calls: Calls,
+        records: LoadedRecords,
+        cursor: ReplayCursor,
+        feed: RunFeed,
+        repeated_work: RepeatedWorkGuard,
+    ) -> None:
+        self._attempt: Final = attempt
+        self._state: Final = state
+        self._calls: Final = calls
+        self._records: Final = records
+        self._cursor: Final = cursor
+        self._feed: Final = feed
+        self._repeated_work: Final = repeated_work
+
+    async def check(self, driver: StepDriver) -> None:
+        """Check that the function has skipped nothing. Each check may end the run in the state."""
+        if self._cursor.expected and not self._state.has_ended:
+            self._state.check_may_continue()
+            if self._attempt.is_strict:
+                await self._wait_for_branches(driver)
+            with suppress(InvalidStep):  # The state keeps it as the fatal error.
+                check_nothing_skipped(self._state, self._cursor, "returned")
+        if self._records.unfinished and not self._state.has_ended:
+            with suppress(InvalidStep, Suspended):  # The state keeps both.
+                self._repeated_work.check_unfinished_steps("returned")
+        if self._feed.writer is not None and not self._state.has_ended:
+            self._feed.end_replay(self._calls.open)
+
+    async def _wait_for_branches(self, driver: StepDriver) -> None:
+        """Let the coroutines that the function has left behind call their records.
+
+        A placeholder operation waits for that, because a new one can begin only after the replay.
+        """
+        if driver.turns is None:
+            return
+        placeholder = DurableOperation(
+            "", Note(), self._attempt.token, outer=None, record=None, retries=[], seen_failures=0
+        )
+        driver.turns.enter(placeholder)
+        try:
+            await driver.wait_to_begin(placeholder)
+        finally:
+            driver.turns.leave(placeholder)

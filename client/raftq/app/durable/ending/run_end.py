@@ -1,0 +1,149 @@
+"""Ends a run whose function has returned or raised, and decides what the worker reports.
+
+A stop, such as a suspension, takes precedence over a fatal error of raftq's own, and both over the
+function's outcome. But a stop never hides an interrupt, such as a time limit.
+"""
+
+import asyncio
+from typing import Final
+
+from raftq.app.durable.code_changes.repeated_work import RepeatedWorkGuard
+from raftq.app.durable.drivers.driver import StepDriver
+from raftq.app.durable.ending.dry_run_end import DryRunEnd
+from raftq.app.durable.ending.escapes import Escapes, escaped_wait
+from raftq.app.durable.ending.final_stops import FinalStops, is_interrupt
+from raftq.app.durable.ending.return_checks import ReturnChecks
+from raftq.app.durable.operations.signal_values import SignalValues
+from raftq.app.durable.ordering.turns import POLL_SECONDS
+from raftq.app.durable.recording.recorder import StepRecorder
+from raftq.app.durable.run.attempt import DurableAttempt, LeasedRun
+from raftq.app.durable.run.calls import Calls
+from raftq.app.durable.run.state import RunState
+from raftq.app.durable.run.stops import Stop
+from raftq.app.errors import Suspended
+from raftq.app.errors.groups import leaves
+from raftq.protocol.commands import SuspendItem
+from raftq.protocol.errors import RaftqError
+
+
+class RunEnd:
+    def __init__(
+        self,
+        run: LeasedRun,
+        driver: StepDriver,
+        attempt: DurableAttempt,
+        state: RunState,
+        calls: Calls,
+        recorder: StepRecorder,
+        signal_values: SignalValues,
+        repeated_work: RepeatedWorkGuard,
+        escapes: Escapes,
+        final_stops: FinalStops,
+        return_checks: ReturnChecks,
+        dry_run: DryRunEnd | None,
+    ) -> None:
+        self._run: Final = run
+        self._driver: Final = driver
+        self._attempt: Final = attempt
+        self._state: Final = state
+        self._calls: Final = calls
+        self._recorder: Final = recorder
+        self._signal_values: Final = signal_values
+        self._repeated_work: Final = repeated_work
+        self._escapes: Final = escapes
+        self._final_stops: Final = final_stops
+        self._return_checks: Final = return_checks
+        self._dry_run: Final = dry_run
+
+    async def end(self, error: BaseException | None) -> bool:
+        """Return whether a stop replaces the function's outcome; see `StepJournal.end`."""
+        try:
+            if self._dry_run is None:
+                if error is None:
+                    await self._return_checks.check(self._driver)
+                await self._finish_open_operations(error)
+                self._final_stops.request_if_needed(error)
+            else:
+                await self._finish_open_operations(error)
+                await self._dry_run.finish(self._driver, error)
+            await self._record_ending(error)
+        except Suspended:
+            pass  # The lease was lost meanwhile, and the state has that stop.
+        finally:
+            self._state.close()
+            self._run.has_new_steps = self._recorder.has_new_steps
+        return self._is_stopped(error)
+
+    async def _finish_open_operations(self, error: BaseException | None) -> None:
+        """Reject new calls, and let running steps be recorded, such as a failed one's siblings."""
+        self._state.close(has_failed=error is not None)
+        if self._driver.turns is None:
+            return
+        self._driver.turns.release_all()
+        stop = self._state.stop
+        if is_interrupt(error) or (stop is not None and stop.is_abandoned):
+            return
+        if self._calls.open:
+            await asyncio.sleep(0)  # That is enough for the operations that were only waiting.
+        while self._calls.open:
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def _record_ending(self, error: BaseException | None) -> None:
+        """Send what the next run must know: withdrawn failures, and any other unsent records."""
+        stop, fatal = self._state.stop, self._state.fatal
+        self._repeated_work.warn_if_replaced(has_returned=error is None and stop is None)
+        ends_like_crash = stop is not None and stop.is_abandoned and stop.error is None
+        if ends_like_crash or self._attempt.is_unwanted:
+            return
+        if stop is not None or fatal is not None:  # Either replaces `error`.
+            self._escapes.record_fatal(fatal)
+            await self._send_records(wait_name=None)
+        elif error is not None:
+            self._apply_verdict(error)
+            self._signal_values.advise_and_mark_escaped(self._calls.last_step)
+            await self._send_records(escaped_wait(self._calls.last_step, error))
+
+    def _apply_verdict(self, error: BaseException) -> None:
+        """Decide whether the task is retried after its error, and which steps then run again."""
+        verdict = self._escapes.verdict_of(error)
+        has_handled_time_limit = self._attempt.is_strict and self._state.has_stepped_after_limit
+        self._run._is_final = verdict.is_final or has_handled_time_limit
+        self._escapes.explain(verdict, error)
+        self._escapes.withdraw(verdict)
+
+    async def _send_records(self, wait_name: str | None) -> None:
+        """Send the outbox and the wait whose error has escaped. Only warn if that is rejected."""
+        try:
+            await self._recorder.record_failures(self._driver, [], wait_name)
+        except RaftqError as rejection:  # It must not hide the task's own error.
+            self._attempt.warn("failure_not_recorded", error=str(rejection))
+
+    def _is_stopped(self, error: BaseException | None) -> bool:
+        """Return whether a stop replaces the function's outcome, or raise the error that does."""
+        stop, fatal = self._state.stop, self._state.fatal
+        if stop is not None:
+            if is_interrupt(error):
+                return False
+            if stop.error is not None:
+                raise stop.error
+            self._warn_if_swallowed(stop, error)
+            return True
+        if fatal is not None and fatal is not error:
+            raise fatal from fatal.__cause__
+        return False
+
+    def _warn_if_swallowed(self, stop: Stop, error: BaseException | None) -> None:
+        """Warn if the function caught `Suspended`, and then returned or raised something else."""
+        if self._state.is_left_to_newer_code:
+            return  # This stop was requested after the function ended, so nothing swallowed it.
+        has_propagated = error is not None and all(
+            isinstance(leaf, Suspended) for leaf in leaves(error)
+        )
+        is_swallowed = self._state.has_unwound_caller and not has_propagated
+        if isinstance(stop.suspension, SuspendItem) and is_swallowed:
+            self._attempt.warn(
+                "suspension_swallowed",
+                step=stop.suspension.name,
+                ended_with="a result" if error is None else type(error).__qualname__,
+                advice="let raftq.Suspended propagate; the task is suspended anyway",
+            )

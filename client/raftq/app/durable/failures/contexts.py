@@ -1,0 +1,64 @@
+"""Keeps the `__context__` with which an exception left an asyncio task.
+
+If the coroutine that awaits the task is handling another exception, Python overwrites that
+attribute. It would then no longer show in which handler the exception was raised.
+"""
+
+import asyncio
+from contextvars import Context
+from functools import partial
+from types import FrameType
+from typing import Any, Final, NamedTuple
+
+from raftq.app.durable.failures.exceptions.interpreter_internals import calling_frames
+from raftq.app.durable.run import asyncio_internals
+from raftq.app.errors.frozen import set_context
+
+
+class Thrown(NamedTuple):
+    """An exception that has left an asyncio task, or the cancellation of an operation."""
+
+    error: BaseException
+    context: BaseException | None
+    waiting_frames: list[FrameType]
+    """The frames that a TaskGroup or a timeout may reach with another exception in its place."""
+
+
+class ExceptionContexts:
+    def __init__(self) -> None:
+        self._watched: Final[set[asyncio.Task[Any]]] = set()
+        self.thrown: Final[list[Thrown]] = []
+        """Those of the whole run, in order. A handler may have caught them instead of a failure."""
+
+    def note_cancellation(self, error: BaseException) -> None:
+        """Add the cancellation of an operation, with the frames that are awaiting that."""
+        self.thrown.append(Thrown(error, None, calling_frames()))
+
+    def watch(self, task: asyncio.Task[Any]) -> None:
+        """Add the exception of an asyncio task to `thrown`, if it ends with one."""
+        if task in self._watched:
+            return
+        self._watched.add(task)
+        # The new callback must precede the one that wakes a coroutine which awaits the task.
+        earlier = asyncio_internals.done_callbacks(task)
+        note_end = partial(self._note_end, asyncio_internals.group_parent(task))
+        for callback, _ in earlier:
+            task.remove_done_callback(callback)
+        task.add_done_callback(note_end, context=Context())
+        for callback, context in earlier:
+            task.add_done_callback(callback, context=context)
+
+    def _note_end(self, group_parent: asyncio.Task[Any] | None, task: asyncio.Task[Any]) -> None:
+        """Keep a finished task's exception, and the frames that are waiting for its TaskGroup."""
+        if (error := asyncio_internals.peek_exception(task)) is not None:
+            frames = () if group_parent is None else asyncio_internals.waiting_frames(group_parent)
+            self.thrown.append(Thrown(error, error.__context__, list(frames)))
+
+    def restore(self) -> None:
+        """Give each exception the context that it had in the first task that it left."""
+        for error, context, _ in reversed(self.thrown):
+            set_context(error, context or error.__context__)
+
+    def clear(self) -> None:
+        self._watched.clear()
+        self.thrown.clear()

@@ -1,0 +1,201 @@
+"""The stored form of an exception, and what its writer and its reader must agree on.
+
+Records outlive workers. Keep the tags and the order of the fields, and add fields only at the end.
+"""
+
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from functools import partial
+from pathlib import Path, PurePosixPath, PureWindowsPath
+from types import GetSetDescriptorType, MemberDescriptorType, SimpleNamespace
+from typing import Any, Final, TypeAlias
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+from msgspec import Struct
+
+from raftq.app.durable.failures.exceptions.interpreter_internals import is_native
+from raftq.app.durable.failures.exceptions.loaded_classes import ClassName
+from raftq.app.serialization.standard_types import real_class
+
+
+class _Tagged(Struct, array_like=True):
+    pass
+
+
+class Binary(_Tagged, tag=0):
+    data: bytes
+
+
+class Builtin(_Tagged, tag=1):
+    """A value of one of the `BUILTINS`, as its parts."""
+
+    kind: str
+    parts: list[Value]
+
+
+class Constant(_Tagged, tag=2):
+    """An object that is compared by identity: a member of an enum, or a constant of its class or
+    of that class's module. A combination of flags is named by its number."""
+
+    kind: ClassName
+    name: str | int
+
+
+class Instance(_Tagged, tag=3):
+    """An object whose whole state is in its attributes and in the `content` of a built-in base."""
+
+    kind: ClassName
+    state: dict[str, Value]
+    content: Value
+
+
+class Opaque(_Tagged, tag=4):
+    """A value that cannot be rebuilt. At most some of its public attributes are known."""
+
+    state: dict[str, Value] = {}
+
+
+class Itself(_Tagged, tag=6):
+    """An exception's reference to itself, such as the `error_list` of Django's ValidationError."""
+
+
+class ErrorClass(Struct, array_like=True):
+    name: ClassName
+    members: dict[str, Value]
+    """The class's own public attributes, for a process in which the class is not loaded."""
+
+
+class Error(_Tagged, tag=5):
+    classes: list[ErrorClass]
+    """The method resolution order."""
+    state: dict[str, Value]
+    texts: dict[str, Value]
+    """The results of `__str__` and `__repr__`."""
+    members: list[Error]
+    """The exceptions of a group."""
+    line_errors: Value = None
+    """The result of `errors()` for pydantic's ValidationError."""
+
+
+Value: TypeAlias = (
+    bool
+    | int
+    | float
+    | str
+    | Binary
+    | Builtin
+    | Constant
+    | Instance
+    | Opaque
+    | Error
+    | Itself
+    | None
+)
+
+
+@dataclass(frozen=True)
+class Conversion:
+    split: Callable[[Any], list[Any]]
+    join: Callable[[list[Any]], object]
+
+
+def _as_text(kind: type) -> Conversion:
+    return Conversion(lambda value: [str(value)], lambda parts: kind(*parts))
+
+
+def _as_fields(kind: type, names: str) -> Conversion:
+    """Return a conversion to and from the list of the attributes in space-separated `names`."""
+    fields = names.split()
+    return Conversion(
+        lambda value: [getattr(value, field) for field in fields],
+        lambda parts: kind(**dict(zip(fields, parts, strict=True))),
+    )
+
+
+def _as_items(kind: type) -> Conversion:
+    return Conversion(
+        lambda value: [part for item in value.items() for part in item],
+        lambda parts: kind(zip(parts[::2], parts[1::2], strict=True)),
+    )
+
+
+def _elements(base: Any, value: object) -> object:
+    return list(base.__iter__(value))
+
+
+def _items(base: Any, value: object) -> object:
+    return dict(base.items(value))
+
+
+_CLOCK: Final = "hour minute second microsecond tzinfo fold"
+BUILTINS: Final[dict[type, Conversion]] = {
+    **{kind: Conversion(list, kind) for kind in (list, tuple, set, frozenset)},
+    **{kind: _as_items(kind) for kind in (dict, OrderedDict)},
+    **{kind: _as_text(kind) for kind in (Decimal, UUID, ZoneInfo)},
+    **{kind: _as_text(kind) for kind in (type(Path()), PurePosixPath, PureWindowsPath)},
+    # MessagePack has neither integers of more than 64 bits nor lone surrogates.
+    int: Conversion(lambda value: [hex(value)], lambda parts: int(parts[0], 16)),
+    str: Conversion(
+        lambda value: [value.encode(errors="surrogatepass")],
+        lambda parts: parts[0].decode(errors="surrogatepass"),
+    ),
+    bytearray: Conversion(lambda value: [bytes(value)], lambda parts: bytearray(b"".join(parts))),
+    complex: _as_fields(complex, "real imag"),
+    real_class(date): _as_fields(real_class(date), "year month day"),
+    time: _as_fields(time, _CLOCK),
+    real_class(datetime): _as_fields(real_class(datetime), f"year month day {_CLOCK}"),
+    timedelta: _as_fields(timedelta, "days seconds microseconds"),
+    timezone: Conversion(lambda zone: list(zone.__getinitargs__()), lambda parts: timezone(*parts)),
+}
+CONTENTS: Final[dict[type, Callable[[Any], object]]] = {
+    object: lambda _: None,
+    SimpleNamespace: lambda _: None,
+    int: int.__int__,
+    float: float.__float__,
+    str: str.__str__,
+    bytes: bytes.__bytes__,
+    **{kind: partial(_elements, kind) for kind in (tuple, list, set, frozenset)},
+    **{kind: partial(_items, kind) for kind in (dict, OrderedDict, defaultdict)},
+}
+"""The native bases that an `Instance` can have, and how to copy their content."""
+_NOT_STATE: Final = frozenset({"__class__", "__dict__", "__weakref__", "__traceback__"})
+
+
+def native_base(kind: type) -> Any:
+    """Return the class whose `__new__` allocates instances of `kind`."""
+    base = kind
+    # The MRO of `LimitReached` omits one of its native bases, which is therefore skipped.
+    while not (is_native(base) and base in kind.__mro__):
+        base = base.__base__ or object
+    return base
+
+
+def is_copyable(kind: type) -> bool:
+    """Return whether instances are plain data. One with a finalizer owns a resource."""
+    return kind is not object and native_base(kind) in CONTENTS and not hasattr(kind, "__del__")
+
+
+def is_plain_struct(kind: type) -> bool:
+    """Return whether a class is a msgspec Struct whose constructor runs no code of its own."""
+    return issubclass(kind, Struct) and not hasattr(kind, "__post_init__")
+
+
+def is_pydantic_error(kind: type) -> bool:
+    base: type = native_base(kind)
+    return base.__name__ == "ValidationError" and base.__module__.startswith("pydantic_core")
+
+
+def native_fields(kind: type) -> dict[str, Any]:
+    """Return the descriptors of a class's slots, and of fields such as `OSError.errno`."""
+    if issubclass(kind, Struct):
+        return {name: getattr(kind, name) for name in kind.__struct_fields__}
+    members = {name: member for base in kind.__mro__[::-1] for name, member in vars(base).items()}
+    return {
+        name: member
+        for name, member in members.items()
+        if type(member) in (MemberDescriptorType, GetSetDescriptorType) and name not in _NOT_STATE
+    }

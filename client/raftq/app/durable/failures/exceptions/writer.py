@@ -1,0 +1,273 @@
+"""Converts an exception and the values that it refers to into their stored form.
+
+`Opaque` stands for a value that is left out, and `_OMITTED` is stored as that. A *copyable* object
+is plain data, which the reader can rebuild. `depth` counts the objects between error and value.
+"""
+
+import re
+import sys
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from enum import Enum, Flag
+from types import FunctionType, MemberDescriptorType, ModuleType, UnionType
+from typing import Any, Final, NamedTuple, cast
+
+from raftq.app.durable.failures.exceptions import format as stored
+from raftq.app.durable.failures.exceptions.format import Opaque, Value
+from raftq.app.durable.failures.exceptions.loaded_classes import name_of
+from raftq.app.durable.failures.exceptions.unstored import (
+    NotStorable,
+    StandIn,
+    Unstored,
+    original_class,
+)
+from raftq.app.serialization.standard_types import real_class
+
+_VALUES_MAX: Final = 30_000
+"""Bounds the work of one attempt at writing a record."""
+_NESTING_MAX: Final = 24
+_OMITTED: Final = object()
+_CREDENTIAL: Final = re.compile(
+    r"[\w-]{0,40}(auth|authorization|cookies?|credentials?|passw(or)?d|secret(_value)?|token"
+    r"|(api|access|private|secret)[_-]?key)",
+    re.IGNORECASE,
+)
+"""Values with such a name are left out of the objects that an exception refers to, which include
+requests and clients."""
+_QUOTED_CREDENTIAL: Final = re.compile(rf"'{_CREDENTIAL.pattern}': ", re.IGNORECASE)
+_CACHED_HASH: Final = re.compile(r"_(\w*cached_)?hash")
+"""A hash is different in another process."""
+_GROUP_MESSAGE_LENGTH_MAX: Final = 256
+"""`except*` copies a group's message in native code, so a short one is always kept."""
+_LIBPQ_RESULTS: Final = ("psycopg_binary.pq", "psycopg_c.pq", "psycopg.pq.pq_ctypes")
+_LIBPQ_FIELDS: Final = b"SVCMDHPpqWstcdnFLR"
+"""The codes of the fields of an error in PostgreSQL's protocol."""
+
+
+class Detail(NamedTuple):
+    depth: int
+    """How many levels of objects are kept below an exception."""
+    length: int
+    """The greatest length of a string."""
+    items: int
+    """The greatest length of a collection."""
+
+
+class ErrorWriter:
+    """Writes one record, within the size limits in `detail`."""
+
+    def __init__(self, detail: Detail) -> None:
+        self._detail = detail
+        self._values = 0
+        self._ancestors: list[object] = []
+        self._classes: dict[type, list[stored.ErrorClass]] = {}
+
+    def error(self, error: BaseException, depth: int = 0) -> stored.Error:
+        self._ancestors.append(error)
+        try:
+            return self._error(error, depth)
+        finally:
+            self._ancestors.pop()
+
+    def _error(self, error: BaseException, depth: int) -> stored.Error:
+        """Convert an exception's classes, attributes, `str` and `repr`, and a group's members."""
+        kind, state = _type_of(error), _state_of(error)
+        members: tuple[BaseException, ...] = ()
+        if _is_a(kind, BaseExceptionGroup):
+            members = vars(BaseExceptionGroup)["exceptions"].__get__(error)
+            state.pop("exceptions", None)
+        if _is_a(kind, AttributeError) and state.get("obj") is not None:
+            state["obj"] = _OMITTED  # It can be any object that the step was working with.
+        if state.get("__context__") is state.get("__cause__"):
+            state.pop("__context__", None)  # The reader restores it.
+        if _is_libpq_result(_type_of(state.get("_info"))):
+            state["pgresult"] = _OMITTED  # psycopg would return None for the stored form.
+        written = stored.Error(
+            self._classes_of(kind),
+            {name: self._value(value, depth) for name, value in state.items()},
+            {"__str__": self._result(str, error), "__repr__": self._result(_safe_repr, error)},
+            [self.error(member, depth) for member in members],
+        )
+        message = state.get("message")
+        if members and type(message) is str and len(message) <= _GROUP_MESSAGE_LENGTH_MAX:
+            written.state["message"] = _text(message)  # `except*` needs it, so it is never cut.
+        if stored.is_pydantic_error(kind):
+            written.line_errors = self._result(lambda failure: failure.errors(), error)
+        return written
+
+    def _result(self, function: Callable[[Any], object], error: BaseException) -> Value:
+        try:
+            result = function(error)
+        except Exception:
+            return Opaque()
+        return self._value(result, 0)
+
+    def _classes_of(self, kind: type) -> list[stored.ErrorClass]:
+        """Describe a class's MRO, so that a reader that lacks the class can use its bases."""
+        if kind not in self._classes:
+            self._classes[kind] = [
+                stored.ErrorClass(name_of(base), self._members_of(base))
+                for base in original_class(kind).__mro__
+                if base not in (object, StandIn)
+            ]
+        return self._classes[kind]
+
+    def _members_of(self, kind: type) -> dict[str, Value]:
+        """Convert a class's public attributes, for a reader that has not loaded the class."""
+        if kind.__module__ == "builtins":
+            return {}
+        return {
+            name: self._value(member, self._detail.depth)  # The maximum depth omits objects.
+            for name, member in vars(kind).items()
+            if not name.startswith("_")
+        }
+
+    def _value(self, value: Any, depth: int) -> Value:
+        self._values += 1
+        if self._values > _VALUES_MAX:
+            raise NotStorable
+        kind = _type_of(value)
+        if value is None or kind in (bool, float) or (kind is int and -(2**63) <= value < 2**63):
+            return cast(Value, value)
+        owners = [owner for owner in self._ancestors if type(owner) not in stored.BUILTINS]
+        if owners and owners[-1] is value and _is_a(kind, BaseException):
+            return stored.Itself()
+        if id(value) in map(id, self._ancestors) or len(self._ancestors) > _NESTING_MAX:
+            return Opaque()
+        self._ancestors.append(value)
+        try:
+            if _is_a(kind, BaseException):
+                return self._error(value, depth)
+            return self._compound(value, kind, depth) if self._detail.length else Opaque()
+        except Exception:
+            if self._values > _VALUES_MAX:
+                raise
+            return Opaque()  # For example, another thread has changed a collection.
+        finally:
+            self._ancestors.pop()
+
+    def _compound(self, value: Any, kind: type, depth: int) -> Value:
+        """Convert a string, a collection or an object. Code and oversized values are left out."""
+        if kind in (str, bytes) and len(value) > self._detail.length:
+            return Opaque()
+        if kind is bytes:
+            return stored.Binary(value)
+        if kind is str:
+            return _text(value)
+        # Copy psycopg's error details (`error.diag`) out of native memory. That has no side effect.
+        if _is_libpq_result(kind):  # psycopg 3 can also read them from a dict of code: value.
+            fields = [part for code in _LIBPQ_FIELDS for part in (code, value.error_field(code))]
+            return stored.Builtin("dict", [self._value(part, depth) for part in fields])
+        if (kind.__module__, kind.__name__) == ("psycopg2.extensions", "Diagnostics"):
+            return Opaque({key: self._value(text, depth) for key, text in _state_of(value).items()})
+        if (kind := real_class(kind)) in stored.BUILTINS:  # A date of freezegun counts as a date.
+            if kind in (list, tuple, set, frozenset, dict) and len(value) > self._detail.items:
+                return Opaque()
+            # Omit credentials in objects such as a request, but not in the error's own attributes.
+            parts = stored.BUILTINS[kind].split(_without_credentials(value) if depth else value)
+            return stored.Builtin(kind.__name__, [self._value(part, depth) for part in parts])
+        if _is_a(kind, type | ModuleType | FunctionType | Unstored):
+            return Opaque()
+        return _constant(value, kind) or self._object(value, original_class(kind), depth)
+
+    def _object(self, value: Any, kind: type, depth: int) -> Value:
+        """Convert plain data fully. Other objects keep public attributes, one level less deep."""
+        is_copyable = stored.is_copyable(kind)
+        # For example, the items of a list subclass. It is None for an ordinary class.
+        content = stored.CONTENTS[stored.native_base(kind)](value) if is_copyable else None
+        is_copyable |= stored.is_plain_struct(kind)
+        depth_max = self._detail.depth if is_copyable else self._detail.depth - 1
+        if content is None and depth >= depth_max:
+            return Opaque()
+        state = {
+            name: Opaque() if _is_left_out(name, field) else self._value(field, depth + 1)
+            for name, field in _state_of(value, read_getters=is_copyable).items()
+            if is_copyable or not name.startswith("_")
+        }
+        if not is_copyable:
+            return Opaque(state)
+        return stored.Instance(name_of(kind), state, self._value(content, depth))
+
+
+def _type_of(value: object) -> type:
+    return type(value)
+
+
+def _is_a(kind: type, base: type | UnionType) -> bool:
+    """`isinstance` would read `__class__`, which evaluates a lazy proxy."""
+    return issubclass(kind, base)
+
+
+def _is_libpq_result(kind: type) -> bool:
+    return kind.__name__ == "PGresult" and kind.__module__ in _LIBPQ_RESULTS
+
+
+def _state_of(value: Any, *, read_getters: bool = True) -> dict[str, Any]:
+    """Return an object's `__dict__`, slots and native fields, without running its Python code.
+
+    `read_getters` also calls the getters written in C, which may block in an unknown class.
+    """
+    kind = _type_of(value)
+    state: dict[str, Any] = {}
+    with suppress(AttributeError):
+        state.update(object.__getattribute__(value, "__dict__"))
+    for name, field in stored.native_fields(kind).items():
+        is_slot = type(field) is MemberDescriptorType
+        if is_slot or read_getters:
+            with suppress(AttributeError):  # A slot may be empty.
+                state[name] = field.__get__(value)
+    if _is_a(kind, StandIn):  # An object that a replay has rebuilt keeps attributes in its class.
+        state.update(vars(kind)["__overrides__"])
+    return state
+
+
+def _constant(value: Any, kind: type) -> stored.Constant | None:
+    """Return a reference to an enum member, or to a constant of its class or module, or None."""
+    if _is_a(kind, Enum):
+        return stored.Constant(name_of(kind), value.value if _is_a(kind, Flag) else value.name)
+    for owner in (kind, sys.modules.get(kind.__module__)):
+        for name, member in list(getattr(owner, "__dict__", {}).items()):
+            if member is value and name.isupper():
+                return stored.Constant(name_of(kind), name)
+    return None
+
+
+def _text(text: str) -> Value:
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        return stored.Builtin("str", [stored.Binary(text.encode(errors="surrogatepass"))])
+    return text
+
+
+def _safe_repr(error: BaseException) -> str:
+    """Return the `repr`, or raise if only it shows a credential, as aiohttp's headers can."""
+    text = repr(error)
+    if _QUOTED_CREDENTIAL.search(text) and not _QUOTED_CREDENTIAL.search(str(error)):
+        raise NotStorable
+    return text
+
+
+def _is_left_out(name: str, value: object) -> bool:
+    if value is None or type(value) is bool:
+        return False
+    return _names_credential(name) or _CACHED_HASH.fullmatch(name) is not None
+
+
+def _without_credentials(collection: Any) -> object:
+    """Omit the secret in `{"token": secret}`, or in a sequence such as `("Cookie", secret)`."""
+    kind = _type_of(collection)
+    create: Callable[[Iterable[object]], object] = cast(Any, kind)
+    if kind in (dict, OrderedDict):
+        return create(
+            (key, _OMITTED if _names_credential(key) else item) for key, item in collection.items()
+        )
+    if kind in (list, tuple) and collection and _names_credential(collection[0]):
+        return create(item if _names_credential(item) else _OMITTED for item in collection)
+    return collection
+
+
+def _names_credential(name: object) -> bool:
+    text = name.decode("latin-1") if type(name) is bytes else name
+    return type(text) is str and _CREDENTIAL.fullmatch(text) is not None

@@ -1,0 +1,206 @@
+"""The failures of operations that a task has received in this run.
+
+A new failure is *held* in memory. Once another operation may have acted on it, it is *recorded*, so
+that replays raise it again. `verdict.py` decides what happens to it if the attempt then fails.
+"""
+
+import asyncio
+import threading
+import time
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from msgspec import structs
+
+from raftq.app.durable.failures import exception_records
+from raftq.app.durable.failures.contexts import ExceptionContexts
+from raftq.app.durable.records import notes
+from raftq.app.durable.records.notes import Note
+from raftq.app.durable.records.record import StepRecord
+from raftq.app.durable.run.operation import DurableOperation
+from raftq.app.durable.run.texts import shortened
+from raftq.app.errors import InvalidStep
+from raftq.app.errors.groups import drop_tracebacks
+from raftq.app.errors.remote_error import headline, type_name
+from raftq.app.serialization.secrets import SecretMask
+from raftq.protocol import limits
+from raftq.protocol.steps import FailedStep
+
+_CANCELLED: Final = "cancelled by the task"
+_LATEST_MAX: Final = 16
+_DETAILED_BYTES_MAX: Final = 1 * limits.MIB
+"""Once the failures of a task take this much, further ones keep only their classes."""
+
+
+@dataclass(slots=True, eq=False)
+class StepFailure:
+    """An exception that an operation has raised in the task."""
+
+    operation: DurableOperation
+    error: BaseException
+    stored: FailedStep
+    note: Note
+    is_recorded: bool
+    """Whether every replay raises it. Until then, a crash lets the step run again."""
+    number: int = 0
+    """How many failures the task had received before this one."""
+    task: asyncio.Task[Any] | None = None
+    """The asyncio task that received it."""
+
+    @property
+    def is_cancellation(self) -> bool:
+        return self.note.cancelled_ms is not None
+
+
+class Failures:
+    """The threads of a task may share this."""
+
+    def __init__(self, secrets: SecretMask, contexts: ExceptionContexts) -> None:
+        self._secrets: Final = secrets
+        self._contexts: Final = contexts
+        self._lock: Final = threading.RLock()
+        self._stored_count = 0
+        self._stored_bytes = 0
+        """What the task's failures count towards its limits, including those of earlier runs."""
+        self._held: list[StepFailure] = []
+        self.received: Final[list[StepFailure]] = []
+        """The held and the recorded failures, in the order in which the task received them."""
+        self.received_count = 0
+        self._latest: Final = deque[BaseException](maxlen=_LATEST_MAX)
+        """For `release`. They include retried and dropped failures, which `received` lacks."""
+        self.periods: Final[dict[int, tuple[float, float]]] = {}
+        """By position, when the new failures of this run began and ended."""
+
+    def load(self, recorded: Sequence[FailedStep]) -> None:
+        """Count the failures of earlier runs towards the task's limits."""
+        self._stored_count = len(recorded)
+        self._stored_bytes = sum(map(_bytes_of, recorded))
+
+    def hold(self, operation: DurableOperation, error: BaseException, note: Note) -> None:
+        """Hold a new failure, or raise InvalidStep if the task has too many."""
+        self.drop_inner(operation)
+        with self._lock:
+            if self._is_full:
+                # A loop that polls one step may continue. It loses only its count of calls.
+                of_same_step = [held for held in self._held if held.stored.name == operation.name]
+                self._drop(of_same_step[-1:])
+            stored = self.describe(operation, operation.position, error, note)
+            failure = StepFailure(operation, error, stored, note, is_recorded=False)
+            self._add_received(failure)
+            self._held.append(failure)
+
+    def note_replayed(
+        self, operation: DurableOperation, record: StepRecord, error: BaseException
+    ) -> None:
+        """Add the failure that a replay has raised again from an operation's record."""
+        failure = StepFailure(operation, error, record.failure, record.note, is_recorded=True)
+        with self._lock:
+            self._add_received(failure)
+
+    def _add_received(self, failure: StepFailure) -> None:
+        """Number a failure, and keep what is needed to trace a later exception back to it."""
+        operation = failure.operation
+        failure.number, failure.task = self.received_count, operation.task
+        self.received.append(failure)
+        self.received_count += 1
+        if failure.is_cancellation:
+            self._contexts.note_cancellation(failure.error)
+        if operation.task is not None and operation.note.is_branch:
+            self._contexts.watch(operation.task)
+
+    def describe(
+        self,
+        operation: DurableOperation,
+        position: int,
+        error: BaseException,
+        note: Note,
+        prefix: str = "",
+    ) -> FailedStep:
+        """Return the stored form of a failure, and count it towards the task's limits."""
+        with self._lock:
+            if self._is_full:
+                raise InvalidStep(
+                    f"step {operation.name!r} failed, and a task can record "
+                    f"{limits.STEP_FAILURES_MAX} failures: continue with run.again"
+                ) from error
+            text = _CANCELLED
+            if note.cancelled_ms is None:
+                is_brief = self._stored_bytes > _DETAILED_BYTES_MAX
+                text = _text_of(error, is_brief=is_brief)
+                note = _with_exception(note, error, is_brief=is_brief)
+            text = shortened(prefix + self._secrets.text(text))
+            stored = FailedStep(
+                operation.name, position, text, is_replayed=True, note=notes.encode(note)
+            )
+            if operation.began_at:
+                self.periods[position] = operation.began_at, operation.ended_at or time.monotonic()
+            self._latest.append(error)
+            self._stored_count += 1
+            self._stored_bytes += _bytes_of(stored)
+            return stored
+
+    @property
+    def _is_full(self) -> bool:
+        return self._stored_count >= limits.STEP_FAILURES_MAX
+
+    def held(self) -> list[StepFailure]:
+        """Return the failures that the task has received, and that are not recorded yet."""
+        return list(self._held)
+
+    def held_before(self, operation: DurableOperation) -> list[StepFailure]:
+        """Return the held failures that the task may have acted on by calling an operation."""
+        enclosing = [operation.outer]  # It ends with None, which stands for the task's body.
+        while (step := enclosing[-1]) is not None:
+            enclosing.append(step.outer)
+        seen = [failure for failure in self.held() if failure.number < operation.seen_failures]
+        # A failure inside a concurrent step is not visible to this operation.
+        return [failure for failure in seen if failure.operation.outer in enclosing]
+
+    def note_recorded(self, failures: Sequence[StepFailure]) -> None:
+        """Stop holding the failures that the cluster has now stored."""
+        with self._lock:
+            for failure in failures:
+                failure.is_recorded = True
+            self._held = [failure for failure in self._held if not failure.is_recorded]
+
+    def drop_inner(self, outer: DurableOperation) -> None:
+        """Drop the held failures inside a step that has ended. Its own outcome replaces them."""
+        if self._held:
+            with self._lock:
+                self._drop([failure for failure in self._held if failure.operation.outer is outer])
+
+    def _drop(self, failures: Sequence[StepFailure]) -> None:
+        """Remove held failures, as if the task had never received them."""
+        for failure in failures:
+            self._held.remove(failure)
+            self.received.remove(failure)
+            self.periods.pop(failure.stored.position, None)
+            self._stored_count -= 1
+            self._stored_bytes -= _bytes_of(failure.stored)
+
+    def release(self) -> None:
+        """Drop the references to the frames and asyncio tasks of a run that has ended."""
+        drop_tracebacks([*self._latest, *(failure.error for failure in self.received)])
+        for failure in self.received:
+            failure.task = None
+        self._contexts.clear()
+
+
+def _text_of(error: BaseException, *, is_brief: bool) -> str:
+    """Return what operators see of an exception: its class and, unless brief, its message."""
+    shown, message = headline(error)
+    return type_name(type(shown)) + ("" if is_brief else f": {message}")
+
+
+def _with_exception(note: Note, error: BaseException, *, is_brief: bool) -> Note:
+    """Return the note of a failed call. A failed spawn has no children, so it drops their data."""
+    exception = exception_records.record_of(error, only_class=is_brief)
+    return structs.replace(
+        note, exception=exception, children=None, child_calls=b"", child_tasks=None
+    )
+
+
+def _bytes_of(stored: FailedStep) -> int:
+    return len(stored.error) + len(stored.note)

@@ -1,0 +1,157 @@
+"""Decides which failed steps run again, after an exception has ended the attempt.
+
+A step's failure *escapes* if the attempt ends with it, or with an exception that its handler has
+raised. An escaped failure either stays recorded, so that the retry raises it again, or it is
+*withdrawn*, so that the retry runs the step again. docs/decisions/replays.md has the reasons.
+"""
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from math import inf
+from typing import Final
+
+from raftq.app.durable.failures.causes import CauseSearch
+from raftq.app.durable.failures.contexts import ExceptionContexts
+from raftq.app.durable.failures.handlers import is_from_timeout
+from raftq.app.durable.failures.received import StepFailure
+from raftq.app.errors import DoNotRetry, RetryLater
+from raftq.app.errors.groups import leaves, paths
+from raftq.protocol.steps import FailedStep
+
+
+class Decision(Enum):
+    """What happens after a step's failure has escaped."""
+
+    RETRY_STEP = auto()
+    """The step runs again, because no operation has acted on its failure."""
+    WITHDRAW = auto()
+    """The step runs again, because of `RetryLater`, or because another such step made it fail."""
+    RETRY_HANDLED_STEP = auto()
+    """The step runs again, with a warning, although a lenient task has acted on its failure."""
+    RETRY_HANDLER = auto()
+    """The failure stays, and the retry repeats its handler, which raised an unrelated exception."""
+    END_TASK = auto()
+    """The failure stays, and the task is dead, because a retry would only raise it again."""
+
+
+_STAYING: Final = (Decision.RETRY_HANDLER, Decision.END_TASK)
+
+
+@dataclass(slots=True)
+class Verdict:
+    decisions: list[tuple[StepFailure, Decision]]
+    """A failure has several if it has escaped as several members of an exception group."""
+
+    @property
+    def is_final(self) -> bool:
+        """Whether the task is dead, by a decision or because a step has used up its own tries."""
+        retried = self._failures_with(Decision.RETRY_STEP)
+        has_used_up_tries = any(failure.note.is_final for failure in retried)
+        return has_used_up_tries or bool(self._failures_with(Decision.END_TASK))
+
+    def _failures_with(self, *wanted: Decision) -> list[StepFailure]:
+        return [failure for failure, decision in self.decisions if decision in wanted]
+
+    def first_step(self, decision: Decision) -> str | None:
+        """Return the name of the first step with a decision, if there is one."""
+        failures = self._failures_with(decision)
+        return failures[0].stored.name if failures else None
+
+    def staying(self) -> list[StepFailure]:
+        """Return the failures that have escaped, and that the next attempt raises again."""
+        return self._failures_with(*_STAYING)
+
+    def repeated(self) -> list[StepFailure]:
+        """Return the failures whose steps run again in the next attempt, in order."""
+        failures = {failure for failure, decision in self.decisions if decision not in _STAYING}
+        return sorted(failures, key=lambda failure: failure.number)
+
+    def withdrawals(self) -> Iterator[tuple[FailedStep, bool]]:
+        """Yield each record to withdraw, and whether later steps may depend on it."""
+        for failure in self.repeated():
+            for retry in failure.operation.retries:
+                yield retry.failure, False  # The task never saw the step's own retries.
+            is_unrecorded_cancellation = failure.is_cancellation and not failure.is_recorded
+            if not is_unrecorded_cancellation:
+                yield failure.stored, failure.is_recorded
+
+
+def decide(
+    error: BaseException,
+    received: Sequence[StepFailure],
+    contexts: ExceptionContexts,
+    *,
+    is_strict: bool,
+) -> Verdict:
+    """Make a decision for each failure that has escaped as `error`, or as a part of it."""
+    search = CauseSearch(received, contexts)
+    verdict = Verdict([])
+    for raised, *groups in paths(error):
+        for failure in search.causes_of(raised, *groups):
+            verdict.decisions.append((failure, _decision_for(failure, raised, is_strict)))
+    repeated = verdict.repeated()
+    for failure in _with_consequences(repeated, received):
+        if failure not in repeated:
+            verdict.decisions.append((failure, Decision.WITHDRAW))
+    return verdict
+
+
+def _decision_for(failure: StepFailure, raised: BaseException, is_strict: bool) -> Decision:
+    """Decide whether a step runs again after its failure has ended the attempt as `raised`."""
+    is_from_handler = raised not in leaves(failure.error)
+    if is_from_handler and isinstance(raised, RetryLater):
+        return Decision.WITHDRAW
+    if not failure.is_recorded:
+        return Decision.RETRY_STEP
+    if is_strict:
+        is_deliberate = isinstance(raised, DoNotRetry) or _is_raised_from(raised, failure)
+        return Decision.END_TASK if is_deliberate else Decision.RETRY_HANDLER
+    if failure.note.is_final or (is_from_handler and isinstance(raised, DoNotRetry)):
+        return Decision.END_TASK
+    return Decision.RETRY_HANDLED_STEP
+
+
+def _is_raised_from(raised: BaseException, failure: StepFailure) -> bool:
+    """Return whether `raised` is the failure itself, or leads to it through `from` clauses."""
+    own_ids = set(map(id, leaves(failure.error)))
+    visited_ids: set[int] = set()
+    pending = [raised]
+    while pending:
+        error = pending.pop()
+        if id(error) in own_ids or (failure.is_cancellation and _reports_cancellation(error)):
+            return True
+        if error.__cause__ is not None and id(error) not in visited_ids:
+            visited_ids.add(id(error))
+            pending += leaves(error.__cause__)
+    return False
+
+
+def _reports_cancellation(error: BaseException) -> bool:
+    """Return whether `gather`, a TaskGroup or a timeout may have raised it for a cancelled step."""
+    return isinstance(error, asyncio.CancelledError) or is_from_timeout(error)
+
+
+def _with_consequences(
+    repeated: Sequence[StepFailure], received: Sequence[StepFailure]
+) -> list[StepFailure]:
+    """Return the failures of the `repeated` steps, and those that followed from them.
+
+    These are later failures of the same steps, and the later cancellations that an outcome has
+    caused, such as those of a TaskGroup. Both lists are in the order of the failures' numbers.
+    """
+    first_number_of_step: dict[str, float] = {}
+    for failure in repeated:
+        first_number_of_step.setdefault(failure.stored.name, failure.number)
+    first_number = min(first_number_of_step.values(), default=inf)
+    return [
+        failure
+        for failure in received
+        if failure.number >= first_number_of_step.get(failure.stored.name, inf)
+        or (failure.number > first_number and _is_cancelled_by_outcome(failure))
+    ]
+
+
+def _is_cancelled_by_outcome(failure: StepFailure) -> bool:
+    return failure.is_cancellation and not failure.operation.is_cancelled_by_timer

@@ -1,0 +1,105 @@
+"""Relates the feed of a task to the operations of one run.
+
+A replay emits again the items that precede its recorded calls. The writer keeps them back, and
+drops them as soon as a recorded call follows. After the last recorded call, all items are new.
+"""
+
+import threading
+from collections.abc import Iterable
+from typing import Final
+
+from raftq.app.durable.drivers.driver import StepDriver
+from raftq.app.durable.feeds.writer import FeedWriter
+from raftq.app.durable.records.loaded import LoadedRecords
+from raftq.app.durable.records.record import StepRecord
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.operation import DurableOperation
+from raftq.app.durable.run.state import RunState
+from raftq.protocol.errors import LeaseLost, RequestError
+from raftq.protocol.versions import Since
+
+_opening: Final = threading.Lock()
+
+
+class RunFeed:
+    def __init__(self, attempt: DurableAttempt, state: RunState) -> None:
+        self._attempt: Final = attempt
+        self._state: Final = state
+        self.writer: FeedWriter | None = None
+        """Present once the task has emitted an item, in this run or an earlier one."""
+        self.call_number = 0
+        """The number of the latest call of an operation; see `Note.call_number`."""
+        self._last_recorded_call: StepRecord | None = None
+        """The record whose operation was called last, until this run has called it too."""
+        self.is_muted = False
+        """Whether this is a repair's dry run, which leaves the feed as it is."""
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether the items that the task emits outside of steps are already in its feed."""
+        return self._last_recorded_call is not None or self.is_muted
+
+    async def load(self, driver: StepDriver, records: LoadedRecords, end_position: int) -> None:
+        """Continue the feed of earlier runs, and discard the items that this run emits again."""
+        last_call = self._last_recorded_call = records.last_called()
+        self.call_number = last_call.note.call_number if last_call else 0
+        if not end_position:  # The feed is empty.
+            return
+        read = driver.send(lambda client: client.feed_head(self._attempt.task_id, ""))
+        head = await self._state.unless_lease_is_lost(read)
+        self.writer = FeedWriter(self._attempt, end_position, head.latest_bytes, head.notes)
+        if not self.is_muted:
+            self.writer.discard_unrecorded_steps(records.finished_names())
+            self.writer.discard_after_call(self.call_number)
+
+    def open(self) -> FeedWriter:
+        """Start the feed of a task that has never emitted."""
+        self._state.require_nodes_since(Since.FEEDS, "emit")
+        with _opening:  # The task's threads may emit their first items together.
+            self.writer = self.writer or FeedWriter(self._attempt, 0, {}, {})
+        return self.writer
+
+    def note_call(self, operation: DurableOperation) -> None:
+        """Number a call outside of steps, unless the replay has recorded calls left."""
+        if self._last_recorded_call is None:
+            self.call_number += 1
+            operation.note.call_number = self.call_number
+        else:
+            self.note_replayed_call(operation)
+
+    def note_replayed_call(self, operation: DurableOperation) -> None:
+        """Drop the items before a call that has records, because an earlier run has sent them."""
+        if self.writer is not None and (operation.record or operation.retries):
+            self.writer.drop_replayed()
+        last = self._last_recorded_call
+        if last is operation.record or last in operation.retries:
+            self._last_recorded_call = None  # All later items are new.
+
+    def end_replay(self, open_operations: Iterable[DurableOperation]) -> None:
+        """Treat the kept items and the unnumbered calls as new, although records are left."""
+        self._last_recorded_call = None
+        number_before_new_calls = self.call_number
+        for operation in list(open_operations):
+            is_new_in_body = operation.record is None and operation.outer is None
+            if is_new_in_body and not operation.note.call_number:
+                self.note_call(operation)
+        if self.writer is not None:
+            self.writer.add_replayed(number_before_new_calls)
+
+    def discard_step(self, name: str) -> None:
+        """Discard the items that a step has emitted, before its function runs again."""
+        if self.writer is not None:
+            self.writer.discard_step(name)
+
+    async def flush(self, driver: StepDriver) -> None:
+        """Wait until the cluster has the items so far."""
+        if self.writer is None:
+            return
+        buffer = self.writer.buffer
+        if buffer.entries or buffer.error is not None:
+            try:
+                await driver.send(buffer.flush)
+            except LeaseLost as error:
+                self._state.abandon(error.message)
+            except RequestError as error:
+                self._state.fail_attempt(error)

@@ -1,0 +1,207 @@
+"""Appends the items of one run to its task's feed, and marks those that are emitted again.
+
+Every item belongs to a *section* of the task that either runs again as a whole or never does:
+
+- An item from a step's function belongs to that step. It is final once the step has a record.
+- Any other item belongs to the code after the latest call of an operation, which has a number. It
+  is final once a later call has a record, because all items are sent before a record is written.
+
+The cluster keeps the position of each section's first item, atomically with that item. A new run
+compares these sections with the records, and writes a marker for each one that is not final, which
+makes readers discard its items. See docs/decisions/feeds.md.
+"""
+
+import time
+import zlib
+from collections.abc import Collection, Mapping
+from typing import Final, NamedTuple
+
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.operation import DurableOperation
+from raftq.app.errors import InvalidStep, NotRunning
+from raftq.app.jobs.feed_buffer import FeedBuffer
+from raftq.protocol import limits
+from raftq.protocol.errors import InvalidRequest, LeaseLost, PayloadTooLarge
+from raftq.protocol.feeds import FeedEntry
+
+_ENTRY_OVERHEAD_BYTES: Final = 16
+"""What an entry counts towards the limits, in addition to its value and its names."""
+_BURST_SECONDS: Final = 1.0
+"""A task that has been quiet may emit this many seconds' worth of items at once."""
+
+
+class _Section(NamedTuple):
+    key: str
+    """What the cluster stores it under: "CALL_NUMBER", or "DIGEST_OF_OUTERMOST_STEP:STEP"."""
+    first_position: int
+
+
+class FeedWriter:
+    """The threads of a task may share it.
+
+    Args:
+        position: The end of the feed when the attempt began.
+        latest_bytes: By name, the size of the latest value.
+        sections: By the key of a section, the position of its first item.
+    """
+
+    def __init__(
+        self,
+        attempt: DurableAttempt,
+        position: int,
+        latest_bytes: Mapping[str, int],
+        sections: Mapping[str, int],
+    ) -> None:
+        self.buffer: Final = FeedBuffer(attempt.token, position)
+        self.latest_bytes: Final = dict(latest_bytes)
+        self.paced_until = 0.0
+        """The `time.monotonic` time by which the rate limit allows all items so far."""
+        self._control: Final = attempt.control
+        self._latest_total_bytes = sum(latest_bytes.values())
+        self._sections: Final[dict[int | str, _Section]] = {}
+        """The sections that have items, by the number of a call or the name of a step."""
+        for key, first_position in sections.items():
+            _, _, step = key.partition(":")
+            self._sections[step or int(key)] = _Section(key, first_position)
+        self._replayed: Final[list[tuple[str, bytes]]] = []
+        """The items that a replay has emitted since its latest recorded call."""
+        self._replayed_bytes = 0
+
+    # ------------------------------------------------------------ items
+
+    def add(self, name: str, value: bytes, step: DurableOperation | None, call_number: int) -> None:
+        """Append an item of a step or, without one, of the code after a numbered call.
+
+        Raises:
+            InvalidRequest, PayloadTooLarge: A limit is exceeded. The feed is unchanged.
+            RaftqError: The cluster has rejected earlier items, or the attempt has ended.
+        """
+        buffer = self.buffer
+        with buffer.lock:
+            if buffer.error is not None:
+                if isinstance(buffer.error, LeaseLost):
+                    return  # The attempt is about to be interrupted.
+                raise buffer.error.with_traceback(None)
+            if buffer.is_closed:
+                raise NotRunning("the attempt has ended, so code that outlives it cannot emit")
+            total_bytes = self._latest_total_bytes + len(value) - self.latest_bytes.get(name, 0)
+            if total_bytes > limits.FEED_LATEST_BYTES_MAX or name not in self.latest_bytes:
+                self._check_name_limits(name, total_bytes)
+            self._append(name, value, step, call_number)
+            self.latest_bytes[name] = len(value)
+            self._latest_total_bytes = total_bytes
+        self._control.send_feed(buffer)
+
+    def _append(
+        self, name: str, value: bytes, step: DurableOperation | None, call_number: int
+    ) -> None:
+        """Buffer an item, with its section if that is new, and count it towards the rate limit."""
+        step_name = None if step is None else step.name
+        entry = FeedEntry(name, value, step_name)
+        size = len(value) + len(name) + len(step_name or "") + _ENTRY_OVERHEAD_BYTES
+        owner = call_number if step_name is None else step_name
+        if owner in self._sections:
+            self.buffer.entries.append((entry, size, None))
+        else:
+            section = self._new_section(step, call_number)
+            self.buffer.entries.append((entry, size, {section.key: section.first_position}))
+            self._sections[owner] = section
+        self.buffer.size_bytes += size
+        started_at = max(self.paced_until, time.monotonic() - _BURST_SECONDS)
+        self.paced_until = started_at + size / limits.FEED_BYTES_PER_SECOND_MAX
+
+    def _check_name_limits(self, name: str, total_bytes: int) -> None:
+        """Raise if the feed would have too many names, or their latest values too many bytes."""
+        if name not in self.latest_bytes and len(self.latest_bytes) >= limits.FEED_NAMES_MAX:
+            raise InvalidRequest(
+                f"the item {name!r} was not emitted, because a feed can have "
+                f"{limits.FEED_NAMES_MAX} names: use one name for all items of a kind, and put "
+                "what distinguishes them into the value"
+            )
+        if total_bytes > limits.FEED_LATEST_BYTES_MAX:
+            raise PayloadTooLarge(
+                f"the item {name!r} was not emitted, because the latest values of all names would "
+                f"take {total_bytes} bytes, and the limit is {limits.FEED_LATEST_BYTES_MAX}: store "
+                "large values elsewhere and emit references"
+            )
+
+    def _new_section(self, step: DurableOperation | None, call_number: int) -> _Section:
+        """Return a section that starts with the next item, or raise if there are too many."""
+        if len(self._sections) >= limits.FEED_NOTES_MAX:
+            raise InvalidStep(
+                f"the task has emitted items in or between {limits.FEED_NOTES_MAX} steps, which is "
+                "the limit: continue with run.again"
+            )
+        if step is None:
+            return _Section(str(call_number), self.buffer.position + 1)
+        outermost = step  # Once that step has a record, the steps inside it never run again.
+        while outermost.outer is not None:
+            outermost = outermost.outer
+        return _Section(f"{_digest(outermost.name)}:{step.name}", self.buffer.position + 1)
+
+    # ------------------------------------------------------------ replays
+
+    def keep_replayed(self, name: str, value: bytes) -> None:
+        """Keep an item of a replay, until it is known whether a recorded operation follows it."""
+        self._replayed_bytes += len(value) + _ENTRY_OVERHEAD_BYTES
+        if self._replayed_bytes <= limits.FEED_BYTES_MAX:
+            self._replayed.append((name, value))
+
+    def drop_replayed(self) -> None:
+        """Drop the kept items, because the feed already has them."""
+        self._replayed.clear()
+        self._replayed_bytes = 0
+
+    def add_replayed(self, call_number: int) -> None:
+        """Append the kept items, because the replay has skipped the remaining records."""
+        items = list(self._replayed)
+        are_all_kept = self._replayed_bytes <= limits.FEED_BYTES_MAX
+        self.drop_replayed()
+        if not are_all_kept:
+            raise InvalidStep(
+                f"the replay has emitted more than {limits.FEED_BYTES_MAX} bytes outside of steps, "
+                "and has then skipped recorded steps: emit these items inside a step"
+            )
+        for name, value in items:
+            self.add(name, value, step=None, call_number=call_number)
+
+    # ------------------------------------------------------------ markers
+
+    def discard_unrecorded_steps(self, recorded_steps: Collection[str]) -> None:
+        """Discard the items of the steps that have no record, and so emit them again."""
+        steps = [owner for owner in self._sections if isinstance(owner, str)]
+        if not steps:
+            return
+        recorded_digests = set(map(_digest, recorded_steps))
+        for name in steps:
+            outermost_digest, _, _ = self._sections[name].key.partition(":")
+            if name not in recorded_steps and outermost_digest not in recorded_digests:
+                self.discard_step(name)
+
+    def discard_after_call(self, call_number: int) -> None:
+        """Discard the items outside steps that followed the last recorded call."""
+        numbers = [owner for owner in self._sections if isinstance(owner, int)]
+        sections = [self._sections.pop(number) for number in numbers if number >= call_number]
+        if sections:
+            first_position = min(section.first_position for section in sections)
+            self._add_marker(None, first_position, [section.key for section in sections])
+
+    def discard_step(self, name: str) -> None:
+        """Discard the items of a step, if it has any, because its function runs again."""
+        if (section := self._sections.get(name)) is not None:
+            self._add_marker(name, section.first_position, [section.key])
+            del self._sections[name]
+
+    def _add_marker(self, step: str | None, first_position: int, section_keys: list[str]) -> None:
+        """Make readers discard the items of a step or, for None, the items outside steps."""
+        marker = FeedEntry("", step=step, discard_after=first_position - 1)
+        with self.buffer.lock:
+            if self.buffer.error is None and not self.buffer.is_closed:
+                size_bytes = 0
+                deleted_sections = dict.fromkeys(section_keys, 0)
+                self.buffer.entries.append((marker, size_bytes, deleted_sections))
+        self._control.send_feed(self.buffer)
+
+
+def _digest(step: str) -> str:
+    return f"{zlib.crc32(step.encode(errors='replace')):08x}"

@@ -1,0 +1,1 @@
+"""Warnings about common mistakes in durable tasks. None of them changes a run."""

@@ -1,0 +1,54 @@
+"""Logs the signals of a step that the cluster drops because of their automatic idempotency key.
+
+A step that starts over and one that resumes an outbox send identical requests, so raftq cannot know
+whether a dropped signal was a retry or another event. Each one therefore gets its own warning.
+"""
+
+import logging
+from typing import Final
+from uuid import UUID
+
+from raftq.app.durable.failures.received import Failures
+from raftq.app.durable.records.loaded import LoadedRecords
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.operation import DurableOperation
+
+_log: Final = logging.getLogger("raftq.app.durable.dropped_signals")
+"""Log configurations may name this logger."""
+_ADVICE: Final = (
+    "a signal is dropped if an earlier try of its step has sent an equal one, which loses it if it "
+    "is another event; pass each event's id as idempotency_key"
+)
+
+
+class DroppedSignals:
+    def __init__(self, attempt: DurableAttempt, records: LoadedRecords, failures: Failures) -> None:
+        self._attempt: Final = attempt
+        self._records: Final = records
+        self._failures: Final = failures
+
+    def log(self, step: DurableOperation, receiver: UUID, name: str, is_certain: bool) -> None:
+        """Warn that the cluster has dropped a step's signal, or that it may have.
+
+        The reply to `draft.signal` is never certain, so it counts only in a step that is retried.
+        """
+        if is_certain or self._may_have_run_before(step):
+            fields = {
+                "task_name": self._attempt.task_name,
+                "task_id": str(self._attempt.task_id),
+                "step": step.name,
+                "receiver": str(receiver),
+                "signal": self._attempt.secrets.text(name),
+                "advice": _ADVICE,
+            }
+            _log.warning("signal_dropped" if is_certain else "signal_maybe_dropped", extra=fields)
+
+    def _may_have_run_before(self, step: DurableOperation) -> bool:
+        """Return whether a running step, or one around it, may have been called earlier."""
+        if self._attempt.number > 1:  # A crash leaves no record, but it counts as an attempt.
+            return True
+        called_names = [record.name for record in self._records.calls]
+        called_names += [failure.stored.name for failure in self._failures.received]
+        if step.name in called_names:
+            return True
+        return step.outer is not None and self._may_have_run_before(step.outer)

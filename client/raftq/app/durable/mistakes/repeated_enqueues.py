@@ -1,0 +1,15 @@
+"""Warns about an enqueue outside of steps, which every replay repeats with a new id."""
+
+from typing import Final
+
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.state import RunState
+
+_ADVICE: Final = "every replay enqueues this again; use run.spawn, run.follow_up or a step"
+
+
+def check_enqueue(attempt: DurableAttempt, state: RunState, *, has_steps: bool) -> None:
+    """Warn if a task that may be replayed is enqueueing from its own body."""
+    may_be_replayed = has_steps or attempt.is_strict
+    if may_be_replayed and attempt.current_step is None and not state.is_closed:
+        attempt.warn("enqueue_outside_step", advice=_ADVICE)

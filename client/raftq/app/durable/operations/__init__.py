@@ -1,0 +1,1 @@
+"""Steps, spawns and waits. Start at `runner.py`, through which all of them pass."""

@@ -1,0 +1,144 @@
+"""The jobs for which a task waits, and the outcomes that the cluster has copied from them."""
+
+from collections.abc import Sequence
+from typing import Any, Final
+from uuid import UUID
+
+import msgspec
+
+from raftq.app.codecs.step_records import StepCodec
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.state import RunState
+from raftq.app.errors import InvalidStep
+from raftq.app.jobs.job import Job
+from raftq.protocol import limits
+from raftq.protocol.fields import TaskState
+from raftq.protocol.replies import Cause, TaskStatus
+from raftq.protocol.steps import ChildOutcome
+from raftq.protocol.wire.encoded import PREFIX
+
+_DONE: Final = TaskState.DONE
+decode_ids: Final = msgspec.msgpack.Decoder(list[list[UUID]]).decode
+
+
+def as_jobs(jobs: Any) -> list[Job[Any]]:
+    """Return one job or an iterable of jobs as a list, or raise InvalidStep for anything else."""
+    listed: list[Any] = list(jobs) if hasattr(jobs, "__iter__") else [jobs]
+    for job in listed:
+        if not isinstance(job, Job):
+            raise InvalidStep(
+                f"join waits for jobs, but got {type(job).__qualname__}; pass what spawn returned"
+            )
+    return listed
+
+
+class Children:
+    def __init__(self, attempt: DurableAttempt, state: RunState, codec: StepCodec) -> None:
+        self._attempt: Final = attempt
+        self._state: Final = state
+        self._outcomes: dict[bytes, ChildOutcome] = {}
+        self._codec: Final = codec
+        self._spawned: Final[set[UUID]] = set()
+        """The ids of the children that `spawn` has returned in this run."""
+        self._undecoded_ids: Final[dict[str, bytes]] = {}
+        """By spawn, the ids that `has_spawned` has not yet added to `_spawned`."""
+        self.joined: Final[set[bytes]] = set()
+        """The ids of the tasks whose outcomes a wait of this run has read."""
+
+    def load(self, outcomes: Sequence[ChildOutcome]) -> None:
+        self._outcomes = {outcome.id: outcome for outcome in outcomes}
+
+    def note_spawned(self, name: str, ids: bytes) -> None:
+        """Note the children of a spawn. Decoded ids would keep the garbage collector busy."""
+        self._undecoded_ids[name] = ids
+
+    def has_spawned(self, task_id: UUID) -> bool:
+        """Return whether this run spawned a task. Few runs ask, so ids are decoded only here."""
+        for name, ids in list(self._undecoded_ids.items()):
+            self._spawned.update(*decode_ids(ids))
+            self._undecoded_ids.pop(name, None)  # This is last, so that no thread misses the ids.
+        return task_id in self._spawned
+
+    def awaited_ids(self, name: str, jobs: Sequence[Job[Any]]) -> list[bytes]:
+        """Return the distinct ids of some jobs, or raise InvalidStep if they cannot be awaited."""
+        ids = dict.fromkeys([job.id.bytes for job in jobs])
+        if self._attempt.task_id.bytes in ids:
+            raise InvalidStep(f"step {name!r} waits for its own task, which would never finish")
+        if any([job._is_debounced for job in jobs]):
+            raise InvalidStep(
+                f"step {name!r} waits for a debounced task, which a newer call can replace; call "
+                "the job's result() inside a step instead"
+            )
+        if len(ids) > limits.STEP_CHILDREN_MAX:
+            raise InvalidStep(
+                f"step {name!r} waits for {len(ids)} tasks; the limit is {limits.STEP_CHILDREN_MAX}"
+            )
+        return list(ids)
+
+    def fill_outcomes(self, name: str, jobs: Sequence[Job[Any]]) -> None:
+        """Give each job this task's copy of its outcome, which outlives its result TTL.
+
+        A job without one reads its outcome from the cluster, which normally has pinned it. If not,
+        a strict task ends now instead of in a later replay. Any other task may finish in time.
+        """
+        unkept: ChildOutcome | None = None
+        for job in jobs:  # A join may have a thousand, so the common case calls no helper.
+            if (outcome := self._outcomes.get(job.id.bytes)) is None:
+                raise self._state.mismatch(
+                    f"step {name!r} waited for other tasks than {job.id}",
+                    "start them with `spawn`, which does that once",
+                )
+            if error := self._codec.undecodable_children.get(outcome.id):
+                self._state.fail_attempt(error)
+            self.joined.add(outcome.id)
+            if outcome.state is None or outcome.is_result_omitted:  # There is no copy.
+                if not outcome.is_result_pinned:
+                    unkept = unkept or outcome
+            elif outcome.state is _DONE and not (outcome.result or b"").startswith(PREFIX):
+                job._finished = outcome  # A plain result needs no status, which is costly to build.
+            else:
+                job._end(_status_of(outcome, outcome.state, self._cause_of(job, outcome)))
+        if unkept is not None:
+            self._report_unkept(name, unkept)
+
+    def _report_unkept(self, name: str, outcome: ChildOutcome) -> None:
+        """End a strict task, or warn, because a later replay may be unable to read a result."""
+        reason = _why_not_kept(outcome)
+        if self._attempt.is_strict:
+            self._state.end_strict_task(InvalidStep(f"step {name!r} failed: {reason}"))
+        self._attempt.warn("joined_result_not_kept", step=name, reason=reason)
+
+    def _cause_of(self, job: Job[Any], outcome: ChildOutcome) -> Cause | None:
+        """Return the task whose failure cancelled the rest of a child workflow."""
+        if outcome.state is not TaskState.CANCELLED:
+            return None
+        # The other members may still change, and older nodes do not name the cause.
+        members = [outcome.cause_id] if outcome.cause_id else [id_.bytes for id_ in job._flow_ids]
+        for member in map(self._outcomes.get, members):
+            if member and member.state and member.state in (TaskState.DEAD, TaskState.EXPIRED):
+                return Cause(id=member.id, queue="", state=member.state, error=member.error)
+        return None
+
+
+def _why_not_kept(outcome: ChildOutcome) -> str:
+    """Explain why a replay may be unable to read the result of a joined task."""
+    if outcome.state is None:
+        reason = "it is in another group, its result TTL ended before the wait, or it never existed"
+    else:
+        reason = (
+            "it was erased or expired before the wait, or the joined results exceed "
+            f"{limits.PINNED_RESULT_BYTES_MAX // limits.MIB} MiB or the cluster's capacity"
+        )
+    return (
+        f"the result of task {outcome.uuid} cannot be kept for replays, because {reason}; store "
+        "large results elsewhere and return a reference, start the task with `spawn`, or call the "
+        "job's result() inside a step"
+    )
+
+
+def _status_of(outcome: ChildOutcome, state: TaskState, cause: Cause | None) -> TaskStatus:
+    """Return a status with a child's outcome. Its other fields are unknown, and left empty."""
+    errors = [outcome.error] if outcome.error else []
+    return TaskStatus(
+        outcome.id, "", state, 0, 0, 0, 0, 0, None, outcome.result, errors, 0, 0, None, cause=cause
+    )

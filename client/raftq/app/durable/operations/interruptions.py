@@ -1,0 +1,88 @@
+"""Handles an exception that ends an operation before it has an outcome.
+
+That is usually a cancellation by the task, its time limit, or the end of the run.
+"""
+
+import asyncio
+from typing import Final
+
+from msgspec import structs
+
+from raftq.app.durable.drivers.driver import StepDriver
+from raftq.app.durable.failures.received import Failures
+from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.records.cursor import ReplayCursor
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.operation import DurableOperation
+from raftq.app.durable.run.state import RunState
+from raftq.app.durable.run.stops import Stop
+from raftq.app.errors import Suspended, TimeLimitExceeded
+from raftq.app.errors.groups import leaves
+
+
+class Interruptions:
+    def __init__(
+        self,
+        attempt: DurableAttempt,
+        state: RunState,
+        cursor: ReplayCursor,
+        failures: Failures,
+        outbox: Outbox,
+    ) -> None:
+        self._attempt: Final = attempt
+        self._state: Final = state
+        self._cursor: Final = cursor
+        self._failures: Final = failures
+        self._outbox: Final = outbox
+
+    def handle(self, driver: StepDriver, operation: DurableOperation, error: BaseException) -> None:
+        """Stop the run if the interruption requires that, or else hold the error as a failure."""
+        if self._attempt.is_unwanted:
+            self._state.request_stop(Stop("the worker has stopped the attempt", is_abandoned=True))
+        if operation.wait is not None and operation.new_step is not None:
+            self._state.request_stop(Stop("a wait was interrupted after it had taken a signal"))
+        self._record_if_unfinished(operation)
+        is_suspension = any(isinstance(leaf, Suspended) for leaf in leaves(error))
+        if not (self._state.has_ended or is_suspension):
+            self._hold_as_failure(driver, operation, error)
+
+    def _record_if_unfinished(self, operation: DurableOperation) -> None:
+        """If the attempt fails in a strict task's step, record that the step has begun.
+
+        It may have had an effect, so a later `run.patched` must not replace it.
+        """
+        stop = self._state.stop
+        attempt_error = self._state.fatal or (stop and stop.error)
+        is_strict_step = operation.note.function != 0  # Only those have this digest.
+        if attempt_error and is_strict_step and operation.began_at and operation.new_step is None:
+            text = f"interrupted by {type(attempt_error).__qualname__}"
+            self._outbox.add_unfinished(operation, text)
+
+    def _hold_as_failure(
+        self, driver: StepDriver, operation: DurableOperation, error: BaseException
+    ) -> None:
+        """Keep a cancellation or a time limit as a failure to record, as the task may catch it."""
+        record, note = operation.record, operation.note
+        if record is None or record.is_cancellation:  # Any other record is left for the next call.
+            self._cursor.finish_call(operation.name)
+        if operation.new_step is not None:  # Its value was recorded before the interruption.
+            self._cursor.keep_for_next_call(operation.new_step)
+        if _is_cancelled_by_task(operation, error):
+            if record is not None and record.is_cancellation:
+                self._failures.note_replayed(operation, record, error)
+                return  # This repeats a recorded cancellation, so there is nothing new to record.
+            assert driver.turns is not None
+            note = structs.replace(  # A replay needs to know when to expect the cancellation.
+                note,
+                cancelled_ms=self._attempt.elapsed_ms,
+                cancelled_after=driver.turns.cancelled_after,
+            )
+        operation.position = self._outbox.next_position()
+        self._failures.hold(operation, error, note)
+
+
+def _is_cancelled_by_task(operation: DurableOperation, error: BaseException) -> bool:
+    """Return whether the task's own code has cancelled the asyncio task of an operation."""
+    if not isinstance(error, asyncio.CancelledError) or isinstance(error, TimeLimitExceeded):
+        return False
+    return operation.task is not None and operation.task.cancelling() > 0

@@ -1,0 +1,145 @@
+"""Runs a new operation, which has no record.
+
+Before it begins, the replay must have repeated all required calls, and the failures that the task
+has seen must be recorded, because the operation may act on them.
+"""
+
+import asyncio
+import time
+from typing import Final
+
+from raftq.app.durable.code_changes.repeated_work import RepeatedWorkGuard
+from raftq.app.durable.drivers.driver import StepDriver
+from raftq.app.durable.failures.received import Failures
+from raftq.app.durable.feeds.run_feed import RunFeed
+from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.recorder import StepRecorder
+from raftq.app.durable.records.cursor import ReplayCursor
+from raftq.app.durable.repair.dry_run import Repair
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.calls import Calls
+from raftq.app.durable.run.divergence import check_nothing_skipped
+from raftq.app.durable.run.operation import DurableOperation, Outcome, Perform
+from raftq.app.durable.run.state import RunState
+from raftq.app.errors import InvalidStep
+from raftq.app.errors.groups import leaves
+from raftq.protocol.errors import Conflict
+from raftq.protocol.steps import RecordedStep
+
+
+class Performer:
+    def __init__(
+        self,
+        attempt: DurableAttempt,
+        state: RunState,
+        calls: Calls,
+        cursor: ReplayCursor,
+        failures: Failures,
+        feed: RunFeed,
+        outbox: Outbox,
+        recorder: StepRecorder,
+        repeated_work: RepeatedWorkGuard,
+        repair: Repair | None,
+    ) -> None:
+        self._attempt: Final = attempt
+        self._state: Final = state
+        self._calls: Final = calls
+        self._cursor: Final = cursor
+        self._failures: Final = failures
+        self._feed: Final = feed
+        self._outbox: Final = outbox
+        self._recorder: Final = recorder
+        self._repeated_work: Final = repeated_work
+        self._repair: Final = repair
+
+    async def perform(
+        self, driver: StepDriver, operation: DurableOperation, perform: Perform
+    ) -> Outcome:
+        """Check that a new operation may begin, run it, and return its outcome in its turn."""
+        await self._recorder.require_step_support(driver)
+        self._check_may_begin()
+        self._end_replay(operation)
+        if operation.seen_failures or self._recorder.has_unsent:
+            await self._record_seen_failures(driver, operation)
+
+        self._calls.begin(operation)
+        outcome, own_error = await _outcome_and_own_error(operation, perform)
+        operation.ended_at = time.monotonic()
+        operation.is_running = False
+        if isinstance(outcome, RecordedStep):
+            operation.new_step = outcome
+        else:
+            await self._check_failure(driver, outcome, own_error)
+
+        await driver.wait_to_return(operation, operation.position or self._outbox.next_position())
+        if not isinstance(outcome, RecordedStep):
+            self._failures.hold(operation, outcome, operation.note)
+        self._cursor.note_received(operation.position, operation.note)
+        self._cursor.finish_call(operation.name)
+        return outcome
+
+    def _check_may_begin(self) -> None:
+        """Raise `Suspended` if the run has stopped, or if its function has failed.
+
+        A call that the function made before it returned normally still begins.
+        """
+        self._state.check_may_continue()
+        if self._state.has_failed:
+            self._state.check_is_open()
+
+    def _end_replay(self, operation: DurableOperation) -> None:
+        """Check that the replay has not diverged before a new operation. A dry run stops here."""
+        if self._repair is not None:
+            if self._repair.is_survey:  # A divergence here is not the repair's doing.
+                self._check_nothing_skipped(operation)
+            self._repair.halt(self._calls.open)
+        if not operation.note.is_unordered:
+            self._check_nothing_skipped(operation)
+            self._repeated_work.check_new_operation(operation)
+        if self._attempt.observer is not None:
+            self._attempt.observer(operation)
+        if self._feed.is_replaying and operation.outer is None:
+            self._feed.end_replay(self._calls.open)
+
+    def _check_nothing_skipped(self, operation: DurableOperation) -> None:
+        if self._cursor.expected:
+            event = f"reached the new step {operation.name!r}"
+            check_nothing_skipped(self._state, self._cursor, event)
+
+    async def _record_seen_failures(self, driver: StepDriver, operation: DurableOperation) -> None:
+        """Record the failures that the task has seen, before a new operation can act on them."""
+        held = self._failures.held_before(operation)
+        if all(failure.stored.name == operation.name for failure in held):
+            held = []  # The operation's own failures are recorded with its value.
+        if await self._recorder.record_failures(driver, held):
+            self._check_may_begin()  # The run may have stopped during the request.
+
+    async def _check_failure(
+        self, driver: StepDriver, error: BaseException, own_error: Exception | None
+    ) -> None:
+        """Stop the run if the task must not receive an operation's exception."""
+        self._state.check_may_continue()  # The worker's interruption may have caused the failure.
+        self._state.halt_if_nodes_too_old(error)
+        if own_error is not None:
+            self._state.note_own_error(own_error)
+        if not driver.is_blocking:
+            # Continue by `send`. An error that is raised during a `throw` gets the wrong context;
+            # see `failures/handlers.py`.
+            await asyncio.sleep(0)
+
+
+async def _outcome_and_own_error(
+    operation: DurableOperation, perform: Perform
+) -> tuple[Outcome, Exception | None]:
+    """Run an operation. Return its outcome, and any error in it that is raftq's, not the step's."""
+    try:
+        outcome = await perform(operation)
+    except Exception as error:
+        is_spawn_with_taken_key = (
+            isinstance(error, Conflict) and operation.note.children is not None
+        )
+        return error, None if is_spawn_with_taken_key else error
+    if isinstance(outcome, RecordedStep):
+        return outcome, None
+    # The step's function may have failed because it called another operation wrongly.
+    return outcome, next((leaf for leaf in leaves(outcome) if isinstance(leaf, InvalidStep)), None)

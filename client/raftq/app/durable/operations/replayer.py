@@ -1,0 +1,107 @@
+"""Returns the recorded outcome of an operation that an earlier run has performed."""
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final, NoReturn, TypeAlias
+
+from raftq.app.durable.code_changes.patches import Patches
+from raftq.app.durable.drivers.driver import StepDriver
+from raftq.app.durable.failures import exception_records
+from raftq.app.durable.failures.received import Failures
+from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.records.cursor import ReplayCursor
+from raftq.app.durable.records.record import StepRecord
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.divergence import check_arguments
+from raftq.app.durable.run.operation import DurableOperation, Outcome
+from raftq.app.durable.run.state import RunState
+from raftq.app.durable.run.stops import Stop
+from raftq.app.errors import InvalidStep
+
+BeforeReturn: TypeAlias = Callable[[StepRecord], Awaitable[None]]
+
+
+class RecordReplayer:
+    def __init__(
+        self,
+        attempt: DurableAttempt,
+        state: RunState,
+        cursor: ReplayCursor,
+        failures: Failures,
+        outbox: Outbox,
+        patches: Patches,
+    ) -> None:
+        self._attempt: Final = attempt
+        self._state: Final = state
+        self._cursor: Final = cursor
+        self._failures: Final = failures
+        self._outbox: Final = outbox
+        self._patches: Final = patches
+
+    async def replay(
+        self,
+        driver: StepDriver,
+        operation: DurableOperation,
+        record: StepRecord,
+        before_return: BeforeReturn | None,
+    ) -> Outcome:
+        """Check a call against its record, and return the recorded outcome in its turn."""
+        await driver.wait_to_return(operation, record.position)
+        self._state.check_may_continue()
+        if (
+            record.is_cancellation
+        ):  # If the task had cancelled it again, the wait would have raised.
+            self._state.check_is_open()
+            why = f"the task cancelled step {record.name!r} in an earlier run, but not this time"
+            self._give_up_failure(record, why)
+        check_arguments(self._state, operation, record)
+        if self._attempt.observer is not None:
+            self._attempt.observer(operation)
+        if before_return is not None:
+            await before_return(record)
+        self._receive(record)
+        if record.is_completed:
+            return record.step
+        error = exception_records.rebuild(
+            record.note.exception,
+            on_unstored=partial(self._on_unstored, record),
+            on_missing_class=self._on_missing_class,
+        )
+        self._failures.note_replayed(operation, record, error)
+        return error
+
+    def _receive(self, record: StepRecord) -> None:
+        """Move the cursor past a record, and report if a later one has returned before it."""
+        if (later := self._cursor.receive(record)) is not None:
+            how = f"{later.name!r} returned before {record.name!r}"
+            if self._patches.is_from_other_code(record):
+                self._state.diverge(how)
+            self._state.note_lost_order(how)
+        self._cursor.finish_call(record.name)
+
+    def _give_up_failure(self, record: StepRecord, why: str) -> NoReturn:
+        """If a failure cannot be replayed, end a strict task, or let a new run repeat the step."""
+        self._state.check_may_continue()
+        if self._attempt.is_strict:
+            self._state.note_divergence(why)
+            self._state.end_strict_task(InvalidStep(why))
+        advice = f"{why}; the step runs again"
+        self._attempt.warn("failure_not_replayed", step=record.name, advice=advice)
+        self._outbox.withdraw(record.failure, has_dependents=True)
+        self._state.halt(Stop(why))
+
+    def _on_missing_class(self, name: str) -> None:
+        """Let the task wait for a class, unless each replay would repeat a step's effect."""
+        if not (self._state.has_ended or self._outbox.has_unrecorded_steps):
+            self._state.missing_class = name
+
+    def _on_unstored(self, record: StepRecord, attribute: str) -> NoReturn:
+        """Give up a replayed failure, because the task uses an attribute that its record lacks."""
+        if self._state.is_closed:  # The function has ended, so there is no run to stop.
+            raise AttributeError(f"the attribute {attribute!r} was not recorded with the exception")
+        self._give_up_failure(
+            record,
+            f"the exception of step {record.name!r} cannot be replayed, because `{attribute}` is "
+            "missing. If that is a class, import it or keep an alias under its old name; otherwise "
+            "catch the exception inside the step and return what the task needs",
+        )

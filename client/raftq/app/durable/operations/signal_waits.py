@@ -1,0 +1,131 @@
+"""Waits that a signal can end: `run.wait_signal`, and the signals of `run.first`."""
+
+import hashlib
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, Generic, TypeVar
+
+from msgspec import structs
+
+from raftq.app.durable.code_changes.added_signals import AddedSignals
+from raftq.app.durable.drivers.driver import StepDriver
+from raftq.app.durable.operations.signal_values import SKIPPED, SignalValues
+from raftq.app.durable.operations.waits import Timeout, Waits, expiry
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.calls import Calls
+from raftq.app.durable.run.state import RunState
+from raftq.app.errors import InvalidStep
+from raftq.app.serialization.value_types import signal_type
+from raftq.protocol import limits
+from raftq.protocol.commands import ClosingWaitItem, WaitItem
+from raftq.protocol.steps import RecordedStep, StepKind
+from raftq.protocol.versions import Since
+
+V = TypeVar("V")
+_NAMES_CHARACTERS_MAX: Final = 100
+"""The part of a generated step name that lists the signals. A longer list ends with its hash."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReceivedSignal(Generic[V]):
+    """The result of `wait_signal`: the signal that arrived first, and its value."""
+
+    __module__ = "raftq.app.tasks.durable_waits"  # Stored values contain this module name.
+
+    name: str
+    value: V
+
+
+class SignalWaits:
+    def __init__(
+        self,
+        attempt: DurableAttempt,
+        state: RunState,
+        calls: Calls,
+        values: SignalValues,
+        added_signals: AddedSignals,
+        waits: Waits,
+    ) -> None:
+        self._attempt: Final = attempt
+        self._state: Final = state
+        self._calls: Final = calls
+        self._values: Final = values
+        self._added_signals: Final = added_signals
+        self._waits: Final = waits
+
+    async def wait(
+        self,
+        driver: StepDriver,
+        names: Sequence[str],
+        step: str | None,
+        timeout: Timeout,
+        annotation: Any,
+        is_closing: bool,
+    ) -> ReceivedSignal[Any]:
+        """Implement `run.wait_signal`."""
+        signals = self.checked_names(names, count_min=1)
+        if is_closing:
+            if timeout is None:
+                raise InvalidStep(
+                    "a wait with close=True needs a timeout, at which the task closes"
+                )
+            self._state.require_nodes_since(Since.ROUNDS, "a wait with close=True")
+        name = self._generated_name(signals) if step is None else self._attempt.checked_name(step)
+        item_class = ClosingWaitItem if is_closing else WaitItem
+        item = item_class(self._attempt.token, name, *expiry(timeout), signals=signals)
+        received = await self.receive(driver, item, annotation, is_named=step is not None)
+        assert isinstance(received, ReceivedSignal)
+        return received
+
+    def checked_names(self, names: Sequence[str], *, count_min: int) -> list[str]:
+        """Return the distinct signal names of a wait in sorted order, or raise InvalidStep."""
+        signals = sorted({self._attempt.checked_name(name, "signal") for name in names})
+        if not count_min <= len(signals) <= limits.SIGNALS_PER_WAIT_MAX:
+            raise InvalidStep(
+                f"a wait names {len(signals)} signals; expected {count_min} to "
+                f"{limits.SIGNALS_PER_WAIT_MAX}"
+            )
+        return signals
+
+    def _generated_name(self, signals: Sequence[str]) -> str:
+        """Name a wait after its signals, as in "signal:yes|no", and number its repeats in a run."""
+        listed = _abbreviated(self._attempt.secrets.text("|".join(signals)))
+        name = self._calls.numbered_name(f"signal:{listed}")
+        return self._added_signals.recorded_name(name, signals)
+
+    async def receive(
+        self, driver: StepDriver, item: WaitItem, annotation: Any, *, is_named: bool
+    ) -> ReceivedSignal[Any] | RecordedStep:
+        """Wait, and return the decoded signal or, if a task has won `run.first`, the record.
+
+        After a malformed signal that is skipped, this waits again as "NAME (2)", and so on.
+        """
+        kinds = [StepKind.SIGNAL, StepKind.TIMEOUT]
+        if item.is_first:
+            kinds.append(StepKind.TASKS)
+        substitute = (
+            None if is_named else partial(self._added_signals.find_substitute, item.signals)
+        )
+        ended = await self._waits.wait(driver, item, kinds, annotation, find_substitute=substitute)
+        first_name, number = ended.name, 1
+        while ended.kind is StepKind.SIGNAL:
+            self._added_signals.check_signal(ended, item.signals)
+            value_type = signal_type(self._attempt.app.serializer, annotation)
+            value = await self._values.value_of(
+                driver, ended, item.signals, value_type, is_replacement=number > 1
+            )
+            if value is not SKIPPED:
+                return ReceivedSignal(ended.signal, value)
+            number += 1
+            item = structs.replace(item, name=f"{_abbreviated(first_name)} ({number})")
+            ended = await self._waits.wait(driver, item, kinds, annotation)
+        return ended
+
+
+def _abbreviated(text: str) -> str:
+    """Shorten a part of a step name, and keep it unique with its hash."""
+    if len(text) <= _NAMES_CHARACTERS_MAX:
+        return text
+    digest = hashlib.sha256(text.encode(errors="replace")).hexdigest()[:12]
+    return f"{text[:_NAMES_CHARACTERS_MAX]}~{digest}"

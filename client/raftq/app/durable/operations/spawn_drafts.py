@@ -1,0 +1,74 @@
+"""Turns the work of a spawn into the tasks to enqueue, and the outlines that identify them."""
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from raftq.app.durable.code_changes import moved_children
+from raftq.app.durable.records import spawn_digests
+from raftq.app.durable.records.notes import Note
+from raftq.app.durable.records.spawn_digests import JobOutlines
+from raftq.app.errors import InvalidStep
+from raftq.app.jobs.job import Job
+from raftq.app.tasks.drafts import DraftBatch
+from raftq.app.tasks.flows import Group
+from raftq.protocol.fields import OnConflict
+
+MakePlan: TypeAlias = Callable[[Any], DraftBatch[Any]]
+
+
+class DraftedSpawn(NamedTuple):
+    """The tasks of a spawn. It has one job for each member of its group, or else only one."""
+
+    plan: DraftBatch[Any]
+    jobs: list[Job[Any]]
+    planned: JobOutlines
+    calls: JobOutlines
+    """The two forms of each job's outlines; see `records/spawn_digests.py`."""
+
+    def note(self) -> Note:
+        """Return a note with the digests by which a replay recognizes these jobs."""
+        return Note(
+            children=[spawn_digests.of_job(outlines) for outlines in self.planned],
+            all_children=spawn_digests.of_outlines(self.planned),
+            child_calls=spawn_digests.of_calls(self.calls),
+            child_tasks=moved_children.full_names(self.calls),
+        )
+
+
+NOT_DRAFTED: Final = DraftedSpawn(DraftBatch([], lambda _: ()), [], [], [])
+"""For a replayed spawn that matches its record, and so needs no tasks."""
+
+
+def draft_spawn(name: str, work: object, make_plan: MakePlan) -> DraftedSpawn:
+    """Draft the tasks of a group or a workflow, or raise if a spawn cannot start them."""
+    plan = make_plan(work)
+    jobs: list[Job[Any]] = plan.outcome({}) if isinstance(work, Group) else [plan.outcome({})]
+    _check_plan(name, plan, jobs)
+    drafts_by_id = {draft.id: draft for draft in plan.drafts}
+    drafts_of_jobs = [
+        [drafts_by_id[task_id] for task_id in job._flow_ids or [job.id]] for job in jobs
+    ]
+    planned = [[draft._outline() for draft in drafts] for drafts in drafts_of_jobs]
+    calls = [[draft._call_outline() for draft in drafts] for drafts in drafts_of_jobs]
+    return DraftedSpawn(plan, jobs, planned, calls)
+
+
+def _check_plan(name: str, plan: DraftBatch[Any], jobs: Sequence[object]) -> None:
+    """Raise InvalidStep for work that a spawn cannot record as fixed task ids."""
+    for draft in plan.drafts:
+        options = draft._new_task.options
+        if options is not None and options.on_conflict is OnConflict.EXISTING:
+            raise InvalidStep(
+                f"step {name!r} cannot start a task with on_conflict='existing', whose id is not "
+                "known beforehand; enqueue it in an ordinary step that returns the job's id"
+            )
+        if options is not None and options.debounce_key is not None:
+            raise InvalidStep(
+                f"step {name!r} cannot start a debounced task, which another call may replace; "
+                "enqueue it in an ordinary step"
+            )
+    if any(isinstance(job, list) for job in jobs):  # The job of a nested group is a list.
+        raise InvalidStep(
+            f"step {name!r} cannot start a group of groups; put their members into one group, or "
+            "start each group in a step of its own"
+        )

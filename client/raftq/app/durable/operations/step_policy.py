@@ -1,0 +1,65 @@
+"""The retries, the time limit and the former name of a step, from `run.options(…)`."""
+
+from typing import Final
+
+from raftq.app.errors import InvalidStep, TimeLimitExceeded
+from raftq.app.tasks.retry_rules import Exceptions, RetryRules, pause_ms, terms
+from raftq.client.arguments.rates import BackoffText, backoff_of
+from raftq.client.arguments.task_options import above_zero, read_option
+from raftq.client.arguments.times import Duration, milliseconds
+from raftq.protocol import limits
+from raftq.protocol.errors import InvalidRequest
+from raftq.protocol.options import Backoff
+
+
+class StepPolicy:
+    def __init__(
+        self,
+        max_attempts: int | None = None,
+        backoff: BackoffText | None = None,
+        timeout: Duration | None = None,
+        retry_for: Exceptions | None = None,
+        fail_on: Exceptions = (),
+        default_backoff: Backoff | None = None,
+        formerly: str = "",
+    ) -> None:
+        """Validate the options, or raise InvalidStep."""
+        if max_attempts is None and (backoff is not None or retry_for is not None or fail_on):
+            raise InvalidStep("the retries of a step need max_attempts, such as max_attempts=5")
+        if max_attempts is not None:
+            _check_max_attempts(max_attempts)
+        self.attempts_max: Final = max_attempts
+        """None lets the first exception reach the task, which may then be retried as a whole."""
+        self.formerly: Final = formerly
+        try:
+            self.backoff: Final = default_backoff if backoff is None else backoff_of(backoff)
+            self.timeout_seconds: Final[float | None] = (
+                None if timeout is None else read_option("timeout", timeout, _seconds)
+            )
+            self.retrying: Final = RetryRules.of(retry_for, fail_on)
+        except InvalidRequest as error:
+            raise InvalidStep(error.message) from None
+
+    def delay_ms(self, error: Exception, tries: int) -> int | None:
+        """Return the delay after this many failed tries, or None if the step is not tried again."""
+        requested_ms, is_final = terms(error, self.retrying)  # `RetryLater` may request a delay.
+        if is_final or isinstance(error, TimeLimitExceeded) or tries >= (self.attempts_max or 1):
+            return None
+        if requested_ms is None:
+            return pause_ms(self.backoff or Backoff(), tries)
+        return min(requested_ms, limits.DELAY_MS_MAX)
+
+
+def _check_max_attempts(max_attempts: object) -> None:
+    limit = limits.STEP_FAILURES_MAX
+    if type(max_attempts) is not int or not 1 <= max_attempts <= limit:
+        raise InvalidStep(
+            f"max_attempts is {max_attempts!r}; it must be a whole number, 1 to {limit}"
+        )
+
+
+def _seconds(timeout: Duration) -> float:
+    return above_zero(milliseconds(timeout)) / 1_000
+
+
+NO_OPTIONS: Final = StepPolicy()

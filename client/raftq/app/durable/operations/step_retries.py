@@ -1,0 +1,74 @@
+"""Tries a failed step again if it has `max_attempts`.
+
+Each failed try is recorded, and the task is then suspended for the backoff. Its next run replays up
+to the step, and calls its function again.
+"""
+
+from typing import Final
+
+from msgspec import structs
+
+from raftq.app.durable.drivers.driver import StepDriver
+from raftq.app.durable.failures.received import Failures
+from raftq.app.durable.operations.step_policy import StepPolicy
+from raftq.app.durable.operations.suspender import Suspender
+from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.recorder import StepRecorder
+from raftq.app.durable.records.loaded import LoadedRecords
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.operation import DurableOperation
+from raftq.app.durable.run.state import RunState
+from raftq.protocol.commands import WaitItem
+
+_CANCEL_ADVICE: Final = (
+    "the retries of a step do not receive a graceful cancellation, so no clean-up runs if they "
+    "outlast the grace period; poll in a loop with run.sleep instead"
+)
+
+
+class StepRetries:
+    def __init__(
+        self,
+        attempt: DurableAttempt,
+        state: RunState,
+        records: LoadedRecords,
+        failures: Failures,
+        outbox: Outbox,
+        recorder: StepRecorder,
+        suspender: Suspender,
+    ) -> None:
+        self._attempt: Final = attempt
+        self._state: Final = state
+        self._has_pending_cancel: Final = records.has_pending_cancel
+        self._failures: Final = failures
+        self._outbox: Final = outbox
+        self._recorder: Final = recorder
+        self._suspender: Final = suspender
+
+    async def suspend_if_retried(
+        self, driver: StepDriver, step: DurableOperation, policy: StepPolicy, error: Exception
+    ) -> None:
+        """Suspend the task for the step's backoff, or return if the task receives the exception."""
+        if policy.attempts_max is None:
+            return
+        self._state.halt_if_nodes_too_old(error)
+        tries = len(step.retries) + 1
+        if (delay_ms := policy.delay_ms(error, tries)) is None:
+            step.note.is_final = True
+            return
+        self._state.check_may_continue()
+        await self._record_try(driver, step, error, f"try {tries} of {policy.attempts_max}: ")
+        if self._has_pending_cancel:
+            self._attempt.warn("cancel_not_delivered", step=step.name, advice=_CANCEL_ADVICE)
+        backoff = WaitItem(self._attempt.token, step.name, delay_ms, is_backoff=True)
+        await self._suspender.suspend(driver, step, backoff)
+
+    async def _record_try(
+        self, driver: StepDriver, step: DurableOperation, error: Exception, prefix: str
+    ) -> None:
+        """Record a failed try, with the held failures that a replay needs to reach the step."""
+        self._failures.drop_inner(step)
+        note = structs.replace(step.note, is_retried=True)
+        position = self._outbox.next_position()
+        self._outbox.add_failure(self._failures.describe(step, position, error, note, prefix))
+        await self._recorder.record_failures(driver, self._failures.held_before(step))

@@ -1,0 +1,215 @@
+"""Steps that call a function and record its value."""
+
+import inspect
+from collections.abc import Coroutine
+from functools import partial
+from typing import Any, Final, NamedTuple, cast
+from uuid import uuid5
+
+from raftq.app.durable.code_changes import renamed_steps
+from raftq.app.durable.drivers.driver import CallFunction, StepDriver
+from raftq.app.durable.feeds.run_feed import RunFeed
+from raftq.app.durable.mistakes import changed_arguments
+from raftq.app.durable.operations.runner import OperationRunner, unwrap
+from raftq.app.durable.operations.step_policy import StepPolicy
+from raftq.app.durable.operations.step_retries import StepRetries
+from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.recorder import StepRecorder
+from raftq.app.durable.records import step_digests
+from raftq.app.durable.records.cursor import ReplayCursor
+from raftq.app.durable.records.loaded import LoadedRecords
+from raftq.app.durable.records.notes import Note
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.calls import Calls
+from raftq.app.durable.run.operation import DurableOperation, Outcome, Perform, running_step
+from raftq.app.durable.run.state import RunState
+from raftq.app.durable.sql.transactions import SqlStep, Transaction
+from raftq.app.errors import InvalidStep
+from raftq.app.jobs.helper_calls import Call
+from raftq.app.serialization.value_types import ValueType, step_type
+from raftq.protocol.steps import StepKind
+from raftq.protocol.versions import Since
+
+_DEBUGGED_SECONDS: Final = 86_400.0
+"""The timeout of a step that a debugger may pause. Without one, it would change its thread."""
+_KINDS: Final = (StepKind.VALUE,)
+
+
+class StepCall(NamedTuple):
+    """One validated call of `step` or `astep`."""
+
+    driver: StepDriver
+    name: str
+    """The name under which the step is recorded, which may be its former one."""
+    note: Note
+    work: Call
+    """The function with its arguments."""
+    policy: StepPolicy
+    value_type: ValueType
+
+    def value(self, outcome: Outcome) -> Any:
+        """Return the step's value, or raise its exception."""
+        return self.value_type.decode(unwrap(outcome).value, "step", self.name)
+
+
+class Steps:
+    def __init__(
+        self,
+        attempt: DurableAttempt,
+        state: RunState,
+        calls: Calls,
+        records: LoadedRecords,
+        cursor: ReplayCursor,
+        feed: RunFeed,
+        outbox: Outbox,
+        recorder: StepRecorder,
+        retries: StepRetries,
+        runner: OperationRunner,
+    ) -> None:
+        self._attempt: Final = attempt
+        self._state: Final = state
+        self._calls: Final = calls
+        self._records: Final = records
+        self._cursor: Final = cursor
+        self._feed: Final = feed
+        self._outbox: Final = outbox
+        self._recorder: Final = recorder
+        self._retries: Final = retries
+        self._runner: Final = runner
+
+    def prepare(self, driver: StepDriver, name: str, work: Call, policy: StepPolicy) -> StepCall:
+        """Validate a call of `step` or `astep`, and find the name under which it is recorded."""
+        declared_name = self._attempt.checked_name(name)
+        function, args, kwargs = work
+        _check_is_function(declared_name, function)
+        value_type = step_type(self._attempt.app.serializer, declared_name, function)
+        if policy.attempts_max is not None:
+            self._state.require_nodes_since(Since.STEP_FAILURES, "a step with max_attempts")
+
+        note = Note(arguments=step_digests.of_arguments(args, kwargs))
+        recorded_name, note.formerly = renamed_steps.recorded_names(
+            self._records, self._cursor, declared_name, policy.formerly
+        )
+        self._calls.claim_key(declared_name, note.formerly or recorded_name)
+        if self._attempt.is_strict and not self._cursor.has_result(recorded_name):
+            note.function = step_digests.of_function(function, args, kwargs)
+        if policy.formerly:
+            self._cursor.note_call(policy.formerly)
+        return StepCall(driver, recorded_name, note, work, policy, value_type)
+
+    def run(self, call: StepCall) -> Coroutine[Any, Any, Outcome]:
+        """Return the coroutine that replays or performs a step.
+
+        It returns an exception instead of raising it, as a coroutine cannot raise StopIteration.
+        """
+        perform: Perform = partial(self._perform, call)
+        settle = None
+        function, _, _ = call.work
+        if type(function) is SqlStep:
+            transaction = self._transaction(call, function)
+            perform, settle = transaction.perform, transaction.settle
+        return self._runner.run(
+            call.driver, call.name, _KINDS, call.note, perform=perform, settle_transaction=settle
+        )
+
+    def _transaction(self, call: StepCall, function: SqlStep) -> Transaction:
+        """Return the transaction in which a SQL step calls its function."""
+        function.check_driver(call.name, call.driver)
+        return Transaction(
+            function.database,
+            call.driver,
+            call.value_type,
+            self._attempt,
+            self._state,
+            self._recorder,
+            perform_step=partial(self._perform, call),
+            encode=partial(self._encode, call),
+            idempotency_key=self.idempotency_key,
+        )
+
+    def idempotency_key(self, step: DurableOperation) -> str:
+        """Return a UUID that is the same whenever a step runs, until the task is restarted."""
+        original_name = step.note.formerly or step.name
+        return str(uuid5(self._attempt.task_id, f"{self._records.restarts}:{original_name}"))
+
+    async def _perform(
+        self, call: StepCall, step: DurableOperation, commit: CallFunction | None = None
+    ) -> Outcome:
+        """Call the function of a new step, and record its value or return its exception.
+
+        Args:
+            commit: Calls the function in a SQL transaction, and returns the value already encoded.
+        """
+        began_after_limit = self._attempt.is_past_limit
+        _check_may_retry(step, call.policy)
+        value, error = await self._call_function(call, commit or call.driver.call, step)
+        if error is not None:
+            await self._retries.suspend_if_retried(call.driver, step, call.policy, error)
+            return error
+        _reject_coroutine(call.name, value)
+        stored = self._encode(call, value) if commit is None else cast(bytes, value)
+        recorded = await self._recorder.record_value(call.driver, step, stored)
+        if began_after_limit:
+            self._state.has_stepped_after_limit = True
+        return recorded
+
+    async def _call_function(
+        self, call: StepCall, call_function: CallFunction, step: DurableOperation
+    ) -> tuple[object, Exception | None]:
+        """Mark a step as running, and return the value or the exception of its function."""
+        self._feed.discard_step(call.name)
+        check_arguments = None
+        if not self._attempt.is_live:
+            check_arguments = changed_arguments.watch(self._attempt, call.name, call.work)
+        timeout_seconds = call.policy.timeout_seconds
+        step.is_running = True
+        step.has_timeout = timeout_seconds is not None
+        self._outbox.note_start(step)
+        if timeout_seconds and self._attempt.is_debugged:
+            timeout_seconds = max(timeout_seconds, _DEBUGGED_SECONDS)
+        outer = running_step.set(step)
+        try:
+            result = await call_function(call.name, call.work, timeout_seconds)
+        finally:
+            running_step.reset(outer)
+        if check_arguments is not None:
+            check_arguments()
+        return result
+
+    def _encode(self, call: StepCall, value: object) -> bytes:
+        """Return the stored form of a step's value, or raise InvalidStep."""
+        attempt, bytes_max = self._attempt, self._recorder.value_bytes_max
+        return call.value_type.encode(
+            call.name, value, attempt.task_name, attempt.secrets, bytes_max, attempt.context
+        )
+
+
+def _check_is_function(name: str, function: object) -> None:
+    """Raise InvalidStep if a step was given the result of a call instead of a function."""
+    if callable(function):
+        return
+    if inspect.iscoroutine(function):
+        function.close()  # Otherwise Python warns that it was never awaited.
+    raise InvalidStep(
+        f"step {name!r} needs a function, but got {type(function).__qualname__}; write "
+        "step(name, function, argument), not step(name, function(argument))"
+    )
+
+
+def _check_may_retry(step: DurableOperation, policy: StepPolicy) -> None:
+    """Raise InvalidStep if a step has retries in a place where the task cannot be suspended."""
+    if step.note.is_unordered and (policy.attempts_max or 1) > 1:
+        raise InvalidStep(
+            f"step {step.name!r} cannot have retries, because a task cannot wait for a backoff "
+            "inside another step or in another thread"
+        )
+
+
+def _reject_coroutine(name: str, value: object) -> None:
+    """Raise InvalidStep if a blocking step has called an async function."""
+    if inspect.iscoroutine(value):
+        value.close()
+        raise InvalidStep(
+            f"the function of step {name!r} is async: write `await run.astep(…)` in an "
+            "`async def` task"
+        )

@@ -1,0 +1,163 @@
+"""What all operations that suspend the task have in common, and the simplest one: a sleep.
+
+The others are in `signal_waits.py` and `joins.py`.
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from datetime import datetime
+from functools import partial
+from typing import Any, Final, TypeAlias
+
+from raftq.app.durable.code_changes.added_signals import AddedSignals
+from raftq.app.durable.drivers.driver import StepDriver
+from raftq.app.durable.failures.contexts import ExceptionContexts
+from raftq.app.durable.mistakes.sleep_races import SleepRaces
+from raftq.app.durable.operations.runner import OperationRunner, unwrap
+from raftq.app.durable.operations.suspender import Suspender
+from raftq.app.durable.records.cursor import ReplayCursor
+from raftq.app.durable.records.notes import Note
+from raftq.app.durable.records.record import StepRecord
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.calls import Calls
+from raftq.app.durable.run.operation import DurableOperation
+from raftq.app.durable.run.state import RunState
+from raftq.app.errors import CancelRequested, InvalidStep, WaitTimeout
+from raftq.app.serialization.value_types import described_type
+from raftq.client.arguments.times import Duration, in_words, milliseconds, timestamp_ms
+from raftq.protocol import limits
+from raftq.protocol.commands import WaitItem
+from raftq.protocol.errors import InvalidRequest
+from raftq.protocol.steps import RecordedStep, StepKind
+
+Timeout: TypeAlias = Duration | datetime | None
+
+
+class Waits:
+    def __init__(
+        self,
+        attempt: DurableAttempt,
+        state: RunState,
+        calls: Calls,
+        cursor: ReplayCursor,
+        contexts: ExceptionContexts,
+        sleep_races: SleepRaces,
+        added_signals: AddedSignals,
+        suspender: Suspender,
+        runner: OperationRunner,
+    ) -> None:
+        self._attempt: Final = attempt
+        self._state: Final = state
+        self._calls: Final = calls
+        self._cursor: Final = cursor
+        self._contexts: Final = contexts
+        self._sleep_races: Final = sleep_races
+        self._added_signals: Final = added_signals
+        self._suspender: Final = suspender
+        self._runner: Final = runner
+
+    async def sleep(self, driver: StepDriver, name: str, duration: Timeout) -> None:
+        """Implement `run.sleep`."""
+        if duration is None:
+            raise InvalidStep(f"the sleep {name!r} needs a duration or a datetime, but got None")
+        item = WaitItem(self._attempt.token, self._attempt.checked_name(name), *expiry(duration))
+        may_race = not driver.is_blocking and not self._cursor.has_record(item.name)
+        with self._sleep_races.watching(item) if may_race else nullcontext():
+            await self.wait(driver, item, (StepKind.SLEEP,))
+
+    async def wait(
+        self,
+        driver: StepDriver,
+        item: WaitItem,
+        kinds: Sequence[StepKind],
+        signal_type: Any = Any,
+        *,
+        find_substitute: Callable[[], str | None] | None = None,
+    ) -> RecordedStep:
+        """Return what ended a wait, or raise its error. If it has not ended, suspend the task."""
+        self._check_may_wait()
+        self._calls.waits[item.name] = item, signal_type
+        outcome = await self._runner.run(
+            driver,
+            item.name,
+            kinds,
+            Note(),
+            perform=partial(self._suspend, driver, item, signal_type),
+            find_substitute=find_substitute,
+            before_return=partial(self._check_record, driver, item),
+        )
+        ended = unwrap(outcome)
+        if ended.kind is StepKind.TIMEOUT or ended.kind is StepKind.TASKS:
+            self._watch_branch(driver)
+        if ended.kind is StepKind.TIMEOUT:
+            raise self._error_of_timeout(driver, item, ended)
+        return ended
+
+    def skip(self, name: str) -> None:
+        """Validate and reserve the name of a wait that has nothing to wait for."""
+        self._check_may_wait()
+        self._state.check_is_open()
+        self._calls.claim(name)
+
+    def _check_may_wait(self) -> None:
+        if (step := self._attempt.current_step) is not None:
+            raise InvalidStep(
+                f"a task cannot sleep or wait inside step {step.name!r}, whose function would run "
+                "again; wait between two steps"
+            )
+
+    async def _suspend(
+        self, driver: StepDriver, item: WaitItem, signal_type: Any, operation: DurableOperation
+    ) -> RecordedStep:
+        """Perform a new wait, which normally suspends the task."""
+        operation.signal_type = described_type(signal_type)
+        self._added_signals.note_new_wait(operation.note, item)
+        return await self._suspender.suspend(driver, operation, item)
+
+    async def _check_record(self, driver: StepDriver, item: WaitItem, record: StepRecord) -> None:
+        """Check and update the record of a wait, which other code may have made."""
+        self._added_signals.check_timeout(item, record)
+        await self._added_signals.prefer_older_signal(driver, item.signals, record)
+
+    def _watch_branch(self, driver: StepDriver) -> None:
+        """Before a wait raises in a branch, preserve the context of that branch's exception."""
+        is_branch = not driver.is_blocking and not self._attempt.is_caller
+        if is_branch and (task := asyncio.current_task()):
+            self._contexts.watch(task)
+
+    def _error_of_timeout(
+        self, driver: StepDriver, item: WaitItem, ended: RecordedStep
+    ) -> BaseException:
+        """Return the error for a recorded timeout, which may stand for a graceful cancellation."""
+        if not ended.is_cancel_request:
+            return WaitTimeout(f"{_missing_event(item)} before the timeout of step {item.name!r}")
+        self._state.has_cancel_request = True
+        if driver.turns is not None:
+            # `gather` leaves the other branches running, and they must not block the handler.
+            driver.turns.postpone_open_waits()
+        return CancelRequested(f"the task was cancelled at step {item.name!r}")
+
+
+def expiry(timeout: Timeout) -> tuple[int | None, int]:
+    """Return the `timeout_ms` and `until_ms` of a wait, or raise InvalidStep."""
+    if timeout is None:
+        return None, 0
+    try:
+        if isinstance(timeout, datetime):
+            return None, timestamp_ms(timeout)
+        timeout_ms = milliseconds(timeout)
+    except InvalidRequest as error:
+        raise InvalidStep(error.message) from None
+    if timeout_ms > limits.DELAY_MS_MAX:
+        longest = in_words(limits.DELAY_MS_MAX)
+        raise InvalidStep(f"a task can wait for {longest}, not for {timeout!r}")
+    return timeout_ms, 0
+
+
+def _missing_event(item: WaitItem) -> str:
+    """Describe what a wait that has timed out was waiting for."""
+    events = [f"no signal {' or '.join(map(repr, item.signals))} arrived"] if item.signals else []
+    if item.tasks or not events:
+        events.append("no task finished" if item.is_first else "the tasks did not finish")
+    return " and ".join(events)

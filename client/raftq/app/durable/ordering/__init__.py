@@ -1,0 +1,1 @@
+"""The order in which concurrent async operations continue, which a replay must repeat."""

@@ -1,0 +1,119 @@
+"""Wraps `asyncio.wait` and `asyncio.as_completed`, whose sets are ordered by memory addresses.
+
+In the body of a durable task they follow the order of their arguments, so that a replay repeats it.
+Everywhere else, which includes the functions of steps, they only call the originals.
+This is a patch because tasks call the two functions directly, and asyncio has no hook for them.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache, wraps
+from typing import Any, Final, Self
+
+from raftq.app.durable.ordering.turns import Turns
+from raftq.app.jobs.run_control import current_run
+
+
+@cache
+def install() -> None:
+    """Replace the two functions. Only a process that runs an async operation calls this."""
+    wrappers: Any = _with_ordered_sets(asyncio.wait), _with_ordered_results(asyncio.as_completed)
+    asyncio.wait, asyncio.as_completed = wrappers
+
+
+def _with_ordered_sets(wait: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `asyncio.wait`. In a task's body, it reports how it ended and returns ordered sets."""
+
+    @wraps(wait)
+    async def ordered_wait(fs: Any, **options: Any) -> Any:
+        is_iterator = hasattr(fs, "__next__")
+        futures: Any = list(fs) if is_iterator else fs  # It is iterated twice.
+        if options.get("timeout") is not None and (turns := _turns_of_body()):
+            turns.excuse_timeout()
+        done, pending = await wait(futures, **options)
+        # Check again: an `@app.task` becomes durable with its first step, possibly during the wait.
+        if (turns := _turns_of_body()) is None:
+            return done, pending
+        _report_ending(turns, done, pending, options.get("return_when"))
+        # Follow the order of the arguments. Any future that is not among them comes last.
+        ordered = dict.fromkeys(turns.in_order(futures) + turns.in_order(done | pending))
+        ordered_done = _OrderedSet(future for future in ordered if future in done)
+        ordered_pending = _OrderedSet(future for future in ordered if future in pending)
+        return ordered_done, ordered_pending
+
+    return ordered_wait
+
+
+def _report_ending(turns: Turns, done: set[Any], pending: set[Any], return_when: object) -> None:
+    """Report to `turns` whether an `asyncio.wait` has timed out, or ended at its first result."""
+    wants_all = return_when in (None, asyncio.ALL_COMPLETED)
+    has_timed_out = bool(pending) and (wants_all or not done)
+    if has_timed_out:
+        turns.note_timeout()
+    elif return_when == asyncio.FIRST_COMPLETED:
+        turns.note_first_result(pending)
+    turns.raise_if_spinning(done)
+
+
+def _with_ordered_results(as_completed: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `asyncio.as_completed`.
+
+    In a task's body, it yields the finished futures in the order of its argument, and then the
+    others as they finish.
+    """
+
+    @wraps(as_completed)
+    def ordered_as_completed(fs: Any, **options: Any) -> Any:
+        if (turns := _turns_of_body()) is None or hasattr(fs, "__await__"):
+            return as_completed(fs, **options)  # asyncio raises for a single awaitable.
+        futures = [asyncio.ensure_future(work) for work in dict.fromkeys(turns.in_order(fs))]
+        pending = [future for future in futures if not future.done()]
+        sources = [as_completed([future]) for future in futures if future.done()]
+        sources += [as_completed(pending, **options)] * len(pending)  # One `next` for each entry.
+        return _Completions(sources)
+
+    return ordered_as_completed
+
+
+def _turns_of_body() -> Turns | None:
+    """Return the run's `Turns` if the caller is a durable task's code outside of its steps."""
+    return getattr(current_run.get(), "_turns_of_body", None)
+
+
+class _OrderedSet(set[Any]):
+    """Iterates over its original members first, in their order."""
+
+    def __init__(self, members: Iterable[Any] = ()) -> None:
+        self._ranks: Final = {member: rank for rank, member in enumerate(members)}
+        super().__init__(self._ranks)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(sorted(super().__iter__(), key=self._rank))
+
+    def _rank(self, member: Any) -> int:
+        return self._ranks.get(member, len(self._ranks))
+
+    def pop(self) -> Any:
+        member = next(iter(self), None)
+        self.remove(member)  # This raises KeyError if the set is empty, as `set.pop` does.
+        return member
+
+
+class _Completions:
+    """Takes one item from each iterator in turn. They also support async iteration."""
+
+    def __init__(self, sources: Iterable[Any]) -> None:
+        self._sources: Final = iter(sources)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Any:
+        return next(next(self._sources))
+
+    __aiter__ = __iter__
+
+    async def __anext__(self) -> Any:
+        if (source := next(self._sources, None)) is None:
+            raise StopAsyncIteration
+        return await anext(source)

@@ -1,0 +1,54 @@
+"""Detects when the coroutines of one run are *idle*: all of them are waiting for something.
+
+It looks for the run's callbacks among those that the event loop is about to call. asyncio has no
+public way to do that. Waiting for a fixed number of iterations instead would cost more than a
+step's request, and would be too short for deeply nested coroutines.
+"""
+
+import asyncio
+from collections import deque
+from typing import Final
+from weakref import ref
+
+from raftq.app.durable.run.asyncio_internals import newest_contexts, ready_handles
+from raftq.app.jobs.run_control import RunControl, current_run
+
+_CHECKS_MAX: Final = 100
+"""After this many event-loop iterations, a coroutine that spins counts as idle."""
+_BLIND_CHECKS: Final = 20
+"""The iterations to wait on a loop such as uvloop, whose ready callbacks cannot be inspected. They
+let an outcome propagate through nested `gather` calls and task groups."""
+
+
+class IdleDetector:
+    def __init__(self, loop: asyncio.AbstractEventLoop, control: RunControl) -> None:
+        self._ready: Final = ready_handles(loop)
+        self._control: Final = control
+        self._checks = 0
+        self._newest_at_wake_up: ref[asyncio.Handle] | None = None
+        """The newest callback when the run was last woken. The older ones are not its own."""
+
+    def note_wake_up(self) -> None:
+        """Call this before a coroutine of an idle run continues."""
+        self._newest_at_wake_up = ref(self._ready[-1]) if self._ready else None
+
+    def check(self) -> bool:
+        """Return whether the run is idle. If not, call this again in the next iteration."""
+        self._checks += 1
+        if self._ready is None:
+            is_idle = self._checks > _BLIND_CHECKS
+        else:
+            is_idle = self._checks > _CHECKS_MAX or not self._has_callback(self._ready)
+        if is_idle:
+            self._checks = 0
+            self._newest_at_wake_up = None
+        return is_idle
+
+    def _has_callback(self, ready: deque[asyncio.Handle]) -> bool:
+        """Return whether the loop has a callback of this run, scheduled since the run was woken."""
+        newest = None if self._newest_at_wake_up is None else self._newest_at_wake_up()
+        for context in newest_contexts(ready, after=newest):
+            run = context.get(current_run)
+            if run is not None and run._control is self._control:
+                return True
+        return False

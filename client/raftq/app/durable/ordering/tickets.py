@@ -1,0 +1,86 @@
+"""What `Turns` keeps for each open async operation, and the queue of those that have an outcome."""
+
+import asyncio
+import heapq
+from collections.abc import Iterable
+from enum import Enum, auto
+from typing import Final
+
+from msgspec import Struct
+
+from raftq.app.durable.run.operation import DurableOperation
+
+
+class Turn(Enum):
+    """What an operation is waiting to do."""
+
+    RETURN = auto()
+    BEGIN = auto()
+    SUSPEND = auto()
+
+
+class Ticket(Struct, eq=False):
+    """The state of an operation between its call and its return."""
+
+    operation: DurableOperation
+    number: int
+    """Counts the calls of the run."""
+    called_at: float
+    cancellations: int
+    """The count of its asyncio task's cancellations at the call."""
+    is_cancelled_by_outcome: bool = False
+    """Whether the task has cancelled it in response to the outcome of another operation."""
+    turn: Turn | None = None
+    granted: asyncio.Future[None] | None = None
+    """The operation awaits this future for its turn."""
+    order: tuple[int, int] | None = None
+    """Its place in the `ReturnQueue`, or None if it is not in it."""
+    is_postponed: bool = False
+    """Whether it is a wait that was already open when the task received `CancelRequested`."""
+
+    def is_waiting_for(self, turn: Turn) -> bool:
+        return self.turn is turn and self.granted is not None and not self.granted.done()
+
+
+class ReturnQueue:
+    """The tickets that have an outcome, in the order in which they must return.
+
+    A ticket is removed lazily: its entry is ignored once the ticket has another `order`.
+    """
+
+    def __init__(self) -> None:
+        self._heap: Final[list[tuple[tuple[int, int], int, Ticket]]] = []
+
+    def add(self, ticket: Ticket, order: tuple[int, int]) -> None:
+        ticket.order = order
+        heapq.heappush(self._heap, (order, ticket.number, ticket))
+
+    def first(self) -> Ticket | None:
+        """Return the ticket that returns next, and leave it in the queue."""
+        while self._heap:
+            order, _, ticket = self._heap[0]
+            if order == ticket.order:
+                return ticket
+            heapq.heappop(self._heap)
+        return None
+
+    def in_order(self) -> list[Ticket]:
+        return [ticket for _, _, ticket in sorted(self._heap)]
+
+    def clear(self) -> None:
+        self._heap.clear()
+
+
+def first_to_suspend(tickets: Iterable[Ticket]) -> Ticket:
+    """Return the longest backoff, which covers the shorter ones, or else the oldest wait."""
+    # A postponed wait comes last, so that it does not block the handler of `CancelRequested`.
+    candidates = sorted(tickets, key=lambda ticket: (ticket.is_postponed, ticket.number))
+    backoffs_ms: dict[Ticket, int] = {}
+    for ticket in candidates:
+        wait = ticket.operation.wait
+        assert wait is not None
+        if wait.is_backoff:
+            backoffs_ms[ticket] = wait.timeout_ms or 0
+    if backoffs_ms:
+        return max(backoffs_ms, key=lambda ticket: backoffs_ms[ticket])
+    return candidates[0]

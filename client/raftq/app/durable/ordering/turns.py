@@ -1,0 +1,397 @@
+"""Decides when each async operation of a run may continue, so that a replay repeats every race.
+
+An operation waits for its *turn* to begin, to return or to suspend the task. Turns are granted only
+while the task's coroutines are idle, and in this order of priority:
+
+1. Operations return one at a time, in the order of their positions. Between two returns the
+   coroutines are deterministic, so a replay reaches the same calls in the same order.
+2. A new operation begins only when no record can be returned.
+3. A wait suspends the task only when nothing else is left to do.
+"""
+
+import asyncio
+import sys
+import time
+from collections.abc import Collection, Iterable
+from contextvars import Context
+from itertools import count
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+from raftq.app.durable.failures.received import Failures
+from raftq.app.durable.mistakes.sleep_races import SleepRaces
+from raftq.app.durable.ordering.cancellations import DeferredCancellations
+from raftq.app.durable.ordering.idle_detector import IdleDetector
+from raftq.app.durable.ordering.stalls import Stalls
+from raftq.app.durable.ordering.tickets import ReturnQueue, Ticket, Turn, first_to_suspend
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.calls import Calls
+from raftq.app.durable.run.operation import DurableOperation
+from raftq.app.durable.run.state import RunState
+from raftq.app.errors import Suspended
+
+_PROMPT_SECONDS: Final = 0.002
+"""A call this soon after another call or a return has not waited for a timer or for I/O."""
+POLL_SECONDS: Final = 0.005
+_TIMEOUT_ADVICE: Final = (
+    "this step ended after asyncio.wait had timed out, and the task called no operation in "
+    "between, so the step is in time in a replay; if that matters, wait inside one step"
+)
+
+
+class Turns:
+    """The async operations of one run on the running event loop."""
+
+    def __init__(
+        self,
+        attempt: DurableAttempt,
+        state: RunState,
+        calls: Calls,
+        failures: Failures,
+        stalls: Stalls,
+        deferred: DeferredCancellations,
+        sleep_races: SleepRaces,
+    ) -> None:
+        self._attempt: Final = attempt
+        self._state: Final = state
+        self._calls: Final = calls
+        self._failures: Final = failures
+        self._stalls: Final = stalls
+        self._deferred: Final = deferred
+        self._sleep_races: Final = sleep_races
+        self._loop: Final = asyncio.get_running_loop()
+        self._idle_detector: Final = IdleDetector(self._loop, attempt.control)
+        self._function_task: Final = attempt.caller
+        """The asyncio task that runs the task's function. Any other one is a *branch*."""
+
+        self._numbers: Final = count()
+        self._tickets: Final[dict[DurableOperation, Ticket]] = {}
+        self._returning: Final = ReturnQueue()
+        self._beginning: list[Ticket] = []
+        self._suspending: Final[dict[Ticket, None]] = {}
+        self._first_calls: Final = WeakKeyDictionary[object, int]()
+        """By branch, the number of its first call."""
+
+        self._is_idle = False
+        self._is_stalled = False
+        """Whether the replay is holding the next outcome back; see `stalls.py`."""
+        self._has_timed_out = False
+        """Whether an `asyncio.wait` has timed out since the latest call or return."""
+        self._has_waited_after_stop = False
+        self._received_until = 0
+        """The highest position that has returned."""
+        self._iterations = 0
+        """Counts the event-loop iterations in which `_advance` has run."""
+        self._active_at = time.monotonic()
+        """The time of the latest call or return."""
+        has_started_late = attempt.elapsed_ms > _PROMPT_SECONDS * 1_000
+        self._delayed_until_ms = attempt.elapsed_ms if has_started_late else 0
+        """The `Note.delayed_until_ms` of the calls that are made before the next return."""
+        self._callback: asyncio.Handle | None = None
+        """The scheduled call of `_advance`."""
+
+    # ------------------------------------------------------------ calls and returns
+
+    def enter(self, operation: DurableOperation) -> None:
+        """Give a call its ticket, and write to its note when and from where it was made."""
+        now = time.monotonic()
+        task = operation.task = asyncio.current_task(self._loop)
+        number = next(self._numbers)
+        if task is not self._function_task:
+            operation.note.is_branch = True
+            self._first_calls.setdefault(task or self, number)
+        follows_timer_or_io = self._is_idle or now - self._active_at > _PROMPT_SECONDS
+        if follows_timer_or_io:
+            self._delayed_until_ms = max(self._attempt.elapsed_ms, 1)
+        operation.note.delayed_until_ms = self._delayed_until_ms
+        operation.note.called_after = self._received_until
+        self._tickets[operation] = Ticket(operation, number, now, task.cancelling() if task else 0)
+        self._stalls.note_call(operation)
+        self._note_activity(now)
+
+    def leave(self, operation: DurableOperation) -> None:
+        """Remove the ticket of an operation that returns or raises, and continue with the rest."""
+        ticket = self._tickets.pop(operation)
+        ticket.turn = ticket.order = None
+        self._suspending.pop(ticket, None)
+        self._stalls.note_return(operation)
+        # Only a timer or I/O can end an operation while the coroutines are idle.
+        operation.is_cancelled_by_timer = self._is_idle and not ticket.is_cancelled_by_outcome
+        if self._has_timed_out and operation.new_step is not None:
+            self._attempt.warn("timeout_not_recorded", step=operation.name, advice=_TIMEOUT_ADVICE)
+        self._note_activity(time.monotonic())
+        self._delayed_until_ms = 0
+        if self._tickets and not self._loop.is_closed():
+            self._deliver_simultaneous_cancellations(operation)
+            self._schedule()
+        else:
+            self._cancel_callback()
+            self._returning.clear()
+            self._beginning.clear()
+
+    def _note_activity(self, now: float) -> None:
+        """Note that the task's code is running, because an operation was called or has ended."""
+        self._active_at = now
+        self._is_idle = self._is_stalled = self._has_timed_out = False
+
+    def _deliver_simultaneous_cancellations(self, ended: DurableOperation) -> None:
+        """After a replayed cancellation, deliver the deferred ones that once coincided with it."""
+        cancelled_after = ended.record.note.cancelled_after if ended.record else None
+        self._deferred.replayed_now = cancelled_after
+        if cancelled_after is None or not self._deferred.tasks:
+            return
+        for ticket in self._returning.in_order():
+            record = ticket.operation.record
+            if record is None or record.note.cancelled_after != cancelled_after:
+                continue
+            if ticket.is_waiting_for(Turn.RETURN) and self._deferred.is_due(ticket.operation):
+                self._grant(ticket)
+
+    @property
+    def cancelled_after(self) -> tuple[int, int]:
+        """The value of `Note.cancelled_after` for an operation that is cancelled now."""
+        return self._received_until, self._iterations
+
+    # ------------------------------------------------------------ waiting for a turn
+
+    def line_up(self, operation: DurableOperation) -> None:
+        """Queue an operation at its position, so that no later outcome returns before it."""
+        ticket = self._tickets[operation]
+        if ticket.order == operation.order:
+            return  # It is already queued there.
+        if operation.record is None:
+            self._stalls.note_new_outcome(operation)
+        self._returning.add(ticket, operation.order)
+
+    def try_begin(self) -> bool:
+        """Take the turn to begin at once and return True, if nothing else can come first."""
+        if not self._may_continue_at_once(returning=None):
+            return False
+        self._is_idle = True
+        return True
+
+    def try_return(self, operation: DurableOperation) -> bool:
+        """Take the turn to return at once and return True, if nothing else can come first."""
+        if operation.record is not None and operation.record.is_cancellation:
+            return False  # It must stay open until the task cancels it again.
+        if not self._may_continue_at_once(returning=operation):
+            return False
+        self._is_idle = False
+        self._idle_detector.note_wake_up()
+        self._received_until = max(self._received_until, operation.position)
+        return True
+
+    def _may_continue_at_once(self, returning: DurableOperation | None) -> bool:
+        """Return whether the only open operation may return now or, for None, begin now."""
+        if len(self._tickets) > 1 or self._deferred.tasks:
+            return False
+        is_idle = self._is_idle or self._idle_detector.check()
+        return is_idle and not self._stalls.seconds_before(returning)
+
+    async def wait(self, operation: DurableOperation, turn: Turn) -> None:
+        """Wait for an operation's turn, or until the run has ended.
+
+        If a recorded cancellation gets its turn to return, the task has not repeated it in time.
+        """
+        ticket = self._tickets[operation]
+        ticket.turn = turn
+        if turn is Turn.RETURN:
+            self.line_up(operation)
+        elif turn is Turn.BEGIN:
+            self._beginning.append(ticket)
+        else:
+            self._suspending[ticket] = None
+        while True:
+            ticket.granted = self._loop.create_future()
+            self._schedule()
+            try:
+                return await ticket.granted
+            except asyncio.CancelledError as error:
+                if not self._is_cancelled_early(operation, error):
+                    raise
+                self._deferred.tasks.add(operation.task)
+
+    def _is_cancelled_early(
+        self, operation: DurableOperation, error: asyncio.CancelledError
+    ) -> bool:
+        """Return whether to defer a cancellation; see `cancellations.py`."""
+        first = self._returning.first()
+        next_record = None if first is None else first.operation.record
+        return self._deferred.is_early(operation, error, next_record, is_stalled=self._is_stalled)
+
+    def release_all(self) -> None:
+        """Let every operation continue, because the run has ended."""
+        self._cancel_callback()
+        for ticket in self._tickets.values():
+            if ticket.granted is not None and not ticket.granted.done():
+                ticket.granted.set_result(None)
+
+    # ------------------------------------------------------------ sleeps, signal waits and joins
+
+    def open_waits(self) -> list[DurableOperation]:
+        """Return the waits that may suspend the task, without backoffs, in the order of calls.
+
+        Postponed waits are left out, unless there are no others.
+        """
+        waiting = [
+            ticket
+            for operation, ticket in self._tickets.items()
+            if operation.wait is not None and not operation.wait.is_backoff
+        ]
+        current = [ticket for ticket in waiting if not ticket.is_postponed]
+        return [ticket.operation for ticket in current or waiting]
+
+    def resume_wait(self, operation: DurableOperation) -> None:
+        """Queue the outcome of a wait whose signal had already arrived, and wake its coroutine."""
+        self.line_up(operation)
+        ticket = self._tickets[operation]
+        if ticket.is_waiting_for(Turn.SUSPEND):  # Otherwise it is already awake.
+            del self._suspending[ticket]
+            self._grant(ticket)
+
+    def postpone_open_waits(self) -> None:
+        """Let the waits that are called from now on suspend the task before the open ones."""
+        for ticket in self._tickets.values():
+            ticket.is_postponed = True
+
+    # ------------------------------------------------------------ for `asyncio_order.py`
+
+    def excuse_timeout(self) -> None:
+        """Do not warn of the last timeout of `asyncio.wait`, because the task is only polling."""
+        self._has_timed_out = False
+
+    def note_timeout(self) -> None:
+        """Note that an `asyncio.wait` has timed out, which no record shows to a replay."""
+        self._has_timed_out = self._state.has_asyncio_wait_timed_out = True
+
+    def note_first_result(self, pending: Collection[object]) -> None:
+        """Note the asyncio tasks that were pending at the first result of an `asyncio.wait`."""
+        self._sleep_races.note_losers(pending)
+
+    def raise_if_spinning(self, done: Iterable[asyncio.Future[Any]]) -> None:
+        """Raise `Suspended` if `asyncio.wait` returns suspended tasks twice in a stopped run.
+
+        `asyncio.wait` does not raise the exceptions of the `done` tasks, so a loop around it could
+        spin. Its first return is allowed, so that the function can cancel its asyncio tasks.
+        """
+        if not self._state.has_ended or sys.exception() is not None:
+            return  # Cleanup code that is handling an exception may wait any number of times.
+        if any(not task.cancelled() and isinstance(task.exception(), Suspended) for task in done):
+            if self._has_waited_after_stop:
+                self._state.check_is_open()  # The run has ended, so this raises.
+            self._has_waited_after_stop = True
+
+    def in_order(self, work: Iterable[Any]) -> list[Any]:
+        """Return a list. The asyncio tasks of a set are sorted by their first operations."""
+        if isinstance(work, set | frozenset):
+            return sorted(work, key=lambda task: self._first_calls.get(task, -1))
+        return list(work)
+
+    # ------------------------------------------------------------ granting turns
+
+    def _schedule(self, seconds: float = 0.0) -> None:
+        """Call `_advance` in the next event-loop iteration, or after a delay."""
+        self._cancel_callback()
+        # The empty context keeps this from counting as one of the run's own callbacks.
+        if seconds:
+            self._callback = self._loop.call_later(seconds, self._advance, context=Context())
+        else:
+            self._callback = self._loop.call_soon(self._advance, context=Context())
+
+    def _cancel_callback(self) -> None:
+        if self._callback is not None:
+            self._callback.cancel()
+            self._callback = None
+
+    def _advance(self) -> None:
+        """Grant the next turn once all coroutines are idle. `leave` then schedules this again."""
+        self._cancel_callback()
+        self._iterations += 1
+        self._deferred.replayed_now = None
+        if self._state.has_ended:
+            self.release_all()
+        elif self._check_is_idle():
+            self._grant_next_turn()
+        else:
+            self._schedule()
+
+    def _check_is_idle(self) -> bool:
+        """Return whether all coroutines are waiting, and note it if they have just started to."""
+        if not self._is_idle and self._idle_detector.check():
+            self._is_idle = True
+            if self._failures.received:
+                self._flag_cancelled_operations()
+        return self._is_idle
+
+    def _flag_cancelled_operations(self) -> None:
+        """Flag the steps that the last outcome has cancelled, and that are still cleaning up."""
+        for ticket in self._tickets.values():
+            if (task := ticket.operation.task) and task.cancelling() > ticket.cancellations:
+                ticket.is_cancelled_by_outcome = True
+
+    def _grant_next_turn(self) -> None:
+        """Unless the replay is stalled, let an operation return, or else begin, or else suspend."""
+        first = self._returning.first()
+        stall_seconds = self._stall_seconds(first)
+        self._is_stalled = stall_seconds > 0
+        if self._is_stalled:
+            self._schedule(stall_seconds)
+        elif first is not None and first.is_waiting_for(Turn.RETURN):
+            self._grant(first)
+        elif self._beginning:
+            self._grant_beginnings()
+        elif self._suspending:
+            self._grant_suspension()
+
+    def _stall_seconds(self, first: Ticket | None) -> float:
+        """Return how long the task may still take to repeat an earlier call or a cancellation."""
+        if first is None:
+            return self._stalls.seconds_before(None)
+        if seconds := self._stalls.seconds_before(first.operation):
+            return seconds
+        record = first.operation.record
+        cancelled_ms = None if record is None else record.note.cancelled_ms
+        if cancelled_ms is None or self._deferred.is_due(first.operation):
+            return 0.0
+        # The original run cancelled this operation, so wait for the task to do that again.
+        return self._stalls.seconds_for_cancellation(first.called_at + cancelled_ms / 1_000)
+
+    def _grant_beginnings(self) -> None:
+        """Let all new operations begin, so that they run concurrently."""
+        beginning, self._beginning = self._beginning, []
+        for ticket in beginning:
+            if ticket.is_waiting_for(Turn.BEGIN):
+                self._grant(ticket)
+        # Check again: if these operations were cancelled, none of them would schedule `_advance`.
+        if len(self._tickets) > 1 or self._suspending:
+            self._schedule()
+
+    def _grant_suspension(self) -> None:
+        """Let one wait suspend the task, unless that would discard running work.
+
+        One of the running steps may even be the request that a wait expects an answer to.
+        """
+        if not all(ticket.is_waiting_for(Turn.SUSPEND) for ticket in self._tickets.values()):
+            return
+        if self._calls.running_steps():  # They run in other threads, and have no tickets here.
+            self._schedule(POLL_SECONDS)
+            return
+        ticket = first_to_suspend(self._suspending)
+        del self._suspending[ticket]
+        self._grant(ticket)
+
+    def _grant(self, ticket: Ticket) -> None:
+        """Wake a waiting operation, or deliver to it a deferred cancellation that is due."""
+        assert ticket.granted is not None
+        # Of several returns in one iteration, only the first wakes the run.
+        if self._is_idle or ticket.turn is not Turn.RETURN:
+            self._idle_detector.note_wake_up()
+        if ticket.turn is Turn.RETURN:
+            self._is_idle = False
+            position, _ = ticket.operation.order
+            self._received_until = max(self._received_until, position)
+        if self._deferred.is_due(ticket.operation):
+            self._deferred.tasks.remove(ticket.operation.task)
+            ticket.granted.cancel()
+        else:
+            ticket.granted.set_result(None)

@@ -1,0 +1,45 @@
+"""Reads what the cluster has stored about a task, and decodes it with the App's codecs."""
+
+from typing import Final
+
+from raftq.app.codecs.step_records import StepCodec, has_encoded
+from raftq.app.durable.drivers.driver import StepDriver
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.state import RunState
+from raftq.protocol.steps import RecordedStep, StepKind, StepList, UnreadSignal
+
+
+class RecordReader:
+    def __init__(self, attempt: DurableAttempt, state: RunState, codec: StepCodec) -> None:
+        self._task_id: Final = attempt.task_id
+        self._uses_codec: Final = attempt.app._codecs.is_active
+        self._state: Final = state
+        self._codec: Final = codec
+
+    async def read_records(self, driver: StepDriver) -> StepList:
+        """Return the decoded records of earlier runs."""
+        read = driver.send(lambda client: client.steps(self._task_id))
+        stored = await self._state.unless_lease_is_lost(read)
+        if not (stored.steps or stored.failures or stored.restarts):
+            self._state.abandon("the task has finished since it was leased")  # That drops steps.
+        if not (self._uses_codec or has_encoded(stored)):
+            return stored
+        decoding = self._codec.decode(stored, may_block=driver.is_blocking)
+        return await self._state.unless_codecs_fail(decoding)
+
+    async def read_last_failure_ms(self, driver: StepDriver) -> int:
+        """Return when the task's latest failed attempt ended, or 0."""
+        read = driver.send(lambda client: client.task(self._task_id))
+        status = await self._state.unless_lease_is_lost(read)
+        failed = [attempt for attempt in status.history if attempt.end == "failed"]
+        return failed[-1].ended_at_ms if failed else 0
+
+    async def decode_step(self, driver: StepDriver, step: RecordedStep) -> RecordedStep:
+        """Decode a step that a signal has ended. Its sender may have used other codecs."""
+        decoding = self._codec.decode_step(step, may_block=driver.is_blocking)
+        return await self._state.unless_codecs_fail(decoding)
+
+    async def decode_signal(self, driver: StepDriver, signal: UnreadSignal) -> bytes:
+        """Return the decoded value of a signal that no wait has received."""
+        step = RecordedStep("", StepKind.SIGNAL, at_ms=0, value=signal.value)  # Codecs take steps.
+        return (await self.decode_step(driver, step)).value

@@ -1,0 +1,310 @@
+"""The requests that add the outcomes of this run to the task's records.
+
+On nodes that cannot store failures, `compat/old_nodes.py` replaces some of these requests.
+"""
+
+import time
+from collections.abc import Sequence
+from typing import Final, TypeVar
+
+from msgspec import structs
+
+from raftq.app.codecs.step_records import StepCodec
+from raftq.app.durable.drivers.driver import NO_CAPACITY, Request, StepDriver
+from raftq.app.durable.failures.received import Failures, StepFailure
+from raftq.app.durable.feeds.run_feed import RunFeed
+from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.records import notes
+from raftq.app.durable.records.notes import Note
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.operation import DurableOperation
+from raftq.app.durable.run.restart_advice import RestartAdvice
+from raftq.app.durable.run.state import RunState
+from raftq.app.errors import InvalidStep
+from raftq.app.tasks.drafts import in_parts
+from raftq.client.async_client import AsyncClient
+from raftq.protocol import limits
+from raftq.protocol.commands import AnyWaitItem, EnqueuePart, SuspendItem, WaitItem
+from raftq.protocol.errors import Conflict, LeaseLost, RequestError
+from raftq.protocol.steps import (
+    TEMPORARY_DIVERGENCE_PREFIX,
+    FailedStep,
+    Recorded,
+    RecordedStep,
+    StepDuration,
+    StepList,
+)
+
+T = TypeVar("T")
+
+
+class StepRecorder:
+    def __init__(
+        self,
+        attempt: DurableAttempt,
+        state: RunState,
+        failures: Failures,
+        outbox: Outbox,
+        feed: RunFeed,
+        codec: StepCodec,
+        restart_advice: RestartAdvice,
+    ) -> None:
+        self._attempt: Final = attempt
+        self._state: Final = state
+        self._failures: Final = failures
+        self._outbox: Final = outbox
+        self._feed: Final = feed
+        self._codec: Final = codec
+        self._restart_advice: Final = restart_advice
+        self._uses_codec: Final = attempt.app._codecs.is_active
+        self._step_count_without_new_markers = 0
+        self._stored_divergence = ""
+        self.value_bytes_max: Final = attempt.app._codecs.step_bytes_max
+        self.earlier_divergence = ""
+        """How the replay of an earlier run differed from the records, as that run has stored it."""
+        self.has_new_steps = False
+        self.dies_after_step = False
+        """For a test, simulates a worker that dies as soon as it has recorded a step."""
+
+    def load(self, stored: StepList) -> None:
+        """Note what earlier runs have stored."""
+        self._restart_advice.load(stored)
+        self._step_count_without_new_markers = len(stored.steps)
+        self._stored_divergence = self.earlier_divergence = stored.divergence
+
+    @property
+    def step_count(self) -> int:
+        """How many steps the task has, for its limit."""
+        return self._step_count_without_new_markers + self._outbox.marker_count
+
+    @property
+    def has_unsent(self) -> bool:
+        """Whether `record_failures` has something to send, apart from held failures."""
+        has_records = bool(self._outbox.failures or self._outbox.markers)
+        return has_records or self._changed_divergence() is not None
+
+    def _changed_divergence(self) -> str | None:
+        """Return the divergence to store, "" to clear the stored one, or None to leave it."""
+        stored = self._stored_divergence
+        lasting = "" if stored.startswith(TEMPORARY_DIVERGENCE_PREFIX) else stored
+        # A lost order does not replace a divergence, which may be its cause.
+        current = self._state.divergence or lasting or self._state.lost_order or ""
+        return None if current == stored else current
+
+    async def require_step_support(self, driver: StepDriver) -> None:
+        """Stop the run if the nodes are too old for steps. Nodes that store failures never are."""
+
+    # ------------------------------------------------------------ values
+
+    def check_size(self, step: DurableOperation, value: bytes) -> None:
+        """Raise InvalidStep if a step's value or its number of follow-ups exceeds the limit."""
+        if len(value) > self.value_bytes_max:
+            raise InvalidStep(
+                f"the value of step {step.name!r} takes {len(value)} bytes, and a task's steps "
+                f"may take {self.value_bytes_max}: store it elsewhere and return a reference"
+            )
+        if len(step.follow_ups) > limits.FOLLOW_UPS_MAX:
+            raise InvalidStep(
+                f"step {step.name!r} starts {len(step.follow_ups)} tasks, and the limit is "
+                f"{limits.FOLLOW_UPS_MAX}: start them in several steps"
+            )
+
+    async def record_value(
+        self, driver: StepDriver, step: DurableOperation, value: bytes
+    ) -> RecordedStep:
+        """Record a step with its follow-ups and earlier failures, or return its existing record."""
+        ended_at = time.monotonic()
+        self.check_size(step, value)
+        may_block = driver.is_blocking
+        stored, follow_ups = value, step.follow_ups
+        if self._uses_codec:
+            encoding = self._codec.encode(step.name, value, follow_ups, may_block=may_block)
+            stored, follow_ups = await self._state.unless_codecs_fail(encoding)
+
+        self._failures.drop_inner(step)  # The value replaces the failures of nested steps.
+        step.position = self._outbox.next_position()
+        if driver.turns is not None:
+            driver.turns.line_up(step)  # No later outcome may return before this one.
+        children = in_parts(follow_ups) if follow_ups else ()
+        reply = await self._checkpoint(driver, step, ended_at, stored, children)
+        if reply.is_new:
+            self._step_count_without_new_markers += 1
+        self._restart_advice.add(reply.step)
+        if self.dies_after_step:
+            self._state.abandon(f"the test killed the worker after step {step.name!r}")
+
+        if not self._uses_codec:
+            return reply.step
+        decoding = self._codec.decode_reply(reply.step, stored, value, may_block=may_block)
+        return await self._state.unless_codecs_fail(decoding)
+
+    async def _checkpoint(
+        self,
+        driver: StepDriver,
+        step: DurableOperation,
+        ended_at: float,
+        value: bytes = b"",
+        children: Sequence[EnqueuePart] = (),
+    ) -> Recorded:
+        """Send a step or a marker, together with the held failures that preceded its call."""
+        held, position, note = self._replay_metadata(step)
+        failures = [failure.stored for failure in held]
+        periods = self._periods_of(failures)
+        began_at = step.began_at or ended_at  # A step that called no function took no time.
+        periods[step.position] = (began_at, ended_at)
+        reply = await self._send(
+            driver,
+            f"step {step.name!r}",
+            lambda client: client.checkpoint(
+                self._attempt.token,
+                step.name,
+                value,
+                children=children,
+                position=position,
+                note=self._codec.note_for(value, note) if self._uses_codec else note,
+                failures=failures,
+                durations=self._durations(periods),
+            ),
+        )
+        if held:
+            self._failures.note_recorded(held)
+        self._outbox.note_recorded([*(failure.name for failure in failures), step.name])
+        self.has_new_steps = True
+        return reply
+
+    def _replay_metadata(self, step: DurableOperation) -> tuple[list[StepFailure], int, bytes]:
+        """Return the held failures, the position and the note to store with a step."""
+        held = self._failures.held_before(step) if step.seen_failures else []
+        return held, step.position, notes.encode(step.note)
+
+    # ------------------------------------------------------------ waits
+
+    def suspension_for(self, item: WaitItem, note: Note, position: int) -> SuspendItem:
+        """Return the request that suspends the task at one wait."""
+        return structs.replace(item, position=position, note=notes.encode(note))
+
+    async def end_wait(self, driver: StepDriver, item: AnyWaitItem) -> RecordedStep | None:
+        """Ask the cluster to end a wait under the current lease, which saves a replay.
+
+        Return the recorded outcome, not yet decoded, or None if the task must be suspended instead.
+        """
+
+        async def request(client: AsyncClient) -> RecordedStep | None:
+            try:
+                return await client.end_wait(item)
+            except NO_CAPACITY:
+                return None  # A suspension needs no capacity, and frees the task's slot.
+
+        if self.dies_after_step or self._attempt.is_past_limit:
+            return None  # The run must not continue past a simulated crash or its time limit.
+        step = await self._send(driver, f"step {item.name!r}", request)
+        if step is not None:
+            self._step_count_without_new_markers += 1
+            self.has_new_steps = True
+            self._restart_advice.add(step)
+        return step
+
+    async def widen_wait(self, driver: StepDriver, name: str, signals: list[str]) -> RecordedStep:
+        """Let the oldest of further signals replace the outcome of a wait, if it came earlier."""
+        token = self._attempt.token
+        return await self._send(
+            driver, f"step {name!r}", lambda client: client.widen_wait(token, name, signals)
+        )
+
+    # ------------------------------------------------------------ failures and the outbox
+
+    async def record_failures(
+        self, driver: StepDriver, held: Sequence[StepFailure], escaped_wait: str | None = None
+    ) -> bool:
+        """Send the `held` failures and everything in the outbox. Return whether any was sent.
+
+        Args:
+            escaped_wait: The wait whose error has ended the attempt. A manual retry restarts it.
+        """
+        markers = self._outbox.markers
+        had_markers = bool(markers)
+        while markers and not (self._state.has_failed or self._state.fatal):
+            await self._record_marker(driver, next(iter(markers)))
+        divergence = self._changed_divergence()
+        if not (held or self._outbox.failures or escaped_wait) and divergence is None:
+            return had_markers
+        return await self._send_failures(driver, held, escaped_wait, divergence)
+
+    async def _record_marker(self, driver: StepDriver, name: str) -> None:
+        """Record a patch's marker like a step, with the timing of the call that follows it."""
+        position, following, next_operation = self._outbox.markers[name]
+        call = following.note
+        note = Note(
+            version=call.version,
+            is_branch=call.is_branch,
+            called_after=call.called_after,
+            delayed_until_ms=call.delayed_until_ms,
+            patches=call.patches,
+            stages=call.stages,
+            next_operation=next_operation,
+        )
+        marker = structs.replace(following, name=name, note=note, position=position, began_at=0.0)
+        await self._checkpoint(driver, marker, ended_at=time.monotonic())
+        self._outbox.markers.pop(name, None)
+
+    async def _send_failures(
+        self,
+        driver: StepDriver,
+        held: Sequence[StepFailure],
+        escaped_wait: str | None,
+        divergence: str | None,
+    ) -> bool:
+        """Make the request of `record_failures`, and return whether the cluster has stored it."""
+        queued = list(self._outbox.failures)
+        failures = queued + [failure.stored for failure in held]
+        await self._send(
+            driver,
+            "the failure of a step",
+            lambda client: client.record_failures(
+                self._attempt.token,
+                failures,
+                escaped_wait=escaped_wait,
+                divergence=divergence,
+                durations=self._durations(self._periods_of(failures)),
+            ),
+        )
+        self._failures.note_recorded(held)
+        self._outbox.note_recorded([failure.name for failure in failures])
+        self._outbox.remove_sent(queued)
+        if divergence is not None:
+            self._stored_divergence = divergence
+        return True
+
+    # ------------------------------------------------------------ all requests
+
+    def _periods_of(self, failures: Sequence[FailedStep]) -> dict[int, tuple[float, float]]:
+        """Return when the failed calls began and ended, by position, as far as that is known."""
+        periods = self._failures.periods
+        return {
+            failure.position: period
+            for failure in failures
+            if (period := periods.get(failure.position))
+        }
+
+    def _durations(self, periods: dict[int, tuple[float, float]]) -> list[StepDuration]:
+        """Convert periods to (position, duration_ms, ended_ms_ago), which needs no common clock."""
+        if not self._attempt.keeps_feeds:  # Nodes that are too old for feeds lack durations too.
+            return []
+        now = time.monotonic()
+        return [
+            (position, round(1_000 * (ended_at - began_at)), round(1_000 * (now - ended_at)))
+            for position, (began_at, ended_at) in periods.items()
+        ]
+
+    async def _send(self, driver: StepDriver, what: str, request: Request[T]) -> T:
+        """Send a request that writes a record. Stop the run or raise InvalidStep if it fails."""
+        await self._feed.flush(driver)  # A replay relies on the items before a record.
+        try:
+            return await driver.send(request)
+        except LeaseLost as error:
+            self._state.abandon(error.message)
+        except RequestError as error:
+            self._state.halt_if_nodes_too_old(error)
+            if isinstance(error, Conflict):
+                raise  # A child's unique key is taken, which may change.
+            raise InvalidStep(f"{what} was not recorded: {error.message}") from None

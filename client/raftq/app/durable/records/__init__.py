@@ -1,0 +1,1 @@
+"""What earlier runs have recorded: the stored format, its loading, and a replay's progress."""

@@ -1,0 +1,179 @@
+"""How far the current run has got through the records of earlier runs.
+
+A record is *called* once the run has repeated the call that made it, and *received* once that call
+has returned. Between the two, an async operation waits for its turn.
+"""
+
+from collections import deque
+from collections.abc import Iterator
+from typing import Final
+
+from raftq.app.durable.records.loaded import LoadedRecords
+from raftq.app.durable.records.notes import Note
+from raftq.app.durable.records.record import RecordKind, StepRecord, load_record
+from raftq.protocol.steps import RecordedStep
+
+
+class ReplayCursor:
+    def __init__(self, records: LoadedRecords) -> None:
+        self._records: Final = records
+        self._unreceived: Final = {name: deque(calls) for name, calls in records.by_name.items()}
+        """By name, the records that this run has not received yet."""
+        self._received_by_version: Final[dict[int, int]] = {}
+        """By the version that recorded it, the highest position that this run has received."""
+        self._furthest_required: StepRecord | None = None
+        """Of the required records that this run has received, the one with the highest position."""
+        self.expected: Final = {record: None for record in records.outcomes if record.is_required}
+        """The required records that this run has not called yet, in order."""
+        self.late_names: Final = [record.name for record in records.outcomes if record.note.is_late]
+        """The operations that were inserted at a point that a lower version had passed."""
+
+    # ------------------------------------------------------------ moving the cursor
+
+    def match_call(self, name: str) -> tuple[StepRecord | None, list[StepRecord]]:
+        """Find the records for the next call of a name, and mark them as called.
+
+        Returns:
+            The outcome, or None if the call is new, and the step's own retries that preceded it.
+        """
+        retries: list[StepRecord] = []
+        self.note_call(name)
+        for record in self._unreceived.get(name, ()):
+            self._mark_called(record)
+            if record.kind is not RecordKind.RETRY:
+                return record, retries
+            retries.append(record)
+        return None, retries
+
+    def note_call(self, name: str) -> None:
+        """Mark as called an operation's unfinished records, and the patch markers just before it.
+
+        Code from which `if run.patched(…)` has been deleted would otherwise skip those markers.
+        """
+        for record in self._records.unfinished:
+            if record.name == name:
+                record.is_called = True
+        for marker in self._records.patch_markers.values():
+            if marker.note.next_operation == name and marker.note.version <= self._records.version:
+                self._mark_called(marker)
+
+    def pass_marker(self, patch: str) -> None:
+        """Mark the marker of a patch as called, if the task has one."""
+        if marker := self._records.patch_markers.get(patch):
+            self._mark_called(marker)
+
+    def _mark_called(self, record: StepRecord) -> None:
+        record.is_called = True
+        self.expected.pop(record, None)
+
+    def note_received(self, position: int, note: Note) -> None:
+        """Note that the task has received the outcome at a position.
+
+        A late step is ignored: its position is the newest, but its place in the code is earlier.
+        """
+        if not note.is_late and position > self._received_by_version.get(note.version, 0):
+            self._received_by_version[note.version] = position
+
+    def receive(self, record: StepRecord) -> StepRecord | None:
+        """Note that a replayed call returns. If a later record has overtaken it, return that."""
+        self.note_received(record.position, record.note)
+        if not record.is_required:
+            return None
+        furthest = self._furthest_required
+        if furthest is not None and furthest.position > record.position:
+            return furthest
+        self._furthest_required = record
+        return None
+
+    def finish_call(self, name: str) -> None:
+        """Drop the records that `match_call` returned, so that the next call gets the next ones."""
+        records = self._unreceived.get(name)
+        while records:
+            if records.popleft().kind is not RecordKind.RETRY:
+                return
+
+    def keep_for_next_call(self, step: RecordedStep) -> None:
+        """Add a value whose call was interrupted before it could return."""
+        record = load_record(step)
+        record.is_optional = True
+        self._unreceived.setdefault(step.name, deque()).append(record)
+
+    def take_expected_names(self) -> list[str]:
+        """Return the names of the expected records, and stop expecting them."""
+        names = list(dict.fromkeys([record.name for record in list(self.expected)]))
+        self.expected.clear()
+        return names
+
+    # ------------------------------------------------------------ the records of one name
+
+    def next_record(self, name: str) -> StepRecord | None:
+        """Return the first record of a name that this run has not received."""
+        records = self._unreceived.get(name)
+        return records[0] if records else None
+
+    def has_record(self, name: str) -> bool:
+        """Return whether a name has a record that this run has not received."""
+        return bool(self._unreceived.get(name))
+
+    def has_result(self, name: str) -> bool:
+        """Return whether a name has a result, and not only failures, that is still to come."""
+        records = self._unreceived.get(name)
+        return records[-1].is_completed if records else False
+
+    # ------------------------------------------------------------ what lies ahead
+
+    @property
+    def _highest_received(self) -> int:
+        return max(self._received_by_version.values(), default=0)
+
+    def is_ahead(self, record: StepRecord) -> bool:
+        """Return whether this run has neither called a record nor received a later one."""
+        received = self._received_by_version.get(record.note.version, 0)
+        return not record.is_called and record.position >= received
+
+    def lower_versions_ahead(self) -> list[StepRecord]:
+        """Return the outcomes of lower versions that this run has not got to yet."""
+        return [record for record in self._records.of_lower_versions if self.is_ahead(record)]
+
+    def unfinished_ahead(self) -> list[StepRecord]:
+        """Return the records of unfinished steps that this run has not got to yet."""
+        return self._uncalled_after_last_outcome(self._records.unfinished)
+
+    def _uncalled_after_last_outcome(self, records: list[StepRecord]) -> list[StepRecord]:
+        received = self._highest_received
+        return [record for record in records if not record.is_called and record.position > received]
+
+    def is_behind_earlier_run(self, *, has_open_operations: bool) -> bool:
+        """Return whether an earlier run got further than this run has so far."""
+        if self.expected or self.unfinished_ahead() or self.lower_versions_ahead():
+            return True
+        if has_open_operations:
+            return False  # The other records may be an open operation's inner steps or handlers.
+        return bool(self._uncalled_after_last_outcome(self._records.outcomes))
+
+    def due_records(self, *, is_branch: bool) -> Iterator[StepRecord]:
+        """Yield the records that a strict task may call next, from its function or its branches.
+
+        A record is due once every outcome that preceded its original call has been received.
+        """
+        if not self._records.version:
+            return
+        received = self._highest_received
+        for record in self.expected:
+            if record.kind is RecordKind.PATCH_MARKER or record.note.is_branch != is_branch:
+                continue
+            if record.note.called_after <= received:
+                yield record
+            if not is_branch:
+                return  # The task's own coroutine makes one call at a time.
+
+    def unreceived_results(self) -> Iterator[RecordedStep]:
+        """Yield the values and ended waits that this run has not received and may still need."""
+        for records in list(self._unreceived.values()):
+            if records and records[0].is_completed and not records[0].is_optional:
+                yield records[0].step
+
+    def skipped_lower_versions(self, *, has_returned: bool) -> list[str]:
+        """Return the names of the lower versions' outcomes that this run has passed uncalled."""
+        uncalled = [record for record in self._records.of_lower_versions if not record.is_called]
+        return [record.name for record in uncalled if has_returned or not self.is_ahead(record)]

@@ -1,0 +1,232 @@
+"""The records of a task's earlier runs, sorted by their kind and their role in a replay."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from raftq.app.durable.records import notes
+from raftq.app.durable.records.notes import MalformedSignal, Note
+from raftq.app.durable.records.record import RecordKind, StepRecord, load_record
+from raftq.app.tasks.patch_stages import PatchStage
+from raftq.protocol.steps import PATCH_PREFIX, FailedStep, RecordedStep, StepList
+
+
+class LoadedRecords:
+    """What was recorded before this run began. `ReplayCursor` tracks the progress through it.
+
+    Args:
+        declared_version: The version that the task's code declares, or 0 for an `@app.task`.
+    """
+
+    def __init__(self, stored: StepList, declared_version: int) -> None:
+        failures = [load_record(failure) for failure in stored.failures]
+        completed = [load_record(step) for step in stored.steps]
+        replayed = [failure for failure in failures if failure.is_replayed] + completed
+
+        self.restarts: Final = stored.restarts
+        """Counts the restarts from a step, and the new rounds."""
+        self.unread_signals: Final = stored.signals
+        self.has_pending_cancel: Final = _has_pending_cancel(stored)
+        self.last_position: Final = _last_used_position(failures + completed)
+
+        self.by_name: Final = _group_by_name(replayed)
+        """For each name, the records of its calls in order: any failures, and then its result."""
+        withdrawn_handlers = _positions_of_withdrawn_handlers(failures)
+        for records in self.by_name.values():
+            _mark_optional(records, withdrawn_handlers)
+
+        self.outcomes: Final = sorted(
+            [record for record in replayed if record.kind is not RecordKind.OPERATOR_RELEASE],
+            key=lambda record: record.order,
+        )
+        """The records that a replay returns, in the order in which the task received them."""
+        self.unfinished: Final = [
+            record
+            for record in _of_kind(RecordKind.UNFINISHED, failures)
+            if record.name not in self.by_name and not _is_within(record, withdrawn_handlers)
+        ]
+        """The records of steps that have begun and still have no outcome, so they run again."""
+        self.calls: Final = self.outcomes + self.unfinished
+        """The records of all operations that the task is known to have called."""
+        self.reordered: Final = _reordered_by_repairs(self.outcomes, failures)
+        """The outcomes whose calls a repair may have put into another order."""
+        self.malformed_signals: Final = _malformed_signals(failures, self.last_position)
+        """By wait, what has become of its signal, if that could not be decoded."""
+
+        releases = _of_kind(RecordKind.OPERATOR_RELEASE, completed)
+        self.released_until: Final = max([record.position for record in releases], default=-1)
+        """Where an operator last let older code continue. No earlier record is checked."""
+        self.patch_markers: Final = {
+            marker.name.removeprefix(PATCH_PREFIX): marker
+            for marker in _of_kind(RecordKind.PATCH_MARKER, completed)
+        }
+        self.patch_trial: Final = next(iter(_of_kind(RecordKind.PATCH_TRIAL, failures)), None)
+        self.required_patches: Final = self._find_required_patches()
+        """The patches that code must declare to continue the task, with their recorded stages."""
+        self.renamed_steps: Final = {
+            record.note.formerly: record.name
+            for record in self.unfinished + self.outcomes
+            if record.note.formerly
+        }
+        """Maps the former name of a step to the name under which it is recorded."""
+
+        self.version: Final = self._effective_version(declared_version)
+        """The version with which this run replays. It is 0 unless the task is strict."""
+        for record in self.calls:
+            record.is_required = self._is_required(record)
+        self.of_lower_versions: Final = list(filter(self._is_of_lower_version, self.outcomes))
+        """The outcomes that would be required if this version had recorded them. A replay finds
+        them by name, and may skip or reorder them."""
+
+    def _find_required_patches(self) -> dict[str, PatchStage]:
+        """Return the declared patches whose new branch the task has taken, except dropped ones."""
+        return {
+            name: stage
+            for record in self.calls
+            if record.note.stages and record.position > self.released_until
+            for name, stage in record.stages.items()
+            if record.patches.get(name) and stage is not PatchStage.DROPPED
+        }
+
+    def _effective_version(self, declared_version: int) -> int:
+        """Make an `@app.task` strict if newer code has recorded a patch or a higher version."""
+        if self.patch_markers or self.required_patches or self.newest_version() > 1:
+            return max(declared_version, 1)
+        return declared_version
+
+    def _is_required(self, record: StepRecord) -> bool:
+        """Return whether every correct replay repeats the call that made a record."""
+        has_order = record.position > 0 and not record.note.is_unordered
+        is_checked = self._is_checked(record.position, record.note)
+        return has_order and is_checked and not record.is_optional
+
+    def _is_of_lower_version(self, record: StepRecord) -> bool:
+        """Return whether a strict task leaves a record unchecked only because it is old."""
+        if not self.version or self._is_checked(record.position, record.note):
+            return False
+        is_marker = record.kind is RecordKind.PATCH_MARKER
+        return not (is_marker or record.is_optional or record.note.is_unordered)
+
+    def is_checked(self, stored: RecordedStep | FailedStep) -> bool:
+        """Return whether a call that gets a record must be the same as the one that made it."""
+        return self._is_checked(stored.position, notes.decode(stored.note))
+
+    def _is_checked(self, position: int, note: Note) -> bool:
+        """Check the records of this version and of higher ones, since any operator's release."""
+        if position <= self.released_until:
+            return False
+        if self.version == 0:  # An `@app.task` ignores what `@app.durable` has recorded.
+            return note.version == 0
+        return note.version >= self.version
+
+    def newest_version(self) -> int:
+        """Return the highest version that has recorded a call since any operator's release."""
+        recent = [record for record in self.calls if record.position > self.released_until]
+        return max([record.note.version for record in recent], default=0)
+
+    def latest_patch_answer(self, patch: str) -> StepRecord | None:
+        """Return the last record that shows what `run.patched` has answered for a patch."""
+        marker = self.patch_markers.get(patch)
+        answered = [record for record in self.calls if patch in record.patches or record is marker]
+        return max(answered, key=lambda record: record.position, default=None)
+
+    def signal_arrivals(self, names: Sequence[str]) -> list[int]:
+        """Return the arrival times of the unread signals that have one of these names."""
+        return [signal.at_ms for signal in self.unread_signals if signal.name in names]
+
+    def finished_names(self) -> set[str]:
+        """Return the names of the operations that have returned or raised to the task."""
+        return {
+            record.name
+            for records in self.by_name.values()
+            for record in records
+            if record.kind is not RecordKind.RETRY
+        }
+
+    def last_called(self) -> StepRecord | None:
+        """Return the record whose call was the last one, among those that a replay repeats."""
+        numbered = [
+            record
+            for record in self.outcomes
+            if record.note.call_number and not record.is_optional and record not in self.reordered
+        ]
+        return max(numbered, key=lambda record: record.note.call_number, default=None)
+
+
+def _of_kind(kind: RecordKind, records: Iterable[StepRecord]) -> list[StepRecord]:
+    return [record for record in records if record.kind is kind]
+
+
+def _group_by_name(records: Iterable[StepRecord]) -> dict[str, list[StepRecord]]:
+    groups = defaultdict[str, list[StepRecord]](list)
+    for record in records:
+        groups[record.name].append(record)
+    return dict(groups)
+
+
+def _has_pending_cancel(stored: StepList) -> bool:
+    """Return whether a graceful cancellation was requested, and no wait has received it yet."""
+    return stored.is_cancel_requested and not any(step.is_cancel_request for step in stored.steps)
+
+
+def _last_used_position(records: Iterable[StepRecord]) -> int:
+    """Return the highest position in use. Withdrawing a failure uses one too."""
+    return max([max(record.position, record.note.withdrawn_at) for record in records], default=0)
+
+
+def _positions_of_withdrawn_handlers(failures: Iterable[StepRecord]) -> list[range]:
+    """Return the positions between each withdrawn failure and its withdrawal.
+
+    The failure is not raised again, so a replay skips its handler, which may have made the records
+    at these positions.
+    """
+    return [
+        range(failure.position + 1, failure.note.withdrawn_at + 1)
+        for failure in failures
+        if failure.note.withdrawn_at
+    ]
+
+
+def _is_within(record: StepRecord, spans: Iterable[range]) -> bool:
+    return any(record.position in span for span in spans)
+
+
+def _mark_optional(records: Sequence[StepRecord], withdrawn_handlers: Sequence[range]) -> None:
+    """Set `is_optional` on the records of one name, which are in the order of its calls."""
+    previous_position = -1
+    for record in records:
+        # A call can be cancelled while its value is being recorded. The cancellation then has the
+        # higher position, and the task has never seen the value.
+        is_superseded = previous_position >= record.position
+        record.is_optional = is_superseded or _is_within(record, withdrawn_handlers)
+        previous_position = record.position
+
+
+def _reordered_by_repairs(
+    outcomes: Iterable[StepRecord], failures: Iterable[StepRecord]
+) -> set[StepRecord]:
+    """Return the outcomes between a repaired failure and its repair.
+
+    The repaired step runs again, and can reorder these calls, for example by holding a semaphore.
+    """
+    spans = [
+        range(failure.position, failure.note.repaired_at + 1)
+        for failure in failures
+        if failure.note.repaired_at
+    ]
+    return {record for record in outcomes if _is_within(record, spans)} if spans else set()
+
+
+def _malformed_signals(
+    failures: Iterable[StepRecord], last_position: int
+) -> dict[str, MalformedSignal]:
+    """Map waits to the state of their malformed signals.
+
+    An escaped one counts only if it is the last record, because later steps may depend on it.
+    """
+    return {
+        record.name: state
+        for record in _of_kind(RecordKind.MALFORMED_SIGNAL, failures)
+        if (state := record.note.malformed) is not None
+        if state is MalformedSignal.SKIPPED or record.position == last_position
+    }

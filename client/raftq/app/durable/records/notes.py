@@ -1,0 +1,120 @@
+"""What a worker stores with a step or a failure in order to replay it."""
+
+from enum import Enum
+from typing import Final
+
+import msgspec
+from msgspec import Struct, field
+
+from raftq.app.tasks.patch_stages import PatchStage
+
+
+class MalformedSignal(Enum):
+    """What has become of a signal whose value did not match the type that its wait expects."""
+
+    ESCAPED = 1
+    """Its error has failed an attempt."""
+    SKIPPED = 2
+    """The wait has taken a later signal instead."""
+
+
+class DelayedCall(Struct, array_like=True, gc=False):
+    """A call that the task made only after a timer or I/O, with the fields of its note."""
+
+    name: str
+    delayed_until_ms: int
+    is_branch: bool
+
+
+class RepairProgress(Struct, array_like=True, gc=False):
+    """What the dry runs of a repair have found so far; see `repair/dry_run.py`."""
+
+    request: bytes
+    hidden: list[int] = []
+    """The positions of the failures that the check replays as running steps. It is empty before the
+    survey and after a rejection."""
+    withdrawn: list[int] = []
+    """Those of them whose steps then run again."""
+    can_continue: bool = False
+    """Whether an ordinary retry would begin a step, such as a refund that has not finished."""
+    calls: list[int] = []
+    """The digests of the names that the task calls if it receives all of its failures."""
+
+
+class Note(Struct, omit_defaults=True, gc=False):
+    """The cluster stores a note as opaque bytes. The keys are short, because it is in memory."""
+
+    # What was called.
+    version: int = field(default=0, name="v")
+    """The version of a strict task, or 0 for any other task."""
+    arguments: bytes | None = field(default=None, name="a")
+    """The digest of the step's arguments, if they are checked."""
+    children: list[bytes] | None = field(default=None, name="c")
+    """For a spawn, the digest of each job."""
+    all_children: bytes = field(default=b"", name="j")
+    """For a spawn, one digest of all jobs in their order. Older workers do not record it."""
+    child_calls: bytes = field(default=b"", name="k")
+    """For a spawn, digests of the jobs that a compatible change of a child does not affect."""
+    child_tasks: list[str] | None = field(default=None, name="ct")
+    """For a spawn, the modules and names of its tasks, with which a moved one is recognized."""
+
+    # When and from where it was called.
+    is_unordered: bool = field(default=False, name="l")
+    """Whether a replay may skip or reorder the operation, because it was called inside another
+    step or from another thread."""
+    is_branch: bool = field(default=False, name="b")
+    """Whether it was called by another asyncio task than the one that runs the task's function."""
+    called_after: int = field(default=0, name="p")
+    """The highest position that the task had received when it made the call."""
+    delayed_until_ms: int = field(default=0, name="t")
+    """If a timer or I/O outside of steps preceded the call, how long the run had lasted by then."""
+    delayed_call: DelayedCall | None = field(default=None, name="h")
+    """The latest delayed call that preceded this outcome, and had no outcome of its own yet."""
+    call_number: int = field(default=0, name="n")
+    """The number of the call among the task's operations, which relates it to the feed. It is 0
+    inside another step, and if the call preceded that of an earlier record."""
+
+    # What other versions of the task's code need.
+    function: int = field(default=0, name="u")
+    """For a step of a strict task, the digest of its function and of what that captures."""
+    formerly: str = field(default="", name="o")
+    """The step's first name, from which its idempotency key is derived."""
+    signals: list[str] | None = field(default=None, name="s")
+    """The signals of a wait that can have any, unless its name lists them."""
+    is_late: bool = field(default=False, name="d")
+    """Whether a lower version had already passed the point at which it began."""
+    patches: dict[str, bool] | None = field(default=None, name="i")
+    """The answers that `run.patched` had given when the operation was called."""
+    stages: dict[str, PatchStage] | None = field(default=None, name="P")
+    """The patches that the code declared."""
+    has_competing_wait: bool = field(default=False, name="q")
+    """Whether an earlier wait for one of the same signals was open."""
+    next_operation: str = field(default="", name="w")
+    """For the marker of a patch, the operation at which code without that patch may pass it."""
+    is_operator_release: bool = field(default=False, name="z")
+
+    # How it failed.
+    exception: bytes = field(default=b"", name="e")
+    is_retried: bool = field(default=False, name="r")
+    """Whether the step was tried again by its own options, so that the task never saw this."""
+    is_final: bool = field(default=False, name="f")
+    """Whether the step's own tries are used up."""
+    cancelled_ms: int | None = field(default=None, name="x")
+    """If the task cancelled the operation, how long the run had lasted by then."""
+    cancelled_after: tuple[int, int] | None = field(default=None, name="y")
+    """The highest position that the task had received by then, other than cancellations, and a
+    number that the cancellations of one event-loop iteration share."""
+    withdrawn_at: int = field(default=0, name="g")
+    """For a failure that is no longer replayed, the last position that may have depended on it."""
+    repaired_at: int = field(default=0, name="ra")
+    """For a failure that a repair has withdrawn, the last position before that repair."""
+    malformed: MalformedSignal | None = field(default=None, name="m")
+    repair: RepairProgress | None = field(default=None, name="rp")
+
+
+encode: Final = msgspec.msgpack.Encoder().encode
+_decoder: Final = msgspec.msgpack.Decoder(Note)
+
+
+def decode(stored: bytes) -> Note:
+    return _decoder.decode(stored) if stored else Note()

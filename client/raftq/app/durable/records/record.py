@@ -1,0 +1,141 @@
+"""One record of a task, and its kind.
+
+The cluster knows only two kinds of record: completed steps and failed ones. Workers distinguish
+more kinds by the notes, so that a new kind needs no new entry version.
+"""
+
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final
+
+from raftq.app.durable.records import notes
+from raftq.app.durable.records.notes import Note
+from raftq.app.tasks.patch_stages import PatchStage
+from raftq.protocol.steps import PATCH_PREFIX, FailedStep, RecordedStep
+
+
+class RecordKind(Enum):
+    # The cluster stores these as completed steps.
+    RESULT = auto()
+    """The value of a step, the children of a spawn, or the event that ended a wait."""
+    PATCH_MARKER = auto()
+    """`run.patched` returned True."""
+    OPERATOR_RELEASE = auto()
+    """An operator let older code continue the task, so no earlier record is checked any more."""
+
+    # It stores these as failures that are replayed.
+    FAILURE = auto()
+    """The operation raised an exception, which every replay raises again."""
+    CANCELLATION = auto()
+    """The task cancelled the operation, for example with `asyncio.timeout`."""
+    RETRY = auto()
+    """One try of a step with `max_attempts` failed. It is counted, but the task never saw it."""
+
+    # It stores these as failures that are not replayed.
+    UNFINISHED = auto()
+    """The step was interrupted, or its failure was withdrawn. It may have had an effect, and it
+    runs again."""
+    MALFORMED_SIGNAL = auto()
+    """The signal that ended the wait of this name could not be decoded."""
+    PATCH_TRIAL = auto()
+    """The answers of `run.patched` to try next; see `code_changes/undeclared_patches.py`."""
+
+
+_COMPLETED: Final = (RecordKind.RESULT, RecordKind.PATCH_MARKER, RecordKind.OPERATOR_RELEASE)
+_REPLAYED: Final = (*_COMPLETED, RecordKind.FAILURE, RecordKind.CANCELLATION, RecordKind.RETRY)
+
+
+@dataclass(slots=True, eq=False)
+class StepRecord:
+    """A stored step or failure with its decoded note. `load_record` creates it."""
+
+    kind: RecordKind
+    stored: RecordedStep | FailedStep
+    note: Note
+    is_optional: bool = False
+    """Whether the code that made it may never run again, for example the handler of a failure that
+    has since been withdrawn."""
+    is_required: bool = False
+    """Whether every correct replay repeats the call that made it."""
+    is_called: bool = False
+    """Whether this run has repeated that call."""
+
+    @property
+    def name(self) -> str:
+        return self.stored.name
+
+    @property
+    def position(self) -> int:
+        return self.stored.position
+
+    @property
+    def is_completed(self) -> bool:
+        """Whether the record is a `step`. Otherwise it is a `failure`."""
+        return self.kind in _COMPLETED
+
+    @property
+    def is_replayed(self) -> bool:
+        """Whether a call of its name gets this record. Otherwise that call runs anew."""
+        return self.kind in _REPLAYED
+
+    @property
+    def is_cancellation(self) -> bool:
+        return self.kind is RecordKind.CANCELLATION
+
+    @property
+    def step(self) -> RecordedStep:
+        assert isinstance(self.stored, RecordedStep)
+        return self.stored
+
+    @property
+    def failure(self) -> FailedStep:
+        assert isinstance(self.stored, FailedStep)
+        return self.stored
+
+    @property
+    def order(self) -> tuple[int, int]:
+        """The key that sorts records in the order in which the task received them.
+
+        That is the position, except for a cancellation. It does not wait for its turn, so it can
+        reach the task before outcomes with lower positions.
+        """
+        if self.note.cancelled_after is None:
+            return self.position, 0
+        received_position, _iteration = self.note.cancelled_after
+        return received_position, self.position
+
+    @property
+    def patches(self) -> dict[str, bool]:
+        """The answers that `run.patched` had given before the call."""
+        return self.note.patches or {}
+
+    @property
+    def stages(self) -> dict[str, PatchStage]:
+        """The patches that the code which made the record declared."""
+        return self.note.stages or {}
+
+
+def load_record(stored: RecordedStep | FailedStep) -> StepRecord:
+    """Decode the note of a stored step or failure, and decide which kind of record it is."""
+    note = notes.decode(stored.note)
+    if isinstance(stored, RecordedStep):
+        return StepRecord(_kind_of_step(note), stored, note)
+    return StepRecord(_kind_of_failure(stored, note), stored, note)
+
+
+def _kind_of_step(note: Note) -> RecordKind:
+    if note.next_operation:
+        return RecordKind.PATCH_MARKER
+    if note.is_operator_release:
+        return RecordKind.OPERATOR_RELEASE
+    return RecordKind.RESULT
+
+
+def _kind_of_failure(failure: FailedStep, note: Note) -> RecordKind:
+    if failure.is_replayed:
+        if note.is_retried:
+            return RecordKind.RETRY
+        return RecordKind.FAILURE if note.cancelled_ms is None else RecordKind.CANCELLATION
+    if failure.name == PATCH_PREFIX:
+        return RecordKind.PATCH_TRIAL
+    return RecordKind.UNFINISHED if note.malformed is None else RecordKind.MALFORMED_SIGNAL

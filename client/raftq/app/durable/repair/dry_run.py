@@ -1,0 +1,262 @@
+"""Checks an operator's request to run only the failed steps of a dead task again.
+
+A failure is withdrawn only if the task makes all of its calls without it. Two dry runs show that.
+Each one stops before any new operation begins, and requeues the task:
+
+1. The *survey* replays the records as they are. It collects the task's calls, including those that
+   a crash has left without a record, and chooses the failures to withdraw.
+2. The *check* replays them as if those steps were still running. A call that is now missing, such
+   as a refund, depended on a failure, so the repair is rejected. It hides the concurrent failures
+   together, because any one of them may be enough to cause that call.
+
+After a successful check, the task is in the state of one whose worker died in these steps.
+"""
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from typing import Any, Final, NoReturn
+from zlib import crc32
+
+from msgspec import structs
+
+from raftq.app.durable.failures.received import StepFailure
+from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.records import notes
+from raftq.app.durable.records.cursor import ReplayCursor
+from raftq.app.durable.records.loaded import LoadedRecords
+from raftq.app.durable.records.notes import RepairProgress
+from raftq.app.durable.records.record import StepRecord
+from raftq.app.durable.repair.request import progress_record
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.operation import DurableOperation
+from raftq.app.durable.run.state import RunState
+from raftq.app.durable.run.stops import Stop
+from raftq.app.durable.run.texts import listed_names
+from raftq.app.errors import InvalidStep, Suspended
+from raftq.protocol.repairs import NOT_REPAIRED
+from raftq.protocol.steps import FailedStep, StepList
+
+_DRY_RUN: Final = Stop("the task was replayed to check its repair")
+_UNWIND_SECONDS: Final = 1.0
+"""After this time, a function that has not noticed the end of its dry run is cancelled."""
+
+
+class Repair:
+    """One dry run: the survey or the check."""
+
+    def __init__(
+        self,
+        progress: RepairProgress,
+        stored: StepList,
+        attempt: DurableAttempt,
+        state: RunState,
+        outbox: Outbox,
+    ) -> None:
+        self._progress: Final = progress
+        self._stored: Final = stored
+        self._attempt: Final = attempt
+        self._state: Final = state
+        self._outbox: Final = outbox
+        self.is_survey: Final = not progress.hidden
+        self._hidden_positions: Final = set(progress.hidden)
+        self._hidden: Final = [
+            failure for failure in stored.failures if failure.position in self._hidden_positions
+        ]
+        """The failures that the check replays as running steps."""
+        self._last_position: Final = LoadedRecords(stored, attempt.version).last_position
+        self._last_call_of_name: Final[dict[str, DurableOperation]] = {}
+        self._last_call_of_branch: Final[dict[asyncio.Task[Any] | None, DurableOperation]] = {}
+        self._new_at_end: set[str] = set()
+        """The names of the new operations that were about to begin when the dry run ended."""
+        self._cancelled_function: asyncio.Task[Any] | None = None
+
+    def records_to_replay(self) -> StepList:
+        """Return the task's records, in which the hidden failures look like unfinished steps."""
+        failures = [
+            self._hide(failure) if failure.position in self._hidden_positions else failure
+            for failure in self._stored.failures
+        ]
+        return structs.replace(self._stored, failures=failures)
+
+    def _hide(self, failure: FailedStep) -> FailedStep:
+        """Return a failure as it would be stored after the repair has withdrawn it."""
+        note = structs.replace(notes.decode(failure.note), repaired_at=self._last_position)
+        return structs.replace(failure, is_replayed=False, note=notes.encode(note))
+
+    def require_strict_task(self) -> None:
+        """Reject the repair of an `@app.task`, whose effects outside steps a dry run repeats."""
+        if not self._attempt.is_strict:
+            advice = "declare it with @app.durable, deploy that, and repair it again"
+            self._state.end_strict_task(InvalidStep(f"{NOT_REPAIRED}: {advice}"))
+
+    # ------------------------------------------------------------ while the function runs
+
+    def note_call(self, operation: DurableOperation) -> None:
+        self._last_call_of_name[operation.name] = operation
+        self._last_call_of_branch[operation.task] = operation
+
+    def halt(self, open_operations: Iterable[DurableOperation]) -> NoReturn:
+        """End the dry run, because no record is left to return, and a new operation would begin."""
+        self._new_at_end = {call.name for call in open_operations if call.record is None}
+        if self._attempt.is_async:
+            function: Any = self._attempt.caller
+            asyncio.get_running_loop().call_later(_UNWIND_SECONDS, self._cancel, function)
+        self._state.halt(_DRY_RUN)
+
+    def _cancel(self, function: asyncio.Task[Any]) -> None:
+        """Cancel a function that `Suspended` has not reached, such as one that awaits a queue."""
+        if not self._state.is_closed and function.cancel():
+            self._cancelled_function = function
+
+    def without_own_cancellation(self, error: BaseException | None) -> BaseException | None:
+        """Return what the function has raised, or `Suspended` if this class has cancelled it."""
+        if self._cancelled_function and self._cancelled_function.uncancel() == 0:
+            return Suspended(_DRY_RUN.reason)
+        return error
+
+    # ------------------------------------------------------------ the end of the survey
+
+    @property
+    def is_conclusive(self) -> bool:
+        """Whether the dry run has ended as planned. Otherwise it ends like any other run."""
+        is_survey_broken = self.is_survey and self._state.fatal is not None
+        return self._state.stop in (None, _DRY_RUN) and not is_survey_broken
+
+    def finish_survey(
+        self, escaped: Sequence[StepFailure], in_branches: Sequence[StepFailure]
+    ) -> None:
+        """Choose the failures to withdraw and requeue the task for the check, or reject the repair.
+
+        Args:
+            escaped: The recorded failures that have ended the task.
+            in_branches: Those that have ended one of its asyncio tasks.
+        """
+        fatal = [failure for failure in escaped if self._may_withdraw(failure)]
+        concurrent = [
+            failure
+            for failure in dict.fromkeys(in_branches)
+            if self._may_withdraw(failure) and failure not in fatal
+            if failure.operation is self._last_call_of_branch[failure.task]
+        ]
+        hidden, withdrawn = _choose_failures(fatal, concurrent)
+        can_continue = bool(self._new_at_end)
+        if not withdrawn:
+            self.reject("no recorded failure has ended it", can_continue=can_continue)
+            return
+        progress = RepairProgress(
+            self._progress.request,
+            hidden=_positions(hidden),
+            withdrawn=_positions(withdrawn),
+            can_continue=can_continue,
+            calls=self._call_digests(),
+        )
+        self._store(progress)
+        self._state.request_stop(_DRY_RUN)
+
+    def _may_withdraw(self, failure: StepFailure) -> bool:
+        """Return whether a failure is replayed, and the task has not called its step again."""
+        call = failure.operation
+        return call.record is not None and call is self._last_call_of_name[call.name]
+
+    def _call_digests(self) -> list[int]:
+        """Return the digests of the names that this dry run has called."""
+        return [crc32(name.encode()) for name in self._last_call_of_name]
+
+    # ------------------------------------------------------------ the end of the check
+
+    def finish_check(self, records: LoadedRecords, cursor: ReplayCursor) -> None:
+        """Withdraw the failures if no call depends on them, or else reject the repair."""
+        objection = self._objection(records, cursor)
+        self._state.fatal = self._state.divergence = None  # These records were made up.
+        if objection is not None:
+            self.reject(objection, can_continue=self._progress.can_continue)
+            return
+        withdrawn = set(self._progress.withdrawn)
+        for failure in self._hidden:
+            if failure.position in withdrawn:
+                self._outbox.withdraw(
+                    failure, has_dependents=False, repaired_at=self._last_position
+                )
+
+    def _objection(self, records: LoadedRecords, cursor: ReplayCursor) -> str | None:
+        """Return why the failures must stay, or None if the task has made all of its calls."""
+        hidden_names = [failure.name for failure in self._hidden]
+        cause = f"the failure of {listed_names(hidden_names)}"
+        later = [
+            record
+            for record in records.calls
+            if record.position > self._hidden[0].position and record.name not in hidden_names
+        ]
+        if missing := [record.name for record in later if _is_missing(record)]:
+            return f"{listed_names(missing)} waited for {cause}, and may have acted on it"
+        # A failure is recorded only when another operation begins, so there must have been one.
+        has_no_other_call = not later and len(self._new_at_end) == 1
+        has_all_surveyed_calls = set(self._call_digests()).issuperset(self._progress.calls)
+        if has_no_other_call or not has_all_surveyed_calls:
+            return f"an unrecorded step waited for {cause}, and may have acted on it"
+        if cursor.expected or not self._new_at_end.issuperset(hidden_names):
+            how = f" ({self._state.divergence})" if self._state.divergence else ""
+            return f"it has acted on {cause}, and may have undone work{how}"
+        if self._state.has_asyncio_wait_timed_out:  # The task may treat that like a failure.
+            return f"a timeout of asyncio.wait can hide a step that has acted on {cause}"
+        return None
+
+    # ------------------------------------------------------------ the end of either
+
+    def reject(self, reason: str, *, can_continue: bool = False) -> None:
+        """Let the task die again, with an error that explains why it was not repaired."""
+        task_id = self._attempt.task_id
+        advice = (
+            f"`raftq task show {task_id}` lists the work that is done, so do only the rest in a "
+            "new task"
+        )
+        if can_continue:
+            advice = f"`raftq task retry {task_id}` continues it with its unfinished steps"
+        self._state.stop = None
+        self._state.fatal = InvalidStep(f"{NOT_REPAIRED}: {reason}. {advice}")
+        self.close_request()
+
+    def close_request(self) -> None:
+        """Keep a later ordinary retry from continuing the repair."""
+        self._store(RepairProgress(self._progress.request))
+
+    def _store(self, progress: RepairProgress) -> None:
+        """Save the progress for the next run, in the note of a recorded failure."""
+        record = progress_record(self._stored)
+        assert record is not None
+        self._outbox.replace_note(
+            record, structs.replace(notes.decode(record.note), repair=progress)
+        )
+
+    def release(self) -> None:
+        """Drop the references to the operations and asyncio tasks of a run that has ended."""
+        self._last_call_of_name.clear()
+        self._last_call_of_branch.clear()
+        self._cancelled_function = None
+
+
+def _choose_failures(
+    fatal: list[StepFailure], concurrent: list[StepFailure]
+) -> tuple[list[StepFailure], list[StepFailure]]:
+    """Return the failures to hide in the check, and those of them to withdraw afterwards.
+
+    Both have the `fatal` ones, which ended the task. A `concurrent` failure is hidden if it came
+    after their calls. It is withdrawn only if its step was not called before them, because the task
+    has continued without such an earlier step, and may have replaced it.
+    """
+    decisive = fatal or concurrent[-1:]
+    called_after = min([failure.note.called_after for failure in decisive], default=0)
+    hidden = [failure for failure in concurrent if failure.stored.position > called_after]
+    withdrawn = [failure for failure in concurrent if failure.note.called_after >= called_after]
+    return fatal + hidden, fatal + withdrawn
+
+
+def _positions(failures: Sequence[StepFailure]) -> list[int]:
+    """Return the positions of failures, and of the retries before them, so that those restart."""
+    retries = [record.position for failure in failures for record in failure.operation.retries]
+    return retries + [failure.stored.position for failure in failures]
+
+
+def _is_missing(record: StepRecord) -> bool:
+    """Return whether the check has not repeated a call that no replay may skip."""
+    return not (record.is_called or record.is_optional or record.note.is_unordered)

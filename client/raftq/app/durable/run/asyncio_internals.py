@@ -1,0 +1,104 @@
+"""The private parts of asyncio that replays read, and a check of them for a worker's start.
+
+asyncio has no public way to find out whether a run has callbacks left, what awaits a task, or which
+task has entered its TaskGroup.
+"""
+
+import asyncio
+import inspect
+import logging
+import platform
+from collections import deque
+from collections.abc import Iterator
+from contextvars import Context
+from types import FrameType
+from typing import Any, Final, cast
+
+from raftq.app.errors import InvalidTask
+
+_log: Final = logging.getLogger("raftq.app.durable.asyncio_internals")
+"""Log configurations may name this logger."""
+TIMEOUT_EXIT: Final = asyncio.Timeout.__aexit__.__code__
+"""The code that raises the TimeoutError of `asyncio.timeout`."""
+
+
+def ready_handles(loop: asyncio.AbstractEventLoop) -> deque[asyncio.Handle] | None:
+    """Return the live queue of a loop's next callbacks, or None for a loop such as uvloop."""
+    ready = getattr(loop, "_ready", None)
+    return cast("deque[asyncio.Handle]", ready) if isinstance(ready, deque) else None
+
+
+def newest_contexts(ready: deque[Any], after: asyncio.Handle | None) -> Iterator[Context]:
+    """Yield the contexts of the ready callbacks that are newer than `after`, newest first."""
+    for handle in reversed(ready.copy()):  # Other threads may append to it.
+        if handle is after:
+            return
+        yield handle._context
+
+
+def done_callbacks(task: Any) -> list[tuple[Any, Context]]:
+    """Return the callbacks that a task calls when it ends, each with its context."""
+    return list(task._callbacks or ())
+
+
+def peek_exception(task: Any) -> BaseException | None:
+    """Return a task's exception, without suppressing the warning that nothing retrieved it."""
+    return cast("BaseException | None", task._exception)
+
+
+def group_parent(task: asyncio.Task[Any]) -> asyncio.Task[Any] | None:
+    """Return the task that has entered the TaskGroup of `task`, if it is in one."""
+    owners = [getattr(callback, "__self__", None) for callback, _ in done_callbacks(task)]
+    groups: list[Any] = [owner for owner in owners if isinstance(owner, asyncio.TaskGroup)]
+    return groups[0]._parent_task if groups else None
+
+
+def waiting_frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
+    """Yield the frames of a task's nested coroutines. `get_stack` has only the outermost one."""
+    awaiting: object = task.get_coro()
+    while inspect.iscoroutine(awaiting) and awaiting.cr_frame:
+        yield awaiting.cr_frame
+        # `Limited`, which enforces the time limit, has the task's coroutine as its `work`.
+        awaiting = getattr(awaiting.cr_await, "work", awaiting.cr_await)
+
+
+async def check_asyncio(*, is_required: bool) -> None:
+    """If the running loop or its tasks are unsupported, raise InvalidTask or log a warning."""
+    try:
+        await _probe()
+    except Exception as error:
+        message = (
+            f"async steps cannot be replayed correctly, because asyncio's private attributes have "
+            f"changed ({error!r}) in Python {platform.python_version()}, or by a library that "
+            "patches asyncio: upgrade raftq, or use another Python version or event loop"
+        )
+        if is_required:
+            raise InvalidTask(message) from error
+        _log.warning("asyncio_not_supported", extra={"error": message})
+
+
+async def _probe() -> None:
+    """Use each private attribute once, and raise if it does not behave as this module assumes."""
+    loop, failure = asyncio.get_running_loop(), RuntimeError()
+
+    async def fail() -> None:
+        raise failure
+
+    task: Any = asyncio.create_task(fail())
+    await asyncio.gather(task, return_exceptions=True)
+    _expect("Task._exception", peek_exception(task) is failure)
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(asyncio.sleep(0))
+        task.add_done_callback(id, context=(context := Context()))
+        _expect("Task._callbacks", done_callbacks(task)[-1] == (id, context))
+        _expect("TaskGroup._parent_task", group_parent(task) is asyncio.current_task())
+    handle: Any = loop.call_soon(int, context=context)
+    if (ready := ready_handles(loop)) is not None:
+        _expect("Handle._context", handle in ready.copy() and handle._context is context)
+    else:  # The fallback is meant for other implementations, such as uvloop.
+        _expect("BaseEventLoop._ready", not isinstance(loop, asyncio.BaseEventLoop))
+
+
+def _expect(attribute: str, is_as_assumed: bool) -> None:
+    if not is_as_assumed:
+        raise ValueError(f"{attribute} has an unexpected value")

@@ -1,0 +1,163 @@
+"""What the parts of a journal know about their task and its lease."""
+
+import asyncio
+import logging
+import math
+import re
+import threading
+import time
+from collections.abc import Callable
+from typing import Final, Protocol
+from uuid import UUID
+
+from raftq.app.durable.run.operation import DurableOperation, running_step
+from raftq.app.durable.run.unrecorded_steps import PublishTries
+from raftq.app.errors import InvalidStep
+from raftq.app.jobs.run_control import RunControl, Running
+from raftq.app.serialization.secrets import SecretMask
+from raftq.app.tasks.drafts import Producer
+from raftq.common.asyncio_internals import running_loop
+from raftq.protocol.fields import TASK_NAME_PATTERN
+from raftq.protocol.options import NewTask
+from raftq.protocol.versions import Since
+
+_log: Final = logging.getLogger("raftq.app.durable.attempt")  # Log configurations may name it.
+_NAME: Final = re.compile(TASK_NAME_PATTERN)
+
+
+class LeasedRun(Protocol):
+    """The part of the worker's `Run` that durable steps read and update. `Run` describes it."""
+
+    task_id: bytes
+    token: int
+    attempt: int
+    follow_ups: list[tuple[str, NewTask]]
+    has_steps: bool
+    has_new_steps: bool
+    _keeps_failures: bool
+    _keeps_feeds: bool
+    _combines_waits: bool
+    _feed_position: int
+    _caller: object
+    _unread_seconds: float
+    _is_debugged: bool
+    _is_final: bool
+    _publish_tries: PublishTries | None
+
+
+class DurableAttempt:
+    def __init__(
+        self, run: LeasedRun, app: Producer, control: RunControl, name: str, secrets: SecretMask
+    ) -> None:
+        self.app: Final = app
+        self.control: Final = control
+        self.task_name: Final = name
+        self.secrets: Final = secrets
+        self.context: Running | None = None
+        """Receives the notices of lost data from any thread, until the attempt has ended."""
+        self.observer: Callable[[DurableOperation], None] | None = None
+        """In a deployment check, is called before an operation begins or returns its record."""
+        self.task_id: Final = UUID(bytes=run.task_id)
+        self.token: Final = run.token
+        self.number: Final = run.attempt
+        self.keeps_failures: Final = run._keeps_failures
+        self.keeps_feeds: Final = run._keeps_feeds
+        self.combines_waits: Final = run._combines_waits
+        """These three are False on nodes that are too old for the feature."""
+        self.unread_seconds = run._unread_seconds
+        """How long the task may wait for a worker that has the class of a recorded exception."""
+        self.is_debugged: Final = run._is_debugged
+        self.publish_tries: Final = run._publish_tries
+        self._time_limit_started_at = time.monotonic()
+        self._logged_events: Final[set[str]] = set()
+        self.begin(0, run._caller)
+
+    def begin(self, version: int, caller: object) -> None:
+        """Note that `caller`, a thread's id or an asyncio task, is about to call the function."""
+        self.version = version
+        self.caller = caller
+        self._started_at = time.monotonic()
+
+    def restart_time_limit(self) -> None:
+        """Grant the full time limit again, after a wait that has ended without a suspension."""
+        if (deadline := self.control.deadline) is not None:
+            limit_seconds = deadline - self._time_limit_started_at
+            self.control.extend(math.ceil(10 * limit_seconds) / 10)  # Round up to 0.1 s.
+        self._time_limit_started_at = time.monotonic()
+
+    @property
+    def nodes_version_min(self) -> int:
+        """The entry version that the nodes have at least, according to the flags of the lease."""
+        if self.keeps_feeds:
+            return Since.FEEDS
+        return Since.STEP_FAILURES if self.keeps_failures else 0
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether the task fails if its replay diverges, as an `@app.durable` does."""
+        return self.version > 0
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the task runs on a real cluster, and not in testing mode."""
+        return self.app._access.is_live
+
+    @property
+    def is_unwanted(self) -> bool:
+        """Whether the lease is lost, or the worker is stopping the attempt."""
+        return self.control.is_lost or self.control.is_unwanted
+
+    @property
+    def is_past_limit(self) -> bool:
+        """Whether the attempt's time limit has passed."""
+        deadline = self.control.deadline
+        return deadline is not None and deadline <= time.monotonic()
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether the worker has a reason to interrupt the task's code."""
+        return self.is_unwanted or self.is_past_limit
+
+    @property
+    def is_callers_thread(self) -> bool:
+        """Whether this is the thread of a `def` task."""
+        return self.caller == threading.get_ident()
+
+    @property
+    def is_caller(self) -> bool:
+        """Whether this is the thread or the asyncio task that calls the task's function."""
+        if running_loop() is None:
+            return self.is_callers_thread
+        return asyncio.current_task() is self.caller
+
+    @property
+    def is_async(self) -> bool:
+        """Whether the task's function is an `async def`."""
+        return isinstance(self.caller, asyncio.Task)
+
+    @property
+    def elapsed_ms(self) -> int:
+        """The time since the task's function was called."""
+        return int((time.monotonic() - self._started_at) * 1_000)
+
+    @property
+    def current_step(self) -> DurableOperation | None:
+        """The step of this run inside whose function the calling code is."""
+        step = running_step.get()
+        return step if step is not None and step.token == self.token else None
+
+    def checked_name(self, name: object, what: str = "step") -> str:
+        """Validate the name of a "step", "signal" or "patch". Mask the secrets in a step's name."""
+        if not isinstance(name, str) or not _NAME.match(name):
+            raise InvalidStep(
+                f"invalid {what} name {name!r}: expected a string of 1 to 128 characters without "
+                "control characters"
+            )
+        return self.secrets.text(name) if what == "step" else name
+
+    def warn(self, event: str, **fields: object) -> None:
+        """Log a warning about this task, once in a run."""
+        if event not in self._logged_events:
+            self._logged_events.add(event)
+            task = {"task_name": self.task_name, "task_id": str(self.task_id)}
+            _log.warning(event, extra={**task, **fields})

@@ -1,0 +1,112 @@
+"""The operations that one run has called: their names, and which of them are still open."""
+
+import time
+from typing import Any, Final
+
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.operation import DurableOperation, Outcome
+from raftq.app.errors import InvalidStep
+from raftq.protocol.commands import WaitItem
+from raftq.protocol.steps import RecordedStep
+from raftq.protocol.wire.envelope import HIDDEN
+
+_CONCURRENT_ADVICE: Final = (
+    "these waits are numbered in the order of their calls, which I/O outside of steps can change; "
+    "name each one with step="
+)
+
+
+class Calls:
+    """The threads of a task may share this: it changes only by single dict operations."""
+
+    def __init__(self, attempt: DurableAttempt) -> None:
+        self._attempt: Final = attempt
+        self._claims: Final[dict[str, object]] = {}
+        """The names that are in use. The value is the operation for as long as that is open."""
+        self._numbers: Final[dict[str, int]] = {}
+        """By the stem of generated names, the latest number."""
+        self._transactions: Final[dict[DurableOperation, int]] = {}
+        """The open async SQL steps, with the count of their task's cancellations at the call."""
+        self._key_owners: Final[dict[str, str]] = {}
+        """The name of each step, by the name from which its idempotency key is derived."""
+        self.has_begun_any = False
+        """Whether this run has begun a new operation."""
+        self.open: Final[dict[DurableOperation, None]] = {}
+        """The operations that were called and have not returned, in the order of their calls."""
+        self.last_step: RecordedStep | None = None
+        """The step that the task received last, unless another operation has begun since."""
+        self.waits: Final[dict[str, tuple[WaitItem, Any]]] = {}
+        """By name, the waits and the types of their signals, for the deployment check."""
+
+    def claim(self, name: str, operation: DurableOperation | None = None) -> None:
+        """Reserve a name, or raise InvalidStep if it is in use. An `operation` is then open."""
+        owner = operation or object()
+        if self._claims.setdefault(name, owner) is not owner:
+            masked = " after secrets are masked" if self._attempt.secrets and HIDDEN in name else ""
+            raise InvalidStep(
+                f"the step name {name!r} is used twice in one run{masked}; give each step its own "
+                "name, for example with the loop's counter in it"
+            )
+        if operation is not None:
+            self.open[operation] = None
+
+    def claim_key(self, name: str, original_name: str) -> None:
+        """Reserve a step's idempotency key, which is derived from its name before any renaming."""
+        if (owner := self._key_owners.setdefault(original_name, name)) != name:
+            raise InvalidStep(
+                f"the steps {owner!r} and {name!r} would share the record and the idempotency key "
+                f"of {original_name!r}; a former name belongs to one step, and cannot be used again"
+            )
+
+    def is_claimed(self, name: str) -> bool:
+        return name in self._claims
+
+    def numbered_name(self, stem: str) -> str:
+        """Return the next free one of the names "stem", "stem#2" and so on, for a signal wait."""
+        number = self._numbers.get(stem, 1)
+        while (name := stem if number == 1 else f"{stem}#{number}") in self._claims:
+            is_still_open = isinstance(self._claims.get(name), DurableOperation)
+            if is_still_open:
+                self._attempt.warn("concurrent_signal_waits", step=name, advice=_CONCURRENT_ADVICE)
+            number += 1
+        self._numbers[stem] = number
+        return name
+
+    def begin(self, operation: DurableOperation) -> None:
+        """Note that a new operation starts to do its work."""
+        self.last_step = None
+        self.has_begun_any = True
+        operation.began_at = time.monotonic()
+
+    def close(self, operation: DurableOperation, outcome: Outcome | None) -> None:
+        """End a call. Unless it has returned a value, the task may call the same name again."""
+        self.open.pop(operation, None)
+        self._transactions.pop(operation, None)
+        if isinstance(outcome, RecordedStep):
+            self._claims[operation.name] = None  # The name stays in use.
+            self.last_step = outcome
+        else:
+            self._claims.pop(operation.name, None)
+
+    def running_steps(self) -> list[DurableOperation]:
+        """Return the open steps and spawns that have begun."""
+        return [operation for operation in list(self.open) if operation.is_running]
+
+    def add_transaction(self, operation: DurableOperation) -> None:
+        """Track an async SQL step for `follows_cancelled_transaction`."""
+        if operation.task is not None:
+            self._transactions[operation] = operation.task.cancelling()
+
+    def follows_cancelled_transaction(self, operation: DurableOperation) -> bool:
+        """Return whether another SQL step has been cancelled, and is still open.
+
+        `gather` raises a cancellation as soon as one child has ended, while another may still be
+        finding out whether it has committed. The handler's operations must wait for that.
+        """
+        if not self._transactions or operation.task is None:
+            return False
+        return any(
+            other.task is not None and other.task.cancelling() > cancellations_at_call
+            for other, cancellations_at_call in list(self._transactions.items())
+            if other is not operation and other is not operation.outer
+        )

@@ -1,0 +1,22 @@
+"""The two basic checks that a replay repeats the recorded calls."""
+
+from raftq.app.durable.records.cursor import ReplayCursor
+from raftq.app.durable.records.record import StepRecord
+from raftq.app.durable.run.operation import DurableOperation
+from raftq.app.durable.run.state import RunState
+from raftq.app.durable.run.texts import listed_names
+
+
+def check_arguments(state: RunState, operation: DurableOperation, record: StepRecord) -> None:
+    """Diverge if a step is called with other arguments than those of its record."""
+    given, recorded = operation.note.arguments, record.note.arguments
+    are_comparable = given is not None and recorded is not None
+    if are_comparable and given != recorded and record.is_required:
+        how = f"step {operation.name!r} was recorded with other arguments"
+        state.diverge(how, from_step=record.name)
+
+
+def check_nothing_skipped(state: RunState, cursor: ReplayCursor, event: str) -> None:
+    """Diverge if a required record is still uncalled. `event` is what the task did instead."""
+    if names := cursor.take_expected_names():
+        state.diverge(f"the task {event} without calling the recorded {listed_names(names)}")

@@ -1,0 +1,71 @@
+"""One call of a step, a spawn or a wait, from the call until it returns or raises."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextvars import ContextVar
+from typing import Any, Final, TypeAlias
+
+from msgspec import Struct
+
+from raftq.app.durable.records.notes import Note
+from raftq.app.durable.records.record import StepRecord
+from raftq.protocol.commands import WaitItem
+from raftq.protocol.options import NewTask
+from raftq.protocol.steps import RecordedStep
+
+
+class DurableOperation(Struct, eq=False):
+    name: str
+    note: Note
+    token: int
+    """The fencing token of the run that called it, comparable within one task or Raft group."""
+    outer: DurableOperation | None
+    """The step whose function called it."""
+    record: StepRecord | None
+    """Its recorded outcome, or None if it is new."""
+    retries: list[StepRecord]
+    """The failed tries that its own `max_attempts` has used up in earlier runs."""
+    seen_failures: int
+    """How many failures the task had received when it made the call."""
+    position: int = 0
+    """The position of its outcome, or 0 while it has none."""
+    new_step: RecordedStep | None = None
+    """The value that it has recorded in this run."""
+    wait: WaitItem | None = None
+    """What it suspends the task for."""
+    signal_type: str = ""
+    """A description of the value that the wait expects."""
+    task: asyncio.Task[Any] | None = None
+    """The asyncio task that awaits it, or None for a blocking call."""
+    is_cancelled_by_timer: bool = False
+    """If it was cancelled, whether a timer or I/O did that, rather than another outcome."""
+    is_running: bool = False
+    """Whether it is a step or a spawn that has begun."""
+    has_timeout: bool = False
+    began_at: float = 0.0
+    ended_at: float = 0.0
+    """When a new operation ran, by `time.monotonic`. Each is 0 until it is known."""
+    follow_ups: list[tuple[str, NewTask]] = []
+    """The tasks to enqueue when it is recorded."""
+    lower_versions_ahead: Sequence[StepRecord] = ()
+    """For a new operation, the records of lower versions that lay ahead when it was called."""
+    sent_signals: dict[object, int] = {}
+    """Counts the signals that this call of its function has sent, for their idempotency keys."""
+    settle_transaction: SettleTransaction | None = None
+    """For a new SQL step, finds out whether it has committed, if it is interrupted."""
+
+    @property
+    def order(self) -> tuple[int, int]:
+        """The key that sorts operations in the order in which they must return."""
+        return (self.position, 0) if self.record is None else self.record.order
+
+
+Outcome: TypeAlias = RecordedStep | BaseException
+"""How an operation has ended: with a recorded step, or with the exception to raise in the task."""
+Perform: TypeAlias = Callable[[DurableOperation], Awaitable[Outcome]]
+"""Carries out a new operation. It returns the exception of a step's function, and raises the errors
+of raftq's own."""
+SettleTransaction: TypeAlias = Callable[[DurableOperation], Awaitable[None]]
+
+running_step: Final[ContextVar[DurableOperation | None]] = ContextVar("raftq_step", default=None)
+"""The step whose function is running."""

@@ -1,0 +1,47 @@
+"""The advice on `raftq task retry --from-step` in an error, with the steps that it repeats."""
+
+import shlex
+from typing import Final
+from uuid import UUID
+
+from raftq.protocol.restart_points import RESTART_EFFECT, restart_points
+from raftq.protocol.steps import RecordedStep, StepList
+
+_NAMES_CHARACTERS_MAX: Final = 600
+"""The list shares the limited size of an error with the traceback."""
+
+
+class RestartAdvice:
+    def __init__(self, task_id: UUID) -> None:
+        self._records: Final = StepList(task_id.bytes)
+
+    def load(self, recorded: StepList) -> None:
+        """Note the records of earlier runs."""
+        self._records.steps[:] = recorded.steps
+        self._records.failures[:] = recorded.failures
+
+    def add(self, step: RecordedStep) -> None:
+        """Note a step of this run, without keeping its value in memory."""
+        self._records.steps.append(RecordedStep(step.name, step.kind, 0, position=step.position))
+
+    def text(self, from_step: str = "") -> str:
+        """Return the command and its effect. Without `from_step`, the operator chooses the step."""
+        points = restart_points(self._records)
+        if from_step in points.kept:
+            step, names, which = shlex.quote(from_step), points.repeated(from_step), "it repeats"
+        else:
+            step, names, which = "STEP", points.steps, "it can repeat, in order"
+        return (
+            f"`raftq task retry {self._records.uuid} --from-step {step}` {RESTART_EFFECT}. "
+            f"Successful steps that {which}: {_listed(names)}. Check them with --dry-run first"
+        )
+
+
+def _listed(names: list[str]) -> str:
+    """Join as many names as fit into the limit, and count the rest."""
+    length = 0
+    for count, name in enumerate(names):
+        length += len(name) + 2
+        if length > _NAMES_CHARACTERS_MAX:
+            return f"{', '.join(names[:count])} and {len(names) - count:,} more"
+    return ", ".join(names) or "none"

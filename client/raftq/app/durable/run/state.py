@@ -1,0 +1,207 @@
+"""Whether a run may continue, and if not, how it ends.
+
+A task runs from the top after every suspension, failure or crash. A wait that has no record *stops*
+the run: `Suspended` unwinds the function, and the worker then settles the lease according to
+`stop`. Stopping is permanent, so code that swallows the exception can neither run another step nor
+complete the task.
+"""
+
+from collections.abc import Awaitable, Generator
+from typing import Final, NoReturn, TypeVar
+
+from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.restart_advice import RestartAdvice
+from raftq.app.durable.run.stops import Stop, stop_for_upgrade
+from raftq.app.durable.run.texts import shortened
+from raftq.app.errors import CodecError, InvalidStep, Suspended
+from raftq.app.errors.frozen import contextmanager
+from raftq.protocol.errors import LeaseLost, RaftqError, UnknownTask
+from raftq.protocol.upgrades import nodes_too_old
+
+T = TypeVar("T")
+_REJECTED_ADVICE: Final = (
+    "this error is raftq's own, and the step may have had its effect, so do not handle it like a "
+    "failure of the step; @app.durable stops the task here"
+)
+_ORDER_ADVICE: Final = (
+    "a race may now have another winner; if that matters, move the timers, I/O and shared locks "
+    "that decide the order of the operations into steps"
+)
+
+
+class RunState:
+    def __init__(self, attempt: DurableAttempt, restart_advice: RestartAdvice) -> None:
+        self._attempt: Final = attempt
+        self._restart_advice: Final = restart_advice
+        self._stop_if_disturbed: Stop | None = None
+        """Set during the block of `stopping_if_disturbed`."""
+
+        # How the run ends.
+        self.stop: Stop | None = None
+        self.fatal: Exception | None = None
+        """The error that ends a strict task, even if the task catches it."""
+        self.is_closed = False
+        """Whether the task's function has ended. Only code that outlives it can still call."""
+        self.has_failed = False
+        """Whether the function has ended with an exception."""
+        self.is_left_to_newer_code = False
+        """Whether the stop lets the task wait for a worker with other code."""
+
+        # How the replay has differed from the records.
+        self.divergence: str | None = None
+        """The first divergence of this run."""
+        self.lost_order: str | None = None
+        """The first change in the order of concurrent operations."""
+        self.missing_class = ""
+        """The class of a recorded exception, or of a part of one, whose absence ends the run."""
+        self.unknown_signal: str | None = None
+        """A signal that has ended a wait for which this code does not list it."""
+
+        # What has happened to the task's code.
+        self.has_cancel_request = False
+        """Whether a wait has raised `CancelRequested`."""
+        self.has_called_again = False
+        """Whether the task has called `run.again`."""
+        self.has_unwound_caller = False
+        """Whether `Suspended` was raised in the function itself, and not only in its branches."""
+        self.has_stepped_after_limit = False
+        """Whether a step was recorded that began after the attempt's time limit."""
+        self.has_asyncio_wait_timed_out = False
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the function has ended, or is being unwound by a stop or a fatal error."""
+        return self.is_closed or self.stop is not None or self.fatal is not None
+
+    def close(self, *, has_failed: bool = False) -> None:
+        """Note that the task's function has ended."""
+        self.is_closed = True
+        self.has_failed |= has_failed
+
+    # ------------------------------------------------------------ checks
+
+    def check_may_continue(self) -> None:
+        """Raise `Suspended` if the run has stopped or failed, or the worker is ending it."""
+        if (stop := self.stop or self._stop_if_disturbed) is not None:
+            self.halt(stop)
+        if self._attempt.is_unwanted:
+            self.abandon("the worker is stopping the attempt, or has lost its lease")
+        if self.fatal is not None:  # Raising `fatal` would let a retry loop catch it forever.
+            raise Suspended(f"the attempt has failed: {self.fatal}") from None
+
+    def check_is_open(self) -> None:
+        """Like `check_may_continue`, but also raise if the task's function has ended."""
+        self.check_may_continue()
+        if self.is_closed:
+            raise Suspended("the task's function has already ended")
+
+    # ------------------------------------------------------------ stopping the run
+
+    def request_stop(self, stop: Stop) -> Stop:
+        """Stop the run without unwinding the caller. The first stop is kept, and returned."""
+        self.stop = self.stop or stop
+        return self.stop
+
+    def halt(self, stop: Stop) -> NoReturn:
+        """Stop the run, and unwind the caller with `Suspended`."""
+        raise Suspended(self.request_stop(stop).reason) from None
+
+    def abandon(self, reason: str) -> NoReturn:
+        """Halt the run so that it records nothing more, as after a crash."""
+        self.halt(Stop(reason, is_abandoned=True))
+
+    def fail_attempt(self, error: RaftqError) -> NoReturn:
+        """Abandon the run and fail the attempt with an error, which the task cannot catch."""
+        self.halt(Stop(error.message, is_abandoned=True, error=error))
+
+    @contextmanager
+    def stopping_if_disturbed(self, stop: Stop) -> Generator[None]:
+        """Stop the run if the block raises, or if the task calls another operation meanwhile."""
+        self._stop_if_disturbed = stop  # Every operation calls `check_may_continue`.
+        try:
+            yield
+        except RaftqError:
+            self.halt(stop)  # This raises `Suspended` in the place of the error.
+        except BaseException:
+            self.request_stop(stop)
+            raise
+        finally:
+            self._stop_if_disturbed = None
+
+    async def unless_codecs_fail(self, work: Awaitable[T]) -> T:
+        """Return the result of encoding or decoding, or fail the attempt if a codec raises."""
+        try:
+            return await work
+        except CodecError as error:
+            self.fail_attempt(error)
+
+    async def unless_lease_is_lost(self, read: Awaitable[T]) -> T:
+        """Return the reply to a read, or abandon the run if its lease or its task is gone."""
+        try:
+            return await read
+        except (LeaseLost, UnknownTask) as error:
+            self.abandon(error.message)
+
+    def require_nodes_since(self, version: int, feature: str) -> None:
+        """Requeue the task if the nodes are too old for a feature, as in (Since.FEEDS, "emit")."""
+        if self._attempt.nodes_version_min >= version:
+            return
+        if self.is_closed:  # The caller is a hook, and nothing would catch `Suspended`.
+            raise nodes_too_old(feature)
+        self.halt_if_nodes_too_old(nodes_too_old(feature))
+
+    def halt_if_nodes_too_old(self, error: BaseException) -> None:
+        """Requeue the task, instead of recording an error that an upgrade of the nodes ends."""
+        if stop := stop_for_upgrade(error):
+            self.halt(stop)
+
+    # ------------------------------------------------------------ errors and divergences
+
+    def note_own_error(self, error: Exception) -> None:
+        """Note that the task is about to receive an error of raftq's own, such as a limit.
+
+        A replay would not repeat the error. It is therefore fatal for a strict task, and causes a
+        warning in any other.
+        """
+        if self._attempt.is_strict:
+            self.fatal = self.fatal or error
+        else:
+            text = self._attempt.secrets.text(str(error))
+            self._attempt.warn("operation_rejected", error=text, advice=_REJECTED_ADVICE)
+
+    def end_strict_task(self, error: InvalidStep) -> NoReturn:
+        """Raise an error that ends the task even if it is caught. The first such error wins."""
+        self.fatal = self.fatal or error
+        raise self.fatal
+
+    def note_divergence(self, how: str) -> None:
+        """Keep the first divergence, which is stored for operators to see."""
+        self.divergence = self.divergence or shortened(how)
+
+    def mismatch(self, how: str, advice: str) -> InvalidStep:
+        """Note a divergence after which not even a lenient task can continue. Return its error."""
+        self.note_divergence(how)
+        return InvalidStep(
+            f"{how}; {advice}, and declare a change of the code with patches=[…] and run.patched"
+        )
+
+    def note_lost_order(self, how: str) -> None:
+        """Report that the replay continues in another order, which is often harmless."""
+        text = f"it continued although {how}, which matters only if the two are in a race"
+        self.lost_order = self.lost_order or shortened(text)
+        self._attempt.warn("replay_order_lost", divergence=how, advice=_ORDER_ADVICE)
+
+    def diverge(self, how: str, from_step: str = "") -> None:
+        """Report that the replay differs from the recorded run. A strict task ends here."""
+        self.note_divergence(how)
+        if self._attempt.is_strict:
+            message = (
+                f"the replay diverged: {how}. Code outside of steps must do the same in every run, "
+                "so move what varies into a step. If you have changed the code, put the new code "
+                "under `if run.patched(…)` and the old under `else`, and add that name to "
+                "@app.durable(patches=[…]), or give a renamed step "
+                "run.options(formerly=…), and retry the task. If you have edited the arguments, "
+                f"change them back, or retry it from a step: {self._restart_advice.text(from_step)}"
+            )
+            self.end_strict_task(InvalidStep(message))
+        self._attempt.warn("replay_diverged", divergence=how)

@@ -1,0 +1,80 @@
+"""The steps that a run has begun, and of which the cluster has no record yet.
+
+They may have had their effects, so a stopping worker records them as unfinished, and `run.patched`
+then keeps the task on their branch. The worker does that itself, because the task's code may be
+blocked.
+"""
+
+import threading
+from collections.abc import Callable
+from itertools import count
+from typing import Final, NamedTuple, TypeAlias
+
+from raftq.app.durable.run.operation import DurableOperation
+
+_TRIES_MAX: Final = 100
+"""A large fan-out must not use up the task's limit of failures. Its latest steps are kept, because
+they show how far the run got."""
+
+
+class StepTry(NamedTuple):
+    """What a stopping worker records of an interrupted step.
+
+    A child process of another release may supply it, so the fields must not change.
+    """
+
+    name: str
+    position: int
+    note: bytes
+    began_at: float
+    """By `time.monotonic`, which the processes of a host share."""
+
+
+PublishTries: TypeAlias = Callable[[list[StepTry]], None]
+
+
+class UnrecordedSteps:
+    """The task's threads and the worker may share this.
+
+    Args:
+        publish: In a child process, receives the tries whenever they change. The worker could not
+            ask for them later, because a C call may hold the child's GIL until it is killed.
+    """
+
+    def __init__(self, *, publish: PublishTries | None) -> None:
+        self._publish: Final = publish
+        self._publishing: Final = threading.RLock()
+        self._steps: Final[dict[str, tuple[bytes, float]]] = {}
+        """By name, the note to record with a step, and when it began."""
+        self._last_position = 0
+
+    def __bool__(self) -> bool:
+        return bool(self._steps)
+
+    def add(self, step: DurableOperation, note: bytes) -> None:
+        self._steps[step.name] = note, step.began_at
+        self._publish_tries()
+
+    def remove(self, name: str) -> None:
+        if self._steps.pop(name, None) is not None:
+            self._publish_tries()
+
+    def note_position(self, position: int) -> None:
+        """Note that a position is taken, so that the published tries get higher ones."""
+        if self._publish is not None:
+            with self._publishing:
+                self._last_position = max(self._last_position, position)
+                if self._steps:
+                    self._publish_tries()
+
+    def tries(self, next_position: Callable[[], int]) -> list[StepTry]:
+        """Return the latest steps without a record, each with a new position."""
+        latest = list(self._steps.copy().items())[-_TRIES_MAX:]
+        return [StepTry(name, next_position(), note, began_at) for name, (note, began_at) in latest]
+
+    def _publish_tries(self) -> None:
+        """In a child process, pass the current tries to the worker."""
+        if self._publish is not None:
+            with self._publishing:
+                free_positions = count(self._last_position + 1)
+                self._publish(self.tries(lambda: next(free_positions)))
