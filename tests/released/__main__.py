@@ -69,6 +69,7 @@ def main():
     command = [sys.executable, "-m", "pytest", "--no-skips", "-m", "not extended and not exclusive"]
     command += ["--numprocesses=4", "--dist=loadfile", "--no-loadscope-reorder"]
     command += ["-p", "expected_failures", f"--expected-failures={HERE}/expected_failures.toml"]
+    command += ["-p", "isolation"]
     if options.sample:
         command += SAMPLE
     elif not any(argument.startswith("tests/") for argument in others):

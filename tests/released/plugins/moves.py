@@ -10,6 +10,20 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 
 MODULES = {
+    "raftq.app.context.emitting": "raftq.app.durable.feeds.emitting",
+    "raftq.app.durable.asyncio_internals": "raftq.app.durable.run.asyncio_internals",
+    "raftq.app.durable.digests": "raftq.app.durable.records.step_digests",
+    "raftq.app.durable.exception_records": "raftq.app.durable.failures.exception_records",
+    "raftq.app.durable.exceptions": "raftq.app.durable.failures.exceptions",
+    "raftq.app.durable.function_internals": "raftq.app.durable.records.function_internals",
+    "raftq.app.durable.notes": "raftq.app.durable.records.notes",
+    "raftq.app.durable.recorder": "raftq.app.durable.recording.recorder",
+    "raftq.app.durable.stalls": "raftq.app.durable.ordering.stalls",
+    "raftq.app.durable.step_calls": "raftq.app.durable.drivers.step_calls",
+    "raftq.app.durable.transaction_guard": "raftq.app.durable.sql.guard",
+    "raftq.app.durable.transactions": "raftq.app.durable.sql.transactions",
+    "raftq.app.replaying": "raftq.app.deployment_check",
+    "raftq.app.serialization.stored_results": "raftq.app.serialization.value_channels",
     "raftq.cli.backup_directory": "raftq.cli.backups.directory",
     "raftq.cli.backup_download": "raftq.cli.backups.download",
     "raftq.cli.bulk_enqueue": "raftq.cli.bulk.enqueue",
@@ -33,11 +47,34 @@ MODULES = {
 }
 """Maps an old module to its new path. A package's entry also covers its submodules."""
 
+
+def _moved_to(module, names):
+    return {name: f"{module}:{name}" for name in names.split()}
+
+
 NAMES = {
-    "raftq.cli.backups.download": {"OutOfSpace": None},
-    "raftq.cli.output.settings_text": {
-        name: f"raftq.cli.inputs.settings:{name}" for name in ("read_count", "read_weights")
+    "raftq.app.durable.drivers": _moved_to(
+        "raftq.app.durable.drivers.driver", "StepDriver _RETRY_SECONDS run_blocking shared_views"
+    ),
+    "raftq.app.durable.drivers.step_calls": _moved_to(
+        "raftq.app.durable.drivers.thread_pool", "_IDLE_SECONDS"
+    ),
+    "raftq.app.durable.records.step_digests": _moved_to(
+        "raftq.app.durable.records.spawn_digests", "of_any_job of_calls"
+    ),
+    "raftq.app.execution.perform": _moved_to(
+        "raftq.app.execution.interrupting", "Limited TASK_CALLERS interrupt_run"
+    ),
+    "raftq.app.serialization.value_channels": {
+        **_moved_to("raftq.app.serialization.sent_values", "encode_signal pack_progress"),
+        **_moved_to(
+            "raftq.app.serialization.value_types", "ValueType decode_untyped signal_type step_type"
+        ),
     },
+    "raftq.cli.backups.download": {"OutOfSpace": None},
+    "raftq.cli.output.settings_text": _moved_to(
+        "raftq.cli.inputs.settings", "read_count read_weights"
+    ),
     "raftq.client.frame_internals": {"garbage_collection_paused": "contextlib:nullcontext"},
     "raftq.django.json_values": {
         "with_secret_parameters": "raftq.django.secret_parameters:with_secret_parameters"
@@ -46,10 +83,10 @@ NAMES = {
         "SystemRandom": "raftq.local_cluster.ports:SystemRandom",
         "free_ports": "raftq.local_cluster.cluster:free_ports",
     },
-    "raftq.worker.supervision.process": {
-        name: f"raftq.worker.supervision.registration:{name}"
-        for name in ("declare", "declare_once", "left_over", "sync_limits", "sync_schedules")
-    },
+    "raftq.worker.supervision.process": _moved_to(
+        "raftq.worker.supervision.registration",
+        "declare declare_once left_over sync_limits sync_schedules",
+    ),
 }
 """For a module of today, maps each name that has left it to "module:name". Patches go there too.
 

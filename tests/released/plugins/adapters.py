@@ -1,10 +1,13 @@
-"""Lets the release's tests pass callbacks by position to internal classes that now take keywords.
+"""Adapts the release's tests to internal classes whose constructors or members have changed.
 
 This imports nothing from raftq in advance, since some tests check what a program imports.
 """
 
+import os
+import subprocess
 import sys
 from importlib.machinery import PathFinder, SourceFileLoader
+from types import SimpleNamespace
 
 PARAMETERS = {
     "raftq.client.consuming.group_leases": {"GroupLeases": "client terms wanted_sources tiers"},
@@ -17,8 +20,6 @@ PARAMETERS = {
 }
 """By module and class, today's names of the positional parameters, in the release's order."""
 
-_FORKED_NODES = "tests.support.real_nodes.forked_nodes"
-
 
 def install():
     sys.meta_path.insert(0, _Finder())
@@ -26,7 +27,7 @@ def install():
 
 class _Finder:
     def find_spec(self, name, path=None, target=None):
-        if name not in PARAMETERS and name != _FORKED_NODES:
+        if name not in PARAMETERS and name not in _ADAPTERS:
             return None
         spec = PathFinder.find_spec(name, path)
         spec.loader = _AdaptingLoader(name, spec.origin)
@@ -36,8 +37,8 @@ class _Finder:
 class _AdaptingLoader(SourceFileLoader):
     def exec_module(self, module):
         super().exec_module(module)
-        if self.name == _FORKED_NODES:
-            _forward_keywords_to_elector(module)
+        if self.name in _ADAPTERS:
+            _ADAPTERS[self.name](module)
         for name, parameters in PARAMETERS.get(self.name, {}).items():
             _accept_old_order(getattr(module, name), parameters.split())
 
@@ -56,11 +57,32 @@ def _accept_old_order(cls, old_order):
 
 
 def _forward_keywords_to_elector(forked_nodes):
-    """The release's nodes wrap `Elector.__init__` in a function that accepts no keywords.
-
-    They are forked from a server that starts without `PYTHONPATH`, so they never import this file.
-    The wrapper is therefore adapted in the source that the tests send to that server.
-    """
+    """The release's nodes wrap `Elector.__init__` in a function that accepts no keywords."""
     forked_nodes.STEADY_LEADER = forked_nodes.STEADY_LEADER.replace(
         "(elector, *arguments)", "(elector, *arguments, **callbacks)"
     )
+
+
+def _load_plugins_in_server(fork_server):
+    """The release starts its fork server without `PYTHONPATH`, so its programs would lack moves."""
+
+    def start_server(command, *, env, **options):
+        environment = {"PYTHONPATH": os.path.dirname(__file__)} | env
+        return subprocess.Popen(command, env=environment, **options)
+
+    fork_server.subprocess = SimpleNamespace(**vars(subprocess) | {"Popen": start_server})
+
+
+def _add_journal_to_transaction(transactions):
+    """One test reads the fencing token as `transaction._journal.attempt.token`."""
+    transactions._Transaction = transactions.Transaction
+    transactions.Transaction._journal = property(
+        lambda self: SimpleNamespace(attempt=self._attempt)
+    )
+
+
+_ADAPTERS = {
+    "raftq.app.durable.sql.transactions": _add_journal_to_transaction,
+    "tests.support.fork_server": _load_plugins_in_server,
+    "tests.support.real_nodes.forked_nodes": _forward_keywords_to_elector,
+}
