@@ -104,7 +104,7 @@ class Steps:
         """
         perform: Perform = partial(self._perform, call)
         settle = None
-        function, _, _ = call.work
+        function: object = call.work[0]
         if type(function) is SqlStep:
             transaction = self._transaction(call, function)
             perform, settle = transaction.perform, transaction.settle

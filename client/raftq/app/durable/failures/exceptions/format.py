@@ -104,6 +104,7 @@ class Conversion:
 
 
 def _as_text(kind: type) -> Conversion:
+    """Return a conversion for a class that can be created from its own `str`."""
     return Conversion(lambda value: [str(value)], lambda parts: kind(*parts))
 
 
@@ -117,6 +118,7 @@ def _as_fields(kind: type, names: str) -> Conversion:
 
 
 def _as_items(kind: type) -> Conversion:
+    """Return a conversion between a mapping and a flat list of its keys and values."""
     return Conversion(
         lambda value: [part for item in value.items() for part in item],
         lambda parts: kind(zip(parts[::2], parts[1::2], strict=True)),
@@ -124,10 +126,12 @@ def _as_items(kind: type) -> Conversion:
 
 
 def _elements(base: Any, value: object) -> object:
+    """Copy a collection with its built-in base's code, which a subclass may have overridden."""
     return list(base.__iter__(value))
 
 
 def _items(base: Any, value: object) -> object:
+    """Copy a mapping with its built-in base's code, which a subclass may have overridden."""
     return dict(base.items(value))
 
 

@@ -18,6 +18,7 @@ def calling_frames() -> list[FrameType]:
 
 
 def calling_modules() -> list[str]:
+    """Return the module of each of this thread's frames, innermost first."""
     return [str(frame.f_globals.get("__name__")) for frame, _ in walk_stack(sys._getframe(1))]
 
 
@@ -40,6 +41,7 @@ def class_in_callers(kinds: list[type]) -> type | None:
 
 
 def is_being_imported(module: object) -> bool:
+    """Return whether a module's own code is still running, so that it may lack attributes."""
     return getattr(getattr(module, "__spec__", None), "_initializing", False)
 
 

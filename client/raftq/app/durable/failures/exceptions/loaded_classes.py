@@ -26,6 +26,7 @@ class ClassName(Struct, frozen=True, array_like=True):
 
     @property
     def root(self) -> type:
+        """The class below which to search for this one."""
         return BaseException if self.is_exception else object
 
     def __str__(self) -> str:
@@ -33,6 +34,7 @@ class ClassName(Struct, frozen=True, array_like=True):
 
 
 def name_of(kind: type) -> ClassName:
+    """Return the name under which a class is recorded."""
     module, qualname = _names(kind)
     is_global = kind in _global_classes(module, qualname)
     return ClassName(module, qualname, is_global, issubclass(kind, BaseException))
@@ -76,6 +78,7 @@ def may_have_moved(name: ClassName) -> bool:
 
 
 def _names(kind: type) -> tuple[str, str]:
+    """Return a class's module, as another process would import it, and its qualified name."""
     if kind is LimitReached:  # It presents itself under the name of its base class.
         return "raftq.app.errors", "LimitReached"
     return importable_name(str(kind.__module__)) or "__main__", kind.__qualname__
@@ -95,6 +98,7 @@ def _global_classes(module: str, qualname: str) -> list[type]:
 
 
 def _namesakes(name: ClassName) -> list[type]:
+    """Return the loaded classes with the same qualified name, in whichever module."""
     kinds = (kind for kind in _subclasses(name.root) if kind.__qualname__ == name.qualname)
     return list(dict.fromkeys(kinds))
 

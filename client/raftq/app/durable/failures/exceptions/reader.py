@@ -145,20 +145,24 @@ def _validation_error(kind: Any, title: object, line_errors: Any) -> Any:
 
 
 def _returning(text: object) -> Callable[[object], str]:
+    """Return a method that returns a recorded `__str__` or `__repr__`."""
     return lambda _: str(text)
 
 
 def _has_itself(value: Value) -> bool:
+    """Return whether a stored value is or contains a reference to its own exception."""
     if isinstance(value, stored.Builtin):
         return any(map(_has_itself, value.parts))
     return isinstance(value, stored.Itself)
 
 
 def _read_state(state: Mapping[str, Value], origin: Origin, owner: object = None) -> dict[str, Any]:
+    """Rebuild the attributes of an object."""
     return {name: _read(value, origin.at(f".{name}"), owner) for name, value in state.items()}
 
 
 def _read(value: Value, origin: Origin, owner: object = None) -> Any:
+    """Rebuild one value, or return a placeholder. `owner` is the exception that it belongs to."""
     try:
         match value:
             case stored.Binary(data):
@@ -184,6 +188,7 @@ def _read(value: Value, origin: Origin, owner: object = None) -> Any:
 
 
 def _constant(kind: ClassName, name: str | int) -> object:
+    """Find a recorded enum member or constant among the loaded classes."""
     try:
         return _member(find_classes(kind)[0], name)
     except LookupError, ValueError:  # Newer code may have the class, or more members in it.

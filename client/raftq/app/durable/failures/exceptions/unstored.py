@@ -54,12 +54,15 @@ class Origin(NamedTuple):
     """The class without which the value cannot be rebuilt, although it was recorded."""
 
     def at(self, suffix: str) -> Origin:
+        """Return the origin of an attribute or an item of this value."""
         return self._replace(path=self.path + suffix)
 
     def lacking(self, class_name: str) -> Origin:
+        """Return this origin with the class whose absence makes the value unusable."""
         return self._replace(missing_class=class_name)
 
     def report(self) -> NoReturn:
+        """Raise, because code has used the missing value. A task's use ends or repeats its run."""
         if _is_probing.get():
             raise MissingClass(self.missing_class) if self.missing_class else NotStorable
         if self.missing_class:
@@ -73,6 +76,7 @@ class Origin(NamedTuple):
         return shown
 
     def text(self) -> str:
+        """Report the use of the value as a string, or return a substitute for a log."""
         text: str = self.read(f"<{self.path} was not recorded>")
         return text
 
@@ -103,11 +107,13 @@ class Unstored:
 
 
 def _origin_of(placeholder: Unstored) -> Origin:
+    """Read a placeholder's origin without triggering its `__getattribute__`."""
     origin: Origin = object.__getattribute__(placeholder, "origin")
     return origin
 
 
 def _report_use(placeholder: Unstored, *_: object, **__: object) -> NoReturn:
+    """Implement each operator of a placeholder by reporting its use."""
     _origin_of(placeholder).report()
 
 
@@ -150,6 +156,7 @@ class StandIn:
         return super().__getattribute__(name)
 
     def __setattr__(self, name: str, value: object) -> None:
+        """Set an attribute, which from then on replaces its override."""
         super().__setattr__(name, value)
         type(self).__overrides__.pop(name, None)
 
@@ -171,4 +178,5 @@ def stand_in_class(
 
 
 def original_class(kind: type) -> type:
+    """Return the class that a stand-in poses as, or else the class itself."""
     return (kind.__original__ or kind) if issubclass(kind, StandIn) else kind

@@ -64,6 +64,7 @@ class ErrorWriter:
         self._classes: dict[type, list[stored.ErrorClass]] = {}
 
     def error(self, error: BaseException, depth: int = 0) -> stored.Error:
+        """Convert an exception, and track it so that a reference back to it ends the recursion."""
         self._ancestors.append(error)
         try:
             return self._error(error, depth)
@@ -97,6 +98,7 @@ class ErrorWriter:
         return written
 
     def _result(self, function: Callable[[Any], object], error: BaseException) -> Value:
+        """Convert what a function such as `str` returns for an error, unless it raises."""
         try:
             result = function(error)
         except Exception:
@@ -124,6 +126,7 @@ class ErrorWriter:
         }
 
     def _value(self, value: Any, depth: int) -> Value:
+        """Convert any value, or leave it out if it is cyclic, too deep or unreadable."""
         self._values += 1
         if self._values > _VALUES_MAX:
             raise NotStorable
@@ -191,15 +194,17 @@ class ErrorWriter:
 
 
 def _type_of(value: object) -> type:
+    """Return the class of a value without making the type checkers narrow the value."""
     return type(value)
 
 
 def _is_a(kind: type, base: type | UnionType) -> bool:
-    """`isinstance` would read `__class__`, which evaluates a lazy proxy."""
+    """Test a value's class. `isinstance` would read `__class__`, which evaluates a lazy proxy."""
     return issubclass(kind, base)
 
 
 def _is_libpq_result(kind: type) -> bool:
+    """Return whether a class is psycopg's native result of a query."""
     return kind.__name__ == "PGresult" and kind.__module__ in _LIBPQ_RESULTS
 
 
@@ -234,6 +239,7 @@ def _constant(value: Any, kind: type) -> stored.Constant | None:
 
 
 def _text(text: str) -> Value:
+    """Return a string as it is or, if MessagePack would reject it, as bytes."""
     try:
         text.encode()
     except UnicodeEncodeError:
@@ -250,6 +256,7 @@ def _safe_repr(error: BaseException) -> str:
 
 
 def _is_left_out(name: str, value: object) -> bool:
+    """Return whether an attribute must not be stored, as a credential or a cached hash."""
     if value is None or type(value) is bool:
         return False
     return _names_credential(name) or _CACHED_HASH.fullmatch(name) is not None
@@ -269,5 +276,6 @@ def _without_credentials(collection: Any) -> object:
 
 
 def _names_credential(name: object) -> bool:
+    """Return whether a key or a header name suggests that its value is a secret."""
     text = name.decode("latin-1") if type(name) is bytes else name
     return type(text) is str and _CREDENTIAL.fullmatch(text) is not None
