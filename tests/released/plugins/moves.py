@@ -66,9 +66,10 @@ NAMES = {
         "raftq.app.execution.interrupting", "Limited TASK_CALLERS interrupt_run"
     ),
     "raftq.app.serialization.value_channels": {
-        **_moved_to("raftq.app.serialization.sent_values", "encode_signal pack_progress"),
+        **_moved_to("raftq.app.serialization.sent_values", "pack_progress"),
         **_moved_to(
-            "raftq.app.serialization.value_types", "ValueType decode_untyped signal_type step_type"
+            "raftq.app.serialization.value_types",
+            "ValueType decode_untyped encode_signal signal_type step_type",
         ),
     },
     "raftq.cli.backups.download": {"OutOfSpace": None},

@@ -40,7 +40,6 @@ from raftq.app.durable.code_changes.missing_classes import MissingClasses
 from raftq.app.durable.code_changes.newer_code import NewerCode
 from raftq.app.durable.code_changes.patches import Patches
 from raftq.app.durable.code_changes.repeated_work import RepeatedWorkGuard
-from raftq.app.durable.code_changes.undeclared_patches import UndeclaredPatches
 from raftq.app.durable.operations.spawn_matcher import SpawnMatcher
 from raftq.app.durable.recording.outbox import Outbox
 from raftq.app.durable.records import loaded
@@ -113,7 +112,7 @@ MUTATIONS = {
         deploy(ROLLBACK, Flag("edit"), Step("first"), replaced("patched flag", "escapes")),
     ),
     "the other branch is never tried": Mutation(
-        _returning(UndeclaredPatches, "start_next_trial", False),
+        _returning(Patches, "start_next_trial", False),
         deploy(ROLLBACK, Flag("edit"), Sleep("first"), replaced("patched flag")),
     ),
     "only its if reaches a marker": Mutation(

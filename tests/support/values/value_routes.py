@@ -2,9 +2,8 @@
 
 from raftq import App
 from raftq.app.serialization.secrets import NO_SECRETS
-from raftq.app.serialization.sent_values import encode_signal
 from raftq.app.serialization.serializer import MsgpackSerializer
-from raftq.app.serialization.value_types import ValueType, signal_type
+from raftq.app.serialization.value_types import ValueType, encode_signal, signal_type
 from raftq.protocol.wire.envelope import call_payload
 
 

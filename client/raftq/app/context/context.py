@@ -409,8 +409,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         """
         journal = self._journal
         with journal.boundary:
-            journal.state.check_is_open()
-            return journal.patches.answer(name, has_open_operations=bool(journal.calls.open))
+            return journal.patches.answer(name)
 
     @property
     def idempotency_key(self) -> str:

@@ -27,9 +27,8 @@ from raftq.app.errors.remote_error import RemoteError
 from raftq.app.jobs.job import Job
 from raftq.app.serialization import envelope
 from raftq.app.serialization.secrets import SecretMask
-from raftq.app.serialization.sent_values import encode_signal
 from raftq.app.serialization.serializer import Serializer
-from raftq.app.serialization.value_types import decode_untyped
+from raftq.app.serialization.value_types import decode_untyped, encode_signal
 from raftq.app.tasks.arguments import CallArguments
 from raftq.app.tasks.task import Invocation
 from raftq.app.testing.memory_access import AppUnderTest

@@ -19,8 +19,6 @@ from msgspec.structs import replace
 from raftq.app.deployment_check import patch_checks
 from raftq.app.deployment_check.records import Sandbox, TaskRecords, possible_endings
 from raftq.app.durable.drivers import step_calls
-from raftq.app.durable.records.cursor import ReplayCursor
-from raftq.app.durable.records.loaded import LoadedRecords
 from raftq.app.durable.run.divergence import check_nothing_skipped
 from raftq.app.durable.run.operation import DurableOperation
 from raftq.app.errors import Suspended, UnknownTaskName, UnreadableResult
@@ -293,17 +291,10 @@ class _DryRun:
         self._attempt: Final = self._journal.attempt
         self._state: Final = self._journal.state
         self._calls: Final = self._journal.calls
+        self._records: Final = self._journal.records
+        self._cursor: Final = self._journal.cursor
         self._attempt.observer = self._observe
         self._fate = "would die"
-
-    # The journal replaces these two when it loads the records, after this object was created.
-    @property
-    def _records(self) -> LoadedRecords:
-        return self._journal.records
-
-    @property
-    def _cursor(self) -> ReplayCursor:
-        return self._journal.cursor
 
     def _observe(self, operation: DurableOperation) -> None:
         """Stop the dry run at an unrecorded operation, at the pending wait, or before effects."""

@@ -1,7 +1,6 @@
 """Creates and connects the parts of one run of a durable task.
 
-This is the only module that knows all parts. Each of them gets just those that it needs, and none
-refers back to the journal.
+This is the only module that knows all parts. Each of them gets just those that it needs.
 """
 
 import asyncio
@@ -9,12 +8,11 @@ from typing import Final, Protocol
 
 from raftq.app.codecs.step_records import StepCodec
 from raftq.app.durable.code_changes.added_signals import AddedSignals
-from raftq.app.durable.code_changes.declared_patches import DeclaredPatches, missing_code
+from raftq.app.durable.code_changes.declared_patches import missing_code
 from raftq.app.durable.code_changes.missing_classes import MissingClasses
 from raftq.app.durable.code_changes.newer_code import NewerCode
 from raftq.app.durable.code_changes.patches import Patches
 from raftq.app.durable.code_changes.repeated_work import RepeatedWorkGuard
-from raftq.app.durable.code_changes.undeclared_patches import UndeclaredPatches
 from raftq.app.durable.compat.old_nodes import OldNodesRecorder
 from raftq.app.durable.drivers.driver import StepDriver
 from raftq.app.durable.ending.dry_run_end import DryRunEnd
@@ -64,9 +62,6 @@ from raftq.app.tasks.patch_stages import PatchStages
 from raftq.protocol.steps import StepList
 from raftq.protocol.versions import Since
 
-_NO_RECORDS: Final = LoadedRecords(StepList(b""), 0)
-"""For a task's first run, and for hooks that call operations before `start`."""
-
 
 class DurableRun(LeasedRun, Protocol):
     """The part of the worker's `Run` that a task's `Context` needs."""
@@ -81,7 +76,7 @@ class StepJournal:
     """The threads of a task may share it. The worker calls `start`, the function, and `end`."""
 
     def __init__(self, attempt: DurableAttempt) -> None:
-        """Create the parts that last for the whole run, with an empty list of records."""
+        """Create the parts that hold the state of the run. They have no records until `start`."""
         restart_advice = RestartAdvice(attempt.task_id)
         codec = StepCodec(attempt.app._codecs, attempt.task_id.bytes)
         recorder_class = StepRecorder if attempt.keeps_failures else OldNodesRecorder
@@ -89,6 +84,8 @@ class StepJournal:
         self.attempt: Final = attempt
         self.state: Final = RunState(attempt, restart_advice)
         self.calls: Final = Calls(attempt)
+        self.records: Final = LoadedRecords()
+        self.cursor: Final = ReplayCursor(self.records)
         self._contexts: Final = ExceptionContexts()
         self.failures: Final = Failures(attempt.secrets, self._contexts)
         self.feed: Final = RunFeed(attempt, self.state)
@@ -97,98 +94,28 @@ class StepJournal:
         self.recorder: Final = recorder_class(
             attempt, self.state, self.failures, self.outbox, self.feed, codec, restart_advice
         )
+        self.patches: Final = Patches(
+            attempt, self.state, self.calls, self.records, self.cursor, self.outbox
+        )
+        self._repair: Final = Repair(attempt, self.state, self.outbox)
         self.children: Final = Children(attempt, self.state, codec)
         self._signal_values: Final = SignalValues(
-            attempt, self.outbox, self._reader, restart_advice
+            attempt, self.records, self.outbox, self._reader, restart_advice
         )
         self._sleep_races: Final = SleepRaces(attempt, self.state)
-        self.escapes: Final = Escapes(attempt, self.failures, self._contexts, self.outbox)
-        self.emitter: Final = Emitter(attempt, self.state, self.calls, self.feed)
-        self.boundary: Final = Boundary(attempt, self.state, self.failures, self._signal_values)
         self.blocking_driver: Final = StepDriver(attempt.app._access, attempt.control)
         self._async_drivers: Final[dict[asyncio.AbstractEventLoop, StepDriver]] = {}
-
-        self._repair: Repair | None = None
-        """Present if this is a dry run that checks an operator's repair."""
-        self.patches: Patches
-        self._use_records(_NO_RECORDS)
         self._connect_operations()
 
-    # ------------------------------------------------------------ the start of a run
-
-    async def start(self, run: LeasedRun, version: int, stages: PatchStages) -> None:
-        """Prepare the call of the task's function. `version` is 0 unless the task is strict."""
-        self.attempt.begin(version, run._caller)
-        if version:
-            self.state.require_nodes_since(Since.STEP_FAILURES, "@app.durable")
-            if self.attempt.is_async:
-                asyncio_order.install()
-        if run.has_steps or run._feed_position or stages:
-            try:
-                await self._load(run, version, stages)
-            finally:
-                self._connect_operations()
-
-    async def _load(self, run: LeasedRun, version: int, stages: PatchStages) -> None:
-        """Read the records and the feed of earlier runs, and apply the declared patches."""
-        if run.has_steps:
-            await self._load_records(version)
-            version = self.records.version
-        if run.has_steps or run._feed_position:
-            await self.feed.load(self._callers_driver(), self.records, run._feed_position)
-            self._async_drivers.clear()  # They were created before the records were known.
-            self.attempt.begin(version, run._caller)  # The time for reading does not count.
-        if stages:
-            self.patches = DeclaredPatches(
-                self.attempt, self.records, self.cursor, self.outbox, self.state, stages
-            )
-        if run.has_steps:
-            self._check_has_needed_patches(stages)
-
-    async def _load_records(self, version: int) -> None:
-        """Read the task's records, and pass to each part what it needs of them."""
-        stored = await self._reader.read_records(self._callers_driver())
-        self.recorder.load(stored)
-        if stored.signals and self.attempt.observer is None:
-            stored = await self._start_any_repair(stored)
-        self._use_records(LoadedRecords(stored, version))
-        self.outbox.continue_after(self.records)
-        self.failures.load(stored.failures)
-        self._signal_values.load(self.records)
-        self.children.load(stored.children)
-
-    async def _start_any_repair(self, stored: StepList) -> StepList:
-        """Make this a dry run if a repair is pending, and return the records to replay."""
-        progress = await pending_repair(stored, self._reader, self._callers_driver())
-        if progress is None:
-            return stored
-        self._repair = Repair(progress, stored, self.attempt, self.state, self.outbox)
-        self.feed.is_muted = True
-        self._repair.require_strict_task()
-        return self._repair.records_to_replay()
-
-    def _use_records(self, records: LoadedRecords) -> None:
-        """Start a replay of some records from their beginning."""
-        self.records = records
-        self.cursor = ReplayCursor(records)
-        self.patches = UndeclaredPatches(self.attempt, records, self.cursor, self.outbox)
-
-    def _check_has_needed_patches(self, stages: PatchStages) -> None:
-        """Raise if this code lacks a branch that the task needs. `end` then lets it wait."""
-        if missing := missing_code(self.records, stages):
-            self.patches.needed_code = missing.code
-            self._repair = None  # Its request stays pending for the other code.
-            self.state.note_divergence(missing.reason)
-            self.state.end_strict_task(InvalidStep(missing.reason))
-
-    # ------------------------------------------------------------ operations
-
     def _connect_operations(self) -> None:
-        """Create the operations for the current records. They have no state of their own."""
+        """Create what the task's `Context` calls. These parts have no state of their own."""
         attempt, state, calls = self.attempt, self.state, self.calls
         records, cursor, patches = self.records, self.cursor, self.patches
         failures, outbox, recorder = self.failures, self.outbox, self.recorder
 
+        self.boundary = Boundary(attempt, state, failures, self._signal_values)
+        self.emitter = Emitter(attempt, state, calls, self.feed)
+        self.escapes = Escapes(attempt, failures, self._contexts, outbox)
         self.repeated_work = RepeatedWorkGuard(attempt, state, records, cursor, patches)
         self.added_signals = AddedSignals(
             attempt, state, calls, records, cursor, patches, self._reader, recorder
@@ -249,6 +176,60 @@ class StepJournal:
             Interruptions(attempt, state, cursor, failures, outbox),
         )
 
+    # ------------------------------------------------------------ the start of a run
+
+    async def start(self, run: LeasedRun, version: int, stages: PatchStages) -> None:
+        """Prepare the call of the task's function. `version` is 0 unless the task is strict."""
+        self.attempt.begin(version, run._caller)
+        if version:
+            self.state.require_nodes_since(Since.STEP_FAILURES, "@app.durable")
+            if self.attempt.is_async:
+                asyncio_order.install()
+        if run.has_steps:
+            await self._load_records(version)
+            version = self.records.version
+        if run.has_steps or run._feed_position:
+            await self.feed.load(self._callers_driver(), self.records, run._feed_position)
+            self._async_drivers.clear()  # They were created before the records were known.
+            self.attempt.begin(version, run._caller)  # The time for reading does not count.
+        if stages:
+            self.patches.declare(stages)
+        if run.has_steps:
+            self._check_has_needed_patches(stages)
+
+    async def _load_records(self, version: int) -> None:
+        """Read the task's records, and pass to each part what it needs of them."""
+        stored = await self._reader.read_records(self._callers_driver())
+        self.recorder.load(stored)
+        if stored.signals and self.attempt.observer is None:
+            stored = await self._start_any_repair(stored)
+        self.records.load(stored, version)
+        self.cursor.rewind()
+        self.patches.reset()
+        self.outbox.continue_after(self.records)
+        self.failures.load(stored.failures)
+        self.children.load(stored.children)
+
+    async def _start_any_repair(self, stored: StepList) -> StepList:
+        """Make this a dry run if a repair is pending, and return the records to replay."""
+        progress = await pending_repair(stored, self._reader, self._callers_driver())
+        if progress is None:
+            return stored
+        self._repair.start(progress, stored)
+        self.feed.is_muted = True
+        self._repair.require_strict_task()
+        return self._repair.records_to_replay()
+
+    def _check_has_needed_patches(self, stages: PatchStages) -> None:
+        """Raise if this code lacks a branch that the task needs. `end` then lets it wait."""
+        if missing := missing_code(self.records, stages):
+            self.state.needed_code = missing.code
+            self._repair.postpone()
+            self.state.note_divergence(missing.reason)
+            self.state.end_strict_task(InvalidStep(missing.reason))
+
+    # ------------------------------------------------------------ drivers
+
     def async_driver(self) -> StepDriver:
         """Return the driver of async operations on the running loop, and create it on first use."""
         loop = asyncio.get_running_loop()
@@ -283,7 +264,7 @@ class StepJournal:
             Exception: The stop's own error, such as a codec's failure, or else an error of raftq's
                 own that a strict task has received, even if it has caught it.
         """
-        if self._repair is not None:
+        if self._repair.is_dry_run:
             error = self._repair.without_own_cancellation(error)
         return await self._new_run_end(run).end(error)
 
@@ -298,7 +279,7 @@ class StepJournal:
             NewerCode(attempt, state, calls, records, cursor, self.patches, outbox, recorder),
         )
         dry_run = None
-        if (repair := self._repair) is not None:
+        if (repair := self._repair).is_dry_run:
             dry_run = DryRunEnd(
                 repair, attempt, state, records, cursor, recorder, escapes, final_stops
             )
@@ -323,5 +304,4 @@ class StepJournal:
         drop_tracebacks([self.state.fatal, stop_error, *self._signal_values.errors.values()])
         self.failures.release()
         self.attempt.context = None
-        if self._repair is not None:
-            self._repair.release()
+        self._repair.release()

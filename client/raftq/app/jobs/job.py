@@ -21,9 +21,8 @@ from raftq.app.jobs.connections import Connections
 from raftq.app.jobs.feeds import JobFeed
 from raftq.app.jobs.run_control import current_run, waiting_for
 from raftq.app.jobs.waiting import OutcomeWaiter, TaskOutcome
-from raftq.app.serialization.sent_values import encode_signal
 from raftq.app.serialization.serializer import Serializer
-from raftq.app.serialization.value_types import decode_untyped
+from raftq.app.serialization.value_types import decode_untyped, encode_signal
 from raftq.client.arguments.ids import AnyId
 from raftq.client.arguments.iterables import listed
 from raftq.client.arguments.times import Duration

@@ -1,6 +1,6 @@
-"""Encodes what a task or a client sends to others: progress, signals, messages and feed items.
+"""Encodes what a task or a client sends to others: progress, messages and feed items.
 
-Signals and feed items are MessagePack whatever the App's serializer is, because the nodes convert
+Like signals, feed items are MessagePack whatever the App's serializer is, because the nodes convert
 them to JSON for readers without the App.
 """
 
@@ -21,7 +21,6 @@ from raftq.app.serialization.value_channels import (
     ITEM,
     MESSAGE,
     PROGRESS,
-    SIGNAL,
     StoringApp,
     StoringRun,
 )
@@ -43,26 +42,6 @@ def pack_progress(
         raise PayloadTooLarge(
             f"the progress takes {len(stored)} bytes; at most {bytes_max} are "
             "allowed: report a summary, and store the details elsewhere"
-        )
-    return stored
-
-
-def encode_signal(
-    serializer: Serializer,
-    name: str,
-    value: object,
-    bytes_max: int = limits.SIGNAL_BYTES_MAX,
-    app: StoringApp | None = None,
-) -> bytes:
-    """Encode a signal's value, or raise InvalidArguments or PayloadTooLarge."""
-    if value is None:
-        return b""
-    untyped = value_type(for_signals(serializer), Any)
-    stored = SIGNAL.encode(untyped, value, bytes_max, name, app=app)
-    if len(stored) > bytes_max:
-        raise PayloadTooLarge(
-            f"the value of signal {name!r} takes {len(stored)} bytes, and the limit is "
-            f"{bytes_max}: store it elsewhere and send a reference"
         )
     return stored
 

@@ -19,9 +19,9 @@ from raftq.app.serialization.type_hints import decode_kept, hints_as_tags
 from raftq.app.serialization.typed_values import (
     value_type,
 )
-from raftq.app.serialization.value_channels import STEP, StoringRun
+from raftq.app.serialization.value_channels import SIGNAL, STEP, StoringApp, StoringRun
 from raftq.protocol import limits
-from raftq.protocol.errors import InvalidRequest
+from raftq.protocol.errors import InvalidRequest, PayloadTooLarge
 from raftq.protocol.steps import SECRET_VALUE_PREFIX
 from raftq.protocol.wire.marks import (
     exact_text,
@@ -110,6 +110,26 @@ def described_type(annotation: Any) -> str:
             fields = [f"{x.key}: {shown(x.annotation)}" for x in stored_fields(annotation)]
             text = f"{annotation.__name__}({', '.join(fields)})"
     return text[: limits.SIGNAL_TYPE_CHARACTERS_MAX]
+
+
+def encode_signal(
+    serializer: Serializer,
+    name: str,
+    value: object,
+    bytes_max: int = limits.SIGNAL_BYTES_MAX,
+    app: StoringApp | None = None,
+) -> bytes:
+    """Encode a signal's value, or raise InvalidArguments or PayloadTooLarge."""
+    if value is None:
+        return b""
+    untyped = value_type(for_signals(serializer), Any)
+    stored = SIGNAL.encode(untyped, value, bytes_max, name, app=app)
+    if len(stored) > bytes_max:
+        raise PayloadTooLarge(
+            f"the value of signal {name!r} takes {len(stored)} bytes, and the limit is "
+            f"{bytes_max}: store it elsewhere and send a reference"
+        )
+    return stored
 
 
 def item_decoder(serializer: Serializer, annotation: Any) -> Callable[[str, bytes], Any]:

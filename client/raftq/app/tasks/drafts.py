@@ -20,7 +20,7 @@ from raftq.app.jobs.connections import Connections
 from raftq.app.jobs.job import Job, JobOwner, Sender, with_key
 from raftq.app.jobs.run_control import current_run
 from raftq.app.serialization import envelope
-from raftq.app.serialization.sent_values import encode_signal
+from raftq.app.serialization.value_types import encode_signal
 from raftq.client.arguments.task_options import read_option
 from raftq.client.arguments.user_warnings import warn_caller
 from raftq.client.async_client import AsyncClient

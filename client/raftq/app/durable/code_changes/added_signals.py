@@ -60,7 +60,11 @@ class AddedSignals:
                 return name
             if not record.is_completed:
                 continue
-            if _is_same_wait(record, signals):
+            if _has_changed_signals(record.step, signals):
+                if record.note.has_competing_wait and record.step.kind is StepKind.TIMEOUT:
+                    # The timeout is that of the later of two concurrent waits, and this may be the
+                    # earlier one. A signal is unambiguous, because it goes to the earlier wait.
+                    continue
                 if not self._cursor.has_record(name):
                     self._calls.claim(name)  # Later waits then get the same numbers in both codes.
                 return record.name
@@ -160,14 +164,10 @@ def _can_end(step: RecordedStep, signals: Sequence[str]) -> bool:
     return bool(listed) and step.signal in signals
 
 
-def _is_same_wait(record: StepRecord, signals: Sequence[str]) -> bool:
-    """Return whether a record is that of this wait, from code with more or fewer signals."""
-    listed, wanted = _signals_in_name(record.name), set(signals)
-    if not (listed < wanted or listed > wanted) or not _can_end(record.step, signals):
-        return False
-    # Such a timeout is that of the later of two concurrent waits, and this may be the earlier one.
-    # A signal is unambiguous, because it goes to the earlier wait.
-    return not (record.note.has_competing_wait and record.step.kind is StepKind.TIMEOUT)
+def _has_changed_signals(step: RecordedStep, signals: Sequence[str]) -> bool:
+    """Return whether a record may be that of this wait, from code with more or fewer signals."""
+    listed, wanted = _signals_in_name(step.name), set(signals)
+    return (listed < wanted or listed > wanted) and _can_end(step, signals)
 
 
 def _added_signals(record: StepRecord, signals: Sequence[str]) -> list[str]:

@@ -9,12 +9,13 @@ before the function is called, whether this code has the branches that the task 
 
 from typing import Final, NamedTuple, override
 
-from raftq.app.durable.code_changes.patches import Patches
+from raftq.app.durable.code_changes.patch_answers import PatchAnswers
 from raftq.app.durable.recording.outbox import Outbox
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.records.loaded import LoadedRecords
 from raftq.app.durable.records.record import StepRecord
 from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.calls import Calls
 from raftq.app.durable.run.operation import DurableOperation
 from raftq.app.durable.run.state import RunState
 from raftq.app.errors import InvalidStep
@@ -93,17 +94,18 @@ def _made_without_patch(records: LoadedRecords, name: str) -> list[StepRecord]:
     ]
 
 
-class DeclaredPatches(Patches):
+class DeclaredPatches(PatchAnswers):
     def __init__(
         self,
         attempt: DurableAttempt,
+        calls: Calls,
         records: LoadedRecords,
         cursor: ReplayCursor,
         outbox: Outbox,
         state: RunState,
         stages: PatchStages,
     ) -> None:
-        super().__init__(attempt, records, cursor, outbox)
+        super().__init__(attempt, calls, records, cursor, outbox)
         self._state: Final = state
         self.stages = dict(stages)
         for name, stage in stages.items():
@@ -124,7 +126,7 @@ class DeclaredPatches(Patches):
         return was_retired and recorded_answer(self._records, name) is True
 
     @override
-    def _answer(self, name: str, has_open_operations: bool) -> bool:
+    def answer(self, name: str) -> bool:
         """Return the recorded answer, or else decide one, and keep it for the rest of the run."""
         if name not in self.stages:
             raise InvalidStep(
@@ -135,25 +137,27 @@ class DeclaredPatches(Patches):
             self._cursor.pass_marker(name)
             answer = recorded_answer(self._records, name)
             if answer is None:
-                answer = self._is_first_to_pass(name, has_open_operations)
+                answer = self._is_first_to_pass(name)
                 if answer:
                     self._unmarked.append(name)
             self.answers[name] = answer
         return self.answers[name]
 
-    def _is_first_to_pass(self, name: str, has_open_operations: bool) -> bool:
+    def _is_first_to_pass(self, name: str) -> bool:
         """Return whether no earlier run has got past this call of `run.patched`."""
         if _made_without_patch(self._records, name):
-            return not self._cursor.is_behind_earlier_run(has_open_operations=has_open_operations)
+            return not self._has_earlier_run_passed()
         # All earlier runs would have asked here, unless their code lacked the `if` by mistake.
         has_got_further = any(not record.note.is_branch for record in self._cursor.expected)
         if has_got_further and self._attempt.is_caller:
-            self.needed_code = f"code that declares patch {name!r} without asking for it here"
+            self._state.needed_code = (
+                f"code that declares patch {name!r} without asking for it here"
+            )
             self._state.diverge(f"an earlier run declared {name!r}, but did not ask at this point")
         return True
 
     @override
-    def note_call(self, operation: DurableOperation) -> None:
+    def annotate(self, operation: DurableOperation) -> None:
         """Add the answers and stages to an operation's note, and put markers before a new one."""
         # A replayed operation needs these too, because its cancellation can be a new record.
         operation.note.patches = dict(self.answers) or None
@@ -164,7 +168,7 @@ class DeclaredPatches(Patches):
                 self._outbox.add_marker(marker, operation, _NO_OPERATION)
 
     @override
-    def _may_be_from_other_branch(self, record: StepRecord) -> bool:
+    def may_be_from_other_branch(self, record: StepRecord) -> bool:
         """Return whether strict code without a patch made a record after that patch's marker.
 
         That was possible until the patch was declared.

@@ -5,7 +5,6 @@ is stored in the task's temporary divergence. All workers share that, and the fi
 past the class clears it.
 """
 
-import random
 import re
 import sys
 import time
@@ -13,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from typing import Final
 
-from raftq.app.durable.code_changes.newer_code import backoff_for_code
+from raftq.app.durable.code_changes.newer_code import backoff_for_code, retry_delay_ms
 from raftq.app.durable.failures import verdict
 from raftq.app.durable.failures.contexts import ExceptionContexts
 from raftq.app.durable.failures.exceptions.unstored import StandIn
@@ -32,10 +31,6 @@ from raftq.protocol.waiting import CLASS_ADVICE
 _SINCE_PREFIX: Final = f"{TEMPORARY_DIVERGENCE_PREFIX}since "
 """With the timestamp after it, this is a stored format, which must not be reworded."""
 _SINCE: Final = re.compile(re.escape(_SINCE_PREFIX) + r"([\d-]{10}T[\d:]{8}\+00:00)")
-_DELAY_SECONDS_MIN: Final = 2.0
-_DELAY_SECONDS_MAX: Final = 60.0
-_random: Final = random.SystemRandom()
-"""Tasks may seed the global generator."""
 
 
 class MissingClasses:
@@ -104,19 +99,12 @@ class MissingClasses:
             f"{_SINCE_PREFIX}{since.isoformat()}, a recorded exception needs the {needed}"
         )
         state.is_left_to_newer_code = True
-        delay_ms = _delay_ms(waited_seconds, seconds_left)
+        delay_ms = min(retry_delay_ms(int(1_000 * waited_seconds)), 1 + int(1_000 * seconds_left))
         backoff = backoff_for_code(self._attempt.token, needed, delay_ms)
         state.request_stop(Stop(f"the task needs the {needed}", backoff))
         if first_noticed is None:
             error = str(state.fatal or state.divergence)
             self._attempt.warn("newer_code_needed", needs=needed, error=error, advice=CLASS_ADVICE)
-
-
-def _delay_ms(waited_seconds: float, seconds_left: float) -> int:
-    """Return a delay that is short during a rolling deployment, and grows after a rollback."""
-    seconds = min(max(waited_seconds / 5, _DELAY_SECONDS_MIN), _DELAY_SECONDS_MAX)
-    seconds *= _random.uniform(0.5, 1)
-    return 1 + int(1_000 * min(seconds, seconds_left))
 
 
 def _unimported_classes(errors: Iterable[BaseException]) -> Iterator[str]:

@@ -35,6 +35,12 @@ _random: Final = random.SystemRandom()
 """Tasks may seed the global generator."""
 
 
+def retry_delay_ms(waited_ms: int) -> int:
+    """Return a random delay that is short in a rolling deployment, and grows after a rollback."""
+    longest_ms = min(max(waited_ms // 5, _DELAY_MS_MIN), _DELAY_MS_MAX)
+    return _random.randint(longest_ms // 2, longest_ms)
+
+
 def backoff_for_code(token: int, needed_code: str, delay_ms: int) -> WaitItem:
     """Return a backoff whose name shows operators which code the task is waiting for."""
     name = (NEEDS_PREFIX + needed_code)[:_NAME_CHARACTERS_MAX]
@@ -67,7 +73,7 @@ class NewerCode:
         cause = self._state.fatal or error
         if cause is None or not self._has_failed_in_replay(cause):
             return
-        if needed_code := self._patches.needed_code or self._find_needed_code():
+        if needed_code := self._state.needed_code or self._find_needed_code():
             self._leave_to_newer_code(needed_code, cause)
         else:
             self._stop_for_next_trial()
@@ -150,7 +156,5 @@ class NewerCode:
             name = f"{RELEASE_SIGNAL}:{position}"
             note = notes.encode(Note(is_operator_release=True))
             return WaitItem(token, name, signals=[RELEASE_SIGNAL], position=position, note=note)
-        # The delay is short during a rolling deployment, and grows after a rollback.
         waited_ms = int(time.time() * 1_000) - recorded_at_ms
-        delay_ms = min(max(waited_ms // 5, _DELAY_MS_MIN), _DELAY_MS_MAX)
-        return backoff_for_code(token, needed_code, _random.randint(delay_ms // 2, delay_ms))
+        return backoff_for_code(token, needed_code, retry_delay_ms(waited_ms))

@@ -2,52 +2,89 @@
 
 Each record has the answers that preceded it. True is also recorded as a step, the *marker*, before
 the next operation begins, so that older code does not replace an operation that has no record yet.
-
-A task declares all of its patches (`declared_patches.py`) or none (`undeclared_patches.py`).
 """
 
-from abc import ABC, abstractmethod
 from typing import Final
 
+from raftq.app.durable.code_changes.declared_patches import DeclaredPatches
+from raftq.app.durable.code_changes.patch_answers import PatchAnswers
+from raftq.app.durable.code_changes.undeclared_patches import UndeclaredPatches
 from raftq.app.durable.recording.outbox import Outbox
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.records.loaded import LoadedRecords
 from raftq.app.durable.records.record import StepRecord
 from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.calls import Calls
 from raftq.app.durable.run.operation import DurableOperation
+from raftq.app.durable.run.state import RunState
 from raftq.app.durable.run.stops import Stop
 from raftq.app.errors import InvalidStep
-from raftq.app.tasks.patch_stages import NAME_CHARACTERS_MAX, PatchStage
+from raftq.app.tasks.patch_stages import NAME_CHARACTERS_MAX, PatchStage, PatchStages
 
 NEXT_TRIAL: Final = Stop("the task is replayed with the other branch of a patch")
 
 
-class Patches(ABC):
+class Patches:
+    """The patches of one run. A task declares all of them or none, and each case has its rules."""
+
     def __init__(
-        self, attempt: DurableAttempt, records: LoadedRecords, cursor: ReplayCursor, outbox: Outbox
+        self,
+        attempt: DurableAttempt,
+        state: RunState,
+        calls: Calls,
+        records: LoadedRecords,
+        cursor: ReplayCursor,
+        outbox: Outbox,
     ) -> None:
         self._attempt: Final = attempt
+        self._state: Final = state
+        self._calls: Final = calls
         self._records: Final = records
         self._cursor: Final = cursor
         self._outbox: Final = outbox
-        self._unmarked: Final[list[str]] = []
-        """The patches that became True after the latest call of a new operation."""
-        self.answers: Final[dict[str, bool]] = {}
-        """What `run.patched` has returned in this run."""
-        self.stages: dict[str, PatchStage] = {}
-        """The patches that this code declares."""
-        self.undecidable = ""
-        """A patch that a lower version without it may have passed on either branch."""
-        self.needed_code = ""
-        """The code to which this run must leave the task, according to the declarations."""
+        self.reset()
 
-    def answer(self, name: str, *, has_open_operations: bool) -> bool:
-        """Return the result of `run.patched(name)`."""
+    def reset(self) -> None:
+        """Start without any answers, by the rules for a task that declares no patches."""
+        self._rules: PatchAnswers = UndeclaredPatches(
+            self._attempt, self._calls, self._records, self._cursor, self._outbox
+        )
+
+    def declare(self, stages: PatchStages) -> None:
+        """Start again, by the rules for a task that declares its patches in `@app.durable`."""
+        self._rules = DeclaredPatches(
+            self._attempt,
+            self._calls,
+            self._records,
+            self._cursor,
+            self._outbox,
+            self._state,
+            stages,
+        )
+
+    @property
+    def answers(self) -> dict[str, bool]:
+        """What `run.patched` has returned in this run, by the name of the patch."""
+        return self._rules.answers
+
+    @property
+    def stages(self) -> dict[str, PatchStage]:
+        """The patches that this code declares."""
+        return self._rules.stages
+
+    @property
+    def undecidable(self) -> str:
+        """A patch that a lower version without it may have passed on either branch, or ""."""
+        return self._rules.undecidable
+
+    def answer(self, name: str) -> bool:
+        """Return the result of `run.patched(name)`: True for the new code, False for the old."""
+        self._state.check_is_open()
         self._check_may_ask(name)
-        return self._answer(name, has_open_operations)
+        return self._rules.answer(name)
 
     def _check_may_ask(self, name: str) -> None:
-        """Raise InvalidStep for an invalid name, a lenient task, or a call inside a step."""
+        """Raise InvalidStep for an invalid name, an `@app.task`, or a call inside a step."""
         if len(self._attempt.checked_name(name, "patch")) > NAME_CHARACTERS_MAX:
             raise InvalidStep(f"the patch name {name!r} exceeds {NAME_CHARACTERS_MAX} characters")
         if not self._attempt.is_strict:
@@ -61,12 +98,16 @@ class Patches(ABC):
                 "does not call; call it in the task itself"
             )
 
+    def annotate(self, operation: DurableOperation) -> None:
+        """Store the answers so far with an operation, and queue the markers of new ones."""
+        self._rules.annotate(operation)
+
     def is_from_other_code(self, record: StepRecord) -> bool:
         """Return whether a newer version or another branch may have made a required record."""
         return record.is_required and (
             record.note.version > self._attempt.version
             or self._has_other_answers(record)
-            or self._may_be_from_other_branch(record)
+            or self._rules.may_be_from_other_branch(record)
         )
 
     def _has_other_answers(self, record: StepRecord) -> bool:
@@ -80,20 +121,14 @@ class Patches(ABC):
     @property
     def has_missed_unfinished_steps(self) -> bool:
         """Whether this run's branch has called no unfinished step, and another one still may."""
-        return False
+        rules = self._rules
+        return isinstance(rules, UndeclaredPatches) and rules.has_missed_unfinished_steps
 
     def start_next_trial(self, *, has_diverged: bool = True) -> bool:
-        """After a failed replay, choose other answers to try, and return whether there are any."""
-        return False
+        """After a failed replay, choose other answers to try, and return whether there are any.
 
-    @abstractmethod
-    def _answer(self, name: str, has_open_operations: bool) -> bool:
-        """Return the answer for a valid call of `run.patched`."""
-
-    @abstractmethod
-    def _may_be_from_other_branch(self, record: StepRecord) -> bool:
-        """Return whether code without a patch may have made a record on the other branch."""
-
-    @abstractmethod
-    def note_call(self, operation: DurableOperation) -> None:
-        """Add the answers to the note of an operation, and put any markers before a new one."""
+        Only undeclared patches have such trials; see `undeclared_patches.py`.
+        """
+        if self._state.needed_code or not isinstance(self._rules, UndeclaredPatches):
+            return False
+        return self._rules.start_next_trial(has_diverged=has_diverged)

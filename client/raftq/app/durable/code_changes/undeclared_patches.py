@@ -9,7 +9,7 @@ last replay decides, because each may run on other code.
 
 from typing import Final, override
 
-from raftq.app.durable.code_changes.patches import Patches
+from raftq.app.durable.code_changes.patch_answers import PatchAnswers
 from raftq.app.durable.recording.outbox import Outbox
 from raftq.app.durable.records import notes
 from raftq.app.durable.records.cursor import ReplayCursor
@@ -17,6 +17,7 @@ from raftq.app.durable.records.loaded import LoadedRecords
 from raftq.app.durable.records.notes import Note
 from raftq.app.durable.records.record import StepRecord
 from raftq.app.durable.run.attempt import DurableAttempt
+from raftq.app.durable.run.calls import Calls
 from raftq.app.durable.run.operation import DurableOperation
 from raftq.app.errors import InvalidStep
 from raftq.app.tasks.patch_stages import NOTE_BYTES_MAX
@@ -27,11 +28,16 @@ _UNCERTAIN_MAX: Final = 6
 _TRIAL_TEXT: Final = "the records did not match one branch of a patch, so the other was replayed"
 
 
-class UndeclaredPatches(Patches):
+class UndeclaredPatches(PatchAnswers):
     def __init__(
-        self, attempt: DurableAttempt, records: LoadedRecords, cursor: ReplayCursor, outbox: Outbox
+        self,
+        attempt: DurableAttempt,
+        calls: Calls,
+        records: LoadedRecords,
+        cursor: ReplayCursor,
+        outbox: Outbox,
     ) -> None:
-        super().__init__(attempt, records, cursor, outbox)
+        super().__init__(attempt, calls, records, cursor, outbox)
         self._uncertain: Final[list[str]] = []
         """The uncertain patches that this run has asked for, in order."""
         self._unfinished_after: Final[list[list[StepRecord]]] = []
@@ -50,7 +56,7 @@ class UndeclaredPatches(Patches):
         return trial.note.patches
 
     @override
-    def _answer(self, name: str, has_open_operations: bool) -> bool:
+    def answer(self, name: str) -> bool:
         """Return the answer of the trial, or else the one that the records suggest."""
         name = self._attempt.secrets.text(name)
         if name not in self.answers:
@@ -59,13 +65,13 @@ class UndeclaredPatches(Patches):
                     f"the names of the task's patches exceed {NOTE_BYTES_MAX} bytes; delete "
                     "old patches, and use one name for all iterations of a loop"
                 )
-            answer = self._suggested_answer(name, has_open_operations)
+            answer = self._suggested_answer(name)
             if self._trial and name in self._uncertain:
                 answer = self._trial.get(name, answer)
             self.answers[name] = answer
         return self.answers[name]
 
-    def _suggested_answer(self, name: str, has_open_operations: bool) -> bool:
+    def _suggested_answer(self, name: str) -> bool:
         """Return the latest recorded answer or else True if no earlier run got this far."""
         latest = self._records.latest_patch_answer(name)
         self._cursor.pass_marker(name)
@@ -77,7 +83,7 @@ class UndeclaredPatches(Patches):
             self._note_if_uncertain(name, latest)
         if latest is not None:
             return latest.patches.get(name, True)  # A marker itself means True.
-        if self._cursor.is_behind_earlier_run(has_open_operations=has_open_operations):
+        if self._has_earlier_run_passed():
             return False  # An earlier run passed this point without the patch.
         self._unmarked.append(name)  # The next new operation records its marker.
         return True
@@ -106,7 +112,7 @@ class UndeclaredPatches(Patches):
             self.undecidable = name
 
     @override
-    def note_call(self, operation: DurableOperation) -> None:
+    def annotate(self, operation: DurableOperation) -> None:
         """Add the answers to the note of a new operation, and put any markers before it."""
         if not self.answers or operation.record or operation.outer:
             return
@@ -116,23 +122,19 @@ class UndeclaredPatches(Patches):
             self._outbox.add_marker(marker, operation, operation.name)
 
     @override
-    def _may_be_from_other_branch(self, record: StepRecord) -> bool:
+    def may_be_from_other_branch(self, record: StepRecord) -> bool:
         """Return whether a later trial may still choose another branch, for any record."""
         return bool(self._uncertain) and not self._is_last_trial
 
     @property
-    @override
     def has_missed_unfinished_steps(self) -> bool:
         """Whether this run's branch has called no unfinished step, and another one still may."""
         return not self._is_last_trial and any(
             all(not step.is_called for step in steps) for steps in self._unfinished_after
         )
 
-    @override
-    def start_next_trial(self, *, has_diverged: bool = True) -> bool:
+    def start_next_trial(self, *, has_diverged: bool) -> bool:
         """After a failed replay, record the answers to try next, and return whether to replay."""
-        if self.needed_code:
-            return False  # No answers can help: the task needs code that declares its patches.
         if self._is_last_trial:
             self._record_trial(None)  # No answers match. Reset, so that newer code tries again.
             return False

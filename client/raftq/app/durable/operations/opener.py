@@ -34,12 +34,12 @@ class Opener:
         feed: RunFeed,
         recorder: StepRecorder,
         patches: Patches,
-        repair: Repair | None,
+        repair: Repair,
     ) -> None:
         self._attempt: Final = attempt
         self._state: Final = state
         self._calls: Final = calls
-        self._has_lower_versions: Final = bool(records.of_lower_versions)
+        self._records: Final = records
         self._cursor: Final = cursor
         self._failures: Final = failures
         self._feed: Final = feed
@@ -59,9 +59,9 @@ class Opener:
         operation = DurableOperation(
             name, note, self._attempt.token, outer, record, retries, self._failures.received_count
         )
-        self._patches.note_call(operation)
+        self._patches.annotate(operation)
         if record is None:
-            if self._has_lower_versions and outer is None:
+            if self._records.of_lower_versions and outer is None:
                 operation.lower_versions_ahead = self._cursor.lower_versions_ahead()
             self._check_step_limit(name)
         elif record.is_completed:
@@ -72,7 +72,7 @@ class Opener:
             self._feed.note_call(operation)
         if driver.turns is not None:
             driver.turns.enter(operation)
-        if self._repair is not None:
+        if self._repair.is_dry_run:
             self._repair.note_call(operation)
         return operation
 
@@ -118,7 +118,7 @@ class Opener:
             self._calls.claim(substitute)
             operation.record, _ = self._cursor.match_call(substitute)
             self._feed.note_replayed_call(operation)
-        elif driver.turns is not None and self._has_lower_versions and self._cursor.expected:
+        elif driver.turns is not None and self._records.of_lower_versions and self._cursor.expected:
             # A wait that began in the same turn may have taken a lower version's record. The calls
             # that follow it must come first, or their records would look skipped.
             await driver.turns.wait(operation, Turn.BEGIN)

@@ -39,7 +39,7 @@ class Performer:
         outbox: Outbox,
         recorder: StepRecorder,
         repeated_work: RepeatedWorkGuard,
-        repair: Repair | None,
+        repair: Repair,
     ) -> None:
         self._attempt: Final = attempt
         self._state: Final = state
@@ -89,7 +89,7 @@ class Performer:
 
     def _end_replay(self, operation: DurableOperation) -> None:
         """Check that the replay has not diverged before a new operation. A dry run stops here."""
-        if self._repair is not None:
+        if self._repair.is_dry_run:
             if self._repair.is_survey:  # A divergence here is not the repair's doing.
                 self._check_nothing_skipped(operation)
             self._repair.halt(self._calls.open)

@@ -20,7 +20,7 @@ from raftq.app.durable.run.restart_advice import RestartAdvice
 from raftq.app.durable.run.texts import shortened
 from raftq.app.errors import UnreadableResult
 from raftq.app.serialization.value_types import ValueType
-from raftq.protocol.steps import FailedStep, RecordedStep, UnreadSignal
+from raftq.protocol.steps import FailedStep, RecordedStep
 
 SKIPPED: Final = object()
 
@@ -29,25 +29,18 @@ class SignalValues:
     def __init__(
         self,
         attempt: DurableAttempt,
+        records: LoadedRecords,
         outbox: Outbox,
         reader: RecordReader,
         restart_advice: RestartAdvice,
     ) -> None:
         self._attempt: Final = attempt
+        self._records: Final = records
         self._outbox: Final = outbox
         self._reader: Final = reader
         self._restart_advice: Final = restart_advice
-        self._unread: Sequence[UnreadSignal] = ()
-        self._malformed: dict[str, MalformedSignal] = {}
-        self._last_position = 0
         self.errors: Final[dict[str, UnreadableResult]] = {}
         """By wait, the errors that malformed signals have raised in this run."""
-
-    def load(self, records: LoadedRecords) -> None:
-        """Note the unread signals, and what earlier runs have found out about malformed ones."""
-        self._unread = records.unread_signals
-        self._malformed = records.malformed_signals
-        self._last_position = records.last_position
 
     async def value_of(
         self,
@@ -64,14 +57,14 @@ class SignalValues:
             is_replacement: Whether the wait has already skipped a signal. If this one is malformed
                 too, and nothing was recorded after it, it is skipped without failing an attempt.
         """
-        earlier_state = self._malformed.get(step.name)
+        earlier_state = self._records.malformed_signals.get(step.name)
         if earlier_state is MalformedSignal.SKIPPED:
             return SKIPPED
         try:
             return value_type.decode(step.value, "signal", step.signal)
         except UnreadableResult as error:
             has_failed_an_attempt = earlier_state is MalformedSignal.ESCAPED
-            is_last_record = step.position >= self._last_position
+            is_last_record = step.position >= self._records.last_position
             may_skip = has_failed_an_attempt or (is_replacement and is_last_record)
             if may_skip and await self._has_readable(driver, names, value_type):
                 self._record(step.name, MalformedSignal.SKIPPED, error)
@@ -84,7 +77,7 @@ class SignalValues:
         self, driver: StepDriver, names: Sequence[str], value_type: ValueType
     ) -> bool:
         """Return whether an unread signal with one of these names has a value of this type."""
-        for signal in self._unread:
+        for signal in self._records.unread_signals:
             if signal.name in names:
                 value = await self._reader.decode_signal(driver, signal)
                 with suppress(UnreadableResult):

@@ -39,7 +39,7 @@ class StepRetries:
     ) -> None:
         self._attempt: Final = attempt
         self._state: Final = state
-        self._has_pending_cancel: Final = records.has_pending_cancel
+        self._records: Final = records
         self._failures: Final = failures
         self._outbox: Final = outbox
         self._recorder: Final = recorder
@@ -58,7 +58,7 @@ class StepRetries:
             return
         self._state.check_may_continue()
         await self._record_try(driver, step, error, f"try {tries} of {policy.attempts_max}: ")
-        if self._has_pending_cancel:
+        if self._records.has_pending_cancel:
             self._attempt.warn("cancel_not_delivered", step=step.name, advice=_CANCEL_ADVICE)
         backoff = WaitItem(self._attempt.token, step.name, delay_ms, is_backoff=True)
         await self._suspender.suspend(driver, step, backoff)

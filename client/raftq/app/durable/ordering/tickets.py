@@ -45,7 +45,7 @@ class Ticket(Struct, eq=False):
 class ReturnQueue:
     """The tickets that have an outcome, in the order in which they must return.
 
-    A ticket is removed lazily: its entry is ignored once the ticket has another `order`.
+    A ticket is removed lazily: its entry is stale once the ticket has another `order`.
     """
 
     def __init__(self) -> None:
@@ -65,6 +65,7 @@ class ReturnQueue:
         return None
 
     def in_order(self) -> list[Ticket]:
+        """Return the tickets of all entries, including stale ones."""
         return [ticket for _, _, ticket in sorted(self._heap)]
 
     def clear(self) -> None:

@@ -17,15 +17,20 @@ from raftq.protocol.steps import RecordedStep
 class ReplayCursor:
     def __init__(self, records: LoadedRecords) -> None:
         self._records: Final = records
-        self._unreceived: Final = {name: deque(calls) for name, calls in records.by_name.items()}
+        self.rewind()
+
+    def rewind(self) -> None:
+        """Move to the first record, after the records have been loaded."""
+        records = self._records
+        self._unreceived = {name: deque(calls) for name, calls in records.by_name.items()}
         """By name, the records that this run has not received yet."""
-        self._received_by_version: Final[dict[int, int]] = {}
+        self._received_by_version: dict[int, int] = {}
         """By the version that recorded it, the highest position that this run has received."""
         self._furthest_required: StepRecord | None = None
         """Of the required records that this run has received, the one with the highest position."""
-        self.expected: Final = {record: None for record in records.outcomes if record.is_required}
+        self.expected = {record: None for record in records.outcomes if record.is_required}
         """The required records that this run has not called yet, in order."""
-        self.late_names: Final = [record.name for record in records.outcomes if record.note.is_late]
+        self.late_names = [record.name for record in records.outcomes if record.note.is_late]
         """The operations that were inserted at a point that a lower version had passed."""
 
     # ------------------------------------------------------------ moving the cursor

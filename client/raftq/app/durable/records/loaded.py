@@ -10,71 +10,77 @@ from raftq.app.durable.records.record import RecordKind, StepRecord, load_record
 from raftq.app.tasks.patch_stages import PatchStage
 from raftq.protocol.steps import PATCH_PREFIX, FailedStep, RecordedStep, StepList
 
+_NOTHING: Final = StepList(b"")
+
 
 class LoadedRecords:
-    """What was recorded before this run began. `ReplayCursor` tracks the progress through it.
+    """What was recorded before this run began. `ReplayCursor` tracks the progress through it."""
 
-    Args:
-        declared_version: The version that the task's code declares, or 0 for an `@app.task`.
-    """
+    def __init__(self, stored: StepList = _NOTHING, declared_version: int = 0) -> None:
+        self.load(stored, declared_version)
 
-    def __init__(self, stored: StepList, declared_version: int) -> None:
+    def load(self, stored: StepList, declared_version: int) -> None:
+        """Replace the records. A hook may already have called an operation that must see them.
+
+        Args:
+            declared_version: The version that the task's code declares, or 0 for an `@app.task`.
+        """
         failures = [load_record(failure) for failure in stored.failures]
         completed = [load_record(step) for step in stored.steps]
         replayed = [failure for failure in failures if failure.is_replayed] + completed
 
-        self.restarts: Final = stored.restarts
+        self.restarts = stored.restarts
         """Counts the restarts from a step, and the new rounds."""
-        self.unread_signals: Final = stored.signals
-        self.has_pending_cancel: Final = _has_pending_cancel(stored)
-        self.last_position: Final = _last_used_position(failures + completed)
+        self.unread_signals = stored.signals
+        self.has_pending_cancel = _has_pending_cancel(stored)
+        self.last_position = _last_used_position(failures + completed)
 
-        self.by_name: Final = _group_by_name(replayed)
+        self.by_name = _group_by_name(replayed)
         """For each name, the records of its calls in order: any failures, and then its result."""
         withdrawn_handlers = _positions_of_withdrawn_handlers(failures)
         for records in self.by_name.values():
             _mark_optional(records, withdrawn_handlers)
 
-        self.outcomes: Final = sorted(
+        self.outcomes = sorted(
             [record for record in replayed if record.kind is not RecordKind.OPERATOR_RELEASE],
             key=lambda record: record.order,
         )
         """The records that a replay returns, in the order in which the task received them."""
-        self.unfinished: Final = [
+        self.unfinished = [
             record
             for record in _of_kind(RecordKind.UNFINISHED, failures)
             if record.name not in self.by_name and not _is_within(record, withdrawn_handlers)
         ]
         """The records of steps that have begun and still have no outcome, so they run again."""
-        self.calls: Final = self.outcomes + self.unfinished
+        self.calls = self.outcomes + self.unfinished
         """The records of all operations that the task is known to have called."""
-        self.reordered: Final = _reordered_by_repairs(self.outcomes, failures)
+        self.reordered = _reordered_by_repairs(self.outcomes, failures)
         """The outcomes whose calls a repair may have put into another order."""
-        self.malformed_signals: Final = _malformed_signals(failures, self.last_position)
+        self.malformed_signals = _malformed_signals(failures, self.last_position)
         """By wait, what has become of its signal, if that could not be decoded."""
 
         releases = _of_kind(RecordKind.OPERATOR_RELEASE, completed)
-        self.released_until: Final = max([record.position for record in releases], default=-1)
+        self.released_until = max([record.position for record in releases], default=-1)
         """Where an operator last let older code continue. No earlier record is checked."""
-        self.patch_markers: Final = {
+        self.patch_markers = {
             marker.name.removeprefix(PATCH_PREFIX): marker
             for marker in _of_kind(RecordKind.PATCH_MARKER, completed)
         }
-        self.patch_trial: Final = next(iter(_of_kind(RecordKind.PATCH_TRIAL, failures)), None)
-        self.required_patches: Final = self._find_required_patches()
+        self.patch_trial = next(iter(_of_kind(RecordKind.PATCH_TRIAL, failures)), None)
+        self.required_patches = self._find_required_patches()
         """The patches that code must declare to continue the task, with their recorded stages."""
-        self.renamed_steps: Final = {
+        self.renamed_steps = {
             record.note.formerly: record.name
             for record in self.unfinished + self.outcomes
             if record.note.formerly
         }
         """Maps the former name of a step to the name under which it is recorded."""
 
-        self.version: Final = self._effective_version(declared_version)
+        self.version = self._effective_version(declared_version)
         """The version with which this run replays. It is 0 unless the task is strict."""
         for record in self.calls:
             record.is_required = self._is_required(record)
-        self.of_lower_versions: Final = list(filter(self._is_of_lower_version, self.outcomes))
+        self.of_lower_versions = list(filter(self._is_of_lower_version, self.outcomes))
         """The outcomes that would be required if this version had recorded them. A replay finds
         them by name, and may skip or reorder them."""
 

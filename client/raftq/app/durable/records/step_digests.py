@@ -31,8 +31,12 @@ _SCALARS: Final = frozenset(
     {str, bytes, int, float, bool, type(None), UUID, Decimal, time, timedelta}
     | {real_class(date), real_class(datetime)}
 )
-_RECORDED_MODULES: Final = {"raftq.app.context.context": "raftq.app.context"}
-"""A step can call a method of `Context`, which stored digests have under its earlier module."""
+_RECORDED_MODULES: Final = {
+    "raftq.app.context.context": "raftq.app.context",
+    "raftq.app.context.running": "raftq.app.context",
+    "raftq.app.context.step_options": "raftq.app.durable.steps",
+}
+"""A step can use functions of raftq, which stored digests have under their earlier modules."""
 
 
 def digest(data: bytes) -> bytes:

@@ -42,33 +42,35 @@ _UNWIND_SECONDS: Final = 1.0
 
 
 class Repair:
-    """One dry run: the survey or the check."""
+    """One dry run: the survey or the check. It does nothing unless `start` is called."""
 
-    def __init__(
-        self,
-        progress: RepairProgress,
-        stored: StepList,
-        attempt: DurableAttempt,
-        state: RunState,
-        outbox: Outbox,
-    ) -> None:
-        self._progress: Final = progress
-        self._stored: Final = stored
+    def __init__(self, attempt: DurableAttempt, state: RunState, outbox: Outbox) -> None:
         self._attempt: Final = attempt
         self._state: Final = state
         self._outbox: Final = outbox
-        self.is_survey: Final = not progress.hidden
-        self._hidden_positions: Final = set(progress.hidden)
-        self._hidden: Final = [
-            failure for failure in stored.failures if failure.position in self._hidden_positions
-        ]
-        """The failures that the check replays as running steps."""
-        self._last_position: Final = LoadedRecords(stored, attempt.version).last_position
+        self.is_dry_run = False
         self._last_call_of_name: Final[dict[str, DurableOperation]] = {}
         self._last_call_of_branch: Final[dict[asyncio.Task[Any] | None, DurableOperation]] = {}
         self._new_at_end: set[str] = set()
         """The names of the new operations that were about to begin when the dry run ended."""
         self._cancelled_function: asyncio.Task[Any] | None = None
+
+    def start(self, progress: RepairProgress, stored: StepList) -> None:
+        """Make this run the next dry run of a pending repair."""
+        self.is_dry_run = True
+        self.is_survey = not progress.hidden
+        self._progress = progress
+        self._stored = stored
+        self._hidden_positions = set(progress.hidden)
+        self._hidden = [
+            failure for failure in stored.failures if failure.position in self._hidden_positions
+        ]
+        """The failures that the check replays as if their steps were still running."""
+        self._last_position = LoadedRecords(stored, self._attempt.version).last_position
+
+    def postpone(self) -> None:
+        """Make this an ordinary run again, and leave the request pending for another worker."""
+        self.is_dry_run = False
 
     def records_to_replay(self) -> StepList:
         """Return the task's records, in which the hidden failures look like unfinished steps."""
@@ -230,6 +232,7 @@ class Repair:
 
     def release(self) -> None:
         """Drop the references to the operations and asyncio tasks of a run that has ended."""
+        self.is_dry_run = False
         self._last_call_of_name.clear()
         self._last_call_of_branch.clear()
         self._cancelled_function = None

@@ -54,6 +54,8 @@ class RunState:
         """The first change in the order of concurrent operations."""
         self.missing_class = ""
         """The class of a recorded exception, or of a part of one, whose absence ends the run."""
+        self.needed_code = ""
+        """The declaration of a patch that the task needs and this code lacks."""
         self.unknown_signal: str | None = None
         """A signal that has ended a wait for which this code does not list it."""
 
