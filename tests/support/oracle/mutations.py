@@ -18,7 +18,7 @@ from raftq.app.durable.failures.received import Failures
 from raftq.app.durable.feeds import writer
 from raftq.app.durable.feeds.run_feed import RunFeed
 from raftq.app.durable.feeds.writer import FeedWriter
-from raftq.app.durable.mistakes import changed_arguments, repeated_enqueues
+from raftq.app.durable.mistakes import mutated_arguments, repeated_enqueues
 from raftq.app.durable.operations.interruptions import Interruptions
 from raftq.app.durable.operations.performer import Performer
 from raftq.app.durable.operations.signal_values import SignalValues
@@ -135,12 +135,12 @@ def any_error_in_a_handler_ends_a_strict_task(_original, *_args):
 # ---------------------------------------------------------------- mistakes
 
 
-@_replacing(RunState, "note_own_error")
+@_replacing(RunState, "note_raftq_error")
 def a_strict_task_survives_an_invalid_step(_original, _state, _error):
     pass
 
 
-@_replacing(changed_arguments, "watch")
+@_replacing(mutated_arguments, "watch")
 def changed_arguments_are_not_noticed(_original, *_args):
     return lambda: None
 

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftq.app.durable.failures.contexts import ExceptionContexts
-from raftq.app.durable.failures.handlers import handled_exception
 from raftq.app.durable.failures.received import StepFailure
+from raftq.app.durable.failures.tracebacks import handled_exception
 from raftq.app.errors import CancelRequested, InvalidStep, TaskFailed, UnreadableResult, WaitTimeout
 from raftq.app.errors.groups import leaves, paths
 

@@ -14,8 +14,8 @@ from typing import Final
 
 from raftq.app.durable.failures.causes import CauseSearch
 from raftq.app.durable.failures.contexts import ExceptionContexts
-from raftq.app.durable.failures.handlers import is_from_timeout
 from raftq.app.durable.failures.received import StepFailure
+from raftq.app.durable.failures.tracebacks import is_from_timeout
 from raftq.app.errors import DoNotRetry, RetryLater
 from raftq.app.errors.groups import leaves, paths
 from raftq.protocol.steps import FailedStep

@@ -36,7 +36,7 @@ class Boundary:
         if error is None:
             return
         if isinstance(error, RaftqError) and not self._is_outcome(error):
-            self._state.note_own_error(error)
+            self._state.note_raftq_error(error)
         if self._state.has_ended:
             task = asyncio.current_task() if running_loop() else None
             if task is None or task is self._attempt.caller:

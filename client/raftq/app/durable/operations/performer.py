@@ -63,13 +63,13 @@ class Performer:
             await self._record_seen_failures(driver, operation)
 
         self._calls.begin(operation)
-        outcome, own_error = await _outcome_and_own_error(operation, perform)
+        outcome, raftq_error = await _outcome_and_raftq_error(operation, perform)
         operation.ended_at = time.monotonic()
         operation.is_running = False
         if isinstance(outcome, RecordedStep):
             operation.new_step = outcome
         else:
-            await self._check_failure(driver, outcome, own_error)
+            await self._check_failure(driver, outcome, raftq_error)
 
         await driver.wait_to_return(operation, operation.position or self._outbox.next_position())
         if not isinstance(outcome, RecordedStep):
@@ -115,20 +115,20 @@ class Performer:
             self._check_may_begin()  # The run may have stopped during the request.
 
     async def _check_failure(
-        self, driver: StepDriver, error: BaseException, own_error: Exception | None
+        self, driver: StepDriver, error: BaseException, raftq_error: Exception | None
     ) -> None:
         """Stop the run if the task must not receive an operation's exception."""
         self._state.check_may_continue()  # The worker's interruption may have caused the failure.
         self._state.halt_if_nodes_too_old(error)
-        if own_error is not None:
-            self._state.note_own_error(own_error)
+        if raftq_error is not None:
+            self._state.note_raftq_error(raftq_error)
         if not driver.is_blocking:
             # Continue by `send`. An error that is raised during a `throw` gets the wrong context;
-            # see `failures/handlers.py`.
+            # see `failures/tracebacks.py`.
             await asyncio.sleep(0)
 
 
-async def _outcome_and_own_error(
+async def _outcome_and_raftq_error(
     operation: DurableOperation, perform: Perform
 ) -> tuple[Outcome, Exception | None]:
     """Run an operation. Return its outcome, and any error in it that is raftq's, not the step's."""

@@ -9,7 +9,7 @@ from uuid import uuid5
 from raftq.app.durable.code_changes import renamed_steps
 from raftq.app.durable.drivers.driver import CallFunction, StepDriver
 from raftq.app.durable.feeds.run_feed import RunFeed
-from raftq.app.durable.mistakes import changed_arguments
+from raftq.app.durable.mistakes import mutated_arguments
 from raftq.app.durable.operations.runner import OperationRunner, unwrap
 from raftq.app.durable.operations.step_policy import StepPolicy
 from raftq.app.durable.operations.step_retries import StepRetries
@@ -160,7 +160,7 @@ class Steps:
         self._feed.discard_step(call.name)
         check_arguments = None
         if not self._attempt.is_live:
-            check_arguments = changed_arguments.watch(self._attempt, call.name, call.work)
+            check_arguments = mutated_arguments.watch(self._attempt, call.name, call.work)
         timeout_seconds = call.policy.timeout_seconds
         step.is_running = True
         step.has_timeout = timeout_seconds is not None

@@ -159,7 +159,7 @@ class RunState:
 
     # ------------------------------------------------------------ errors and divergences
 
-    def note_own_error(self, error: Exception) -> None:
+    def note_raftq_error(self, error: Exception) -> None:
         """Note that the task is about to receive an error of raftq's own, such as a limit.
 
         A replay would not repeat the error. It is therefore fatal for a strict task, and causes a
