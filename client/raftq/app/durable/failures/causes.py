@@ -8,6 +8,7 @@ at an interruption.
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Final
 
 from raftq.app.durable.failures.contexts import ExceptionContexts
@@ -33,16 +34,26 @@ class _Trail:
 
 
 class CauseSearch:
-    """Creating it restores the contexts of exceptions that have left asyncio tasks."""
+    """Finds the step failures that have led to an exception.
+
+    Creating it restores the `__context__` of the exceptions that have left asyncio tasks.
+
+    Args:
+        received: The failures of operations that the task has received in this run, in order.
+        contexts: The exceptions that have ended the run's asyncio tasks.
+    """
 
     def __init__(self, received: Sequence[StepFailure], contexts: ExceptionContexts) -> None:
         contexts.restore()
         self._received: Final = received
         self._thrown: Final = contexts.thrown
-        self._by_error_id: Final = _index_by_error(received)
+        self._failures_by_error_id: Final = _index_by_error(received)
 
     def causes_of(self, error: BaseException, *groups: BaseException) -> list[StepFailure]:
-        """Return the nearest step failures in the chain of `error`, which is nested in `groups`."""
+        """Return the nearest step failures in the `__cause__` and `__context__` chain of `error`.
+
+        `groups` are the exception groups that contain `error`, innermost first.
+        """
         trail = _Trail(fallbacks=[group.__context__ for group in reversed(groups)])
         self._follow([error], trail)
         # If a `from` clause or a group's member has led nowhere, try what was being handled.
@@ -57,18 +68,21 @@ class CauseSearch:
         causes: list[StepFailure] = []
         for thrown in self._thrown:
             if isinstance(thrown.error, Exception):
-                for path in paths(thrown.error):
-                    causes += self.causes_of(*path)
+                for error, *enclosing_groups in paths(thrown.error):
+                    causes += self.causes_of(error, *enclosing_groups)
         return [cause for cause in causes if cause.is_recorded]
 
     def _follow(self, pending: list[BaseException], trail: _Trail) -> None:
-        """Walk along the chains of some exceptions, and add the step failures to the trail."""
+        """Follow each `pending` exception back to step failures, and add those to `trail.causes`.
+
+        The contexts on the way are added to `trail.fallbacks`, in case the chains lead nowhere.
+        """
         while pending:
             error = pending.pop()
             if id(error) in trail.visited_ids:
                 continue
             trail.visited_ids.add(id(error))
-            failures = self._by_error_id.get(id(error), [])
+            failures = self._failures_by_error_id.get(id(error), [])
             if failures and not failures[0].is_cancellation:
                 trail.causes += failures
             elif isinstance(error, asyncio.CancelledError):  # Several steps may share it.
@@ -82,21 +96,30 @@ class CauseSearch:
             if trail.causes or is_interruption or isinstance(error, _OPERATION_ERRORS):
                 trail.has_ended = True
 
-    def _cancelled_together(self, known: Sequence[StepFailure]) -> list[StepFailure]:
-        """Return the operations that one timeout has cancelled.
+    def _cancelled_together(self, sources: Sequence[StepFailure]) -> list[StepFailure]:
+        """Return the cancelled operations that one CancelledError stands for.
 
-        `known` are the failures that raised the CancelledError. It is empty if `gather` or a
-        TaskGroup raised a new one, which then stands for the last cancelled asyncio task.
+        A timeout around `gather` or a TaskGroup cancels several operations, but only one
+        CancelledError propagates.
+
+        Args:
+            sources: The failures whose exception is this very CancelledError object.
         """
-        if not known:
-            last = next(filter(_has_ended_its_task, reversed(self._received)), None)
-            return [] if last is None else self._cancellations_up_to(last)
-        if _has_ended_its_task(known[0]):
-            return self._cancellations_up_to(known[0])
-        return list(known)  # The timeout was inside this asyncio task, and affects no other.
+        if not sources:
+            # `gather` or a TaskGroup raised a new one. It stands for the last cancelled task.
+            for failure in reversed(self._received):
+                if _has_ended_its_task(failure):
+                    return self._cancellations_up_to(failure)
+            return []
+        if _has_ended_its_task(sources[0]):
+            return self._cancellations_up_to(sources[0])
+        return list(sources)  # The timeout was inside this asyncio task, and affects no other.
 
     def _cancellations_up_to(self, last: StepFailure) -> list[StepFailure]:
-        """Collect the cancellations at adjacent positions, from `last` back to the timer's own."""
+        """Return `last` and the earlier cancellations by the same timeout, newest first.
+
+        Those have consecutive positions, because the task received no other outcome between them.
+        """
         together: list[StepFailure] = []
         for failure in reversed(self._received[: self._received.index(last) + 1]):
             has_gap = together and together[-1].stored.position != failure.stored.position + 1
@@ -116,10 +139,11 @@ def _index_by_error(received: Sequence[StepFailure]) -> dict[int, list[StepFailu
     """
     index: dict[int, list[StepFailure]] = {}
     for failure in received:
-        for error_id in {id(error) for path in paths(failure.error) for error in path}:
+        errors_and_groups = chain.from_iterable(paths(failure.error))
+        for error_id in set(map(id, errors_and_groups)):
             earlier = index.get(error_id, [])
-            is_outer = bool(earlier) and earlier[-1].operation.outer is failure.operation
-            index[error_id] = [*earlier, failure] if is_outer else [failure]
+            is_from_inner_step = bool(earlier) and earlier[-1].operation.outer is failure.operation
+            index[error_id] = [*earlier, failure] if is_from_inner_step else [failure]
     return index
 
 

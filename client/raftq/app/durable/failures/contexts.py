@@ -20,18 +20,21 @@ class Thrown(NamedTuple):
 
     error: BaseException
     context: BaseException | None
+    """Its `__context__` when it left the task. It is None for a cancelled operation."""
     waiting_frames: list[FrameType]
     """The frames that a TaskGroup or a timeout may reach with another exception in its place."""
 
 
 class ExceptionContexts:
+    """Collects the exceptions that end a run's asyncio tasks, with their original `__context__`."""
+
     def __init__(self) -> None:
         self._watched: Final[set[asyncio.Task[Any]]] = set()
         self.thrown: Final[list[Thrown]] = []
         """Those of the whole run, in order. A handler may have caught them instead of a failure."""
 
     def note_cancellation(self, error: BaseException) -> None:
-        """Add the cancellation of an operation, with the frames that are awaiting that."""
+        """Add the cancellation of an operation, with the frames that are awaiting the operation."""
         self.thrown.append(Thrown(error, None, calling_frames()))
 
     def watch(self, task: asyncio.Task[Any]) -> None:
@@ -39,7 +42,8 @@ class ExceptionContexts:
         if task in self._watched:
             return
         self._watched.add(task)
-        # The new callback must precede the one that wakes a coroutine which awaits the task.
+        # The new callback must precede the one that wakes a coroutine which awaits the task, and
+        # so may overwrite `__context__`. asyncio only appends, so remove and re-add the others.
         earlier = asyncio_internals.done_callbacks(task)
         note_end = partial(self._note_end, asyncio_internals.group_parent(task))
         for callback, _ in earlier:
@@ -56,7 +60,7 @@ class ExceptionContexts:
 
     def restore(self) -> None:
         """Give each exception the context that it had in the first task that it left."""
-        for error, context, _ in reversed(self.thrown):
+        for error, context, _ in reversed(self.thrown):  # The earliest entry is applied last.
             set_context(error, context or error.__context__)
 
     def clear(self) -> None:

@@ -35,10 +35,14 @@ _decoder: Final = msgspec.msgpack.Decoder(Error)
 def record_of(error: BaseException, *, only_class: bool = False) -> bytes:
     """Return a record of at most RECORD_BYTES_MAX bytes. This never raises an `Exception`.
 
+    It tries ever lower levels of detail until one fits. If none does, the record is empty, which
+    `rebuild` reports as unreadable.
+
     Args:
         only_class: Keep only numbers and classes, including those of causes and group members.
     """
     for detail in (_ONLY_CLASS,) if only_class else _DETAILS:
+        # `probing` makes a placeholder in a replayed exception raise instead of ending the run.
         with suppress(Exception), probing():
             expanded = msgspec.msgpack.encode(ErrorWriter(detail).error(error))
             if len(expanded) <= _EXPANDED_BYTES_MAX:
@@ -61,15 +65,17 @@ def rebuild(
         on_missing_class: Called first, with the name of a class, if the record is complete and this
             process lacks that class.
     """
-    name = "exception"
+    unavailable = "exception"  # What to report on failure. It gets more precise along the way.
+    # Under `probing`, a placeholder that the rebuilding itself uses does not call `on_unstored`.
     with suppress(Exception), probing():
-        error = _decoder.decode(zlib.decompressobj().decompress(record, _EXPANDED_BYTES_MAX))
-        kind = error.classes[0].name
-        name = str(kind)
-        origin = Origin(kind.qualname.rpartition(".")[2], on_unstored, on_missing_class)
+        expanded = zlib.decompressobj().decompress(record, _EXPANDED_BYTES_MAX)
+        error = _decoder.decode(expanded)
+        class_name = error.classes[0].name
+        unavailable = str(class_name)
+        short_name = class_name.qualname.rpartition(".")[2]
         try:
-            return read_error(error, origin)
+            return read_error(error, Origin(short_name, on_unstored, on_missing_class))
         except MissingClass as missing:  # It may be that of a group's member.
-            name = str(missing)
-            on_missing_class(name)
-    on_unstored(name)  # The block has failed. This call raises.
+            unavailable = str(missing)
+            on_missing_class(unavailable)
+    on_unstored(unavailable)  # The block has failed. This call raises.

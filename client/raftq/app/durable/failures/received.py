@@ -55,7 +55,14 @@ class StepFailure:
 
 
 class Failures:
-    """The threads of a task may share this."""
+    """Keeps the failures that a task has received in one run, and enforces the limits on them.
+
+    The threads of a task may share this.
+
+    Args:
+        secrets: Masks secrets in the text of a failure that operators see.
+        contexts: Is notified of cancellations, and of the asyncio tasks that receive failures.
+    """
 
     def __init__(self, secrets: SecretMask, contexts: ExceptionContexts) -> None:
         self._secrets: Final = secrets
@@ -68,6 +75,7 @@ class Failures:
         self.received: Final[list[StepFailure]] = []
         """The held and the recorded failures, in the order in which the task received them."""
         self.received_count = 0
+        """The number of the next failure. Unlike `received`, it also counts dropped failures."""
         self._latest: Final = deque[BaseException](maxlen=_LATEST_MAX)
         """For `release`. They include retried and dropped failures, which `received` lacks."""
         self.periods: Final[dict[int, tuple[float, float]]] = {}
@@ -79,11 +87,16 @@ class Failures:
         self._stored_bytes = sum(map(_bytes_of, recorded))
 
     def hold(self, operation: DurableOperation, error: BaseException, note: Note) -> None:
-        """Hold a new failure, or raise InvalidStep if the task has too many."""
+        """Keep a new failure in memory, until a later operation causes it to be recorded.
+
+        Raises:
+            InvalidStep: The task has reached its limit of failures.
+        """
         self.drop_inner(operation)
         with self._lock:
             if self._is_full:
-                # A loop that polls one step may continue. It loses only its count of calls.
+                # Free a slot by dropping this step's latest held failure, if it has one. A loop
+                # that polls one step can then continue, and loses only its count of calls.
                 of_same_step = [held for held in self._held if held.stored.name == operation.name]
                 self._drop(of_same_step[-1:])
             stored = self.describe(operation, operation.position, error, note)
@@ -118,15 +131,25 @@ class Failures:
         note: Note,
         prefix: str = "",
     ) -> FailedStep:
-        """Return the stored form of a failure, and count it towards the task's limits."""
+        """Return the stored form of a failure, and count it towards the task's limits.
+
+        Args:
+            position: The number of this outcome among those of the task.
+            note: The call's metadata for replays, to which this adds the serialized exception.
+            prefix: Precedes the text that operators see.
+
+        Raises:
+            InvalidStep: The task has reached its limit of failures.
+        """
         with self._lock:
             if self._is_full:
                 raise InvalidStep(
                     f"step {operation.name!r} failed, and a task can record "
                     f"{limits.STEP_FAILURES_MAX} failures: continue with run.again"
                 ) from error
-            text = _CANCELLED
-            if note.cancelled_ms is None:
+            if note.cancelled_ms is not None:
+                text = _CANCELLED
+            else:
                 is_brief = self._stored_bytes > _DETAILED_BYTES_MAX
                 text = _text_of(error, is_brief=is_brief)
                 note = _with_exception(note, error, is_brief=is_brief)
@@ -134,7 +157,7 @@ class Failures:
             stored = FailedStep(
                 operation.name, position, text, is_replayed=True, note=notes.encode(note)
             )
-            if operation.began_at:
+            if operation.began_at:  # It is 0 unless the operation has really run.
                 self.periods[position] = operation.began_at, operation.ended_at or time.monotonic()
             self._latest.append(error)
             self._stored_count += 1
@@ -151,12 +174,15 @@ class Failures:
 
     def held_before(self, operation: DurableOperation) -> list[StepFailure]:
         """Return the held failures that the task may have acted on by calling an operation."""
-        enclosing = [operation.outer]  # It ends with None, which stands for the task's body.
-        while (step := enclosing[-1]) is not None:
-            enclosing.append(step.outer)
-        seen = [failure for failure in self.held() if failure.number < operation.seen_failures]
+        # The steps around the operation, innermost first, and then None for the task's body.
+        scopes = [operation.outer]
+        while (step := scopes[-1]) is not None:
+            scopes.append(step.outer)
+        received_before_call = [
+            failure for failure in self.held() if failure.number < operation.seen_failures
+        ]
         # A failure inside a concurrent step is not visible to this operation.
-        return [failure for failure in seen if failure.operation.outer in enclosing]
+        return [failure for failure in received_before_call if failure.operation.outer in scopes]
 
     def note_recorded(self, failures: Sequence[StepFailure]) -> None:
         """Stop holding the failures that the cluster has now stored."""
@@ -195,7 +221,10 @@ def _text_of(error: BaseException, *, is_brief: bool) -> str:
 
 
 def _with_exception(note: Note, error: BaseException, *, is_brief: bool) -> Note:
-    """Return the note of a failed call. A failed spawn has no children, so it drops their data."""
+    """Return a copy of a failed call's note with the serialized exception.
+
+    A failed spawn has no children, so the copy omits their data.
+    """
     exception = exception_records.record_of(error, only_class=is_brief)
     return structs.replace(
         note, exception=exception, children=None, child_calls=b"", child_tasks=None

@@ -21,7 +21,15 @@ from raftq.app.errors.groups import leaves
 def handled_exception(
     error: BaseException, received: Sequence[StepFailure], thrown: Sequence[Thrown]
 ) -> BaseException | None:
-    """Return the exception that was being handled when `error` was raised."""
+    """Return the exception that was being handled when `error` was raised.
+
+    That is usually `error.__context__`. But Python may skip an exception that was thrown into a
+    coroutine, so the known exceptions are compared with `error` by their tracebacks.
+
+    Args:
+        received: The failures of operations in this run, oldest first.
+        thrown: The exceptions that ended asyncio tasks or cancelled operations, oldest first.
+    """
     context = error.__context__
     if context is None or not received:
         return context
@@ -29,6 +37,7 @@ def handled_exception(
     newest_failures = list(reversed(received))
     if is_from_timeout(error):
         return _cancellation_of_timeout(depths, context, newest_failures)
+    # `error` cannot have been raised in a handler of itself, or of a group that contains it.
     newest_thrown = [other for other in reversed(thrown) if error not in leaves(other.error)]
     return _caught_by_deepest_handler(depths, context, newest_failures, newest_thrown)
 
@@ -41,7 +50,11 @@ def is_from_timeout(error: BaseException) -> bool:
 def _cancellation_of_timeout(
     depths: _TracebackDepths, context: BaseException, failures: Sequence[StepFailure]
 ) -> asyncio.CancelledError:
-    """Return the CancelledError that `asyncio.timeout` has converted, or a new one if unknown."""
+    """Return the CancelledError that `asyncio.timeout` has converted, or a new one if unknown.
+
+    Of the TimeoutError's `context` and the cancelled operations among `failures`, it is the one
+    that has reached the deepest frame of the TimeoutError's traceback.
+    """
     cancellations = [failure.error for failure in failures if failure.is_cancellation]
     cause = depths.deepest(context, *cancellations)
     return cause if isinstance(cause, asyncio.CancelledError) else asyncio.CancelledError()
@@ -53,13 +66,19 @@ def _caught_by_deepest_handler(
     failures: Sequence[StepFailure],
     thrown: Sequence[Thrown],
 ) -> BaseException:
-    """Return the exception that reached the handler's frame. Both lists have the newest first."""
-    # The handler is in the deepest frame that another exception has reached, or that awaited one.
-    paths = [_frames_of(context)]
-    for other in thrown:
-        paths += [_frames_of(other.error), other.waiting_frames]
-    handler_path = max(paths, key=depths.of_frames)
-    handler_depth = depths.of_frames(handler_path)
+    """Return the exception that the handler which raised an error had caught.
+
+    A caught exception has the handler's frame in its traceback, and so has the handler's error. So
+    the result is the candidate that shares the deepest frame with that error.
+
+    Args:
+        depths: Measures candidates against the traceback of the handler's error.
+        context: The `__context__` of that error, which is the preferred candidate.
+        failures: The failures of operations, newest first.
+        thrown: The exceptions that ended asyncio tasks or cancelled operations, newest first.
+    """
+    handler_stack = _stack_through_handler(depths, context, thrown)
+    handler_depth = depths.of_frames(handler_stack)
 
     if depths.of_error(context) == handler_depth:
         # A timeout around asyncio tasks leaves no frames, so start at the newest cancellation.
@@ -71,10 +90,23 @@ def _caught_by_deepest_handler(
         return caught
 
     # No known exception got that far, so a TaskGroup or a timeout raised one in their place.
-    group_members = [other.error for other in thrown if other.waiting_frames == handler_path]
+    group_members = [other.error for other in thrown if other.waiting_frames == handler_stack]
     if group_members:
         return BaseExceptionGroup("", group_members)
     return depths.deepest(*candidates)
+
+
+def _stack_through_handler(
+    depths: _TracebackDepths, context: BaseException, thrown: Sequence[Thrown]
+) -> list[FrameType]:
+    """Return the list of frames that reaches deepest into the traceback that `depths` measures.
+
+    The handler is in the deepest frame that another exception has reached, or that awaited one.
+    """
+    stacks = [_frames_of(context)]
+    for other in thrown:
+        stacks += [_frames_of(other.error), other.waiting_frames]
+    return max(stacks, key=depths.of_frames)
 
 
 class _TracebackDepths:

@@ -9,7 +9,6 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from math import inf
 from typing import Final
 
 from raftq.app.durable.failures.causes import CauseSearch
@@ -41,6 +40,8 @@ _STAYING: Final = (Decision.RETRY_HANDLER, Decision.END_TASK)
 
 @dataclass(slots=True)
 class Verdict:
+    """The decisions for all step failures that have escaped from one attempt."""
+
     decisions: list[tuple[StepFailure, Decision]]
     """A failure has several if it has escaped as several members of an exception group."""
 
@@ -69,7 +70,10 @@ class Verdict:
         return sorted(failures, key=lambda failure: failure.number)
 
     def withdrawals(self) -> Iterator[tuple[FailedStep, bool]]:
-        """Yield each record to withdraw, and whether later steps may depend on it."""
+        """Yield each record to withdraw, and whether later steps may depend on it.
+
+        A step that runs again loses the record of its failure, and those of its earlier tries.
+        """
         for failure in self.repeated():
             for retry in failure.operation.retries:
                 yield retry.failure, False  # The task never saw the step's own retries.
@@ -85,12 +89,20 @@ def decide(
     *,
     is_strict: bool,
 ) -> Verdict:
-    """Make a decision for each failure that has escaped as `error`, or as a part of it."""
+    """Decide, for each step failure that has led to `error`, whether its step runs again.
+
+    Args:
+        error: The exception that has ended the attempt. Each member of a group counts separately.
+        received: The failures of operations that the task has received in this run.
+        contexts: The exceptions that have ended the run's asyncio tasks.
+        is_strict: Whether the task is an `@app.durable`.
+    """
     search = CauseSearch(received, contexts)
     verdict = Verdict([])
     for raised, *groups in paths(error):
         for failure in search.causes_of(raised, *groups):
             verdict.decisions.append((failure, _decision_for(failure, raised, is_strict)))
+    # If a step runs again, the failures that followed from its failure must not be replayed.
     repeated = verdict.repeated()
     for failure in _with_consequences(repeated, received):
         if failure not in repeated:
@@ -100,14 +112,16 @@ def decide(
 
 def _decision_for(failure: StepFailure, raised: BaseException, is_strict: bool) -> Decision:
     """Decide whether a step runs again after its failure has ended the attempt as `raised`."""
+    # `raised` is either the step's own exception, or one that a handler of it has raised.
     is_from_handler = raised not in leaves(failure.error)
     if is_from_handler and isinstance(raised, RetryLater):
         return Decision.WITHDRAW
-    if not failure.is_recorded:
+    if not failure.is_recorded:  # No later operation has acted on the failure.
         return Decision.RETRY_STEP
-    if is_strict:
+    if is_strict:  # An `@app.durable` may have run a refund since, so the step must stay failed.
         is_deliberate = isinstance(raised, DoNotRetry) or _is_raised_from(raised, failure)
         return Decision.END_TASK if is_deliberate else Decision.RETRY_HANDLER
+    # An `@app.task` runs the step again, unless its tries are used up or its handler gives up.
     if failure.note.is_final or (is_from_handler and isinstance(raised, DoNotRetry)):
         return Decision.END_TASK
     return Decision.RETRY_HANDLED_STEP
@@ -115,13 +129,15 @@ def _decision_for(failure: StepFailure, raised: BaseException, is_strict: bool) 
 
 def _is_raised_from(raised: BaseException, failure: StepFailure) -> bool:
     """Return whether `raised` is the failure itself, or leads to it through `from` clauses."""
-    own_ids = set(map(id, leaves(failure.error)))
+    failure_error_ids = set(map(id, leaves(failure.error)))
     visited_ids: set[int] = set()
     pending = [raised]
     while pending:
         error = pending.pop()
-        if id(error) in own_ids or (failure.is_cancellation and _reports_cancellation(error)):
+        if id(error) in failure_error_ids:
             return True
+        if failure.is_cancellation and _reports_cancellation(error):
+            return True  # asyncio may replace a step's CancelledError with another exception.
         if error.__cause__ is not None and id(error) not in visited_ids:
             visited_ids.add(id(error))
             pending += leaves(error.__cause__)
@@ -141,17 +157,23 @@ def _with_consequences(
     These are later failures of the same steps, and the later cancellations that an outcome has
     caused, such as those of a TaskGroup. Both lists are in the order of the failures' numbers.
     """
-    first_number_of_step: dict[str, float] = {}
+    if not repeated:
+        return []
+    first_failure_of_step: dict[str, StepFailure] = {}
     for failure in repeated:
-        first_number_of_step.setdefault(failure.stored.name, failure.number)
-    first_number = min(first_number_of_step.values(), default=inf)
-    return [
-        failure
-        for failure in received
-        if failure.number >= first_number_of_step.get(failure.stored.name, inf)
-        or (failure.number > first_number and _is_cancelled_by_outcome(failure))
-    ]
+        first_failure_of_step.setdefault(failure.stored.name, failure)
+    earliest_number = min(failure.number for failure in first_failure_of_step.values())
+
+    affected: list[StepFailure] = []
+    for failure in received:
+        first = first_failure_of_step.get(failure.stored.name)
+        is_of_repeated_step = first is not None and failure.number >= first.number
+        is_later = failure.number > earliest_number
+        if is_of_repeated_step or (is_later and _is_cancelled_by_outcome(failure)):
+            affected.append(failure)
+    return affected
 
 
 def _is_cancelled_by_outcome(failure: StepFailure) -> bool:
+    """Return whether the result of another operation, not a timer, has cancelled this one."""
     return failure.is_cancellation and not failure.operation.is_cancelled_by_timer

@@ -22,6 +22,8 @@ _ADVICE: Final = (
 
 
 class DroppedSignals:
+    """Warns when the cluster drops a step's signal as a duplicate of an earlier try's."""
+
     def __init__(self, attempt: DurableAttempt, records: LoadedRecords, failures: Failures) -> None:
         self._attempt: Final = attempt
         self._records: Final = records
@@ -30,7 +32,11 @@ class DroppedSignals:
     def log(self, step: DurableOperation, receiver: UUID, name: str, is_certain: bool) -> None:
         """Warn that the cluster has dropped a step's signal, or that it may have.
 
-        The reply to `draft.signal` is never certain, so it counts only in a step that is retried.
+        Args:
+            receiver: The id of the task to which the signal was sent.
+            name: The name of the signal.
+            is_certain: Whether the cluster's reply shows the drop. The reply to `draft.signal`
+                never does, so that is logged only in a step that may have run before.
         """
         if is_certain or self._may_have_run_before(step):
             fields = {

@@ -15,18 +15,24 @@ _VALUES_MAX: Final = 10_000
 def watch(attempt: DurableAttempt, step: str, call: Call) -> Callable[[], None]:
     """Remember what a step's arguments contain, and return a check that warns of any change."""
     function, args, kwargs = call
+    # A warning names an argument by its keyword, or by its position counted from 1.
     arguments: dict[object, object] = dict([*enumerate(args, 1), *kwargs.items()])
-    owner = cast(object, getattr(function, "__self__", None))
-    if field_names(type(owner)):
-        arguments["self"] = owner
-    before = {place: _contents(value) for place, value in arguments.items()}
+    bound_self = cast(object, getattr(function, "__self__", None))
+    if field_names(type(bound_self)):  # The step is a method of a dataclass or a similar model.
+        arguments["self"] = bound_self
+    contents_before = {label: _contents(value) for label, value in arguments.items()}
 
     def check() -> None:
-        for place, value in arguments.items():
-            if list(map(id, _contents(value))) != list(map(id, before[place])):
-                attempt.warn("step_changed_argument", step=step, argument=place, advice=_ADVICE)
+        for label, value in arguments.items():
+            if not _are_same_objects(_contents(value), contents_before[label]):
+                attempt.warn("step_changed_argument", step=step, argument=label, advice=_ADVICE)
 
     return check
+
+
+def _are_same_objects(first: list[Any], second: list[Any]) -> bool:
+    """Compare two lists by the identity of their items, which runs no `__eq__` of the user's."""
+    return list(map(id, first)) == list(map(id, second))
 
 
 def _contents(argument: object) -> list[Any]:
@@ -45,8 +51,15 @@ def _contents(argument: object) -> list[Any]:
         elif issubclass(kind, list | tuple | set | deque | bytearray):
             values += [*value, kind]
         else:
-            names = field_names(kind)
-            loaded = getattr(value, "__dict__", None) if names else None
-            # `__dict__` is preferred, because the descriptors of an ORM would query its database.
-            values += [loaded.get(name) if loaded else getattr(value, name, None) for name in names]
+            values += _field_values(value, field_names(kind))
     return values
+
+
+def _field_values(model: object, names: list[str]) -> list[Any]:
+    """Return the values of the named fields, with None for each one that is not set."""
+    if not names:
+        return []
+    # `__dict__` is preferred, because the descriptors of an ORM would query its database.
+    if attributes := getattr(model, "__dict__", None):
+        return [attributes.get(name) for name in names]
+    return [getattr(model, name, None) for name in names]

@@ -30,15 +30,21 @@ _ADVICE: Final = (
 
 @dataclass(slots=True)
 class _Sleep:
+    """An async sleep that the task is awaiting, and what has happened beside it so far."""
+
     name: str
     due_at: float
+    """When it should end, by `time.time`."""
     step: str | None = None
     """The latest step that has run beside it."""
     has_other_wait_ended: bool = False
+    """If so, it may have lost to that wait instead of a step, which is not a mistake."""
     has_other_failed: bool = False
     """If so, `gather` may have raised, and left the sleep behind."""
     is_overdue: bool = False
+    """Whether its time had passed when `step` ended."""
     has_lost: bool = False
+    """Whether it was still pending when an `asyncio.wait` returned its first result."""
 
 
 class SleepRaces:
@@ -52,36 +58,47 @@ class SleepRaces:
 
     @contextmanager
     def watching(self, item: WaitItem) -> Generator[None]:
-        """Track a sleep during the block, and warn if the task drops it after a race."""
+        """Track the sleep `item` during the block. Warn if it raced a step and is abandoned."""
         due_ms = item.until_ms or time.time() * 1_000 + (item.timeout_ms or 0)
         task = asyncio.current_task()
         sleep = self._open[task] = _Sleep(item.name, due_ms / 1_000)
         try:
             yield
         except asyncio.CancelledError, Suspended:
-            is_stopped = self._state.stop or self._state.fatal or self._state.has_failed
             has_raced = sleep.has_lost or (sleep.is_overdue and not sleep.has_other_failed)
-            if has_raced and not (is_stopped or self._attempt.is_interrupted):
+            if has_raced and not self._is_run_ending_early():
                 self._warn(sleep)
             raise
         finally:
             del self._open[task]
 
+    def _is_run_ending_early(self) -> bool:
+        """Return whether the run is stopped or failed, which ends a sleep without any mistake."""
+        state = self._state
+        return bool(state.stop or state.fatal or state.has_failed or self._attempt.is_interrupted)
+
     def note_outcome(self, operation: DurableOperation, outcome: Outcome | None) -> None:
-        """Note on each open sleep how another operation has ended."""
+        """Note on each sleep in progress how another operation has ended.
+
+        `outcome` is its record, its exception, or None if it was interrupted.
+        """
         for sleep in list(self._open.values()):
             if not isinstance(outcome, RecordedStep):
                 sleep.has_other_failed |= isinstance(outcome, Exception)
-            elif outcome.kind is not StepKind.VALUE:
+            elif outcome.kind is not StepKind.VALUE:  # The other kinds are the results of waits.
                 sleep.has_other_wait_ended = True
-            elif operation.began_at:  # A replayed step takes no time.
+            elif operation.began_at:  # The step has really run. A replayed one takes no time.
                 sleep.step = operation.name
                 sleep.is_overdue = time.time() > sleep.due_at
 
     def note_losers(self, pending: Collection[object]) -> None:
-        """Note the asyncio tasks that were pending at the first result of an `asyncio.wait`."""
+        """Mark the sleeps that have lost an `asyncio.wait` to a step, and warn of overdue ones.
+
+        `pending` are the asyncio tasks that had not finished when it returned its first result.
+        """
         for task, sleep in self._open.items():
-            if task in pending and sleep.step and not sleep.has_other_wait_ended:
+            has_only_steps_as_rivals = sleep.step and not sleep.has_other_wait_ended
+            if task in pending and has_only_steps_as_rivals:
                 sleep.has_lost = True
                 if sleep.is_overdue:
                     self._warn(sleep)

@@ -23,10 +23,12 @@ from raftq.app.serialization.standard_types import real_class
 
 
 class _Tagged(Struct, array_like=True):
-    pass
+    """A stored value that is encoded as an array, whose first item identifies its class."""
 
 
 class Binary(_Tagged, tag=0):
+    """A `bytes` value."""
+
     data: bytes
 
 
@@ -64,12 +66,16 @@ class Itself(_Tagged, tag=6):
 
 
 class ErrorClass(Struct, array_like=True):
+    """One class in the method resolution order of a stored exception."""
+
     name: ClassName
     members: dict[str, Value]
     """The class's own public attributes, for a process in which the class is not loaded."""
 
 
 class Error(_Tagged, tag=5):
+    """A stored exception: the root of a record, or one that another exception refers to."""
+
     classes: list[ErrorClass]
     """The method resolution order."""
     state: dict[str, Value]
@@ -99,6 +105,8 @@ Value: TypeAlias = (
 
 @dataclass(frozen=True)
 class Conversion:
+    """Splits a value of a standard type into storable parts, and joins them again."""
+
     split: Callable[[Any], list[Any]]
     join: Callable[[list[Any]], object]
 
@@ -170,7 +178,10 @@ _NOT_STATE: Final = frozenset({"__class__", "__dict__", "__weakref__", "__traceb
 
 
 def native_base(kind: type) -> Any:
-    """Return the class whose `__new__` allocates instances of `kind`."""
+    """Return the class whose `__new__` allocates instances of `kind`.
+
+    That is its nearest base that is not written in Python, such as `OSError`, `dict` or `object`.
+    """
     base = kind
     # The MRO of `LimitReached` omits one of its native bases, which is therefore skipped.
     while not (is_native(base) and base in kind.__mro__):
@@ -189,6 +200,7 @@ def is_plain_struct(kind: type) -> bool:
 
 
 def is_pydantic_error(kind: type) -> bool:
+    """Return whether a class is pydantic's ValidationError or a subclass, without importing it."""
     base: type = native_base(kind)
     return base.__name__ == "ValidationError" and base.__module__.startswith("pydantic_core")
 
@@ -197,7 +209,9 @@ def native_fields(kind: type) -> dict[str, Any]:
     """Return the descriptors of a class's slots, and of fields such as `OSError.errno`."""
     if issubclass(kind, Struct):
         return {name: getattr(kind, name) for name in kind.__struct_fields__}
-    members = {name: member for base in kind.__mro__[::-1] for name, member in vars(base).items()}
+    members: dict[str, Any] = {}
+    for base in reversed(kind.__mro__):  # A subclass overrides its bases.
+        members.update(vars(base))
     return {
         name: member
         for name, member in members.items()

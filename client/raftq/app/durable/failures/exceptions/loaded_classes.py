@@ -18,6 +18,8 @@ from raftq.common.interpreter import MAIN_MODULES, importable_name
 
 
 class ClassName(Struct, frozen=True, array_like=True):
+    """Identifies a class in a record, so that another process can look it up."""
+
     module: str
     qualname: str
     is_global: bool
@@ -41,24 +43,42 @@ def name_of(kind: type) -> ClassName:
 
 
 def find_classes(name: ClassName) -> list[type]:
-    """Return the loaded class with a name, or several if it is unclear which one handlers use.
+    """Return the loaded class that a recorded name refers to, in a list that is empty if none is.
 
-    A module's attribute has precedence, so an alias finds a class that was renamed or moved.
+    The list has several classes if it is unclear which one the task's `except` clauses use.
     """
-    root = name.root
+    # First read `module.qualname` as an attribute, so that an alias finds a renamed or moved class.
     module_attributes = [
-        kind for kind in _global_classes(name.module, name.qualname) if issubclass(kind, root)
+        kind for kind in _global_classes(name.module, name.qualname) if issubclass(kind, name.root)
     ]
-    if module_attributes and name.is_global:
+    if name.is_global and module_attributes:
         return module_attributes
-    kinds = [kind for kind in _namesakes(name) if _names(kind) == (name.module, name.qualname)]
-    if len(kinds) <= 1:
-        return kinds or module_attributes
-    if "<locals>" in name.qualname or name.is_global:
-        return [class_in_callers(kinds) or kinds[0]]  # This attempt's own, or else the newest.
-    # A factory has created them. For example, each session of boto3 has its own exceptions.
-    # Return the most derived ones: a subclass of them all matches any session's `except` clause.
-    return [kind for kind in kinds if not any(kind in other.__mro__[1:] for other in kinds)]
+
+    # A class that a function has created is no such attribute, so search all loaded classes.
+    search_results = [
+        kind for kind in _namesakes(name) if _names(kind) == (name.module, name.qualname)
+    ]
+    if not search_results:
+        return module_attributes
+    if len(search_results) == 1:
+        return search_results
+    return _choose_among_duplicates(search_results, name)
+
+
+def _choose_among_duplicates(duplicates: list[type], name: ClassName) -> list[type]:
+    """Choose from several loaded classes, newest first, that all have the recorded `name`."""
+    is_defined_in_function = "<locals>" in name.qualname
+    if is_defined_in_function or name.is_global:
+        # A `class` statement has run several times, for example once in each attempt of a task.
+        # Prefer the copy that the running task has in a local variable to the newest one.
+        return [class_in_callers(duplicates) or duplicates[0]]
+    # A factory has created them. For example, each session of boto3 has its own exceptions. The
+    # reader creates a subclass of them all, which matches any session's `except` clause.
+    return [kind for kind in duplicates if not _is_base_of_any(kind, duplicates)]
+
+
+def _is_base_of_any(kind: type, others: list[type]) -> bool:
+    return any(kind in other.__mro__[1:] for other in others)
 
 
 def may_have_moved(name: ClassName) -> bool:
@@ -70,11 +90,17 @@ def may_have_moved(name: ClassName) -> bool:
         return False
     if name.module in sys.modules:  # Another thread may be in the middle of importing it.
         return not is_being_imported(sys.modules[name.module])
-    # It has moved if its module is gone, or if its package has another class of the same name.
-    package = name.module.partition(".")[0]
-    return not _is_importable(name.module) or any(
-        _names(kind)[0].partition(".")[0] == package for kind in _namesakes(name)
-    )
+    if not _is_importable(name.module):
+        return True
+    # The module still exists, but a class of the same name in its package suggests a move.
+    package = _top_package(name.module)
+    loaded_in_modules = (_names(kind)[0] for kind in _namesakes(name))
+    return any(_top_package(module) == package for module in loaded_in_modules)
+
+
+def _top_package(module: str) -> str:
+    """Return "shop" for "shop.billing.errors"."""
+    return module.partition(".")[0]
 
 
 def _names(kind: type) -> tuple[str, str]:
@@ -85,16 +111,20 @@ def _names(kind: type) -> tuple[str, str]:
 
 
 def _global_classes(module: str, qualname: str) -> list[type]:
-    """Return the classes at `module.qualname`. A script that imports itself has two copies."""
-    kinds: dict[type, None] = {}
-    for loaded in (module, *(main for main in MAIN_MODULES if importable_name(main) == module)):
-        member: object = sys.modules.get(loaded)
+    """Return the classes that the dotted path `module.qualname` leads to, without importing.
+
+    There is at most one, unless a script imports itself: it is then also loaded as `__main__`.
+    """
+    main_aliases = [main for main in MAIN_MODULES if importable_name(main) == module]
+    kinds: list[type] = []
+    for module_name in (module, *main_aliases):
+        member: object = sys.modules.get(module_name)
         for part in qualname.split("."):
             # `getattr` would call a module's `__getattr__`, which often imports.
             member = getattr(member, "__dict__", {}).get(part)
         if issubclass(type(member), type):  # `isinstance` would evaluate a lazy proxy.
-            kinds[cast(type, member)] = None
-    return list(kinds)
+            kinds.append(cast(type, member))
+    return list(dict.fromkeys(kinds))  # Remove duplicates, and keep the order.
 
 
 def _namesakes(name: ClassName) -> list[type]:
@@ -114,15 +144,18 @@ def _subclasses(root: type) -> Iterator[type]:
 
 def _is_importable(module: str) -> bool:
     """Return whether a module can be found, without importing it or its parents."""
-    package, _, _ = module.partition(".")
+    package, *submodules = module.split(".")
+    # `path` has the directories in which to search for the next part of the dotted name.
     path = getattr(sys.modules.get(package), "__path__", None)
     if path is None:
-        spec = None if package in sys.modules else find_spec(package)
+        if package in sys.modules:  # It is loaded and is not a package, so it has no submodules.
+            return False
+        spec = find_spec(package)
         if spec is None:
             return False
         path = spec.submodule_search_locations
     # `find_spec` would import the parents of a submodule.
-    for part in module.split(".")[1:]:
+    for part in submodules:
         spec = PathFinder.find_spec(part, list(path)) if path else None
         if spec is None:
             return False

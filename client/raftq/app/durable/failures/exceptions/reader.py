@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from enum import Enum, Flag
 from types import MethodDescriptorType
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 from raftq.app.durable.failures.exceptions import format as stored
 from raftq.app.durable.failures.exceptions.format import Value
@@ -28,94 +28,163 @@ from raftq.app.durable.failures.exceptions.unstored import (
     stand_in_class,
 )
 
-_JOINS: Final = {kind.__name__: conversion.join for kind, conversion in stored.BUILTINS.items()}
+_BUILTIN_FROM_PARTS: Final = {
+    kind.__name__: conversion.join for kind, conversion in stored.BUILTINS.items()
+}
 
 
 def read_error(error: stored.Error, origin: Origin) -> BaseException:
-    """Rebuild an exception. It has its exact class, unless that would behave differently.
+    """Rebuild an exception as an instance of its real class, or else of a stand-in class.
+
+    A stand-in is a generated subclass. It is needed if the real class is not loaded, or if an
+    instance of it would behave differently from the original.
+
+    Args:
+        origin: The path of this exception, under which a use of a missing part is reported.
 
     Raises:
         Exception: It cannot be rebuilt.
     """
-    name = error.classes[0].name
-    bases, has_own_class, class_attributes = _loaded_bases(error.classes, origin)
+    bases, has_real_class, class_attributes = _loaded_bases(error.classes, origin)
+    parts = _ErrorParts(
+        error,
+        origin,
+        state=_read_error_state(error, origin),
+        texts=_read_state(error.texts, origin),
+        members=[
+            read_error(member, origin.at(f".exceptions[{index}]"))
+            for index, member in enumerate(error.members)
+        ],
+        line_errors=_read(error.line_errors, origin.at(".errors")),
+    )
+    # The attributes that only a stand-in can supply.
+    overrides = {key: value for key, value in class_attributes.items() if key not in parts.state}
+    overrides |= _unusable_methods(bases[0], parts.line_errors, origin)
+
+    real_class = bases[0] if has_real_class else None
+    if real_class is not None and len(bases) == 1 and not overrides:
+        rebuilt = parts.as_real_class(real_class)
+        if rebuilt is not None:
+            return rebuilt
+    return parts.as_stand_in(bases, real_class, overrides)
+
+
+class _ErrorParts(NamedTuple):
+    """The rebuilt values of one exception, from which its instance is assembled."""
+
+    recorded: stored.Error
+    origin: Origin
+    state: dict[str, Any]
+    """The attributes. A reference to the exception itself is still a placeholder."""
+    texts: dict[str, Any]
+    """What the original's `__str__` and `__repr__` returned, by the name of the method."""
+    members: list[BaseException]
+    """The exceptions of a group."""
+    line_errors: Any
+    """The result of `errors()` for pydantic's ValidationError."""
+
+    def as_real_class(self, kind: type) -> BaseException | None:
+        """Return an instance of `kind`, or None if that would differ from the original."""
+        if hasattr(kind, "__del__"):  # It would release resources that only the original had.
+            return None
+        rebuilt = self._allocate(kind)
+        with suppress(Exception):
+            unset = self._set_attributes(rebuilt)
+            if not unset and self.texts == {"__str__": str(rebuilt), "__repr__": repr(rebuilt)}:
+                return rebuilt
+        return None
+
+    def as_stand_in(
+        self, bases: list[type], real_class: type | None, overrides: dict[str, Any]
+    ) -> BaseException:
+        """Return an instance of a new subclass of `bases`, with the recorded name, str and repr.
+
+        Args:
+            real_class: What the instance returns as its `__class__`, if that class is loaded.
+            overrides: The attributes that the subclass supplies itself. It keeps this dict.
+        """
+        name = self.recorded.classes[0].name
+        body: dict[str, object] = {method: _returning(text) for method, text in self.texts.items()}
+        body |= {"__original__": real_class, "__overrides__": overrides}
+        rebuilt = self._allocate(stand_in_class(name.module, name.qualname, bases, body))
+        unset = self._set_attributes(rebuilt)
+        overrides.update(unset)  # The subclass now supplies these too.
+        return rebuilt
+
+    def _allocate(self, kind: Any) -> BaseException:
+        """Create an instance without `__init__`. Groups and pydantic errors need arguments."""
+        if self.members:
+            message = self.state.get("message")
+            message = message if type(message) is str else ""  # It may be a placeholder.
+            group = stored.native_base(kind).__new__(kind, message, self.members)
+            return cast(BaseException, group)
+        if stored.is_pydantic_error(kind):
+            invalid = _validation_error(kind, self.state["title"], self.line_errors)
+            return cast(BaseException, invalid)
+        return cast(BaseException, stored.native_base(kind).__new__(kind))
+
+    def _set_attributes(self, rebuilt: BaseException) -> dict[str, Any]:
+        """Set the attributes, and return those that are missing or that could not be set."""
+        # Now that the exception exists, the attributes that refer to it can be read again.
+        cyclic = {key: value for key, value in self.recorded.state.items() if _has_itself(value)}
+        return _fill(rebuilt, self.state | _read_state(cyclic, self.origin, owner=rebuilt))
+
+
+def _read_error_state(error: stored.Error, origin: Origin) -> dict[str, Any]:
+    """Rebuild the attributes of an exception, in the order in which they must be set."""
     state = _read_state(error.state, origin)
+    # The writer omits a context that is the same object as the cause.
     state.setdefault("__context__", state.get("__cause__"))
     # Move this flag to the end of the dict, because setting `__cause__` would overwrite it.
     state["__suppress_context__"] = state.pop("__suppress_context__", False)
-    overrides = {key: value for key, value in class_attributes.items() if key not in state}
-    texts = _read_state(error.texts, origin)
-    members = [
-        read_error(member, origin.at(f".exceptions[{index}]"))
-        for index, member in enumerate(error.members)
-    ]
-    line_errors = _read(error.line_errors, origin.at(".errors"))
-
-    def allocate(kind: Any) -> BaseException:
-        """Create an instance without `__init__`. Groups and pydantic errors need arguments."""
-        if members:
-            message = state.get("message")
-            message = message if type(message) is str else ""
-            return cast(BaseException, stored.native_base(kind).__new__(kind, message, members))
-        if stored.is_pydantic_error(kind):
-            return cast(BaseException, _validation_error(kind, state["title"], line_errors))
-        return cast(BaseException, stored.native_base(kind).__new__(kind))
-
-    def fill(rebuilt: BaseException) -> dict[str, Any]:
-        """Set the attributes, including self-references. Return those that need an override."""
-        cyclic = {key: value for key, value in error.state.items() if _has_itself(value)}
-        return _fill(rebuilt, state | _read_state(cyclic, origin, rebuilt))
-
-    overrides |= _unusable_methods(bases[0], line_errors, origin)
-    is_complete = has_own_class and len(bases) == 1 and not overrides
-    # A finalizer would release resources that only the original had.
-    if is_complete and not hasattr(bases[0], "__del__"):
-        rebuilt = allocate(bases[0])
-        with suppress(Exception):
-            unset = fill(rebuilt)
-            if not unset and texts == {"__str__": str(rebuilt), "__repr__": repr(rebuilt)}:
-                return rebuilt
-    # The real class is missing or would behave differently, so a stand-in replaces it.
-    body: dict[str, object] = {method: _returning(text) for method, text in texts.items()}
-    body |= {"__original__": bases[0] if has_own_class else None, "__overrides__": overrides}
-    rebuilt = allocate(stand_in_class(name.module, name.qualname, bases, body))
-    overrides |= fill(rebuilt)  # This updates the stand-in's `__overrides__` in place.
-    return rebuilt
+    return state
 
 
-def _loaded_bases(
-    classes: list[stored.ErrorClass], origin: Origin
-) -> tuple[list[type], bool, dict[str, Any]]:
-    """Find the loaded classes of a recorded MRO, which begins with the exception's own class.
+class _LoadedBases(NamedTuple):
+    """What this process has of the classes of a recorded exception."""
 
-    Return the nearest ones, whether the own class is loaded, and the attributes of missing classes.
-    """
-    if kinds := find_classes(classes[0].name):
-        return kinds, True, {}
-    if may_have_moved(classes[0].name):
-        # An `except` clause for the moved class would not match a stand-in.
-        raise MissingClass(classes[0].name)
+    bases: list[type]
+    """The exception's real class if it is loaded, and otherwise its nearest loaded ancestors."""
+    has_real_class: bool
+    class_attributes: dict[str, Any]
+    """The recorded public attributes of the classes that are not loaded."""
+
+
+def _loaded_bases(mro: list[stored.ErrorClass], origin: Origin) -> _LoadedBases:
+    """Find the loaded classes of a recorded MRO, which begins with the exception's real class."""
+    real_name = mro[0].name
+    if kinds := find_classes(real_name):
+        return _LoadedBases(kinds, has_real_class=True, class_attributes={})
+    if may_have_moved(real_name):
+        # An `except` clause for the moved class would not match a substitute built from its bases.
+        raise MissingClass(real_name)
     bases: list[type] = []
-    members: dict[str, Value] = {}
+    attributes: dict[str, Value] = {}
     shadowed: set[str] = set()  # The attributes that an earlier class in the MRO defines.
-    for recorded in classes:
-        kinds = find_classes(recorded.name)
-        if not kinds:
-            members |= {
+    for recorded in mro:
+        if kinds := find_classes(recorded.name):
+            inherited = [ancestor for base in bases for ancestor in base.__mro__]
+            bases += [kind for kind in kinds if kind not in inherited]
+        else:
+            attributes |= {
                 key: value for key, value in recorded.members.items() if key not in shadowed
             }
         shadowed.update(recorded.members)
-        bases += [kind for kind in kinds if not any(kind in base.__mro__ for base in bases)]
-    return bases, False, _read_state(members, origin)
+    class_attributes = _read_state(attributes, origin)
+    return _LoadedBases(bases, has_real_class=False, class_attributes=class_attributes)
 
 
 def _unusable_methods(kind: type, line_errors: Any, origin: Origin) -> dict[str, Any]:
-    """Return placeholders for a C extension's public methods, as its native state is not stored."""
+    """Return placeholders for a C extension's public methods, as its native state is not stored.
+
+    pydantic's ValidationError needs none if it can be created again from `line_errors`, the
+    recorded result of its `errors()`.
+    """
     base: type = stored.native_base(kind)
     if base.__module__ == "builtins":
         return {}
     if stored.is_pydantic_error(kind):
-        with suppress(Exception):  # Its native state is `line_errors`, the result of `errors()`.
+        with suppress(Exception):
             rebuilt = _validation_error(base, title="", line_errors=line_errors)
             if rebuilt.error_count() == len(line_errors):
                 return {}  # All of them can be rebuilt, so its methods work.
@@ -127,17 +196,21 @@ def _unusable_methods(kind: type, line_errors: Any, origin: Origin) -> dict[str,
 
 
 def _validation_error(kind: Any, title: object, line_errors: Any) -> Any:
-    """Create pydantic's ValidationError, which keeps its errors in native code."""
-    custom = sys.modules["pydantic_core"].PydanticCustomError
-    title = title if type(title) is str else ""
+    """Create pydantic's ValidationError from `line_errors`, the recorded result of `errors()`.
+
+    If their messages cannot be reproduced exactly, the result has an empty list of errors.
+    """
+    custom_error = sys.modules["pydantic_core"].PydanticCustomError
+    title = title if type(title) is str else ""  # It may be a placeholder.
+
+    def as_input(line: Any) -> Any:
+        if "url" in line:  # Only pydantic's own error types have one. It knows them by name.
+            return line
+        return line | {"type": custom_error(line["type"], line["msg"], line.get("ctx"))}
+
     with suppress(Exception):
-        lines = [
-            line
-            if "url" in line
-            else line | {"type": custom(line["type"], line["msg"], line.get("ctx"))}
-            for line in line_errors
-        ]
-        for input_type in ("python", "json"):  # Some messages depend on it.
+        lines = [as_input(line) for line in line_errors]
+        for input_type in ("python", "json"):  # It is not recorded, and some messages depend on it.
             error = kind.from_exception_data(title, lines, input_type)
             if [line["msg"] for line in error.errors()] == [line["msg"] for line in line_errors]:
                 return error
@@ -157,18 +230,25 @@ def _has_itself(value: Value) -> bool:
 
 
 def _read_state(state: Mapping[str, Value], origin: Origin, owner: object = None) -> dict[str, Any]:
-    """Rebuild the attributes of an object."""
+    """Rebuild the attributes of an object. A stored `Itself` among them becomes `owner`."""
     return {name: _read(value, origin.at(f".{name}"), owner) for name, value in state.items()}
 
 
 def _read(value: Value, origin: Origin, owner: object = None) -> Any:
-    """Rebuild one value, or return a placeholder. `owner` is the exception that it belongs to."""
+    """Rebuild one value, or return an `Unstored` placeholder, which reports any use of it.
+
+    Args:
+        origin: The value's path from the exception, such as `HTTPError.response`, for that report.
+        owner: The exception that a stored `Itself` refers to, or None if it does not exist yet.
+    """
     try:
         match value:
             case stored.Binary(data):
                 return data
             case stored.Builtin(kind, parts):
-                return _JOINS[kind]([_read(part, origin.at("[…]"), owner) for part in parts])
+                return _BUILTIN_FROM_PARTS[kind](
+                    [_read(part, origin.at("[…]"), owner) for part in parts]
+                )
             case stored.Constant(kind, name):
                 return _constant(kind, name)
             case stored.Instance():
@@ -179,7 +259,7 @@ def _read(value: Value, origin: Origin, owner: object = None) -> Any:
                 return read_error(value, origin)
             case stored.Itself():
                 return Unstored(origin) if owner is None else owner
-            case _:
+            case _:  # None, a bool, a number or a string.
                 return value
     except MissingClass as missing:
         return Unstored(origin.lacking(str(missing)))
@@ -210,22 +290,38 @@ def _member(kind: Any, name: str | int) -> object:
 
 def _instance(instance: stored.Instance, origin: Origin) -> object:
     """Rebuild an object or, if that is impossible, a placeholder with its public attributes."""
-    state, content = _read_state(instance.state, origin), _read(instance.content, origin)
-    kinds = find_classes(instance.kind)[:1]
-    if kinds and stored.is_plain_struct(kinds[0]):
-        return kinds[0](**state)
-    if not kinds and instance.kind.is_global:
-        origin = origin.lacking(str(instance.kind))
-    if not kinds or not stored.is_copyable(kinds[0]) or type(content) is Unstored:
-        return Unstored(origin, {name: value for name, value in state.items() if name[:1] != "_"})
-    # An override reports any read. A plain placeholder attribute would pass `is None` unnoticed.
-    overrides = {name: value for name, value in state.items() if is_missing(value)}
+    state = _read_state(instance.state, origin)
+    content = _read(instance.content, origin)  # For example, the items of a list subclass.
+    kinds = find_classes(instance.kind)
+    if not kinds:
+        if instance.kind.is_global:  # A worker with other code may have it, so report its name.
+            origin = origin.lacking(str(instance.kind))
+        return Unstored(origin, _public(state))
     kind = kinds[0]
+    if stored.is_plain_struct(kind):
+        return kind(**state)
+    if not stored.is_copyable(kind) or type(content) is Unstored:
+        return Unstored(origin, _public(state))
+    return _copy_of(kind, state, content)
+
+
+def _public(state: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in state.items() if not name.startswith("_")}
+
+
+def _copy_of(kind: type, state: Mapping[str, Any], content: object) -> object:
+    """Create an instance of `kind` with some attributes and the content of its built-in base.
+
+    If an attribute was not recorded, the instance gets a subclass that reports any read of it. A
+    mere placeholder in the attribute would pass a test such as `is None` unnoticed.
+    """
+    overrides = {name: value for name, value in state.items() if is_missing(value)}
     if overrides:
         body = {"__original__": kind, "__overrides__": overrides}
         kind = stand_in_class(kind.__module__, kind.__qualname__, [kind], body)
     rebuilt = _allocate(kind, content)
-    if _fill(rebuilt, state).keys() - overrides.keys():
+    unset = _fill(rebuilt, state)
+    if unset.keys() - overrides.keys():
         raise NotStorable  # An attribute could not be set, and no override supplies it.
     return rebuilt
 
@@ -243,7 +339,10 @@ def _allocate(kind: type, content: Any) -> object:
 
 
 def _fill(target: object, state: Mapping[str, Any]) -> dict[str, Any]:
-    """Set attributes without running the class's code. Return those that it cannot supply."""
+    """Set attributes without running the class's code.
+
+    Return those whose values were not recorded, and those that could not be set.
+    """
     fields = stored.native_fields(type(target))
     lacking = {name: value for name, value in state.items() if is_missing(value)}
     for name, value in state.items():

@@ -19,7 +19,7 @@ OnUnstored: TypeAlias = Callable[[str], NoReturn]
 _is_probing: Final = ContextVar("raftq_is_probing", default=False)
 _DISPLAY_MODULES: Final = frozenset({"logging", "traceback", "raftq.app.errors.remote_error"})
 """What these modules read is only shown to people, so it cannot change the path of a task."""
-_LINKS: Final = ("__cause__", "__context__")
+_CHAIN_LINKS: Final = ("__cause__", "__context__")
 _OPERATIONS: Final = (
     "bool len iter reversed next contains getitem setitem delitem call hash eq ne lt le gt ge int "
     "float index bytes fspath enter exit add radd sub rsub mul rmul truediv mod and or neg"
@@ -49,7 +49,9 @@ class Origin(NamedTuple):
 
     path: str
     on_unstored: OnUnstored
+    """Called with `path` when code uses a value that is missing. It raises."""
     on_missing_class: Callable[[str], None]
+    """Called before that with `missing_class`, if there is one."""
     missing_class: str = ""
     """The class without which the value cannot be rebuilt, although it was recorded."""
 
@@ -63,15 +65,16 @@ class Origin(NamedTuple):
 
     def report(self) -> NoReturn:
         """Raise, because code has used the missing value. A task's use ends or repeats its run."""
-        if _is_probing.get():
+        if _is_probing.get():  # raftq itself has used it, while writing or reading a record.
             raise MissingClass(self.missing_class) if self.missing_class else NotStorable
         if self.missing_class:
             self.on_missing_class(self.missing_class)
         self.on_unstored(self.path)
 
     def read(self, shown: object) -> Any:
-        """Report the read, unless it is for a log or a traceback, which gets `shown` instead."""
-        if _is_probing.get() or _DISPLAY_MODULES.isdisjoint(calling_modules()):
+        """Raise for a read of the missing value, or return `shown` to a log or a traceback."""
+        is_only_displayed = not _is_probing.get() and _is_called_for_display()
+        if not is_only_displayed:
             self.report()
         return shown
 
@@ -81,8 +84,18 @@ class Origin(NamedTuple):
         return text
 
 
+def _is_called_for_display() -> bool:
+    """Return whether logging or the formatting of an error is anywhere on this thread's stack."""
+    return not _DISPLAY_MODULES.isdisjoint(calling_modules())
+
+
 class Unstored:
-    """Takes the place of a value. Only the attributes in `known` can be used."""
+    """A placeholder for a value that a record lacks, which raises when code uses it.
+
+    Args:
+        origin: Where the value was in the exception, and how to report its use.
+        known: Those of the value's attributes that were recorded. Only they can be read.
+    """
 
     __slots__ = ("known", "origin")
 
@@ -91,6 +104,7 @@ class Unstored:
         self.known = known or {}
 
     def __getattribute__(self, name: str) -> object:
+        """Return a recorded attribute. Reading any other one raises, except in a log."""
         known = object.__getattribute__(self, "known")
         if name in known:
             return checked(known[name])
@@ -122,7 +136,7 @@ for _operation in _OPERATIONS.split():
 
 
 def is_missing(value: object) -> bool:
-    """Return whether nothing is known about a value."""
+    """Return whether a value is a placeholder without any recorded attributes."""
     return type(value) is Unstored and not object.__getattribute__(value, "known")
 
 
@@ -144,12 +158,16 @@ class StandIn:
         """Keep the other bases from registering or rejecting the subclass."""
 
     def __getattribute__(self, name: str) -> Any:
-        """Prefer recorded overrides, report missing ones, and pose as the original class."""
+        """Look in `__overrides__` first, and return the original class as `__class__`.
+
+        Reading an override whose value was not recorded raises, except in a log.
+        """
         kind = type(self)
         if name in kind.__overrides__:
-            # raftq and `ExitStack` only search the chain for a raised exception: do not report it.
-            is_link_search = name in _LINKS and calling_package() in ("raftq", "contextlib")
-            if not is_link_search:
+            # raftq and `ExitStack` follow `__cause__` and `__context__` only to search for a raised
+            # exception. A missing link must not stop the run, so they get the ordinary attribute.
+            is_chain_search = name in _CHAIN_LINKS and calling_package() in ("raftq", "contextlib")
+            if not is_chain_search:
                 return checked(kind.__overrides__[name])
         if name == "__class__":
             return original_class(kind)
@@ -170,10 +188,13 @@ def stand_in_class(
     """Create a subclass of StandIn without running the code of a base or of its metaclass."""
     metaclass: Any = type
     for base in bases:  # Find the most derived metaclass, as a `class` statement does.
-        metaclass = type(base) if issubclass(type(base), metaclass) else metaclass
+        if issubclass(type(base), metaclass):
+            metaclass = type(base)
+    # Bypass the metaclass's own `__new__`. Only ABCMeta's must run, as `isinstance` needs its data.
     create: Any = ABCMeta.__new__ if issubclass(metaclass, ABCMeta) else type.__new__
     body = {**members, "__module__": module, "__qualname__": qualname}
-    kind: type = create(metaclass, qualname.rpartition(".")[2], (StandIn, *bases), body)
+    name = qualname.rpartition(".")[2]
+    kind: type = create(metaclass, name, (StandIn, *bases), body)
     return kind
 
 

@@ -46,6 +46,8 @@ _LIBPQ_FIELDS: Final = b"SVCMDHPpqWstcdnFLR"
 
 
 class Detail(NamedTuple):
+    """The size limits for the values in a record. A value that exceeds one is left out."""
+
     depth: int
     """How many levels of objects are kept below an exception."""
     length: int
@@ -59,45 +61,47 @@ class ErrorWriter:
 
     def __init__(self, detail: Detail) -> None:
         self._detail = detail
-        self._values = 0
+        self._value_count = 0
         self._ancestors: list[object] = []
+        """The values that are being converted, outermost first, which reveal a cycle."""
         self._classes: dict[type, list[stored.ErrorClass]] = {}
+        """The cache of `_classes_of`."""
 
     def error(self, error: BaseException, depth: int = 0) -> stored.Error:
-        """Convert an exception, and track it so that a reference back to it ends the recursion."""
+        """Convert an exception, and track it so that a reference back to it ends the recursion.
+
+        `depth` is the number of objects between the recorded exception and this one.
+        """
         self._ancestors.append(error)
         try:
-            return self._error(error, depth)
+            return self._convert_error(error, depth)
         finally:
             self._ancestors.pop()
 
-    def _error(self, error: BaseException, depth: int) -> stored.Error:
+    def _convert_error(self, error: BaseException, depth: int) -> stored.Error:
         """Convert an exception's classes, attributes, `str` and `repr`, and a group's members."""
-        kind, state = _type_of(error), _state_of(error)
+        kind, state = _type_of(error), _attributes_to_store(error)
         members: tuple[BaseException, ...] = ()
         if _is_a(kind, BaseExceptionGroup):
+            # Read the native field, because a subclass may override `exceptions`.
             members = vars(BaseExceptionGroup)["exceptions"].__get__(error)
-            state.pop("exceptions", None)
-        if _is_a(kind, AttributeError) and state.get("obj") is not None:
-            state["obj"] = _OMITTED  # It can be any object that the step was working with.
-        if state.get("__context__") is state.get("__cause__"):
-            state.pop("__context__", None)  # The reader restores it.
-        if _is_libpq_result(_type_of(state.get("_info"))):
-            state["pgresult"] = _OMITTED  # psycopg would return None for the stored form.
         written = stored.Error(
             self._classes_of(kind),
             {name: self._value(value, depth) for name, value in state.items()},
-            {"__str__": self._result(str, error), "__repr__": self._result(_safe_repr, error)},
+            {
+                "__str__": self._result_of(str, error),
+                "__repr__": self._result_of(_safe_repr, error),
+            },
             [self.error(member, depth) for member in members],
         )
         message = state.get("message")
         if members and type(message) is str and len(message) <= _GROUP_MESSAGE_LENGTH_MAX:
             written.state["message"] = _text(message)  # `except*` needs it, so it is never cut.
         if stored.is_pydantic_error(kind):
-            written.line_errors = self._result(lambda failure: failure.errors(), error)
+            written.line_errors = self._result_of(lambda failure: failure.errors(), error)
         return written
 
-    def _result(self, function: Callable[[Any], object], error: BaseException) -> Value:
+    def _result_of(self, function: Callable[[Any], object], error: BaseException) -> Value:
         """Convert what a function such as `str` returns for an error, unless it raises."""
         try:
             result = function(error)
@@ -126,29 +130,40 @@ class ErrorWriter:
         }
 
     def _value(self, value: Any, depth: int) -> Value:
-        """Convert any value, or leave it out if it is cyclic, too deep or unreadable."""
-        self._values += 1
-        if self._values > _VALUES_MAX:
+        """Convert any value. One that is cyclic, too deep or unreadable becomes `Opaque`.
+
+        Raises:
+            NotStorable: The whole record has too many values, and needs a lower level of detail.
+        """
+        self._value_count += 1
+        if self._value_count > _VALUES_MAX:
             raise NotStorable
-        kind = _type_of(value)
-        if value is None or kind in (bool, float) or (kind is int and -(2**63) <= value < 2**63):
+        if _is_msgpack_scalar(value):
             return cast(Value, value)
-        owners = [owner for owner in self._ancestors if type(owner) not in stored.BUILTINS]
-        if owners and owners[-1] is value and _is_a(kind, BaseException):
+        kind = _type_of(value)
+        if self._is_enclosing_object(value) and _is_a(kind, BaseException):
             return stored.Itself()
-        if id(value) in map(id, self._ancestors) or len(self._ancestors) > _NESTING_MAX:
+        is_cycle = id(value) in map(id, self._ancestors)
+        if is_cycle or len(self._ancestors) > _NESTING_MAX:
             return Opaque()
         self._ancestors.append(value)
         try:
             if _is_a(kind, BaseException):
-                return self._error(value, depth)
-            return self._compound(value, kind, depth) if self._detail.length else Opaque()
+                return self._convert_error(value, depth)
+            if self._detail.length == 0:  # The lowest level keeps only scalars and exceptions.
+                return Opaque()
+            return self._compound(value, kind, depth)
         except Exception:
-            if self._values > _VALUES_MAX:
-                raise
+            if self._value_count > _VALUES_MAX:
+                raise  # This is the NotStorable from a nested value, which must end the record.
             return Opaque()  # For example, another thread has changed a collection.
         finally:
             self._ancestors.pop()
+
+    def _is_enclosing_object(self, value: object) -> bool:
+        """Return whether `value` refers back to its own object, as in `error.all = [error]`."""
+        objects = [outer for outer in self._ancestors if type(outer) not in stored.BUILTINS]
+        return bool(objects) and objects[-1] is value
 
     def _compound(self, value: Any, kind: type, depth: int) -> Value:
         """Convert a string, a collection or an object. Code and oversized values are left out."""
@@ -164,33 +179,83 @@ class ErrorWriter:
             return stored.Builtin("dict", [self._value(part, depth) for part in fields])
         if (kind.__module__, kind.__name__) == ("psycopg2.extensions", "Diagnostics"):
             return Opaque({key: self._value(text, depth) for key, text in _state_of(value).items()})
-        if (kind := real_class(kind)) in stored.BUILTINS:  # A date of freezegun counts as a date.
-            if kind in (list, tuple, set, frozenset, dict) and len(value) > self._detail.items:
-                return Opaque()
-            # Omit credentials in objects such as a request, but not in the error's own attributes.
-            parts = stored.BUILTINS[kind].split(_without_credentials(value) if depth else value)
-            return stored.Builtin(kind.__name__, [self._value(part, depth) for part in parts])
+        kind = real_class(kind)  # A date of freezegun counts as a date.
+        if kind in stored.BUILTINS:
+            return self._builtin(value, kind, depth)
         if _is_a(kind, type | ModuleType | FunctionType | Unstored):
             return Opaque()
         return _constant(value, kind) or self._object(value, original_class(kind), depth)
 
+    def _builtin(self, value: Any, kind: type, depth: int) -> Value:
+        """Convert a value of a standard type, such as a list or a date, part by part."""
+        if kind in (list, tuple, set, frozenset, dict) and len(value) > self._detail.items:
+            return Opaque()
+        # Omit credentials in objects such as a request, but not in the error's own attributes.
+        is_inside_object = depth > 0
+        if is_inside_object:
+            value = _without_credentials(value)
+        parts = stored.BUILTINS[kind].split(value)
+        return stored.Builtin(kind.__name__, [self._value(part, depth) for part in parts])
+
     def _object(self, value: Any, kind: type, depth: int) -> Value:
-        """Convert plain data fully. Other objects keep public attributes, one level less deep."""
-        is_copyable = stored.is_copyable(kind)
-        # For example, the items of a list subclass. It is None for an ordinary class.
-        content = stored.CONTENTS[stored.native_base(kind)](value) if is_copyable else None
-        is_copyable |= stored.is_plain_struct(kind)
-        depth_max = self._detail.depth if is_copyable else self._detail.depth - 1
-        if content is None and depth >= depth_max:
+        """Convert plain data fully, and keep only the public attributes of any other object."""
+        if stored.is_copyable(kind):
+            copy_content = stored.CONTENTS[stored.native_base(kind)]
+            return self._plain_data(value, kind, depth, content=copy_content(value))
+        if stored.is_plain_struct(kind):
+            return self._plain_data(value, kind, depth, content=None)
+        return self._public_attributes(value, depth)
+
+    def _plain_data(self, value: Any, kind: type, depth: int, content: object) -> Value:
+        """Convert an object that the reader can rebuild, unless it is too deeply nested.
+
+        `content` is what its built-in base holds, such as the items of a list subclass, or None for
+        an ordinary class. An object with content is kept at any `depth`, as a list would be.
+        """
+        if content is None and depth >= self._detail.depth:
             return Opaque()
         state = {
-            name: Opaque() if _is_left_out(name, field) else self._value(field, depth + 1)
-            for name, field in _state_of(value, read_getters=is_copyable).items()
-            if is_copyable or not name.startswith("_")
+            name: self._attribute(name, field, depth) for name, field in _state_of(value).items()
         }
-        if not is_copyable:
-            return Opaque(state)
         return stored.Instance(name_of(kind), state, self._value(content, depth))
+
+    def _public_attributes(self, value: Any, depth: int) -> Opaque:
+        """Convert the public attributes of an object that the reader cannot rebuild."""
+        if depth >= self._detail.depth - 1:  # Such objects get one level less than plain data.
+            return Opaque()
+        state = {
+            name: self._attribute(name, field, depth)
+            for name, field in _state_of(value, read_getters=False).items()
+            if not name.startswith("_")
+        }
+        return Opaque(state)
+
+    def _attribute(self, name: str, value: object, object_depth: int) -> Value:
+        """Convert one attribute of an object, unless it is a credential or a cached hash."""
+        return Opaque() if _is_left_out(name, value) else self._value(value, object_depth + 1)
+
+
+def _attributes_to_store(error: BaseException) -> dict[str, Any]:
+    """Return an exception's attributes, adjusted for those that its record does not keep.
+
+    The reader restores a removed attribute. It reports any use of an `_OMITTED` one.
+    """
+    kind, state = _type_of(error), _state_of(error)
+    if _is_a(kind, BaseExceptionGroup):
+        state.pop("exceptions", None)  # They are stored separately, as `Error.members`.
+    if _is_a(kind, AttributeError) and state.get("obj") is not None:
+        state["obj"] = _OMITTED  # It can be any object that the step was working with.
+    if state.get("__context__") is state.get("__cause__"):
+        state.pop("__context__", None)
+    if _is_libpq_result(_type_of(state.get("_info"))):
+        state["pgresult"] = _OMITTED  # On the rebuilt error, psycopg would silently return None.
+    return state
+
+
+def _is_msgpack_scalar(value: Any) -> bool:
+    """Return whether a value is None, a bool, a float or a signed 64-bit integer."""
+    kind = _type_of(value)
+    return value is None or kind in (bool, float) or (kind is int and -(2**63) <= value < 2**63)
 
 
 def _type_of(value: object) -> type:
@@ -257,7 +322,7 @@ def _safe_repr(error: BaseException) -> str:
 
 def _is_left_out(name: str, value: object) -> bool:
     """Return whether an attribute must not be stored, as a credential or a cached hash."""
-    if value is None or type(value) is bool:
+    if value is None or type(value) is bool:  # For example, `token=None` reveals no secret.
         return False
     return _names_credential(name) or _CACHED_HASH.fullmatch(name) is not None
 
