@@ -45,10 +45,20 @@ NO_CAPACITY: Final = (DiskFull, QueueFull, RateLimited)
 
 
 class StepDriver:
+    """Calls functions and sends requests for an operation, either blocking or on an event loop.
+
+    Args:
+        access: The application's connections to the cluster, through which requests are sent.
+        control: The worker's state of this attempt. During an outage, it shows whether the lease is
+            lost, and lets other tasks use the attempt's concurrency slot.
+        turns: Schedules the concurrent async operations, so that a replay repeats their order.
+            None makes this the blocking driver, whose coroutines block instead of yielding.
+    """
+
     def __init__(
         self, access: Connections, control: RunControl, turns: Turns | None = None
     ) -> None:
-        self._access: Final = access
+        self._connections: Final = access
         self._control: Final = control
         self.turns: Final = turns
         """None in the blocking driver, whose operations continue in the order of their calls."""
@@ -70,7 +80,11 @@ class StepDriver:
     async def call(
         self, name: str, call: Call, timeout_seconds: float | None
     ) -> tuple[object, Exception | None]:
-        """Return a function's value or its exception. A coroutine cannot raise StopIteration."""
+        """Call the function of the step `name`, and return (value, None) or (None, exception).
+
+        The exception is returned, because Python would turn a StopIteration that leaves this
+        coroutine into a RuntimeError.
+        """
         try:
             if self.is_blocking:
                 return step_calls.call(name, call, timeout_seconds), None
@@ -85,8 +99,9 @@ class StepDriver:
     async def send(self, request: Request[T]) -> T:
         """Send an idempotent request until it is answered, or raise LeaseLost once the lease is.
 
-        While the request's group is down, other groups may use the task's slot. While the leader's
-        memory is short, any task may, and the leader limits how many start.
+        While it retries, the task may lend its concurrency slot in the worker to other tasks. If
+        the request's Raft group is down, the tasks of other groups may use the slot. If the
+        leader's memory is short, any task may, and the leader limits how many start.
         """
         has_lent_slot = False
         try:
@@ -94,18 +109,18 @@ class StepDriver:
                 try:
                     with allow_slow_transfers():
                         if self.is_blocking:
-                            return self._access.run(Inline(request))
-                        return await request(await self._access.client())
+                            return self._connections.run(Inline(request))
+                        return await request(await self._connections.client())
                 except OUTAGE as error:
                     self._check_may_retry(error)
                     reason = _reason_to_lend_slot(error)
                 if reason is not None and not has_lent_slot:
                     has_lent_slot = True
-                    self._control.wait_for([reason])
+                    self._control.wait_for([reason])  # The worker frees a waiting task's slot.
                 await self._pause_before_retry()
         finally:
             if has_lent_slot:
-                self._control.wait_for(())
+                self._control.wait_for(())  # An empty list ends the wait.
 
     async def _pause_before_retry(self) -> None:
         if self.is_blocking:
@@ -117,13 +132,16 @@ class StepDriver:
         """After an outage, raise if retrying is pointless, and otherwise log the delay."""
         if self._control.is_lost:
             raise LeaseLost("the lease was lost while the cluster was unavailable") from None
-        if not self._access.is_live:
+        if not self._connections.is_live:
             raise error  # Nothing changes by itself in testing mode.
         _log.warning("step_delayed", extra={"error": str(error)})
 
 
 def _reason_to_lend_slot(error: RaftqError) -> UUID | None:
-    """Return what an attempt waits for while other tasks use its slot, or None to keep the slot."""
+    """Return why other tasks may use the attempt's concurrency slot, or None if they may not.
+
+    The reason is a reserved UUID, because `RunControl.wait_for` otherwise takes the ids of tasks.
+    """
     if error.has_reason(ErrorReason.MEMORY_SHORT):
         return WAITS_FOR_CAPACITY
     if isinstance(error, NO_CAPACITY):
@@ -133,7 +151,10 @@ def _reason_to_lend_slot(error: RaftqError) -> UUID | None:
 
 
 def run_blocking(work: Coroutine[Any, Any, T]) -> T:
-    """Return the result of a coroutine that uses the blocking driver."""
+    """Run a coroutine that uses the blocking driver, without an event loop, and return its result.
+
+    Such a coroutine never yields, so the first `send` runs it to its end.
+    """
     try:
         work.send(None)
     except StopIteration as finished:

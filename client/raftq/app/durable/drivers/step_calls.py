@@ -61,6 +61,7 @@ class ThreadedCall(HelperCall):
     """One call of a function in a thread of the pool, with its creator's context variables.
 
     Args:
+        work: The function with its arguments.
         callers: `StepInterrupted` is raised in the code that these functions call.
         is_stoppable: Whether that happens once the call is abandoned. Otherwise a function that
             has started runs to its end, unless its attempt fails at its time limit.
@@ -79,7 +80,7 @@ class ThreadedCall(HelperCall):
 
         def work() -> Callable[[], None]:
             run_in_context(self._context, self._run)
-            return notify
+            return notify  # The pool calls it once this thread is available again.
 
         thread_pool.submit(work)
 
@@ -96,8 +97,11 @@ class ThreadedCall(HelperCall):
         """Keep the function from starting. If it is stoppable, also interrupt it and end its
         subprocesses, without waiting for either."""
         self.is_abandoned = True
-        programs = self.interrupt() if self.is_stoppable else []
-        if programs is None or programs:
+        if not self.is_stoppable:
+            return
+        programs = self.interrupt()  # The subprocesses that were sent SIGTERM, or None to retry.
+        must_retry = programs is None
+        if must_retry or programs:
             with suppress(RuntimeError):  # No thread can be started.
                 thread_pool.submit(lambda: self._finish_stopping(programs))
 
@@ -142,7 +146,7 @@ def call(name: str, work: Call, timeout_seconds: float | None) -> object:
         function, args, kwargs = work
         return function(*args, **kwargs)
     threaded = ThreadedCall(work, CALLERS)
-    finished = threading.Lock()
+    finished = threading.Lock()  # It serves as an event: the pool's thread releases it at the end.
     finished.acquire()
     try:
         threaded.start(finished.release)
@@ -157,8 +161,19 @@ def call(name: str, work: Call, timeout_seconds: float | None) -> object:
 async def acall(
     name: str, work: Call, timeout_seconds: float | None, callers: Callers = CALLERS
 ) -> object:
-    """The equivalent of `call` that awaits an async function, and runs a plain one in a thread."""
+    """Call a step's function from async code: await an async one, or run a plain one in a thread.
+
+    If a plain function returns an awaitable, as a lambda may, that is awaited too.
+
+    Args:
+        name: The step's name, for the message of StepTimeout.
+        callers: In a thread, only the code that these functions call can be interrupted.
+
+    Raises:
+        StepTimeout: The function did not return in time.
+    """
     function, args, kwargs = work
+    # A raftq task is a callable object, which declares with `is_async` what its function is.
     is_async = inspect.iscoroutinefunction(function) or getattr(function, "is_async", False) is True
     if is_async and timeout_seconds is None:
         return await cast("Awaitable[object]", function(*args, **kwargs))
@@ -170,7 +185,7 @@ async def acall(
             threaded = ThreadedCall(work, callers, is_stoppable=timeout_seconds is not None)
             async with _attempt_slots():
                 timeout.start()  # The wait for a free slot does not count.
-                await _finished(threaded)
+                await _start_and_wait(threaded)
             value = threaded.result()
         return await cast("Awaitable[object]", value) if inspect.isawaitable(value) else value
 
@@ -181,8 +196,11 @@ def _attempt_slots() -> asyncio.Semaphore:
     return _slots.setdefault(key, asyncio.Semaphore(ATTEMPT_THREADS_MAX))
 
 
-async def _finished(threaded: ThreadedCall) -> None:
-    """Start a call and wait for its end. A future would reject a StopIteration as its outcome."""
+async def _start_and_wait(threaded: ThreadedCall) -> None:
+    """Start a call and wait for its end, or abandon it if the wait is cancelled.
+
+    The outcome stays in `threaded`, because a future would reject a StopIteration.
+    """
     loop, finished = asyncio.get_running_loop(), asyncio.Event()
 
     def notify() -> None:
@@ -208,8 +226,10 @@ class _Timeout:
         self._name = name
         self._seconds = seconds
         self._timer: asyncio.TimerHandle | None = None
-        self._cancelled: asyncio.Task[object] | None = None
+        self._cancelled_task: asyncio.Task[object] | None = None
+        """The asyncio task that the timer has cancelled, once it has expired."""
         self._earlier_cancellations = 0
+        """How many cancellations of that task were pending when the timer started."""
 
     def __enter__(self) -> _Timeout:
         return self
@@ -223,18 +243,20 @@ class _Timeout:
             self._timer = task.get_loop().call_later(self._seconds, self._expire, task)
 
     def _expire(self, task: asyncio.Task[object]) -> None:
-        self._cancelled = task
+        self._cancelled_task = task
         task.cancel()
 
     def __exit__(self, _: object, error: BaseException | None, __: TracebackType | None) -> None:
         """Raise StepTimeout if the block has ended only because this timer has cancelled it."""
         if self._timer is not None:
             self._timer.cancel()
-        if self._cancelled is None or self._seconds is None:
+        if self._cancelled_task is None or self._seconds is None:
             return
-        is_only_cause = self._cancelled.uncancel() <= self._earlier_cancellations
+        remaining_cancellations = self._cancelled_task.uncancel()  # Withdraw the timer's own.
+        is_only_cause = remaining_cancellations <= self._earlier_cancellations
         is_cancellation = isinstance(error, asyncio.CancelledError)
-        if is_only_cause and is_cancellation and not isinstance(error, LimitReached):
+        is_task_time_limit = isinstance(error, LimitReached)  # That is a CancelledError too.
+        if is_only_cause and is_cancellation and not is_task_time_limit:
             raise _timed_out(self._name, self._seconds) from error
 
 

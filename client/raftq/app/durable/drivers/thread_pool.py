@@ -36,9 +36,11 @@ def _serve(inbox: SimpleQueue[_Work]) -> None:
     """Run the work from a thread's inbox, until the thread has been idle for too long."""
     while True:
         try:
+            # The work is called without being named, so that an idle thread does not keep it alive.
             notify = inbox.get(timeout=_IDLE_SECONDS)()
         except Empty:
-            with suppress(ValueError):  # A caller has just taken this thread, so it continues.
+            # If the inbox is gone, `submit` has just taken this thread, which must then continue.
+            with suppress(ValueError):
                 _idle.remove(inbox)
                 return
         else:

@@ -36,7 +36,10 @@ _forked_tokens: Final[set[int]] = set()
 
 
 class Emitter:
-    """The rate limit protects a real cluster, so it does not apply in testing mode."""
+    """Implements `emit` and `aemit`: validates and buffers an item, and slows a fast caller down.
+
+    The rate limit protects a real cluster, so it does not apply in testing mode (`is_live`).
+    """
 
     def __init__(
         self, attempt: DurableAttempt, state: RunState, calls: Calls, feed: RunFeed
@@ -47,12 +50,17 @@ class Emitter:
         self._feed: Final = feed
 
     def emit(self, name: str, value: object, driver: StepDriver) -> None:
-        """Add an item, and block if the buffer is full or the rate limit is exceeded."""
+        """Add an item, and block if the buffer is full or the rate limit is exceeded.
+
+        `driver` sends a full buffer to the cluster. `paced_until` is when the rate allows more.
+        """
         writer = self._feed.writer or self._feed.open()
         if running_loop() is not None:  # An event loop must not be blocked.
             self._reject_if_far_ahead(writer, name)
             self._append(writer, name, value)
-        elif self._append(writer, name, value):
+            return
+        must_wait = self._append(writer, name, value)
+        if must_wait:
             if writer.buffer.size_bytes > UNCONFIRMED_BYTES_MAX:
                 run_blocking(self._feed.flush(driver))
             if self._attempt.is_live:
@@ -61,7 +69,8 @@ class Emitter:
     async def aemit(self, name: str, value: object, *, driver: Callable[[], StepDriver]) -> None:
         """Async version of `emit`. It rarely needs a driver, so it asks for one only then."""
         writer = self._feed.writer or self._feed.open()
-        if self._append(writer, name, value):
+        must_wait = self._append(writer, name, value)
+        if must_wait:
             if writer.buffer.size_bytes > UNCONFIRMED_BYTES_MAX:
                 await self._feed.flush(driver())
             if self._attempt.is_live:
@@ -78,7 +87,12 @@ class Emitter:
             )
 
     def _append(self, writer: FeedWriter, name: str, value: object) -> bool:
-        """Add an item unless a replay repeats it, and return whether the caller must wait."""
+        """Validate an item and buffer it, unless the run is ending or is replaying it.
+
+        Returns:
+            Whether the caller must wait, because of the rate limit or a full buffer.
+        """
+        # A name that the feed already has was validated then, but secrets must always be masked.
         is_known_name = type(name) is str and name in writer.latest_bytes
         if self._attempt.secrets or not is_known_name:
             name = self._checked_name(name)
@@ -87,6 +101,9 @@ class Emitter:
                 "a process that a task has forked cannot emit; emit in the task itself"
             )
         stored = self._encoded(name, value)
+
+        # A step's function that is running is not being replayed, so its items are always new. The
+        # other cases concern the code outside of steps.
         if (step := self._emitting_step()) is not None:
             self._check_may_emit_in(step)
         elif self._state.stop is not None or self._state.fatal is not None:
@@ -94,8 +111,9 @@ class Emitter:
         elif self._state.is_closed and not self._attempt.is_caller:  # A hook may still emit.
             raise NotRunning("the task's function has ended, so code that outlives it cannot emit")
         elif self._feed.is_replaying:
-            writer.keep_replayed(name, stored)
+            writer.keep_replayed(name, stored)  # An earlier run has probably sent it.
             return False
+
         writer.add(name, stored, step, self._feed.call_number)
         is_ahead_of_rate = writer.paced_until - time.monotonic() > _PAUSE_SECONDS_MIN
         return is_ahead_of_rate or writer.buffer.size_bytes > UNCONFIRMED_BYTES_MAX
@@ -107,7 +125,8 @@ class Emitter:
                 f"invalid item name {name!r}: expected a string of 1 to 128 characters without "
                 "control characters"
             )
-        return self._attempt.secrets.text(str.__str__(name))[:128]  # Masking can lengthen it.
+        plain = str.__str__(name)  # Unlike `str(name)`, this ignores a subclass's own `__str__`.
+        return self._attempt.secrets.text(plain)[:128]  # Masking can lengthen it.
 
     def _encoded(self, name: str, value: object) -> bytes:
         """Return the stored form of an item's value, or raise if it is invalid or too large."""
@@ -126,11 +145,11 @@ class Emitter:
 
     def _emitting_step(self) -> DurableOperation | None:
         """Return the step to which the calling code belongs, or None for the task's body."""
-        token = self._attempt.token
+        token = self._attempt.token  # The context variables count only if this attempt set them.
         if (step := running_step.get()) is not None and step.token == token:
             return step
         if (run := current_run.get()) is not None and run.token == token:
-            return None
+            return None  # The caller has the task's context, and is in none of its steps.
         return self._step_of_other_thread()
 
     def _step_of_other_thread(self) -> DurableOperation | None:
@@ -140,8 +159,8 @@ class Emitter:
         step, a replay would discard it although the step does not run again.
         """
         running = self._calls.running_steps()
-        outers = [step.outer for step in running]
-        innermost = [step for step in running if step not in outers]
+        enclosing_steps = [step.outer for step in running]
+        innermost = [step for step in running if step not in enclosing_steps]
         if len(innermost) > 1:
             raise InvalidStep(
                 "emit was called from another thread while several steps are running, so its step "

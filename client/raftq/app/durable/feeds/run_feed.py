@@ -22,6 +22,12 @@ _opening: Final = threading.Lock()
 
 
 class RunFeed:
+    """Tracks whether the items that a run emits are new, or repeat those of an earlier run.
+
+    It numbers the calls of operations outside of steps. An item between two calls belongs to the
+    number of the first one.
+    """
+
     def __init__(self, attempt: DurableAttempt, state: RunState) -> None:
         self._attempt: Final = attempt
         self._state: Final = state
@@ -40,7 +46,13 @@ class RunFeed:
         return self._last_recorded_call is not None or self.is_muted
 
     async def load(self, driver: StepDriver, records: LoadedRecords, end_position: int) -> None:
-        """Continue the feed of earlier runs, and discard the items that this run emits again."""
+        """Continue the feed of earlier runs, and discard the items that this run emits again.
+
+        Those are the items of steps without a record, and those after the last recorded call.
+
+        Args:
+            end_position: The position of the feed's last entry, or 0 if it has none.
+        """
         last_call = self._last_recorded_call = records.last_called()
         self.call_number = last_call.note.call_number if last_call else 0
         if not end_position:  # The feed is empty.
@@ -56,11 +68,16 @@ class RunFeed:
         """Start the feed of a task that has never emitted."""
         self._state.require_nodes_since(Since.FEEDS, "emit")
         with _opening:  # The task's threads may emit their first items together.
-            self.writer = self.writer or FeedWriter(self._attempt, 0, {}, {})
+            self.writer = self.writer or FeedWriter(
+                self._attempt, position=0, latest_bytes={}, sections={}
+            )
         return self.writer
 
     def note_call(self, operation: DurableOperation) -> None:
-        """Number a call outside of steps, unless the replay has recorded calls left."""
+        """Note that the task has called an operation outside of steps.
+
+        The call gets the next number, unless the replay has not reached its last recorded call yet.
+        """
         if self._last_recorded_call is None:
             self.call_number += 1
             operation.note.call_number = self.call_number
@@ -69,14 +86,19 @@ class RunFeed:
 
     def note_replayed_call(self, operation: DurableOperation) -> None:
         """Drop the items before a call that has records, because an earlier run has sent them."""
-        if self.writer is not None and (operation.record or operation.retries):
+        has_records = operation.record or operation.retries
+        if self.writer is not None and has_records:
             self.writer.drop_replayed()
         last = self._last_recorded_call
         if last is operation.record or last in operation.retries:
             self._last_recorded_call = None  # All later items are new.
 
     def end_replay(self, open_operations: Iterable[DurableOperation]) -> None:
-        """Treat the kept items and the unnumbered calls as new, although records are left."""
+        """End a replay that has not reached its last recorded call, because the task skips it.
+
+        The items that were kept back as repeats turn out to be new, so they are sent. The new
+        operations that were called during the replay get their call numbers now.
+        """
         self._last_recorded_call = None
         number_before_new_calls = self.call_number
         for operation in list(open_operations):
@@ -92,11 +114,11 @@ class RunFeed:
             self.writer.discard_step(name)
 
     async def flush(self, driver: StepDriver) -> None:
-        """Wait until the cluster has the items so far."""
+        """Wait until the cluster has the items so far. If it rejects them, raise `Suspended`."""
         if self.writer is None:
             return
         buffer = self.writer.buffer
-        if buffer.entries or buffer.error is not None:
+        if buffer.entries or buffer.error is not None:  # `flush` raises an earlier error too.
             try:
                 await driver.send(buffer.flush)
             except LeaseLost as error:

@@ -31,13 +31,17 @@ _BURST_SECONDS: Final = 1.0
 
 
 class _Section(NamedTuple):
+    """The items of one step, or of the code after one call, which are discarded only together."""
+
     key: str
     """What the cluster stores it under: "CALL_NUMBER", or "DIGEST_OF_OUTERMOST_STEP:STEP"."""
     first_position: int
 
 
 class FeedWriter:
-    """The threads of a task may share it.
+    """Buffers the items of one run, and the markers that discard items of earlier tries.
+
+    The threads of a task may share it.
 
     Args:
         position: The end of the feed when the attempt began.
@@ -61,8 +65,7 @@ class FeedWriter:
         self._sections: Final[dict[int | str, _Section]] = {}
         """The sections that have items, by the number of a call or the name of a step."""
         for key, first_position in sections.items():
-            _, _, step = key.partition(":")
-            self._sections[step or int(key)] = _Section(key, first_position)
+            self._sections[_owner_of(key)] = _Section(key, first_position)
         self._replayed: Final[list[tuple[str, bytes]]] = []
         """The items that a replay has emitted since its latest recorded call."""
         self._replayed_bytes = 0
@@ -84,6 +87,7 @@ class FeedWriter:
                 raise buffer.error.with_traceback(None)
             if buffer.is_closed:
                 raise NotRunning("the attempt has ended, so code that outlives it cannot emit")
+            # The cluster keeps the latest value of each name, and limits their number and size.
             total_bytes = self._latest_total_bytes + len(value) - self.latest_bytes.get(name, 0)
             if total_bytes > limits.FEED_LATEST_BYTES_MAX or name not in self.latest_bytes:
                 self._check_name_limits(name, total_bytes)
@@ -100,6 +104,7 @@ class FeedWriter:
         entry = FeedEntry(name, value, step_name)
         size = len(value) + len(name) + len(step_name or "") + _ENTRY_OVERHEAD_BYTES
         owner = call_number if step_name is None else step_name
+        # The third element of a buffered entry is the section that the cluster must store with it.
         if owner in self._sections:
             self.buffer.entries.append((entry, size, None))
         else:
@@ -107,6 +112,7 @@ class FeedWriter:
             self.buffer.entries.append((entry, size, {section.key: section.first_position}))
             self._sections[owner] = section
         self.buffer.size_bytes += size
+        # Each item uses up time at the allowed rate. Unused time is saved only for one burst.
         started_at = max(self.paced_until, time.monotonic() - _BURST_SECONDS)
         self.paced_until = started_at + size / limits.FEED_BYTES_PER_SECOND_MAX
 
@@ -144,6 +150,7 @@ class FeedWriter:
     def keep_replayed(self, name: str, value: bytes) -> None:
         """Keep an item of a replay, until it is known whether a recorded operation follows it."""
         self._replayed_bytes += len(value) + _ENTRY_OVERHEAD_BYTES
+        # Above the limit items are only counted, and `add_replayed` raises if they are needed.
         if self._replayed_bytes <= limits.FEED_BYTES_MAX:
             self._replayed.append((name, value))
 
@@ -153,7 +160,11 @@ class FeedWriter:
         self._replayed_bytes = 0
 
     def add_replayed(self, call_number: int) -> None:
-        """Append the kept items, because the replay has skipped the remaining records."""
+        """Append the items that `keep_replayed` has kept, because they have turned out to be new.
+
+        That happens if the replay skips its remaining records. The items belong to the code after
+        the call with `call_number`.
+        """
         items = list(self._replayed)
         are_all_kept = self._replayed_bytes <= limits.FEED_BYTES_MAX
         self.drop_replayed()
@@ -168,7 +179,10 @@ class FeedWriter:
     # ------------------------------------------------------------ markers
 
     def discard_unrecorded_steps(self, recorded_steps: Collection[str]) -> None:
-        """Discard the items of the steps that have no record, and so emit them again."""
+        """Discard the items of the steps that will run again, because they have no record.
+
+        A step inside another one keeps its items if the outermost step has a record.
+        """
         steps = [owner for owner in self._sections if isinstance(owner, str)]
         if not steps:
             return
@@ -179,7 +193,7 @@ class FeedWriter:
                 self.discard_step(name)
 
     def discard_after_call(self, call_number: int) -> None:
-        """Discard the items outside steps that followed the last recorded call."""
+        """Discard the items that were emitted outside of steps after the call with this number."""
         numbers = [owner for owner in self._sections if isinstance(owner, int)]
         sections = [self._sections.pop(number) for number in numbers if number >= call_number]
         if sections:
@@ -193,15 +207,28 @@ class FeedWriter:
             del self._sections[name]
 
     def _add_marker(self, step: str | None, first_position: int, section_keys: list[str]) -> None:
-        """Make readers discard the items of a step or, for None, the items outside steps."""
+        """Buffer an entry that makes the feed's readers discard earlier items.
+
+        Args:
+            step: The step whose items are discarded, or None for the items outside of steps.
+            first_position: The first item to discard.
+            section_keys: The sections of those items, which the cluster then deletes.
+        """
         marker = FeedEntry("", step=step, discard_after=first_position - 1)
         with self.buffer.lock:
             if self.buffer.error is None and not self.buffer.is_closed:
                 size_bytes = 0
-                deleted_sections = dict.fromkeys(section_keys, 0)
+                deleted_sections = dict.fromkeys(section_keys, 0)  # Position 0 deletes a section.
                 self.buffer.entries.append((marker, size_bytes, deleted_sections))
         self._control.send_feed(self.buffer)
 
 
+def _owner_of(section_key: str) -> int | str:
+    """Return the call number or the step of a section: 3 for "3", and "pay" for "0a1b2c3d:pay"."""
+    _, _, step = section_key.partition(":")
+    return step or int(section_key)
+
+
 def _digest(step: str) -> str:
+    """Return eight hex digits for a step's name. They are stored, so they must not change."""
     return f"{zlib.crc32(step.encode(errors='replace')):08x}"

@@ -16,27 +16,32 @@ from raftq.app.jobs.run_control import current_run
 
 @cache
 def install() -> None:
-    """Replace the two functions. Only a process that runs an async operation calls this."""
+    """Replace `asyncio.wait` and `asyncio.as_completed`. `cache` makes this happen only once."""
+    # `Any` lets the type checker accept an assignment to a module's functions.
     wrappers: Any = _with_ordered_sets(asyncio.wait), _with_ordered_results(asyncio.as_completed)
     asyncio.wait, asyncio.as_completed = wrappers
 
 
 def _with_ordered_sets(wait: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `asyncio.wait`. In a task's body, it reports how it ended and returns ordered sets."""
+    """Wrap `asyncio.wait`, so that its two sets iterate in the order of its argument.
+
+    That applies only in the body of a durable task, where it also reports how it has ended.
+    """
 
     @wraps(wait)
     async def ordered_wait(fs: Any, **options: Any) -> Any:
         is_iterator = hasattr(fs, "__next__")
         futures: Any = list(fs) if is_iterator else fs  # It is iterated twice.
         if options.get("timeout") is not None and (turns := _turns_of_body()):
-            turns.excuse_timeout()
+            turns.excuse_timeout()  # Another timed wait after a timeout is only polling.
         done, pending = await wait(futures, **options)
         # Check again: an `@app.task` becomes durable with its first step, possibly during the wait.
         if (turns := _turns_of_body()) is None:
             return done, pending
         _report_ending(turns, done, pending, options.get("return_when"))
         # Follow the order of the arguments. Any future that is not among them comes last.
-        ordered = dict.fromkeys(turns.in_order(futures) + turns.in_order(done | pending))
+        with_duplicates = turns.in_order(futures) + turns.in_order(done | pending)
+        ordered = dict.fromkeys(with_duplicates)
         ordered_done = _OrderedSet(future for future in ordered if future in done)
         ordered_pending = _OrderedSet(future for future in ordered if future in pending)
         return ordered_done, ordered_pending
@@ -45,7 +50,11 @@ def _with_ordered_sets(wait: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _report_ending(turns: Turns, done: set[Any], pending: set[Any], return_when: object) -> None:
-    """Report to `turns` whether an `asyncio.wait` has timed out, or ended at its first result."""
+    """Report to `turns` whether an `asyncio.wait` has timed out, or ended at its first result.
+
+    Raises:
+        Suspended: The run has stopped, and the task keeps calling `asyncio.wait`.
+    """
     wants_all = return_when in (None, asyncio.ALL_COMPLETED)
     has_timed_out = bool(pending) and (wants_all or not done)
     if has_timed_out:
@@ -66,11 +75,14 @@ def _with_ordered_results(as_completed: Callable[..., Any]) -> Callable[..., Any
     def ordered_as_completed(fs: Any, **options: Any) -> Any:
         if (turns := _turns_of_body()) is None or hasattr(fs, "__await__"):
             return as_completed(fs, **options)  # asyncio raises for a single awaitable.
-        futures = [asyncio.ensure_future(work) for work in dict.fromkeys(turns.in_order(fs))]
+        distinct = dict.fromkeys(turns.in_order(fs))
+        futures = [asyncio.ensure_future(awaitable) for awaitable in distinct]
         pending = [future for future in futures if not future.done()]
-        sources = [as_completed([future]) for future in futures if future.done()]
-        sources += [as_completed(pending, **options)] * len(pending)  # One `next` for each entry.
-        return _Completions(sources)
+        # `_Completions` takes one item from each entry. A finished future gets its own iterator,
+        # which fixes its place. The pending ones share an iterator, listed once for each of them.
+        finished_sources = [as_completed([future]) for future in futures if future.done()]
+        pending_sources = [as_completed(pending, **options)] * len(pending)
+        return _Completions(finished_sources + pending_sources)
 
     return ordered_as_completed
 
@@ -81,7 +93,7 @@ def _turns_of_body() -> Turns | None:
 
 
 class _OrderedSet(set[Any]):
-    """Iterates over its original members first, in their order."""
+    """A set that iterates over its initial members in their order, and then over any others."""
 
     def __init__(self, members: Iterable[Any] = ()) -> None:
         self._ranks: Final = {member: rank for rank, member in enumerate(members)}
@@ -100,7 +112,10 @@ class _OrderedSet(set[Any]):
 
 
 class _Completions:
-    """Takes one item from each iterator in turn. They also support async iteration."""
+    """The result of the wrapped `as_completed`, which yields one item from each of `sources`.
+
+    The sources are iterators of the original `as_completed`, so `for` and `async for` both work.
+    """
 
     def __init__(self, sources: Iterable[Any]) -> None:
         self._sources: Final = iter(sources)
@@ -109,7 +124,8 @@ class _Completions:
         return self
 
     def __next__(self) -> Any:
-        return next(next(self._sources))
+        source = next(self._sources)
+        return next(source)
 
     __aiter__ = __iter__
 

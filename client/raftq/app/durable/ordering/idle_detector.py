@@ -21,26 +21,32 @@ let an outcome propagate through nested `gather` calls and task groups."""
 
 
 class IdleDetector:
+    """Finds out whether the event loop is about to continue any coroutine of one run.
+
+    Args:
+        control: Identifies the run, because other tasks' callbacks are on the same loop.
+    """
+
     def __init__(self, loop: asyncio.AbstractEventLoop, control: RunControl) -> None:
         self._ready: Final = ready_handles(loop)
         self._control: Final = control
-        self._checks = 0
+        self._checks_since_idle = 0
         self._newest_at_wake_up: ref[asyncio.Handle] | None = None
         """The newest callback when the run was last woken. The older ones are not its own."""
 
     def note_wake_up(self) -> None:
-        """Call this before a coroutine of an idle run continues."""
+        """Note that an idle run is about to continue, so `check` can skip the older callbacks."""
         self._newest_at_wake_up = ref(self._ready[-1]) if self._ready else None
 
     def check(self) -> bool:
         """Return whether the run is idle. If not, call this again in the next iteration."""
-        self._checks += 1
-        if self._ready is None:
-            is_idle = self._checks > _BLIND_CHECKS
+        self._checks_since_idle += 1
+        if self._ready is None:  # The loop's callbacks cannot be inspected, as with uvloop.
+            is_idle = self._checks_since_idle > _BLIND_CHECKS
         else:
-            is_idle = self._checks > _CHECKS_MAX or not self._has_callback(self._ready)
+            is_idle = self._checks_since_idle > _CHECKS_MAX or not self._has_callback(self._ready)
         if is_idle:
-            self._checks = 0
+            self._checks_since_idle = 0
             self._newest_at_wake_up = None
         return is_idle
 

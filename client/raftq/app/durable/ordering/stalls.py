@@ -32,6 +32,16 @@ class _AwaitedCall(NamedTuple):
 
 
 class Stalls:
+    """Computes how long a replay waits for the task to repeat a call or a cancellation.
+
+    A *delayed* call is one that followed a timer or I/O outside of steps, such as `asyncio.sleep`.
+
+    Args:
+        records: What the earlier runs have recorded.
+        cursor: Shows which of those records this run has not called yet.
+        is_strict: Whether the task is an `@app.durable`, which must repeat its recorded calls.
+    """
+
     def __init__(
         self, state: RunState, records: LoadedRecords, cursor: ReplayCursor, *, is_strict: bool
     ) -> None:
@@ -46,8 +56,9 @@ class Stalls:
         ]
         """The records for whose calls the replay may still stall, with the next one last."""
         self._awaited_calls: Final = _delayed_calls(self._awaited_records)
-        """Likewise the delayed calls."""
+        """The delayed calls for which the replay may still stall, with the next one last."""
         self._called_names: Final[set[str]] = set()
+        """The names that this run has called, to recognize a delayed call that has no record."""
         self._open_delayed: Final[dict[DurableOperation, None]] = {}
         """The open operations of this run that were called after a timer or I/O."""
         self._open_in_function = 0
@@ -65,7 +76,11 @@ class Stalls:
             self._open_delayed[operation] = None
 
     def note_new_outcome(self, operation: DurableOperation) -> None:
-        """Store the latest delayed call with an outcome, as that call may never get a record."""
+        """Write the latest open delayed call into the note of an operation that has just ended.
+
+        That call may never get a record of its own, but a replay must still wait for it before it
+        returns this outcome.
+        """
         latest = next(reversed(self._open_delayed), None)
         if latest is not None and latest.note.delayed_until_ms > operation.note.delayed_until_ms:
             operation.note.delayed_call = _call_of(latest)
@@ -80,7 +95,11 @@ class Stalls:
         self._returned_at = time.monotonic()
 
     def seconds_before(self, returning: DurableOperation | None) -> float:
-        """Return how long to wait before an operation returns or, for None, a new one begins."""
+        """Return how long to wait for the calls that the original run had made by this point.
+
+        Args:
+            returning: The operation that is about to return, or None if a new one is to begin.
+        """
         if seconds := self._seconds_for_earlier_records(returning):
             return seconds
         if returning is None or returning.record is None or returning.record.is_cancellation:
@@ -88,7 +107,11 @@ class Stalls:
         return self._seconds_for_delayed_calls(returning)
 
     def _seconds_for_earlier_records(self, returning: DurableOperation | None) -> float:
-        """Return how long to wait for the calls whose outcomes once returned before this one."""
+        """Return how long to wait for the calls whose outcomes once returned before this one.
+
+        If `returning` is None, a new operation is about to begin, which follows all records. The
+        records that need no more waiting are removed from the list.
+        """
         awaited = self._awaited_records
         while awaited and (returning is None or awaited[-1].order < returning.order):
             record = awaited[-1]
@@ -99,7 +122,10 @@ class Stalls:
         return 0.0
 
     def _seconds_for_delayed_calls(self, returning: DurableOperation) -> float:
-        """Return how long to wait for the delayed calls that were once made before this return."""
+        """Return how long to wait for the delayed calls that were once made before this return.
+
+        The calls that need no more waiting are removed from the list.
+        """
         awaited = self._awaited_calls
         while awaited and awaited[-1].called_after < returning.position:
             call = awaited[-1].call
@@ -121,12 +147,19 @@ class Stalls:
         return awaited.record not in self._cursor.expected
 
     def seconds_for_cancellation(self, expected_at: float) -> float:
-        """Return how much longer the task may take to repeat a cancellation."""
+        """Return how much longer the task may take to repeat a cancellation.
+
+        Args:
+            expected_at: When it should come according to its record, by `time.monotonic`.
+        """
         overdue_at = max(expected_at, self._returned_at) + OVERDUE_SECONDS
         return max(overdue_at - time.monotonic(), 0.0)
 
     def _seconds_left(self, call: DelayedCall) -> float:
-        """Return how much longer the task may take to make a call."""
+        """Return how much longer the task may take to make a call, or 0 to stop waiting for it.
+
+        The time counts from the latest return of an operation.
+        """
         if not call.is_branch and self._open_in_function:
             return 0.0  # The function cannot make this call while it awaits another operation.
         seconds = call.delayed_until_ms / 1_000  # This is 0 unless the call was delayed.
@@ -141,12 +174,14 @@ def _delayed_calls(records: list[StepRecord]) -> list[_AwaitedCall]:
     """Return the delayed calls that some records show, with the earliest one last."""
     calls: list[_AwaitedCall] = []
     for record in records:
-        if record.note.delayed_until_ms:
+        if record.note.delayed_until_ms:  # The record's own call was delayed.
             calls.append(_AwaitedCall(record.note.called_after, _call_of(record), record))
         if record.note.delayed_call is not None:
+            # Another call was delayed. It is only known to have preceded this record's outcome.
             calls.append(_AwaitedCall(record.position - 1, record.note.delayed_call, None))
     return sorted(calls, key=lambda awaited: -awaited.called_after)
 
 
-def _call_of(call: StepRecord | DurableOperation) -> DelayedCall:
-    return DelayedCall(call.name, call.note.delayed_until_ms, call.note.is_branch)
+def _call_of(source: StepRecord | DurableOperation) -> DelayedCall:
+    """Return the name, the delay and the origin of the call behind a record or an operation."""
+    return DelayedCall(source.name, source.note.delayed_until_ms, source.note.is_branch)

@@ -31,6 +31,7 @@ class Ticket(Struct, eq=False):
     is_cancelled_by_outcome: bool = False
     """Whether the task has cancelled it in response to the outcome of another operation."""
     turn: Turn | None = None
+    """What it has last asked to do, if anything."""
     granted: asyncio.Future[None] | None = None
     """The operation awaits this future for its turn."""
     order: tuple[int, int] | None = None
@@ -50,6 +51,7 @@ class ReturnQueue:
 
     def __init__(self) -> None:
         self._heap: Final[list[tuple[tuple[int, int], int, Ticket]]] = []
+        """Entries of (order, ticket number, ticket). The number breaks ties."""
 
     def add(self, ticket: Ticket, order: tuple[int, int]) -> None:
         ticket.order = order
@@ -61,7 +63,7 @@ class ReturnQueue:
             order, _, ticket = self._heap[0]
             if order == ticket.order:
                 return ticket
-            heapq.heappop(self._heap)
+            heapq.heappop(self._heap)  # It is stale: the ticket has left, or was queued again.
         return None
 
     def in_order(self) -> list[Ticket]:
@@ -73,7 +75,10 @@ class ReturnQueue:
 
 
 def first_to_suspend(tickets: Iterable[Ticket]) -> Ticket:
-    """Return the longest backoff, which covers the shorter ones, or else the oldest wait."""
+    """Choose the wait that suspends the task: the longest backoff, or else the oldest wait.
+
+    A backoff is the pause before a step's next try. The longest one covers the shorter ones.
+    """
     # A postponed wait comes last, so that it does not block the handler of `CancelRequested`.
     candidates = sorted(tickets, key=lambda ticket: (ticket.is_postponed, ticket.number))
     backoffs_ms: dict[Ticket, int] = {}

@@ -40,7 +40,18 @@ _TIMEOUT_ADVICE: Final = (
 
 
 class Turns:
-    """The async operations of one run on the running event loop."""
+    """Schedules the async operations of one run on the running event loop.
+
+    An operation calls `enter`, waits for a turn whenever it wants to begin, to return or to suspend
+    the task, and finally calls `leave`. Its `Ticket` holds its state in between.
+
+    Args:
+        calls: The run's open operations, including those of other threads.
+        failures: The step failures that the task has received.
+        stalls: Computes how long a replay waits for the task to repeat a call.
+        deferred: The cancellations that have reached the replay too early.
+        sleep_races: Receives the losers of `asyncio.wait`, to warn of a race with a durable sleep.
+    """
 
     def __init__(
         self,
@@ -64,21 +75,24 @@ class Turns:
         self._function_task: Final = attempt.caller
         """The asyncio task that runs the task's function. Any other one is a *branch*."""
 
-        self._numbers: Final = count()
+        self._ticket_numbers: Final = count()
         self._tickets: Final[dict[DurableOperation, Ticket]] = {}
         self._returning: Final = ReturnQueue()
         self._beginning: list[Ticket] = []
         self._suspending: Final[dict[Ticket, None]] = {}
+        """These three hold the tickets that are queued for each kind of turn."""
         self._first_calls: Final = WeakKeyDictionary[object, int]()
         """By branch, the number of its first call."""
 
         self._is_idle = False
+        """Whether all of the run's coroutines are known to be waiting for something."""
         self._is_stalled = False
         """Whether the replay is holding the next outcome back; see `stalls.py`."""
-        self._has_timed_out = False
+        self._has_wait_timed_out = False
         """Whether an `asyncio.wait` has timed out since the latest call or return."""
         self._has_waited_after_stop = False
-        self._received_until = 0
+        """Whether an `asyncio.wait` has returned a suspended task since the run has ended."""
+        self._highest_returned = 0
         """The highest position that has returned."""
         self._iterations = 0
         """Counts the event-loop iterations in which `_advance` has run."""
@@ -93,31 +107,36 @@ class Turns:
     # ------------------------------------------------------------ calls and returns
 
     def enter(self, operation: DurableOperation) -> None:
-        """Give a call its ticket, and write to its note when and from where it was made."""
+        """Start tracking an operation that the task has just called.
+
+        Its note, which is stored with its record, gets what a replay needs to repeat the order:
+        which asyncio task made the call, after which outcome, and whether after a timer or I/O.
+        """
         now = time.monotonic()
         task = operation.task = asyncio.current_task(self._loop)
-        number = next(self._numbers)
+        number = next(self._ticket_numbers)
         if task is not self._function_task:
             operation.note.is_branch = True
-            self._first_calls.setdefault(task or self, number)
+            self._first_calls.setdefault(task or self, number)  # None cannot be a weak key.
         follows_timer_or_io = self._is_idle or now - self._active_at > _PROMPT_SECONDS
         if follows_timer_or_io:
-            self._delayed_until_ms = max(self._attempt.elapsed_ms, 1)
+            self._delayed_until_ms = max(self._attempt.elapsed_ms, 1)  # 0 would mean no delay.
         operation.note.delayed_until_ms = self._delayed_until_ms
-        operation.note.called_after = self._received_until
-        self._tickets[operation] = Ticket(operation, number, now, task.cancelling() if task else 0)
+        operation.note.called_after = self._highest_returned
+        cancellations = task.cancelling() if task else 0
+        self._tickets[operation] = Ticket(operation, number, now, cancellations)
         self._stalls.note_call(operation)
         self._note_activity(now)
 
     def leave(self, operation: DurableOperation) -> None:
         """Remove the ticket of an operation that returns or raises, and continue with the rest."""
         ticket = self._tickets.pop(operation)
-        ticket.turn = ticket.order = None
+        ticket.turn = ticket.order = None  # The queues now skip any entries that it has left.
         self._suspending.pop(ticket, None)
         self._stalls.note_return(operation)
         # Only a timer or I/O can end an operation while the coroutines are idle.
         operation.is_cancelled_by_timer = self._is_idle and not ticket.is_cancelled_by_outcome
-        if self._has_timed_out and operation.new_step is not None:
+        if self._has_wait_timed_out and operation.new_step is not None:
             self._attempt.warn("timeout_not_recorded", step=operation.name, advice=_TIMEOUT_ADVICE)
         self._note_activity(time.monotonic())
         self._delayed_until_ms = 0
@@ -132,10 +151,14 @@ class Turns:
     def _note_activity(self, now: float) -> None:
         """Note that the task's code is running, because an operation was called or has ended."""
         self._active_at = now
-        self._is_idle = self._is_stalled = self._has_timed_out = False
+        self._is_idle = self._is_stalled = self._has_wait_timed_out = False
 
     def _deliver_simultaneous_cancellations(self, ended: DurableOperation) -> None:
-        """After a replayed cancellation, deliver the deferred ones that once coincided with it."""
+        """If `ended` has replayed a cancellation, deliver those that originally came with it.
+
+        For example, one timeout cancels all steps of a `gather` in the same event-loop iteration.
+        Their records then have the same `cancelled_after`, which is None in any other record.
+        """
         cancelled_after = ended.record.note.cancelled_after if ended.record else None
         self._deferred.replayed_now = cancelled_after
         if cancelled_after is None or not self._deferred.tasks:
@@ -149,13 +172,16 @@ class Turns:
 
     @property
     def cancelled_after(self) -> tuple[int, int]:
-        """The value of `Note.cancelled_after` for an operation that is cancelled now."""
-        return self._received_until, self._iterations
+        """When an operation is cancelled now: after which position, and in which loop iteration.
+
+        Its record stores this as `Note.cancelled_after`, so that a replay can repeat the order.
+        """
+        return self._highest_returned, self._iterations
 
     # ------------------------------------------------------------ waiting for a turn
 
     def line_up(self, operation: DurableOperation) -> None:
-        """Queue an operation at its position, so that no later outcome returns before it."""
+        """Queue an operation to return in its order, so that no later outcome overtakes it."""
         ticket = self._tickets[operation]
         if ticket.order == operation.order:
             return  # It is already queued there.
@@ -164,34 +190,39 @@ class Turns:
         self._returning.add(ticket, operation.order)
 
     def try_begin(self) -> bool:
-        """Take the turn to begin at once and return True, if nothing else can come first."""
+        """Return whether a new operation may begin at once. If not, it must call `wait`."""
         if not self._may_continue_at_once(returning=None):
             return False
-        self._is_idle = True
+        self._is_idle = True  # As in `_grant`, only a return makes the task's own code continue.
         return True
 
     def try_return(self, operation: DurableOperation) -> bool:
-        """Take the turn to return at once and return True, if nothing else can come first."""
+        """Let an operation return at once if possible. After False, it must call `wait`."""
         if operation.record is not None and operation.record.is_cancellation:
             return False  # It must stay open until the task cancels it again.
         if not self._may_continue_at_once(returning=operation):
             return False
         self._is_idle = False
         self._idle_detector.note_wake_up()
-        self._received_until = max(self._received_until, operation.position)
+        self._highest_returned = max(self._highest_returned, operation.position)
         return True
 
     def _may_continue_at_once(self, returning: DurableOperation | None) -> bool:
-        """Return whether the only open operation may return now or, for None, begin now."""
+        """Return whether the calling operation is the only open one, and has nothing to wait for.
+
+        Args:
+            returning: That operation if it wants to return, or None if it wants to begin.
+        """
         if len(self._tickets) > 1 or self._deferred.tasks:
             return False
         is_idle = self._is_idle or self._idle_detector.check()
         return is_idle and not self._stalls.seconds_before(returning)
 
     async def wait(self, operation: DurableOperation, turn: Turn) -> None:
-        """Wait for an operation's turn, or until the run has ended.
+        """Wait until an operation may begin, return or suspend the task, or the run has ended.
 
-        If a recorded cancellation gets its turn to return, the task has not repeated it in time.
+        An operation whose record is a cancellation should end here with `CancelledError`. If this
+        returns instead, the task has not repeated that cancellation in time.
         """
         ticket = self._tickets[operation]
         ticket.turn = turn
@@ -209,12 +240,13 @@ class Turns:
             except asyncio.CancelledError as error:
                 if not self._is_cancelled_early(operation, error):
                     raise
+                # Keep waiting. `_grant` delivers the cancellation when it is due.
                 self._deferred.tasks.add(operation.task)
 
     def _is_cancelled_early(
         self, operation: DurableOperation, error: asyncio.CancelledError
     ) -> bool:
-        """Return whether to defer a cancellation; see `cancellations.py`."""
+        """Return whether a cancellation has come earlier than in the original run."""
         first = self._returning.first()
         next_record = None if first is None else first.operation.record
         return self._deferred.is_early(operation, error, next_record, is_stalled=self._is_stalled)
@@ -229,9 +261,10 @@ class Turns:
     # ------------------------------------------------------------ sleeps, signal waits and joins
 
     def open_waits(self) -> list[DurableOperation]:
-        """Return the waits that may suspend the task, without backoffs, in the order of calls.
+        """Return the open sleeps, signal waits and joins, in the order of their calls.
 
-        Postponed waits are left out, unless there are no others.
+        The backoffs between a step's tries are left out. So are the waits that were open when the
+        task received `CancelRequested`, unless there are no others.
         """
         waiting = [
             ticket
@@ -250,7 +283,10 @@ class Turns:
             self._grant(ticket)
 
     def postpone_open_waits(self) -> None:
-        """Let the waits that are called from now on suspend the task before the open ones."""
+        """Let the waits that are called from now on suspend the task before the open ones.
+
+        The task is receiving `CancelRequested`, and the open waits must not block its handler.
+        """
         for ticket in self._tickets.values():
             ticket.is_postponed = True
 
@@ -258,11 +294,11 @@ class Turns:
 
     def excuse_timeout(self) -> None:
         """Do not warn of the last timeout of `asyncio.wait`, because the task is only polling."""
-        self._has_timed_out = False
+        self._has_wait_timed_out = False
 
     def note_timeout(self) -> None:
         """Note that an `asyncio.wait` has timed out, which no record shows to a replay."""
-        self._has_timed_out = self._state.has_asyncio_wait_timed_out = True
+        self._has_wait_timed_out = self._state.has_asyncio_wait_timed_out = True
 
     def note_first_result(self, pending: Collection[object]) -> None:
         """Note the asyncio tasks that were pending at the first result of an `asyncio.wait`."""
@@ -282,7 +318,11 @@ class Turns:
             self._has_waited_after_stop = True
 
     def in_order(self, work: Iterable[Any]) -> list[Any]:
-        """Return a list. The asyncio tasks of a set are sorted by their first operations."""
+        """Return awaitables in an order that a replay repeats.
+
+        A set has no such order, so its asyncio tasks are sorted by when they called their first
+        operation. Those that have called none come first. Any other iterable keeps its order.
+        """
         if isinstance(work, set | frozenset):
             return sorted(work, key=lambda task: self._first_calls.get(task, -1))
         return list(work)
@@ -344,7 +384,11 @@ class Turns:
             self._grant_suspension()
 
     def _stall_seconds(self, first: Ticket | None) -> float:
-        """Return how long the task may still take to repeat an earlier call or a cancellation."""
+        """Return how long the task may still take to repeat an earlier call or a cancellation.
+
+        Args:
+            first: The ticket that returns next, or None if no operation has an outcome.
+        """
         if first is None:
             return self._stalls.seconds_before(None)
         if seconds := self._stalls.seconds_before(first.operation):
@@ -352,7 +396,7 @@ class Turns:
         record = first.operation.record
         cancelled_ms = None if record is None else record.note.cancelled_ms
         if cancelled_ms is None or self._deferred.is_due(first.operation):
-            return 0.0
+            return 0.0  # No cancellation is recorded, or the task has already repeated it.
         # The original run cancelled this operation, so wait for the task to do that again.
         return self._stalls.seconds_for_cancellation(first.called_at + cancelled_ms / 1_000)
 
@@ -372,7 +416,7 @@ class Turns:
         One of the running steps may even be the request that a wait expects an answer to.
         """
         if not all(ticket.is_waiting_for(Turn.SUSPEND) for ticket in self._tickets.values()):
-            return
+            return  # Another operation is still at work.
         if self._calls.running_steps():  # They run in other threads, and have no tickets here.
             self._schedule(POLL_SECONDS)
             return
@@ -389,7 +433,7 @@ class Turns:
         if ticket.turn is Turn.RETURN:
             self._is_idle = False
             position, _ = ticket.operation.order
-            self._received_until = max(self._received_until, position)
+            self._highest_returned = max(self._highest_returned, position)
         if self._deferred.is_due(ticket.operation):
             self._deferred.tasks.remove(ticket.operation.task)
             ticket.granted.cancel()

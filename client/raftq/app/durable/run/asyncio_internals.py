@@ -48,6 +48,7 @@ def peek_exception(task: Any) -> BaseException | None:
 
 def group_parent(task: asyncio.Task[Any]) -> asyncio.Task[Any] | None:
     """Return the task that has entered the TaskGroup of `task`, if it is in one."""
+    # A TaskGroup adds one of its bound methods to each of its tasks as a done callback.
     owners = [getattr(callback, "__self__", None) for callback, _ in done_callbacks(task)]
     groups: list[Any] = [owner for owner in owners if isinstance(owner, asyncio.TaskGroup)]
     return groups[0]._parent_task if groups else None
@@ -63,7 +64,11 @@ def waiting_frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
 
 
 async def check_asyncio(*, is_required: bool) -> None:
-    """If the running loop or its tasks are unsupported, raise InvalidTask or log a warning."""
+    """Check that asyncio's private attributes behave as this module assumes.
+
+    Args:
+        is_required: Whether a failed check raises InvalidTask. Otherwise it logs a warning.
+    """
     try:
         await _probe()
     except Exception as error:
@@ -80,22 +85,28 @@ async def check_asyncio(*, is_required: bool) -> None:
 async def _probe() -> None:
     """Use each private attribute once, and raise if it does not behave as this module assumes."""
     loop, failure = asyncio.get_running_loop(), RuntimeError()
+    context = Context()
 
     async def fail() -> None:
         raise failure
 
+    def do_nothing(*_: object) -> None:
+        pass
+
     task: Any = asyncio.create_task(fail())
     await asyncio.gather(task, return_exceptions=True)
     _expect("Task._exception", peek_exception(task) is failure)
+
     async with asyncio.TaskGroup() as group:
         task = group.create_task(asyncio.sleep(0))
-        task.add_done_callback(id, context=(context := Context()))
-        _expect("Task._callbacks", done_callbacks(task)[-1] == (id, context))
+        task.add_done_callback(do_nothing, context=context)
+        _expect("Task._callbacks", done_callbacks(task)[-1] == (do_nothing, context))
         _expect("TaskGroup._parent_task", group_parent(task) is asyncio.current_task())
-    handle: Any = loop.call_soon(int, context=context)
+
+    handle: Any = loop.call_soon(do_nothing, context=context)
     if (ready := ready_handles(loop)) is not None:
         _expect("Handle._context", handle in ready.copy() and handle._context is context)
-    else:  # The fallback is meant for other implementations, such as uvloop.
+    else:  # Only other implementations, such as uvloop, may lack the queue of ready callbacks.
         _expect("BaseEventLoop._ready", not isinstance(loop, asyncio.BaseEventLoop))
 
 

@@ -46,6 +46,16 @@ class LeasedRun(Protocol):
 
 
 class DurableAttempt:
+    """The details of the current attempt that all parts of the replay engine share.
+
+    Args:
+        run: The worker's description of the leased task.
+        app: The application, which has the connections, the serializer and the codecs.
+        control: The attempt's deadline, and whether its lease is lost or the worker is stopping it.
+        name: The name of the task.
+        secrets: Masks the task's secrets in the names and messages that are stored or logged.
+    """
+
     def __init__(
         self, run: LeasedRun, app: Producer, control: RunControl, name: str, secrets: SecretMask
     ) -> None:
@@ -59,6 +69,7 @@ class DurableAttempt:
         """In a deployment check, is called before an operation begins or returns its record."""
         self.task_id: Final = UUID(bytes=run.task_id)
         self.token: Final = run.token
+        """The fencing token of the lease."""
         self.number: Final = run.attempt
         self.keeps_failures: Final = run._keeps_failures
         self.keeps_feeds: Final = run._keeps_feeds
@@ -68,12 +79,18 @@ class DurableAttempt:
         """How long the task may wait for a worker that has the class of a recorded exception."""
         self.is_debugged: Final = run._is_debugged
         self.publish_tries: Final = run._publish_tries
+        """In a child process, passes the steps that have begun and have no record to the worker."""
         self._time_limit_started_at = time.monotonic()
         self._logged_events: Final[set[str]] = set()
-        self.begin(0, run._caller)
+        self.begin(version=0, caller=run._caller)  # The journal's `start` sets the real version.
 
     def begin(self, version: int, caller: object) -> None:
-        """Note that `caller`, a thread's id or an asyncio task, is about to call the function."""
+        """Note that the task's function is about to be called, and restart `elapsed_ms`.
+
+        Args:
+            version: The version of an `@app.durable`, or 0 for any other task.
+            caller: The id of the thread that calls it or, for an `async def`, the asyncio task.
+        """
         self.version = version
         self.caller = caller
         self._started_at = time.monotonic()
@@ -147,7 +164,11 @@ class DurableAttempt:
         return step if step is not None and step.token == self.token else None
 
     def checked_name(self, name: object, what: str = "step") -> str:
-        """Validate the name of a "step", "signal" or "patch". Mask the secrets in a step's name."""
+        """Return a valid name, or raise InvalidStep. The secrets in a step's name are masked.
+
+        Args:
+            what: What the name belongs to: "step", "signal" or "patch".
+        """
         if not isinstance(name, str) or not _NAME.match(name):
             raise InvalidStep(
                 f"invalid {what} name {name!r}: expected a string of 1 to 128 characters without "

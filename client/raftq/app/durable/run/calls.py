@@ -17,7 +17,10 @@ _CONCURRENT_ADVICE: Final = (
 
 
 class Calls:
-    """The threads of a task may share this: it changes only by single dict operations."""
+    """Tracks the open operations of one run, and rejects a name that is used twice.
+
+    The threads of a task may share this: it changes only by single dict operations.
+    """
 
     def __init__(self, attempt: DurableAttempt) -> None:
         self._attempt: Final = attempt
@@ -39,7 +42,13 @@ class Calls:
         """By name, the waits and the types of their signals, for the deployment check."""
 
     def claim(self, name: str, operation: DurableOperation | None = None) -> None:
-        """Reserve a name, or raise InvalidStep if it is in use. An `operation` is then open."""
+        """Reserve a name, or raise InvalidStep if it is in use.
+
+        Args:
+            operation: The call that uses the name, which is then open until `close`. Without one,
+                the name is only kept from other calls.
+        """
+        # With a unique owner, one atomic `setdefault` both checks and reserves the name.
         owner = operation or object()
         if self._claims.setdefault(name, owner) is not owner:
             masked = " after secrets are masked" if self._attempt.secrets and HIDDEN in name else ""
@@ -64,7 +73,7 @@ class Calls:
     def numbered_name(self, stem: str) -> str:
         """Return the next free one of the names "stem", "stem#2" and so on, for a signal wait."""
         number = self._numbers.get(stem, 1)
-        while (name := stem if number == 1 else f"{stem}#{number}") in self._claims:
+        while (name := _with_number(stem, number)) in self._claims:
             is_still_open = isinstance(self._claims.get(name), DurableOperation)
             if is_still_open:
                 self._attempt.warn("concurrent_signal_waits", step=name, advice=_CONCURRENT_ADVICE)
@@ -110,3 +119,7 @@ class Calls:
             for other, cancellations_at_call in list(self._transactions.items())
             if other is not operation and other is not operation.outer
         )
+
+
+def _with_number(stem: str, number: int) -> str:
+    return stem if number == 1 else f"{stem}#{number}"

@@ -8,8 +8,11 @@ from raftq.app.durable.run.texts import listed_names
 
 
 def check_arguments(state: RunState, operation: DurableOperation, record: StepRecord) -> None:
-    """Diverge if a step is called with other arguments than those of its record."""
-    given, recorded = operation.note.arguments, record.note.arguments
+    """Report a divergence if a step's arguments differ from those of its record.
+
+    That raises InvalidStep in an `@app.durable`, and logs a warning in any other task.
+    """
+    given, recorded = operation.note.arguments, record.note.arguments  # These are digests.
     are_comparable = given is not None and recorded is not None
     if are_comparable and given != recorded and record.is_required:
         how = f"step {operation.name!r} was recorded with other arguments"
@@ -17,6 +20,12 @@ def check_arguments(state: RunState, operation: DurableOperation, record: StepRe
 
 
 def check_nothing_skipped(state: RunState, cursor: ReplayCursor, event: str) -> None:
-    """Diverge if a required record is still uncalled. `event` is what the task did instead."""
+    """Report a divergence if the replay has not repeated a recorded call that it must repeat.
+
+    That raises InvalidStep in an `@app.durable`, and logs a warning in any other task.
+
+    Args:
+        event: What the task did instead, which completes "the task … without calling".
+    """
     if names := cursor.take_expected_names():
         state.diverge(f"the task {event} without calling the recorded {listed_names(names)}")

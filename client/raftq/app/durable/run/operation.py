@@ -15,8 +15,11 @@ from raftq.protocol.steps import RecordedStep
 
 
 class DurableOperation(Struct, eq=False):
+    """The state of one call of a step, a spawn or a wait, until it returns or raises."""
+
     name: str
     note: Note
+    """What is stored with its record, for later replays."""
     token: int
     """The fencing token of the run that called it, comparable within one task or Raft group."""
     outer: DurableOperation | None
@@ -56,7 +59,10 @@ class DurableOperation(Struct, eq=False):
 
     @property
     def order(self) -> tuple[int, int]:
-        """The key that sorts operations in the order in which they must return."""
+        """The key that sorts operations in the order in which they must return.
+
+        It starts with a position. The second number only places a recorded cancellation.
+        """
         return (self.position, 0) if self.record is None else self.record.order
 
 

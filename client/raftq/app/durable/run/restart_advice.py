@@ -12,6 +12,8 @@ _NAMES_CHARACTERS_MAX: Final = 600
 
 
 class RestartAdvice:
+    """Collects a task's records, so that an error can list the steps that a retry would repeat."""
+
     def __init__(self, task_id: UUID) -> None:
         self._records: Final = StepList(task_id.bytes)
 
@@ -25,15 +27,23 @@ class RestartAdvice:
         self._records.steps.append(RecordedStep(step.name, step.kind, 0, position=step.position))
 
     def text(self, from_step: str = "") -> str:
-        """Return the command and its effect. Without `from_step`, the operator chooses the step."""
+        """Return the command that retries the task from a step, and the steps that it repeats.
+
+        If the task cannot be retried from `from_step`, or that is empty, the command has the
+        placeholder STEP, and the operator chooses the step.
+        """
         points = restart_points(self._records)
         if from_step in points.kept:
-            step, names, which = shlex.quote(from_step), points.repeated(from_step), "it repeats"
+            step = shlex.quote(from_step)
+            names = points.repeated(from_step)
+            heading = "Successful steps that it repeats"
         else:
-            step, names, which = "STEP", points.steps, "it can repeat, in order"
+            step = "STEP"
+            names = points.steps
+            heading = "Successful steps that it can repeat, in order"
         return (
             f"`raftq task retry {self._records.uuid} --from-step {step}` {RESTART_EFFECT}. "
-            f"Successful steps that {which}: {_listed(names)}. Check them with --dry-run first"
+            f"{heading}: {_listed(names)}. Check them with --dry-run first"
         )
 
 
@@ -41,7 +51,7 @@ def _listed(names: list[str]) -> str:
     """Join as many names as fit into the limit, and count the rest."""
     length = 0
     for count, name in enumerate(names):
-        length += len(name) + 2
+        length += len(name) + len(", ")
         if length > _NAMES_CHARACTERS_MAX:
             return f"{', '.join(names[:count])} and {len(names) - count:,} more"
     return ", ".join(names) or "none"

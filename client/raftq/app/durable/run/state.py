@@ -30,6 +30,29 @@ _ORDER_ADVICE: Final = (
 
 
 class RunState:
+    """Holds whether a run may continue, and why not. These methods end it:
+
+    | method            | raises      | effect                                                  |
+    |-------------------|-------------|---------------------------------------------------------|
+    | `request_stop`    | nothing     | Sets `stop`, so the next operation raises `Suspended`.  |
+    | `halt`            | `Suspended` | Sets `stop`, and unwinds the caller at once.            |
+    | `abandon`         | `Suspended` | Halts, and the run records no more outcomes.            |
+    | `fail_attempt`    | `Suspended` | Abandons, and the attempt fails with the given error.   |
+    | `end_strict_task` | `fatal`     | Sets `fatal`, which ends the task even if it is caught. |
+
+    These report that a replay differs from its records. A *strict* task is an `@app.durable`.
+
+    | method            | in a strict task            | in any other task |
+    |-------------------|-----------------------------|-------------------|
+    | `note_divergence` | only keeps the description  | the same          |
+    | `note_lost_order` | logs a warning              | the same          |
+    | `diverge`         | raises InvalidStep, fatally | logs a warning    |
+    | `mismatch`        | returns an error to raise   | the same          |
+
+    Args:
+        restart_advice: Supplies the `raftq task retry` command for the error of `diverge`.
+    """
+
     def __init__(self, attempt: DurableAttempt, restart_advice: RestartAdvice) -> None:
         self._attempt: Final = attempt
         self._restart_advice: Final = restart_advice
@@ -38,6 +61,7 @@ class RunState:
 
         # How the run ends.
         self.stop: Stop | None = None
+        """Why the run ends before its function has finished, such as a suspension."""
         self.fatal: Exception | None = None
         """The error that ends a strict task, even if the task catches it."""
         self.is_closed = False
@@ -100,7 +124,7 @@ class RunState:
     # ------------------------------------------------------------ stopping the run
 
     def request_stop(self, stop: Stop) -> Stop:
-        """Stop the run without unwinding the caller. The first stop is kept, and returned."""
+        """Stop the run without raising. The first stop is kept, and returned."""
         self.stop = self.stop or stop
         return self.stop
 
@@ -109,11 +133,11 @@ class RunState:
         raise Suspended(self.request_stop(stop).reason) from None
 
     def abandon(self, reason: str) -> NoReturn:
-        """Halt the run so that it records nothing more, as after a crash."""
+        """Stop the run so that it records nothing more, as after a crash. Raise `Suspended`."""
         self.halt(Stop(reason, is_abandoned=True))
 
     def fail_attempt(self, error: RaftqError) -> NoReturn:
-        """Abandon the run and fail the attempt with an error, which the task cannot catch."""
+        """Abandon the run, and fail the attempt with `error`. The task only sees `Suspended`."""
         self.halt(Stop(error.message, is_abandoned=True, error=error))
 
     @contextmanager
@@ -145,7 +169,12 @@ class RunState:
             self.abandon(error.message)
 
     def require_nodes_since(self, version: int, feature: str) -> None:
-        """Requeue the task if the nodes are too old for a feature, as in (Since.FEEDS, "emit")."""
+        """Stop the run and requeue the task if the cluster's nodes are too old for a feature.
+
+        Args:
+            version: The entry version that introduced the feature, such as `Since.FEEDS`.
+            feature: Its name in the error message, such as "emit".
+        """
         if self._attempt.nodes_version_min >= version:
             return
         if self.is_closed:  # The caller is a hook, and nothing would catch `Suspended`.
@@ -153,7 +182,10 @@ class RunState:
         self.halt_if_nodes_too_old(nodes_too_old(feature))
 
     def halt_if_nodes_too_old(self, error: BaseException) -> None:
-        """Requeue the task, instead of recording an error that an upgrade of the nodes ends."""
+        """Stop the run and requeue the task if `error` only means that the nodes are too old.
+
+        An upgrade ends such an error, so it must not be recorded. Any other error is ignored.
+        """
         if stop := stop_for_upgrade(error):
             self.halt(stop)
 
@@ -181,7 +213,12 @@ class RunState:
         self.divergence = self.divergence or shortened(how)
 
     def mismatch(self, how: str, advice: str) -> InvalidStep:
-        """Note a divergence after which not even a lenient task can continue. Return its error."""
+        """Note a divergence after which no task can continue, and return the error to raise.
+
+        Args:
+            how: How the call differs from its record.
+            advice: What the user can do, such as "give it a new name".
+        """
         self.note_divergence(how)
         return InvalidStep(
             f"{how}; {advice}, and declare a change of the code with patches=[…] and run.patched"
@@ -194,7 +231,14 @@ class RunState:
         self._attempt.warn("replay_order_lost", divergence=how, advice=_ORDER_ADVICE)
 
     def diverge(self, how: str, from_step: str = "") -> None:
-        """Report that the replay differs from the recorded run. A strict task ends here."""
+        """Report that the replay differs from the recorded run.
+
+        That raises a fatal InvalidStep in an `@app.durable`, and logs a warning in any other task.
+
+        Args:
+            how: What differs, such as "step 'a' was recorded with other arguments".
+            from_step: The step from which the error suggests to retry the task, if it is known.
+        """
         self.note_divergence(how)
         if self._attempt.is_strict:
             message = (

@@ -9,8 +9,10 @@ _NAMES_SHOWN_MAX: Final = 3
 
 
 def shortened(text: str) -> str:
-    """Truncate a string, so that the cluster accepts it with a failure."""
-    return text[: limits.STEP_ERROR_CHARACTERS_MAX].encode(errors="replace").decode()
+    """Return a string as the cluster accepts it with a failure: truncated, and valid UTF-8."""
+    truncated = text[: limits.STEP_ERROR_CHARACTERS_MAX]
+    # A lone surrogate, as in an undecodable file name, cannot be sent as UTF-8. It becomes "?".
+    return truncated.encode(errors="replace").decode()
 
 
 def listed_names(names: Iterable[str]) -> str:

@@ -34,7 +34,9 @@ PublishTries: TypeAlias = Callable[[list[StepTry]], None]
 
 
 class UnrecordedSteps:
-    """The task's threads and the worker may share this.
+    """Tracks the steps that have begun and have no record yet, for a worker that must stop.
+
+    The task's threads and the worker may share this. A *try* is what the worker records of a step.
 
     Args:
         publish: In a child process, receives the tries whenever they change. The worker could not
@@ -47,6 +49,7 @@ class UnrecordedSteps:
         self._steps: Final[dict[str, tuple[bytes, float]]] = {}
         """By name, the note to record with a step, and when it began."""
         self._last_position = 0
+        """In a child process, the highest position that an outcome has taken."""
 
     def __bool__(self) -> bool:
         return bool(self._steps)
@@ -69,7 +72,8 @@ class UnrecordedSteps:
 
     def tries(self, next_position: Callable[[], int]) -> list[StepTry]:
         """Return the latest steps without a record, each with a new position."""
-        latest = list(self._steps.copy().items())[-_TRIES_MAX:]
+        steps = self._steps.copy()  # Other threads may change the original.
+        latest = list(steps.items())[-_TRIES_MAX:]
         return [StepTry(name, next_position(), note, began_at) for name, (note, began_at) in latest]
 
     def _publish_tries(self) -> None:
