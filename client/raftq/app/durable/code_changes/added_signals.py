@@ -26,6 +26,8 @@ _GENERATED: Final = re.compile(r"signal:(.*?)(?:#\d+)?")
 
 
 class AddedSignals:
+    """Matches a signal wait with its record if other code has waited for more or fewer signals."""
+
     def __init__(
         self,
         attempt: DurableAttempt,
@@ -57,7 +59,7 @@ class AddedSignals:
         is_branch = not self._attempt.is_caller
         for record in self._cursor.due_records(is_branch=is_branch):
             if record.name == name or self._has_older_record(name, before=record):
-                return name
+                return name  # The wait was recorded under its own name.
             if not record.is_completed:
                 continue
             if _has_changed_signals(record.step, signals):
@@ -66,15 +68,19 @@ class AddedSignals:
                     # earlier one. A signal is unambiguous, because it goes to the earlier wait.
                     continue
                 if not self._cursor.has_record(name):
-                    self._calls.claim(name)  # Later waits then get the same numbers in both codes.
+                    # Use the name up, so that a repeat of this wait is "#2" in old and new code.
+                    self._calls.claim(name)
                 return record.name
             if not is_branch and _has_more_signals(record.step, signals):
-                self.check_signal(record.step, signals)  # A record of `name` may be a later wait's.
+                # The due wait has received a signal that this code lacks. Diverge now, because a
+                # record of `name` may be a later wait's.
+                self.check_signal(record.step, signals)
         return name
 
     def _has_older_record(self, name: str, *, before: StepRecord) -> bool:
         """Return whether a lower version recorded a wait as `name`, before another unnamed wait."""
-        if not (_signals_in_name(before.name) and self._cursor.has_record(name)):
+        is_unnamed_wait = bool(_signals_in_name(before.name))
+        if not (is_unnamed_wait and self._cursor.has_record(name)):
             return False
         return any(
             record.name == name and record.position < before.position
@@ -82,7 +88,7 @@ class AddedSignals:
         )
 
     def find_substitute(self, signals: Sequence[str]) -> str | None:
-        """Return the name of the oldest unclaimed record that can end a wait which has no record.
+        """For a wait without a record, return the name of the oldest unused record that can end it.
 
         Suppose that other code has recorded "signal:a|b", and this code waits only for "a". If that
         wait received "a" or timed out, this one uses its record. After "b", the replay diverges.
@@ -133,20 +139,22 @@ class AddedSignals:
     async def prefer_older_signal(
         self, driver: StepDriver, signals: Sequence[str], record: StepRecord
     ) -> None:
-        """Update `record`, which has woken the task, if this code waits for additional signals.
+        """Replace the outcome in `record` if a signal that this code has added arrived before it.
 
-        If the old code waited for "a", this code also accepts "b", and "b" arrived first, "b" wins.
+        Suppose that the old code waited for "a", which has just woken the task. If this code also
+        accepts "b", and "b" arrived first, the cluster records "b" instead.
         """
         if record.position != self._records.last_position or self._attempt.number > 1:
             return  # A later record, or an earlier attempt without one, may have acted on it.
         added = _added_signals(record, signals)
-        if self._records.signal_arrivals(added) and self._attempt.combines_waits:
+        has_added_signal_arrived = bool(self._records.signal_arrivals(added))
+        if has_added_signal_arrived and self._attempt.combines_waits:  # Older nodes cannot do this.
             step = await self._recorder.widen_wait(driver, record.name, added)
             record.stored = await self._reader.decode_step(driver, step)
 
 
 def _signals_in_name(name: str) -> set[str]:
-    """Return the signals in a generated step name, and none for any other name."""
+    """Return {"a", "b"} for a generated name such as "signal:a|b#2", and nothing for any other."""
     generated = _GENERATED.fullmatch(name)
     return set(generated[1].split("|")) if generated else set()
 
@@ -167,12 +175,14 @@ def _can_end(step: RecordedStep, signals: Sequence[str]) -> bool:
 def _has_changed_signals(step: RecordedStep, signals: Sequence[str]) -> bool:
     """Return whether a record may be that of this wait, from code with more or fewer signals."""
     listed, wanted = _signals_in_name(step.name), set(signals)
-    return (listed < wanted or listed > wanted) and _can_end(step, signals)
+    has_gained_or_lost_signals = listed < wanted or listed > wanted
+    return has_gained_or_lost_signals and _can_end(step, signals)
 
 
 def _added_signals(record: StepRecord, signals: Sequence[str]) -> list[str]:
     """Return the signals that a wait has gained since it was recorded, if it has lost none."""
     recorded = set(record.note.signals or ()) or _signals_in_name(record.name)
+    # An older record of a named wait lists its signals in neither place.
     are_known = record.note.signals is not None or bool(recorded)
     if record.is_completed and are_known and recorded < set(signals):
         return sorted(set(signals) - recorded)

@@ -28,6 +28,8 @@ _NO_OPERATION: Final = "\0"
 
 
 class MissingCode(NamedTuple):
+    """Why this worker's code cannot continue a task, and which code can."""
+
     code: str
     """The declaration that resumes the task."""
     reason: str
@@ -42,7 +44,7 @@ def _missing_new_branch(records: LoadedRecords, stages: PatchStages) -> MissingC
     """Find a patch that the task has taken, and that this code does not declare."""
     for name, stage in records.required_patches.items():
         if name not in stages:
-            next_stage = PatchStage(stage + 1)
+            next_stage = PatchStage(stage + 1)  # Code that is one stage further has the branch too.
             code = f"patch {name!r} in {stage.keyword} or {next_stage.keyword}"
             return MissingCode(code, f"the task has the patch {name!r}, which this code lacks")
     return None
@@ -64,7 +66,10 @@ def _missing_old_branch(records: LoadedRecords, stages: PatchStages) -> MissingC
 
 
 def recorded_answer(records: LoadedRecords, name: str) -> bool | None:
-    """Return the branch that a task has taken at a patch, or None if no run has asked yet."""
+    """Return True if a task has taken a patch's new branch, or False for the old one.
+
+    None means that no record shows a call of `run.patched` for this patch.
+    """
     if (latest := records.latest_patch_answer(name)) is None:
         return None
     released_until = records.released_until
@@ -95,6 +100,12 @@ def _made_without_patch(records: LoadedRecords, name: str) -> list[StepRecord]:
 
 
 class DeclaredPatches(PatchAnswers):
+    """Answers `run.patched` for a task that lists its patches in `@app.durable`.
+
+    Args:
+        stages: Whether this code declares each patch as active, retired or dropped.
+    """
+
     def __init__(
         self,
         attempt: DurableAttempt,
@@ -112,6 +123,8 @@ class DeclaredPatches(PatchAnswers):
             if self._is_true_from_the_start(name, stage):
                 self.answers[name] = True
                 cursor.pass_marker(name)
+        # Retired code does not call `run.patched`, but the task still needs a marker: the record
+        # that keeps older code from continuing it.
         retired = [name for name, stage in stages.items() if stage is PatchStage.RETIRED]
         if retired and not any(name in records.patch_markers for name in retired):
             self._unmarked.append(retired[-1])  # One marker has the answers of all.
@@ -120,6 +133,7 @@ class DeclaredPatches(PatchAnswers):
         """Return whether code without the `if` runs or has run this task on the new branch."""
         if stage >= PatchStage.RETIRED:
             return True
+        # The patch is active here, but code that had retired it may have run the task before.
         was_retired = any(
             record.stages.get(name, stage) >= PatchStage.RETIRED for record in self._records.calls
         )
@@ -134,17 +148,24 @@ class DeclaredPatches(PatchAnswers):
                 f"@app.durable(patches=[…]) and retry the task{did_you_mean(name, self.stages)}"
             )
         if name not in self.answers:
-            self._cursor.pass_marker(name)
-            answer = recorded_answer(self._records, name)
-            if answer is None:
-                answer = self._is_first_to_pass(name)
-                if answer:
-                    self._unmarked.append(name)
-            self.answers[name] = answer
+            self.answers[name] = self._decide_answer(name)
         return self.answers[name]
 
+    def _decide_answer(self, name: str) -> bool:
+        """Return the recorded answer, or else True unless an earlier run has passed this point."""
+        self._cursor.pass_marker(name)
+        if (recorded := recorded_answer(self._records, name)) is not None:
+            return recorded
+        if not self._is_first_to_pass(name):
+            return False
+        self._unmarked.append(name)  # The next new operation records this answer.
+        return True
+
     def _is_first_to_pass(self, name: str) -> bool:
-        """Return whether no earlier run has got past this call of `run.patched`."""
+        """Return whether no earlier run has got past this call of `run.patched`.
+
+        If a run that declared the patch has got past it without asking, the replay diverges.
+        """
         if _made_without_patch(self._records, name):
             return not self._has_earlier_run_passed()
         # All earlier runs would have asked here, unless their code lacked the `if` by mistake.
@@ -162,7 +183,8 @@ class DeclaredPatches(PatchAnswers):
         # A replayed operation needs these too, because its cancellation can be a new record.
         operation.note.patches = dict(self.answers) or None
         operation.note.stages = self.stages
-        if operation.record is None and operation.outer is None:
+        is_new, is_inside_step = operation.record is None, operation.outer is not None
+        if is_new and not is_inside_step:
             while self._unmarked:
                 marker = PATCH_PREFIX + self._unmarked.pop(0)
                 self._outbox.add_marker(marker, operation, _NO_OPERATION)
@@ -171,15 +193,17 @@ class DeclaredPatches(PatchAnswers):
     def may_be_from_other_branch(self, record: StepRecord) -> bool:
         """Return whether strict code without a patch made a record after that patch's marker.
 
-        That was possible until the patch was declared.
+        Such code may have taken the old branch, although the marker shows the new one. It could
+        continue the task as long as the patch was not declared.
         """
         markers = self._records.patch_markers
-        marked_earlier = [
+        taken_before_record = [
             name
             for name, answer in self.answers.items()
             if answer and name in markers and markers[name].position < record.position
         ]
-        lacks_one = any(
-            name not in record.patches and name not in record.stages for name in marked_earlier
+        code_lacked_a_patch = any(
+            name not in record.patches and name not in record.stages for name in taken_before_record
         )
-        return lacks_one and record.note.version > 0
+        code_was_strict = record.note.version > 0
+        return code_lacked_a_patch and code_was_strict

@@ -34,6 +34,8 @@ _SINCE: Final = re.compile(re.escape(_SINCE_PREFIX) + r"([\d-]{10}T[\d:]{8}\+00:
 
 
 class MissingClasses:
+    """Suspends a task, for a limited time, if this worker lacks a recorded exception's class."""
+
     def __init__(
         self,
         attempt: DurableAttempt,
@@ -55,11 +57,16 @@ class MissingClasses:
     def note_unimported_class(self, error: BaseException | None) -> None:
         """Regard a class whose module is not imported as missing, if the replay failed without it.
 
-        A substitute with the same bases usually suffices, but it matches no `except` clause for a
-        class that has moved.
+        A replay raises a substitute for such a class. That usually suffices, because it has the
+        same bases, but it matches no `except` clause for a class that has moved.
+
+        Args:
+            error: What the task's function has raised, if anything.
         """
-        if self._state.missing_class or not self._cursor.expected:
-            return
+        if self._state.missing_class:
+            return  # One is known already.
+        if not self._cursor.expected:
+            return  # The replay has repeated all required calls, so the substitutes have sufficed.
         if self._outbox.has_unrecorded_steps:
             return  # Each replay during the wait would repeat their effects.
         if self._would_end_task(error):
@@ -79,11 +86,15 @@ class MissingClasses:
         """If this run lacks a class as earlier runs did, return when the first one found that."""
         if not self._state.missing_class or self._recorder.has_new_steps:
             return None
+        # The first such run has put the time into the divergence that it stored for operators.
         match = _SINCE.match(self._recorder.earlier_divergence)
         return datetime.fromisoformat(match[1]) if match else None
 
     def stop_if_missing(self) -> None:
-        """Replace the failure of a run that lacks a class with a backoff, until the wait ends."""
+        """If this run lacks an exception class, suspend the task so that any worker tries again.
+
+        Once the task has waited for too long, this does nothing, and the run's failure stands.
+        """
         state = self._state
         if not state.missing_class or state.stop is not None:
             return
@@ -91,18 +102,22 @@ class MissingClasses:
         first_noticed = self.missing_since()
         since = first_noticed or datetime.fromtimestamp(int(now), UTC)
         waited_seconds = max(now - since.timestamp(), 0)
-        seconds_left = self._attempt.unread_seconds - waited_seconds
+        wait_limit_seconds = self._attempt.unread_seconds
+        seconds_left = wait_limit_seconds - waited_seconds
         if seconds_left <= 0:
             return
+
         needed = CLASS_PREFIX + state.missing_class
+        # Later runs read the start of the wait from this message.
         state.divergence = shortened(
             f"{_SINCE_PREFIX}{since.isoformat()}, a recorded exception needs the {needed}"
         )
         state.is_left_to_newer_code = True
-        delay_ms = min(retry_delay_ms(int(1_000 * waited_seconds)), 1 + int(1_000 * seconds_left))
+        until_past_limit_ms = 1 + int(1_000 * seconds_left)
+        delay_ms = min(retry_delay_ms(int(1_000 * waited_seconds)), until_past_limit_ms)
         backoff = backoff_for_code(self._attempt.token, needed, delay_ms)
         state.request_stop(Stop(f"the task needs the {needed}", backoff))
-        if first_noticed is None:
+        if first_noticed is None:  # Warn only at the start of the wait.
             error = str(state.fatal or state.divergence)
             self._attempt.warn("newer_code_needed", needs=needed, error=error, advice=CLASS_ADVICE)
 
@@ -112,8 +127,9 @@ def _unimported_classes(errors: Iterable[BaseException]) -> Iterator[str]:
     pending = list(errors)
     visited_ids: set[int] = set()
     while pending:
-        for error in leaves(pending.pop()):
+        for error in leaves(pending.pop()):  # The members of a group, or the exception itself.
             kind = type(error)
+            # A `StandIn` is a substitute that has the name and the module of a recorded class.
             if issubclass(kind, StandIn) and kind.__module__ not in sys.modules:
                 yield f"{kind.__module__}.{kind.__qualname__}"
             if error.__cause__ is not None and id(error) not in visited_ids:

@@ -7,7 +7,7 @@ is the only task with the short name, which is also how a worker finds it for a 
 
 import sys
 from collections.abc import Iterable, Mapping
-from itertools import chain, product
+from itertools import chain
 from typing import Any, Final, TypeAlias
 
 from raftq.app.durable.compat.old_spawns import guess_moves
@@ -22,16 +22,23 @@ _NAMES_BYTES_MAX: Final = 1_000
 
 
 def full_names(calls: JobOutlines) -> list[str] | None:
-    """Return the value of `Note.child_tasks`, or None if it would be too large."""
+    """Return the full names of a spawn's tasks for `Note.child_tasks`, or None if too large."""
     names = sorted(set(spawn_digests.task_names(chain(*calls))))
     return names if len(" ".join(names).encode()) <= _NAMES_BYTES_MAX else None
 
 
 def as_recorded(tasks: _Tasks, planned: JobOutlines, calls: JobOutlines, note: Note) -> JobOutlines:
-    """Return `calls` with the former names of moved tasks, wherever a recorded digest has them."""
-    full = spawn_digests.task_names(chain(*calls))
-    short = spawn_digests.task_names(chain(*planned))
-    search = _MoveSearch(tasks, dict(zip(full, short, strict=True)))
+    """Return `calls` with the former names of moved tasks, wherever a recorded digest has them.
+
+    Args:
+        tasks: The App's tasks, by their short names.
+        planned: The spawn's children under their short names, such as "ship".
+        calls: The same children under their current full names, such as "shop.tasks.ship".
+        note: The note of the recorded spawn.
+    """
+    current_names = spawn_digests.task_names(chain(*calls))
+    short_names = spawn_digests.task_names(chain(*planned))
+    search = _MoveSearch(tasks, dict(zip(current_names, short_names, strict=True)))
     moves = [move for move in search.possible_moves(note.child_tasks) if move]
     if not (moves and note.child_calls):
         return calls
@@ -52,21 +59,44 @@ class _MoveSearch:
         self._declared: Final = {_full_name(task) for task in tasks.values()}
 
     def possible_moves(self, recorded_names: list[str] | None) -> Iterable[dict[str, str]]:
-        """Return maps from current full names to former ones, of which one may be right."""
-        movable = [
-            (full_name.removesuffix(f".{name}"), name)
-            for full_name, name in self._children.items()
-            if self._may_have_moved(full_name, name)
-        ]
-        if recorded_names is None:
-            modules = {str(task._home) for task in self._tasks.values()}
-            return guess_moves(movable, modules, is_gone=self._is_gone)
-        move = {
-            f"{module}.{name}": former
-            for (module, name), former in product(movable, recorded_names)
-            if former.endswith(f".{name}") and self._is_gone(former.removesuffix(f".{name}"), name)
-        }
-        return [move]
+        """Return candidate maps from current full names to former ones, for the caller to try.
+
+        If "ship" has moved from `shop` to `mail`, the right one is {"mail.ship": "shop.ship"}.
+
+        Args:
+            recorded_names: The full names that the children had when the spawn was recorded. It is
+                None if an older worker made the record, or if the names did not fit into it.
+        """
+        movable = self._movable_children()
+        if recorded_names is not None:
+            return [self._find_former_names(movable, recorded_names)]
+        # Without the recorded names, any module that has a task may be the former one.
+        task_modules = {str(task._home) for task in self._tasks.values()}
+        return guess_moves(movable, task_modules, is_gone=self._is_gone)
+
+    def _movable_children(self) -> list[tuple[str, str]]:
+        """Return the current module and the short name of each child that may have moved."""
+        movable: list[tuple[str, str]] = []
+        for full_name, short_name in self._children.items():
+            if self._may_have_moved(full_name, short_name):
+                module = full_name.removesuffix(f".{short_name}")
+                movable.append((module, short_name))
+        return movable
+
+    def _find_former_names(
+        self, children: list[tuple[str, str]], recorded_names: list[str]
+    ) -> dict[str, str]:
+        """Map each child to a recorded task that had its short name and no longer exists."""
+        former_names: dict[str, str] = {}
+        for module, short_name in children:
+            suffix = f".{short_name}"
+            for recorded_name in recorded_names:
+                if not recorded_name.endswith(suffix):
+                    continue
+                former_module = recorded_name.removesuffix(suffix)
+                if self._is_gone(former_module, short_name):
+                    former_names[module + suffix] = recorded_name
+        return former_names
 
     def _may_have_moved(self, full_name: str, name: str) -> bool:
         """Return whether a child belongs to another App, or its short name identifies it."""
@@ -79,6 +109,7 @@ class _MoveSearch:
         full_name = f"{module}.{name}"
         if full_name in self._declared or full_name in self._children:
             return False
+        # A task of another App is not in `_declared`, but its module may have been imported.
         member = getattr(sys.modules.get(module), "__dict__", {}).get(name)
         is_in_other_app = isinstance(member, Task) and member._module == module
         return not is_in_other_app

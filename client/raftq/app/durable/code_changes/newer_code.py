@@ -48,6 +48,8 @@ def backoff_for_code(token: int, needed_code: str, delay_ms: int) -> WaitItem:
 
 
 class NewerCode:
+    """Suspends a task whose replay has failed because newer code than this worker's has run it."""
+
     def __init__(
         self,
         attempt: DurableAttempt,
@@ -69,7 +71,13 @@ class NewerCode:
         self._recorder: Final = recorder
 
     def stop_if_replay_failed(self, error: BaseException | None) -> None:
-        """If this code could not replay the records, try another branch or wait for newer code."""
+        """After a failed replay, wait for newer code or try a patch's other branch.
+
+        If neither can help, no stop is requested, and the failure stands.
+
+        Args:
+            error: What the task's function has raised, if anything.
+        """
         cause = self._state.fatal or error
         if cause is None or not self._has_failed_in_replay(cause):
             return
@@ -81,11 +89,11 @@ class NewerCode:
     def _has_failed_in_replay(self, error: BaseException) -> bool:
         """Return whether the run failed while it replayed records, and not in a new operation."""
         if self._state.divergence is not None or self._cursor.expected:
-            return True
+            return True  # It has diverged, or has ended before it called all required records.
         if self._calls.has_begun_any:
-            return False
+            return False  # It has got past the records.
         if isinstance(self._state.fatal, UnreadableResult):
-            return True
+            return True  # It could not decode a recorded value.
         # All records were called, but the last may be a signal that only newer code can decode.
         is_unreadable = any(isinstance(leaf, UnreadableResult) for leaf in leaves(error))
         return is_unreadable and self._records.newest_version() > self._attempt.version
@@ -95,12 +103,12 @@ class NewerCode:
         if (version := self._records.newest_version()) > self._attempt.version:
             return f"version {version}"
         for record in reversed(self._records.calls):
-            if self._has_got_to(record) and (patch := self._unasked_patch(record)):
+            if self._should_know_patches_of(record) and (patch := self._unasked_patch(record)):
                 return patch
         signal = self._state.unknown_signal
         return f"signal {signal!r}" if signal else None
 
-    def _has_got_to(self, record: StepRecord) -> bool:
+    def _should_know_patches_of(self, record: StepRecord) -> bool:
         """Return whether this run should have asked for the patches that precede a record.
 
         An ordinary exception may have ended the run before the `run.patched` of a later record.
@@ -110,13 +118,16 @@ class NewerCode:
         return is_reached and self._records.is_checked(record.stored)
 
     def _unasked_patch(self, record: StepRecord) -> str | None:
-        """Describe the latest patch before a record for which this run has not asked."""
+        """Describe a patch that a record's run had passed, and for which this run has no answer.
+
+        The result names the code that the task needs, for operators. The latest such patch wins.
+        """
         for name, answer in reversed(record.patches.items()):
             if name in self._patches.answers or record.stages.get(name) is PatchStage.DROPPED:
                 continue
             if not answer:
                 return f"the old branch of patch {name!r}"
-            if name in self._patches.stages:
+            if name in self._patches.stages:  # This code declares it, but has not asked for it.
                 return f"patch {name!r} in retired_patches, or code that reaches its `if`"
             return f"patch {name!r}"
         return None
@@ -135,19 +146,24 @@ class NewerCode:
         # The text is stored unencrypted, so it omits the error's message, which may quote a value.
         reason = state.divergence or f"the replay raised {type(cause).__qualname__}"
         state.divergence = shortened(TEMPORARY_DIVERGENCE_PREFIX + reason)
-        is_first_report = self._recorder.has_unsent  # Otherwise an earlier run has stored it.
+        # If an earlier run has stored the same divergence, there is nothing new to send.
+        is_first_report = self._recorder.has_unsent
         if is_first_report and self._stop_for_next_trial():
             return  # Another branch may match the records, and then no newer code is needed.
         state.is_left_to_newer_code = True
         state.request_stop(Stop(f"the task needs {needed_code}", self._wait_for(needed_code)))
-        if is_first_report:
+        if is_first_report:  # Do not repeat the warning at every try.
             text = self._attempt.secrets.text(f"{type(cause).__qualname__}: {cause}")
             self._attempt.warn(
                 "newer_code_needed", needs=needed_code, error=text, advice=_NEWER_ADVICE
             )
 
     def _wait_for(self, needed_code: str) -> WaitItem:
-        """Return a backoff or, if an operator has released the task, a wait that records that."""
+        """Return the wait with which to suspend the task, which is usually a backoff.
+
+        An operator can send a signal that *releases* the task to older code. The wait then takes
+        that signal at once, and its record exempts the earlier records from the replay's checks.
+        """
         token, position = self._attempt.token, self._outbox.next_position()
         recorded_at_ms = max(record.stored.at_ms for record in self._records.calls)
         # Ignore a release from before the latest record, because newer code has continued since.

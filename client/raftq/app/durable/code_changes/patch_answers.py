@@ -14,7 +14,7 @@ from raftq.app.tasks.patch_stages import PatchStage
 
 
 class PatchAnswers(ABC):
-    """Chooses the answers of `run.patched` in one run. `Patches` describes its attributes."""
+    """Chooses the answers of `run.patched` in one run: True for new code, False for old."""
 
     def __init__(
         self,
@@ -30,10 +30,13 @@ class PatchAnswers(ABC):
         self._cursor: Final = cursor
         self._outbox: Final = outbox
         self._unmarked: Final[list[str]] = []
-        """The patches that became True after the latest call of a new operation."""
+        """The patches that became True, and whose markers the next new operation must record."""
         self.answers: Final[dict[str, bool]] = {}
+        """What `run.patched` has returned in this run, by the name of the patch."""
         self.stages: dict[str, PatchStage] = {}
+        """The patches that this code declares."""
         self.undecidable = ""
+        """A patch that a lower version without it may have passed on either branch, or ""."""
 
     def _has_earlier_run_passed(self) -> bool:
         """Return whether an earlier run got past the point that the task's code has reached."""

@@ -99,7 +99,7 @@ class Patches:
             )
 
     def annotate(self, operation: DurableOperation) -> None:
-        """Store the answers so far with an operation, and queue the markers of new ones."""
+        """Store the answers so far in an operation's note, and queue a record of each new True."""
         self._rules.annotate(operation)
 
     def is_from_other_code(self, record: StepRecord) -> bool:
@@ -120,7 +120,10 @@ class Patches:
 
     @property
     def has_missed_unfinished_steps(self) -> bool:
-        """Whether this run's branch has called no unfinished step, and another one still may."""
+        """Whether a patch's branch has skipped the steps that an earlier run left unfinished.
+
+        The other branch may call them. Only undeclared patches can try it.
+        """
         rules = self._rules
         return isinstance(rules, UndeclaredPatches) and rules.has_missed_unfinished_steps
 
@@ -128,6 +131,10 @@ class Patches:
         """After a failed replay, choose other answers to try, and return whether there are any.
 
         Only undeclared patches have such trials; see `undeclared_patches.py`.
+
+        Args:
+            has_diverged: False if the replay has only raised an exception. That continues the
+                trials, but does not start them.
         """
         if self._state.needed_code or not isinstance(self._rules, UndeclaredPatches):
             return False

@@ -12,9 +12,14 @@ def recorded_names(
 
     A step that other code has recorded keeps the names of that record. If "pay" was renamed to
     "charge", its old record gives ("pay", ""), and a new one ("charge", "pay").
+
+    Args:
+        name: The step's name in this code.
+        formerly: The former name that this code declares for it, or "".
     """
     if not (formerly or records.renamed_steps):
         return name, ""
+    # After a rollback, for example, this code calls "pay", which was recorded as "charge".
     name_in_other_code = records.renamed_steps.get(formerly or name, "")
     for alias in (name, formerly, name_in_other_code):
         if record := cursor.next_record(alias) or _unfinished_record(records, alias):

@@ -22,6 +22,8 @@ _REPLACED_ADVICE: Final = (
 
 
 class RepeatedWorkGuard:
+    """Stops changed code before it repeats recorded work, or skips a step that was begun."""
+
     def __init__(
         self,
         attempt: DurableAttempt,
@@ -37,7 +39,10 @@ class RepeatedWorkGuard:
         self._patches: Final = patches
 
     def check_new_operation(self, operation: DurableOperation) -> None:
-        """Check an operation that is about to begin, and set `Note.is_late` if it is late."""
+        """Diverge if an operation without a record would repeat or replace other code's work.
+
+        This also sets `Note.is_late` if a lower version has already passed its place in the code.
+        """
         if self._records.of_lower_versions or self._records.unfinished:
             self.check_unfinished_steps(f"reached the new step {operation.name!r}")
             self._check_is_not_renamed(operation)
@@ -75,7 +80,11 @@ class RepeatedWorkGuard:
                 )
 
     def _note_if_late(self, operation: DurableOperation) -> None:
-        """Mark an operation as late if the calls of a lower version still lie ahead of it."""
+        """Mark an operation as late if the calls of a lower version still lie ahead of it.
+
+        If it is unknown which branch of a patch that version took, a late operation may belong to
+        the wrong one, so the replay diverges.
+        """
         precedes_outcomes = any(not record.is_called for record in operation.lower_versions_ahead)
         operation.note.is_late = precedes_outcomes or self._precedes_older_unfinished_steps()
         if operation.note.is_late:
@@ -89,13 +98,19 @@ class RepeatedWorkGuard:
         # a version may be one of version 1.
         unfinished, version = self._records.unfinished, self._records.version
         current_names = {step.name for step in unfinished if max(step.note.version, 1) >= version}
-        older = {step for step in unfinished if step.name not in current_names}
-        if any(step.is_called for step in older):
+        older_steps = {step for step in unfinished if step.name not in current_names}
+        if any(step.is_called for step in older_steps):
             return False
-        return not older.isdisjoint(self._cursor.unfinished_ahead())
+        return not older_steps.isdisjoint(self._cursor.unfinished_ahead())
 
     def warn_if_replaced(self, *, has_returned: bool) -> None:
-        """Warn if a run with a late step has skipped an older record, whose work it may repeat."""
+        """Warn if this code has both inserted a step and skipped one that a lower version recorded.
+
+        The inserted step may be a replacement, in which case the work was done twice.
+
+        Args:
+            has_returned: Whether the task's function has returned, so that no more calls follow.
+        """
         late = self._cursor.late_names
         if late and (skipped := self._cursor.skipped_lower_versions(has_returned=has_returned)):
             self._attempt.warn(

@@ -29,6 +29,12 @@ _TRIAL_TEXT: Final = "the records did not match one branch of a patch, so the ot
 
 
 class UndeclaredPatches(PatchAnswers):
+    """Answers `run.patched` from the records, and tries other answers if the replay diverges.
+
+    A *trial* is a replay with some answers inverted. Only *uncertain* patches are inverted: those
+    that code without the patch may have passed, on a branch that no record states.
+    """
+
     def __init__(
         self,
         attempt: DurableAttempt,
@@ -47,10 +53,12 @@ class UndeclaredPatches(PatchAnswers):
         self._trial: Final = self._current_trial()
         """The answers to invert in this run. None means that no trial is in progress."""
         self._is_last_trial: Final = self._trial == {}
+        """Whether all inversions have failed, so that this run uses the original answers again."""
 
     def _current_trial(self) -> dict[str, bool] | None:
         """Return the stored trial, unless the task has recorded an outcome since."""
         trial = self._records.patch_trial
+        # A trial's `called_after` is the position of the latest outcome when it was stored.
         if trial is None or trial.note.called_after != self._last_outcome:
             return None
         return trial.note.patches
@@ -58,21 +66,29 @@ class UndeclaredPatches(PatchAnswers):
     @override
     def answer(self, name: str) -> bool:
         """Return the answer of the trial, or else the one that the records suggest."""
-        name = self._attempt.secrets.text(name)
+        name = self._attempt.secrets.text(name)  # The name is stored, so mask any secrets in it.
         if name not in self.answers:
-            if len(notes.encode({**self.answers, name: True})) > NOTE_BYTES_MAX:
-                raise InvalidStep(
-                    f"the names of the task's patches exceed {NOTE_BYTES_MAX} bytes; delete "
-                    "old patches, and use one name for all iterations of a loop"
-                )
+            self._check_fits_into_note(name)
             answer = self._suggested_answer(name)
             if self._trial and name in self._uncertain:
                 answer = self._trial.get(name, answer)
             self.answers[name] = answer
         return self.answers[name]
 
+    def _check_fits_into_note(self, name: str) -> None:
+        """Raise InvalidStep if one more answer would make the notes of records too large."""
+        if len(notes.encode({**self.answers, name: True})) > NOTE_BYTES_MAX:
+            raise InvalidStep(
+                f"the names of the task's patches exceed {NOTE_BYTES_MAX} bytes; delete "
+                "old patches, and use one name for all iterations of a loop"
+            )
+
     def _suggested_answer(self, name: str) -> bool:
-        """Return the latest recorded answer or else True if no earlier run got this far."""
+        """Return the latest recorded answer, or else True if no earlier run got this far.
+
+        This also notes whether that answer may be wrong, because code without the patch has
+        continued the task.
+        """
         latest = self._records.latest_patch_answer(name)
         self._cursor.pass_marker(name)
         if latest and latest.position < self._records.released_until < self._last_outcome:
@@ -114,8 +130,10 @@ class UndeclaredPatches(PatchAnswers):
     @override
     def annotate(self, operation: DurableOperation) -> None:
         """Add the answers to the note of a new operation, and put any markers before it."""
-        if not self.answers or operation.record or operation.outer:
+        if not self.answers:
             return
+        if operation.record or operation.outer:
+            return  # It is replayed, or it was called inside a step.
         operation.note.patches = dict(self.answers)
         while self._unmarked:
             marker = PATCH_PREFIX + self._unmarked.pop(0)
@@ -128,7 +146,10 @@ class UndeclaredPatches(PatchAnswers):
 
     @property
     def has_missed_unfinished_steps(self) -> bool:
-        """Whether this run's branch has called no unfinished step, and another one still may."""
+        """Whether a patch's branch has called none of the unfinished steps that lay ahead of it.
+
+        That suggests the wrong branch. In the last trial, no other one is left to try.
+        """
         return not self._is_last_trial and any(
             all(not step.is_called for step in steps) for steps in self._unfinished_after
         )
@@ -138,7 +159,9 @@ class UndeclaredPatches(PatchAnswers):
         if self._is_last_trial:
             self._record_trial(None)  # No answers match. Reset, so that newer code tries again.
             return False
-        if not (self._uncertain and (has_diverged or self._trial)):
+        if not self._uncertain:
+            return False  # There is no answer to invert.
+        if not (has_diverged or self._trial):
             return False  # Only a divergence starts the trials, but any failure continues them.
         self._record_trial(self._next_trial())
         return True
@@ -150,14 +173,17 @@ class UndeclaredPatches(PatchAnswers):
         """
         inverted = self._trial or {}
         for name in reversed(self._uncertain[-_UNCERTAIN_MAX:]):
-            if name not in inverted:
+            if name not in inverted:  # Invert this one, keep the earlier ones, and reset the later.
                 earlier = self._uncertain[: self._uncertain.index(name)]
                 kept = {other: inverted[other] for other in earlier if other in inverted}
                 return kept | {name: not self.answers[name]}
         return {}
 
     def _record_trial(self, answers: dict[str, bool] | None) -> None:
-        """Store a trial, or None to clear it, as a failure: no other record can be replaced."""
+        """Store the answers for the next run to try, or None to end the trials.
+
+        They are stored as a failure, because that is the only kind of record that can be replaced.
+        """
         earlier = self._records.patch_trial
         position = earlier.position if earlier else self._outbox.next_position()
         note = notes.encode(Note(called_after=self._last_outcome, patches=answers))

@@ -15,7 +15,14 @@ T = TypeVar("T")
 
 
 def match_with_either_keys(*, match: Callable[[], T | None]) -> T | None:
-    """Match a spawn with today's keys, or else with the keys that 0.3.0 gave to chained tasks."""
+    """Call `match` with today's task keys and, if it finds nothing, with those of raftq 0.3.0.
+
+    A spawn's digests cover the keys of its children. Inside `unaligned_keys()`, a key function
+    receives its arguments as in 0.3.0, which can give a task in a chain another key.
+
+    Args:
+        match: Computes the children's keys, and compares the spawn with its record.
+    """
     if (result := match()) is not None:
         return result
     with unaligned_keys():
@@ -25,16 +32,29 @@ def match_with_either_keys(*, match: Callable[[], T | None]) -> T | None:
 def draft_with_best_keys(
     recorded_count: int, *, draft: Callable[[], T], count_matches: Callable[[T], int]
 ) -> T:
-    """Draft a recorded spawn, with the keys of 0.3.0 if those match more of its recorded jobs."""
+    """Rebuild a replayed spawn with the task keys that match its record best: today's or 0.3.0's.
+
+    A task can compute keys from its arguments, and the record's digests cover them. For a task in
+    a chain, raftq 0.3.0 passed other arguments to the key function. `unaligned_keys()` restores
+    that behaviour, in case such a worker made the record.
+
+    Args:
+        recorded_count: The number of jobs in the record.
+        draft: Builds the spawn's child tasks without enqueuing them. It raises InvalidArguments if
+            a key cannot be computed.
+        count_matches: Returns how many jobs of a result of `draft` match the record.
+    """
     try:
-        drafted = draft()
-    except InvalidArguments:  # The children exist, so their keys cannot be rejected any more.
+        with_current_keys = draft()
+    except InvalidArguments:  # The children exist already, so it is too late to reject their keys.
         with unaligned_keys():
             return draft()
-    if count_matches(drafted) < recorded_count:
-        with suppress(InvalidArguments), unaligned_keys():
-            return max(drafted, draft(), key=count_matches)
-    return drafted
+    if count_matches(with_current_keys) >= recorded_count:
+        return with_current_keys
+    with suppress(InvalidArguments), unaligned_keys():
+        with_old_keys = draft()
+        return max(with_current_keys, with_old_keys, key=count_matches)
+    return with_current_keys  # The old keys cannot be computed.
 
 
 def may_differ_only_in_declarations(
@@ -42,10 +62,12 @@ def may_differ_only_in_declarations(
 ) -> bool:
     """Return whether a changed declaration, such as a new queue, can explain the unpaired jobs.
 
-    Only a record without `Note.child_calls` leaves that open. Such a change affects all calls of a
-    task, and moves no member.
+    A record with `Note.child_calls` matches despite such a change, so this concerns only older
+    ones. The change affects all calls of a task, and leaves the jobs in their order.
 
     Args:
+        note: The note of the recorded spawn.
+        planned: The jobs that this run would spawn.
         pairs: Maps the index of each planned job that has a match to that of the recorded job.
     """
     if note.child_calls or len(planned) != len(note.children or ()):

@@ -15,6 +15,8 @@ from raftq.protocol.steps import RecordedStep
 
 
 class ReplayCursor:
+    """Tracks which records this run has called and received, and which still lie ahead of it."""
+
     def __init__(self, records: LoadedRecords) -> None:
         self._records: Final = records
         self.rewind()
@@ -53,7 +55,8 @@ class ReplayCursor:
     def note_call(self, name: str) -> None:
         """Mark as called an operation's unfinished records, and the patch markers just before it.
 
-        Code from which `if run.patched(…)` has been deleted would otherwise skip those markers.
+        A marker is the record that `run.patched` returned True. Code from which that call has been
+        deleted would otherwise skip the marker, and so diverge.
         """
         for record in self._records.unfinished:
             if record.name == name:
@@ -80,7 +83,12 @@ class ReplayCursor:
             self._received_by_version[note.version] = position
 
     def receive(self, record: StepRecord) -> StepRecord | None:
-        """Note that a replayed call returns. If a later record has overtaken it, return that."""
+        """Note that a replayed call returns to the task, and check that it does so in order.
+
+        Returns:
+            A required record that originally came after this one but has already been received, or
+            None if there is none, or if the order of this record does not matter.
+        """
         self.note_received(record.position, record.note)
         if not record.is_required:
             return None
@@ -93,12 +101,12 @@ class ReplayCursor:
     def finish_call(self, name: str) -> None:
         """Drop the records that `match_call` returned, so that the next call gets the next ones."""
         records = self._unreceived.get(name)
-        while records:
+        while records:  # Drop the step's own retries, and the one outcome after them.
             if records.popleft().kind is not RecordKind.RETRY:
                 return
 
     def keep_for_next_call(self, step: RecordedStep) -> None:
-        """Add a value whose call was interrupted before it could return."""
+        """Keep a value whose call was interrupted, in case the task calls that name again."""
         record = load_record(step)
         record.is_optional = True
         self._unreceived.setdefault(step.name, deque()).append(record)
@@ -149,7 +157,11 @@ class ReplayCursor:
         return [record for record in records if not record.is_called and record.position > received]
 
     def is_behind_earlier_run(self, *, has_open_operations: bool) -> bool:
-        """Return whether an earlier run got further than this run has so far."""
+        """Return whether an earlier run got further than this run has so far.
+
+        Args:
+            has_open_operations: Whether this run has called an operation that has not ended yet.
+        """
         if self.expected or self.unfinished_ahead() or self.lower_versions_ahead():
             return True
         if has_open_operations:
@@ -157,12 +169,16 @@ class ReplayCursor:
         return bool(self._uncalled_after_last_outcome(self._records.outcomes))
 
     def due_records(self, *, is_branch: bool) -> Iterator[StepRecord]:
-        """Yield the records that a strict task may call next, from its function or its branches.
+        """Yield the records that a strict task may call next.
 
         A record is due once every outcome that preceded its original call has been received.
+
+        Args:
+            is_branch: True for the calls of asyncio tasks that the function has started, and False
+                for those of the function itself.
         """
         if not self._records.version:
-            return
+            return  # The task is not strict.
         received = self._highest_received
         for record in self.expected:
             if record.kind is RecordKind.PATCH_MARKER or record.note.is_branch != is_branch:
@@ -179,6 +195,10 @@ class ReplayCursor:
                 yield records[0].step
 
     def skipped_lower_versions(self, *, has_returned: bool) -> list[str]:
-        """Return the names of the lower versions' outcomes that this run has passed uncalled."""
+        """Return the names of the lower versions' outcomes that this run has passed uncalled.
+
+        Args:
+            has_returned: Whether the task's function has returned, and so has passed all of them.
+        """
         uncalled = [record for record in self._records.of_lower_versions if not record.is_called]
         return [record.name for record in uncalled if has_returned or not self.is_ahead(record)]

@@ -23,6 +23,7 @@ class LoadedRecords:
         """Replace the records. A hook may already have called an operation that must see them.
 
         Args:
+            stored: The task's steps, failures and unread signals, as the cluster returns them.
             declared_version: The version that the task's code declares, or 0 for an `@app.task`.
         """
         failures = [load_record(failure) for failure in stored.failures]
@@ -61,12 +62,15 @@ class LoadedRecords:
 
         releases = _of_kind(RecordKind.OPERATOR_RELEASE, completed)
         self.released_until = max([record.position for record in releases], default=-1)
-        """Where an operator last let older code continue. No earlier record is checked."""
+        """The position at which an operator last let older code continue the task, or -1. No
+        earlier record is checked."""
         self.patch_markers = {
             marker.name.removeprefix(PATCH_PREFIX): marker
             for marker in _of_kind(RecordKind.PATCH_MARKER, completed)
         }
+        """By patch, the record that `run.patched` returned True."""
         self.patch_trial = next(iter(_of_kind(RecordKind.PATCH_TRIAL, failures)), None)
+        """The record with the answers of `run.patched` to try after a failed replay, if any."""
         self.required_patches = self._find_required_patches()
         """The patches that code must declare to continue the task, with their recorded stages."""
         self.renamed_steps = {
@@ -86,22 +90,28 @@ class LoadedRecords:
 
     def _find_required_patches(self) -> dict[str, PatchStage]:
         """Return the declared patches whose new branch the task has taken, except dropped ones."""
-        return {
-            name: stage
-            for record in self.calls
-            if record.note.stages and record.position > self.released_until
-            for name, stage in record.stages.items()
-            if record.patches.get(name) and stage is not PatchStage.DROPPED
-        }
+        required: dict[str, PatchStage] = {}
+        for record in self.calls:
+            if record.note.stages and record.position > self.released_until:
+                for name, stage in record.stages.items():
+                    has_taken_new_branch = record.patches.get(name)
+                    if has_taken_new_branch and stage is not PatchStage.DROPPED:
+                        required[name] = stage
+        return required
 
     def _effective_version(self, declared_version: int) -> int:
-        """Make an `@app.task` strict if newer code has recorded a patch or a higher version."""
+        """Return the version with which to replay, which is usually the declared one.
+
+        An `@app.task` has version 0. It replays strictly, as version 1, if newer code has recorded
+        a patch or a higher version.
+        """
         if self.patch_markers or self.required_patches or self.newest_version() > 1:
             return max(declared_version, 1)
         return declared_version
 
     def _is_required(self, record: StepRecord) -> bool:
         """Return whether every correct replay repeats the call that made a record."""
+        # The records of older workers have no positions, which reads as 0.
         has_order = record.position > 0 and not record.note.is_unordered
         is_checked = self._is_checked(record.position, record.note)
         return has_order and is_checked and not record.is_optional
@@ -118,15 +128,18 @@ class LoadedRecords:
         return self._is_checked(stored.position, notes.decode(stored.note))
 
     def _is_checked(self, position: int, note: Note) -> bool:
-        """Check the records of this version and of higher ones, since any operator's release."""
+        """Return whether a replay checks a record: one of this version or of a higher one."""
         if position <= self.released_until:
-            return False
+            return False  # An operator has let this code continue despite the record.
         if self.version == 0:  # An `@app.task` ignores what `@app.durable` has recorded.
             return note.version == 0
         return note.version >= self.version
 
     def newest_version(self) -> int:
-        """Return the highest version that has recorded a call since any operator's release."""
+        """Return the highest version that has recorded a call, not counting released records.
+
+        Those precede the point at which an operator let older code continue the task.
+        """
         recent = [record for record in self.calls if record.position > self.released_until]
         return max([record.note.version for record in recent], default=0)
 
@@ -198,7 +211,12 @@ def _is_within(record: StepRecord, spans: Iterable[range]) -> bool:
 
 
 def _mark_optional(records: Sequence[StepRecord], withdrawn_handlers: Sequence[range]) -> None:
-    """Set `is_optional` on the records of one name, which are in the order of its calls."""
+    """Set `is_optional` on those records of one name whose calls a replay may never repeat.
+
+    Args:
+        records: The records of that name, in the order of its calls.
+        withdrawn_handlers: The positions that may belong to handlers of withdrawn failures.
+    """
     previous_position = -1
     for record in records:
         # A call can be cancelled while its value is being recorded. The cancellation then has the
@@ -228,11 +246,14 @@ def _malformed_signals(
 ) -> dict[str, MalformedSignal]:
     """Map waits to the state of their malformed signals.
 
-    An escaped one counts only if it is the last record, because later steps may depend on it.
+    A signal that the wait has skipped always counts. One whose error has failed an attempt counts
+    only if it is the last record, because later steps may depend on that error.
     """
-    return {
-        record.name: state
-        for record in _of_kind(RecordKind.MALFORMED_SIGNAL, failures)
-        if (state := record.note.malformed) is not None
-        if state is MalformedSignal.SKIPPED or record.position == last_position
-    }
+    states: dict[str, MalformedSignal] = {}
+    for record in _of_kind(RecordKind.MALFORMED_SIGNAL, failures):
+        state = record.note.malformed
+        if state is None:
+            continue
+        if state is MalformedSignal.SKIPPED or record.position == last_position:
+            states[record.name] = state
+    return states

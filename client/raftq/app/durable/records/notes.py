@@ -30,6 +30,7 @@ class RepairProgress(Struct, array_like=True, gc=False):
     """What the dry runs of a repair have found so far; see `repair/dry_run.py`."""
 
     request: bytes
+    """The value of the operator's signal, which identifies the request."""
     hidden: list[int] = []
     """The positions of the failures that the check replays as running steps. It is empty before the
     survey and after a rejection."""
@@ -42,7 +43,10 @@ class RepairProgress(Struct, array_like=True, gc=False):
 
 
 class Note(Struct, omit_defaults=True, gc=False):
-    """The cluster stores a note as opaque bytes. The keys are short, because it is in memory."""
+    """The metadata that a worker stores with a record, for later replays.
+
+    The cluster treats it as opaque bytes. The keys are short, because it keeps them in memory.
+    """
 
     # What was called.
     version: int = field(default=0, name="v")

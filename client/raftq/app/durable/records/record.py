@@ -15,6 +15,8 @@ from raftq.protocol.steps import PATCH_PREFIX, FailedStep, RecordedStep
 
 
 class RecordKind(Enum):
+    """What a record means to a replay."""
+
     # The cluster stores these as completed steps.
     RESULT = auto()
     """The value of a step, the children of a spawn, or the event that ended a wait."""
@@ -124,7 +126,7 @@ def load_record(stored: RecordedStep | FailedStep) -> StepRecord:
 
 
 def _kind_of_step(note: Note) -> RecordKind:
-    if note.next_operation:
+    if note.next_operation:  # Only the marker of a patch has this field.
         return RecordKind.PATCH_MARKER
     if note.is_operator_release:
         return RecordKind.OPERATOR_RELEASE
@@ -136,6 +138,6 @@ def _kind_of_failure(failure: FailedStep, note: Note) -> RecordKind:
         if note.is_retried:
             return RecordKind.RETRY
         return RecordKind.FAILURE if note.cancelled_ms is None else RecordKind.CANCELLATION
-    if failure.name == PATCH_PREFIX:
+    if failure.name == PATCH_PREFIX:  # A trial is stored under the prefix alone.
         return RecordKind.PATCH_TRIAL
     return RecordKind.UNFINISHED if note.malformed is None else RecordKind.MALFORMED_SIGNAL

@@ -80,20 +80,29 @@ def _sorted_encoding(value: object) -> bytes:
 
 
 def pair_jobs(planned: JobOutlines, note: Note) -> Sequence[int] | None:
-    """Return the index of the recorded job for each planned one, or None unless all match."""
+    """Return the index of the recorded job for each planned one, or None unless all match.
+
+    For example, the result is [1, 0] if the two jobs of a group have changed places.
+    """
     if note.all_children == of_outlines(planned):  # The same jobs, in the same order.
         return range(len(planned))
-    pairs = find_jobs(planned, (), note)
+    pairs = find_jobs(planned, calls=(), note=note)
     are_all_paired = len(pairs) == len(planned) == len(note.children or ())
     return [pairs[index] for index in sorted(pairs)] if are_all_paired else None
 
 
 def find_jobs(planned: JobOutlines, calls: JobOutlines, note: Note) -> dict[int, int]:
-    """Map each job's index to that of the recorded job that matches its `calls` or `planned`.
+    """Map the index of each job of a spawn to that of its recorded job, if it has one.
 
-    Exact matches take precedence over unordered ones. The calls come first, because a changed
-    declaration can make one member exactly what another one was, for example by moving it to the
-    queue that the other one specifies.
+    Four passes each pair some of the remaining jobs. Exact matches take precedence over those that
+    ignore the order inside arguments. The calls come first, because a changed declaration can make
+    one member exactly what another one was, for example by moving it to the queue that the other
+    one specifies.
+
+    Args:
+        planned: The jobs, described exactly.
+        calls: The same jobs without what their tasks' declarations add, or () to skip that form.
+        note: The note of the recorded spawn, with the digests of both forms.
     """
     exact_calls, unordered_calls = _exact_and_unordered(note.child_calls, _CALL_BYTES)
     exact_plans, unordered_plans = _exact_and_unordered(b"".join(note.children or ()), DIGEST_BYTES)
@@ -108,7 +117,12 @@ def find_jobs(planned: JobOutlines, calls: JobOutlines, note: Note) -> dict[int,
 def _pair_remaining(
     pairs: dict[int, int], jobs: JobOutlines, digest_of: _Digest, recorded: list[bytes]
 ) -> None:
-    """Add `job index: recorded index` to `pairs` for unpaired jobs with equal digests, in order."""
+    """Pair each unpaired job with the first unpaired recorded job that has the same digest.
+
+    Args:
+        pairs: Maps job indexes to recorded indexes. The new pairs are added to it.
+        digest_of: Computes a job's digest in the way in which those in `recorded` were computed.
+    """
     if not recorded:
         return
     paired = set(pairs.values())
@@ -118,22 +132,31 @@ def _pair_remaining(
             unpaired[recorded_digest].append(recorded_index)
     digest_bytes = len(recorded[0])  # Recorded digests may be shortened.
     for index, outlines in enumerate(jobs):
-        if index not in pairs and (matches := unpaired[digest_of(outlines)[:digest_bytes]]):
-            pairs[index] = matches.popleft()
+        if index not in pairs:
+            job_digest = digest_of(outlines)[:digest_bytes]
+            if matches := unpaired[job_digest]:
+                pairs[index] = matches.popleft()
 
 
 def with_recorded_names(
     calls: JobOutlines, renamings: Sequence[Mapping[str, str]], note: Note
 ) -> JobOutlines:
-    """Apply to each job the first renaming of tasks, if any, that gives it a recorded digest."""
+    """Apply to each job the first renaming of tasks, if any, that gives it a recorded digest.
+
+    Args:
+        renamings: Candidate maps from current task names to former ones, such as
+            {"mail.ship": "shop.ship"}.
+    """
     _, unordered_digests = _exact_and_unordered(note.child_calls, _CALL_BYTES)
     recorded = set(unordered_digests)
     candidates: list[Mapping[str, str]] = [{}, *renamings]  # A job may match as it is.
 
     def as_recorded(outlines: Sequence[Raw]) -> Sequence[Raw]:
+        # Compare with sorted arguments, but return the arguments as they are.
         unordered = _unordered_calls(outlines)
         for renaming in candidates:
-            if of_outlines(_renamed(unordered, renaming))[:_CALL_BYTES] in recorded:
+            renamed_digest = of_outlines(_renamed(unordered, renaming))[:_CALL_BYTES]
+            if renamed_digest in recorded:
                 return _renamed(map(_outline_decoder.decode, outlines), renaming)
         return outlines
 
@@ -157,8 +180,10 @@ def _split(digests: bytes, size: int) -> list[bytes]:
 
 def of_any_job(note: Note) -> set[bytes]:
     """Return digests that two spawns share if they start the same child, even a changed one."""
-    return {*(note.children or ()), *_split(note.child_calls, 2 * _CALL_BYTES)}
+    call_digests = _split(note.child_calls, 2 * _CALL_BYTES)  # Each job has two digests.
+    return {*(note.children or ()), *call_digests}
 
 
 def task_names(outlines: Iterable[Raw]) -> tuple[str, ...]:
+    """Return the task name in each outline, which is its first field."""
     return tuple(_outline_decoder.decode(outline)[0] for outline in outlines)

@@ -26,7 +26,9 @@ from raftq.app.serialization.standard_types import real_class
 DIGEST_BYTES: Final = 8
 _encode: Final = msgspec.msgpack.Encoder().encode
 _COMPOUND: Final = frozenset({dict, tuple, FunctionType})
+"""The types of the non-scalar arguments that `of_function` covers."""
 _PARTS_MAX: Final = 16
+"""How many items of a dict or a tuple are digested."""
 _SCALARS: Final = frozenset(
     {str, bytes, int, float, bool, type(None), UUID, Decimal, time, timedelta}
     | {real_class(date), real_class(datetime)}
@@ -83,7 +85,7 @@ def of_function(function: Any, args: Sequence[object], kwargs: Mapping[str, obje
     It reveals a new step that would repeat a recorded one. Arbitrary objects are left out, so two
     different steps may look equal. That is safe: it stops the task instead of repeating an effect.
     """
-    if hasattr(function, "__wrapped__"):
+    if hasattr(function, "__wrapped__"):  # It is decorated.
         function = inspect.unwrap(function)
     values = _arguments_without_digest(args, kwargs)
     while isinstance(function, partial):
@@ -106,6 +108,7 @@ def _arguments_without_digest(args: Sequence[object], kwargs: Mapping[str, objec
 
 def _values_of_local_function(function: object) -> list[object]:
     """Return the defaults and the captured variables of a lambda or a closure."""
+    # Their qualified names contain "<lambda>" or "<locals>".
     if type(function) is not FunctionType or "<" not in function.__qualname__:
         return []
     # Captured dicts are left out, because steps often change them and a replay does not.

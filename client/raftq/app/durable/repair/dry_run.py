@@ -42,7 +42,12 @@ _UNWIND_SECONDS: Final = 1.0
 
 
 class Repair:
-    """One dry run: the survey or the check. It does nothing unless `start` is called."""
+    """One dry run of a repair. It does nothing unless `start` is called.
+
+    The first dry run, the *survey*, chooses failures. The second one, the *check*, *hides* them:
+    it replays the task as if their steps were still running. If the task makes the same calls, some
+    or all of them are then *withdrawn* in the cluster, so that their steps run again.
+    """
 
     def __init__(self, attempt: DurableAttempt, state: RunState, outbox: Outbox) -> None:
         self._attempt: Final = attempt
@@ -51,14 +56,16 @@ class Repair:
         self.is_dry_run = False
         self._last_call_of_name: Final[dict[str, DurableOperation]] = {}
         self._last_call_of_branch: Final[dict[asyncio.Task[Any] | None, DurableOperation]] = {}
+        """The latest operation that each asyncio task has called."""
         self._new_at_end: set[str] = set()
         """The names of the new operations that were about to begin when the dry run ended."""
         self._cancelled_function: asyncio.Task[Any] | None = None
+        """The asyncio task of the function, if this class had to cancel it to end the dry run."""
 
     def start(self, progress: RepairProgress, stored: StepList) -> None:
         """Make this run the next dry run of a pending repair."""
         self.is_dry_run = True
-        self.is_survey = not progress.hidden
+        self.is_survey = not progress.hidden  # The survey is what chooses the failures to hide.
         self._progress = progress
         self._stored = stored
         self._hidden_positions = set(progress.hidden)
@@ -94,13 +101,14 @@ class Repair:
     # ------------------------------------------------------------ while the function runs
 
     def note_call(self, operation: DurableOperation) -> None:
+        """Remember an operation as the latest call of its name and of its asyncio task."""
         self._last_call_of_name[operation.name] = operation
         self._last_call_of_branch[operation.task] = operation
 
     def halt(self, open_operations: Iterable[DurableOperation]) -> NoReturn:
         """End the dry run, because no record is left to return, and a new operation would begin."""
         self._new_at_end = {call.name for call in open_operations if call.record is None}
-        if self._attempt.is_async:
+        if self._attempt.is_async:  # `Suspended` unwinds only the asyncio task that is calling.
             function: Any = self._attempt.caller
             asyncio.get_running_loop().call_later(_UNWIND_SECONDS, self._cancel, function)
         self._state.halt(_DRY_RUN)
@@ -121,6 +129,7 @@ class Repair:
     @property
     def is_conclusive(self) -> bool:
         """Whether the dry run has ended as planned. Otherwise it ends like any other run."""
+        # A fatal error in the check is a result: the task diverges without the hidden failures.
         is_survey_broken = self.is_survey and self._state.fatal is not None
         return self._state.stop in (None, _DRY_RUN) and not is_survey_broken
 
@@ -134,14 +143,9 @@ class Repair:
             in_branches: Those that have ended one of its asyncio tasks.
         """
         fatal = [failure for failure in escaped if self._may_withdraw(failure)]
-        concurrent = [
-            failure
-            for failure in dict.fromkeys(in_branches)
-            if self._may_withdraw(failure) and failure not in fatal
-            if failure.operation is self._last_call_of_branch[failure.task]
-        ]
+        concurrent = self._concurrent_failures(in_branches, fatal)
         hidden, withdrawn = _choose_failures(fatal, concurrent)
-        can_continue = bool(self._new_at_end)
+        can_continue = bool(self._new_at_end)  # An ordinary retry would begin these operations.
         if not withdrawn:
             self.reject("no recorded failure has ended it", can_continue=can_continue)
             return
@@ -155,6 +159,17 @@ class Repair:
         self._store(progress)
         self._state.request_stop(_DRY_RUN)
 
+    def _concurrent_failures(
+        self, in_branches: Sequence[StepFailure], fatal: Sequence[StepFailure]
+    ) -> list[StepFailure]:
+        """Return the other withdrawable failures, after which their asyncio task made no call."""
+        concurrent: list[StepFailure] = []
+        for failure in dict.fromkeys(in_branches):  # Without duplicates, in order.
+            is_candidate = self._may_withdraw(failure) and failure not in fatal
+            if is_candidate and failure.operation is self._last_call_of_branch[failure.task]:
+                concurrent.append(failure)
+        return concurrent
+
     def _may_withdraw(self, failure: StepFailure) -> bool:
         """Return whether a failure is replayed, and the task has not called its step again."""
         call = failure.operation
@@ -167,38 +182,62 @@ class Repair:
     # ------------------------------------------------------------ the end of the check
 
     def finish_check(self, records: LoadedRecords, cursor: ReplayCursor) -> None:
-        """Withdraw the failures if no call depends on them, or else reject the repair."""
+        """End the second dry run, which has replayed the task as if some steps had not failed yet.
+
+        If the task has still made all of its calls, none depends on those failures, so the steps
+        may run again. Otherwise the repair is rejected.
+        """
         objection = self._objection(records, cursor)
-        self._state.fatal = self._state.divergence = None  # These records were made up.
-        if objection is not None:
+        # This run has replayed altered records, so its fatal error or divergence is no fault of the
+        # task. Neither may be stored, or end the task.
+        self._state.fatal = None
+        self._state.divergence = None
+        if objection is None:
+            self._withdraw_chosen_failures()
+        else:
             self.reject(objection, can_continue=self._progress.can_continue)
-            return
-        withdrawn = set(self._progress.withdrawn)
+
+    def _withdraw_chosen_failures(self) -> None:
+        """Let the steps that the survey has chosen run again.
+
+        The check may have hidden further failures, only to find the calls that depend on them.
+        Those stay recorded.
+        """
+        chosen_positions = set(self._progress.withdrawn)
         for failure in self._hidden:
-            if failure.position in withdrawn:
+            if failure.position in chosen_positions:
                 self._outbox.withdraw(
                     failure, has_dependents=False, repaired_at=self._last_position
                 )
 
     def _objection(self, records: LoadedRecords, cursor: ReplayCursor) -> str | None:
-        """Return why the failures must stay, or None if the task has made all of its calls."""
+        """Return why the hidden failures must stay, or None if no call depends on them.
+
+        A call depends on them if the task makes it with the failures, and not in this dry run.
+        """
         hidden_names = [failure.name for failure in self._hidden]
         cause = f"the failure of {listed_names(hidden_names)}"
-        later = [
+        later_calls = [
             record
             for record in records.calls
             if record.position > self._hidden[0].position and record.name not in hidden_names
         ]
-        if missing := [record.name for record in later if _is_missing(record)]:
+        # A recorded call, such as a refund, is missing.
+        if missing := [record.name for record in later_calls if _is_missing(record)]:
             return f"{listed_names(missing)} waited for {cause}, and may have acted on it"
-        # A failure is recorded only when another operation begins, so there must have been one.
-        has_no_other_call = not later and len(self._new_at_end) == 1
+
+        # A call without a record is missing. Either the survey has seen it, or it must have
+        # existed, because a failure is recorded only when another operation begins.
+        has_no_other_call = not later_calls and len(self._new_at_end) == 1
         has_all_surveyed_calls = set(self._call_digests()).issuperset(self._progress.calls)
         if has_no_other_call or not has_all_surveyed_calls:
             return f"an unrecorded step waited for {cause}, and may have acted on it"
+
+        # The run has not ended with all records replayed and all hidden steps about to begin.
         if cursor.expected or not self._new_at_end.issuperset(hidden_names):
             how = f" ({self._state.divergence})" if self._state.divergence else ""
             return f"it has acted on {cause}, and may have undone work{how}"
+
         if self._state.has_asyncio_wait_timed_out:  # The task may treat that like a failure.
             return f"a timeout of asyncio.wait can hide a step that has acted on {cause}"
         return None
@@ -206,7 +245,11 @@ class Repair:
     # ------------------------------------------------------------ the end of either
 
     def reject(self, reason: str, *, can_continue: bool = False) -> None:
-        """Let the task die again, with an error that explains why it was not repaired."""
+        """Let the task die again, with an error that explains why it was not repaired.
+
+        Args:
+            can_continue: Whether an ordinary retry would begin a step, and so is worth advising.
+        """
         task_id = self._attempt.task_id
         advice = (
             f"`raftq task show {task_id}` lists the work that is done, so do only the rest in a "
@@ -214,12 +257,12 @@ class Repair:
         )
         if can_continue:
             advice = f"`raftq task retry {task_id}` continues it with its unfinished steps"
-        self._state.stop = None
+        self._state.stop = None  # The stop of a dry run would requeue the task.
         self._state.fatal = InvalidStep(f"{NOT_REPAIRED}: {reason}. {advice}")
         self.close_request()
 
     def close_request(self) -> None:
-        """Keep a later ordinary retry from continuing the repair."""
+        """Store a progress without hidden failures, so that no later retry continues the repair."""
         self._store(RepairProgress(self._progress.request))
 
     def _store(self, progress: RepairProgress) -> None:
@@ -247,10 +290,11 @@ def _choose_failures(
     after their calls. It is withdrawn only if its step was not called before them, because the task
     has continued without such an earlier step, and may have replaced it.
     """
-    decisive = fatal or concurrent[-1:]
-    called_after = min([failure.note.called_after for failure in decisive], default=0)
-    hidden = [failure for failure in concurrent if failure.stored.position > called_after]
-    withdrawn = [failure for failure in concurrent if failure.note.called_after >= called_after]
+    decisive = fatal or concurrent[-1:]  # Without a fatal failure, the last other one stands in.
+    # The position of the latest outcome that the task had received at the first of those calls.
+    cutoff = min([failure.note.called_after for failure in decisive], default=0)
+    hidden = [failure for failure in concurrent if failure.stored.position > cutoff]
+    withdrawn = [failure for failure in concurrent if failure.note.called_after >= cutoff]
     return fatal + hidden, fatal + withdrawn
 
 

@@ -15,16 +15,21 @@ async def pending_repair(
     signals = [signal for signal in stored.signals if signal.name == REPAIR_SIGNAL]
     if not signals:
         return None
-    request = await reader.decode_signal(driver, signals[-1])
+    latest_signal = signals[-1]
+    request = await reader.decode_signal(driver, latest_signal)
     record = progress_record(stored)
     if record is None or not is_request_for(request, stored):
+        return None  # There is no failure to repair, or the operator has seen other records.
+    if await reader.read_last_failure_ms(driver) > latest_signal.at_ms:
+        # An attempt has failed since the request, for example on an older worker that ignores it.
+        # The request has expired, because the operator may have acted on that failure.
         return None
-    if await reader.read_last_failure_ms(driver) > signals[-1].at_ms:
-        return None  # An older worker has ignored it, and the operator may have acted since.
     progress = notes.decode(record.note).repair
     if progress is None or progress.request != request:
         return RepairProgress(request)  # The request is new.
-    return progress if progress.hidden else None  # Otherwise it was rejected.
+    if not progress.hidden:
+        return None  # An earlier run has rejected the request, or has given it up.
+    return progress  # The first dry run has chosen the failures, and the second one is due.
 
 
 def progress_record(stored: StepList) -> FailedStep | None:
