@@ -20,7 +20,7 @@ EXAMPLES = {
 
 
 def test_the_entry_points_have_examples() -> None:
-    assert {"app.App", "declarations.task", "job.Job", "running.current"} <= EXAMPLES.keys()
+    assert {"app.App", "declarations.task", "job.Job", "context.current"} <= EXAMPLES.keys()
 
 
 @pytest.mark.parametrize("name", EXAMPLES)

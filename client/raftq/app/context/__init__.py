@@ -6,5 +6,5 @@ process that runs the function.
 
 from raftq.app.context.context import Context as Context
 from raftq.app.context.context import FollowUp as FollowUp
-from raftq.app.context.running import current as current
-from raftq.app.context.running import running_as as running_as
+from raftq.app.context.context import current as current
+from raftq.app.context.context import running_as as running_as

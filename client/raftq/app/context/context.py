@@ -1,8 +1,9 @@
-"""`Context`: one attempt of a task, as its function sees it."""
+"""`Context`, which is one attempt of a task as its function sees it, and `current()`."""
 
 import logging
 import threading
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping, Sequence
+from contextvars import Token
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, cast, overload
 from uuid import UUID
@@ -24,7 +25,7 @@ from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.durable.run.operation import DurableOperation
 from raftq.app.errors import InvalidStep, NotRunning
 from raftq.app.jobs.job import Job, agather, gather
-from raftq.app.jobs.run_control import RunControl, current_run, item_lost_data
+from raftq.app.jobs.run_control import RunControl, Running, current_run, item_lost_data
 from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
 from raftq.app.serialization.sent_values import pack_progress
 from raftq.app.tasks.drafts import DraftBatch
@@ -857,3 +858,39 @@ class _RunLogger(logging.LoggerAdapter[logging.Logger]):
         self, msg: Any, kwargs: MutableMapping[str, Any]
     ) -> tuple[Any, MutableMapping[str, Any]]:
         return msg, {**kwargs, "extra": {**(kwargs.get("extra") or {}), **(self.extra or {})}}
+
+
+def current() -> Context:
+    """Return the context of the running task.
+
+    Example:
+        >>> @app.task(max_attempts=1)
+        ... def report() -> str:
+        ...     run = current()
+        ...     return f"{run.attempt} of {run.max_attempts}, last: {run.is_last_attempt}"
+        >>> _ = report.enqueue()
+        >>> testing.run_one().result
+        '1 of 1, last: True'
+
+    Raises:
+        NotRunning: No task is running, as in a direct call or in a thread that the task started.
+    """
+    context = current_run.get()
+    if context is None:
+        raise NotRunning("no task is running; current() only works in a task that a worker runs")
+    return cast(Context, context)
+
+
+class running_as:  # A class costs half as much as `@contextmanager`.
+    """Make a context current for the duration of a `with` block."""
+
+    __slots__ = ("_before", "_context")
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+
+    def __enter__(self) -> None:
+        self._before: Token[Running | None] = current_run.set(self._context)
+
+    def __exit__(self, *_: object) -> None:
+        current_run.reset(self._before)
