@@ -73,7 +73,11 @@ class DurableRun(LeasedRun, Protocol):
 
 
 class StepJournal:
-    """The threads of a task may share it. The worker calls `start`, the function, and `end`."""
+    """Owns the parts that record and replay the operations of one run of a task.
+
+    The worker calls `start`, then the task's function, and then `end`. The threads of a task may
+    share the journal.
+    """
 
     def __init__(self, attempt: DurableAttempt) -> None:
         """Create the parts that hold the state of the run. They have no records until `start`."""
@@ -179,16 +183,22 @@ class StepJournal:
     # ------------------------------------------------------------ the start of a run
 
     async def start(self, run: LeasedRun, version: int, stages: PatchStages) -> None:
-        """Prepare the call of the task's function. `version` is 0 unless the task is strict."""
+        """Load what earlier runs have stored, before the task's function is called.
+
+        Args:
+            version: The `version=` of an `@app.durable`, or 0 for an `@app.task`.
+            stages: The patches that the task's code declares.
+        """
         self.attempt.begin(version, run._caller)
-        if version:
+        is_strict = version != 0
+        if is_strict:
             self.state.require_nodes_since(Since.STEP_FAILURES, "@app.durable")
             if self.attempt.is_async:
                 asyncio_order.install()
         if run.has_steps:
             await self._load_records(version)
             version = self.records.version
-        if run.has_steps or run._feed_position:
+        if run.has_steps or run._feed_position:  # An earlier run may have emitted feed items.
             await self.feed.load(self._callers_driver(), self.records, run._feed_position)
             self._async_drivers.clear()  # They were created before the records were known.
             self.attempt.begin(version, run._caller)  # The time for reading does not count.
@@ -201,6 +211,7 @@ class StepJournal:
         """Read the task's records, and pass to each part what it needs of them."""
         stored = await self._reader.read_records(self._callers_driver())
         self.recorder.load(stored)
+        # A repair is requested with a signal. `raftq replay`, which sets an observer, ignores it.
         if stored.signals and self.attempt.observer is None:
             stored = await self._start_any_repair(stored)
         self.records.load(stored, version)
@@ -221,7 +232,10 @@ class StepJournal:
         return self._repair.records_to_replay()
 
     def _check_has_needed_patches(self, stages: PatchStages) -> None:
-        """Raise if this code lacks a branch that the task needs. `end` then lets it wait."""
+        """Raise InvalidStep if the records need a branch of a patch that this code lacks.
+
+        `end` then suspends the task until a worker with suitable code runs it.
+        """
         if missing := missing_code(self.records, stages):
             self.state.needed_code = missing.code
             self._repair.postpone()

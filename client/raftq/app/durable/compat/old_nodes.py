@@ -21,10 +21,12 @@ _UPGRADE_ADVICE: Final = "upgrade the nodes; until then, a replay runs a failed 
 
 
 class OldNodesRecorder(StepRecorder):
+    """A recorder that omits from its requests whatever old nodes cannot store."""
+
     @override
     async def require_step_support(self, driver: StepDriver) -> None:
         """Stop the run if the nodes are too old for steps. No lease shows that, so try a read."""
-        if self.step_count:
+        if self.step_count:  # The nodes have already stored a step of this task.
             return
         try:
             with needing_new_nodes("durable steps"):
@@ -50,9 +52,8 @@ class OldNodesRecorder(StepRecorder):
         held: Sequence[StepFailure],
         escaped_wait: str | None,
         divergence: str | None,
-    ) -> bool:
+    ) -> None:
         """Send nothing, and warn if the task may act on a failure that a replay will not repeat."""
         if held:
             name = held[0].stored.name
             self._attempt.warn("failure_not_recorded", step=name, advice=_UPGRADE_ADVICE)
-        return False

@@ -14,6 +14,8 @@ from raftq.app.durable.run.state import RunState
 
 
 class DryRunEnd:
+    """Ends a run of `raftq task repair` that has only replayed records."""
+
     def __init__(
         self,
         repair: Repair,
@@ -41,6 +43,7 @@ class DryRunEnd:
         if self._attempt.is_past_limit and self._state.stop is None:
             self._repair.reject("its replay has reached the task's timeout")
         elif is_interrupt(error) or not self._repair.is_conclusive:
+            # The dry run has no result. The repair stays pending only if the run has stopped.
             self._final_stops.request_if_needed(error)
             if self._state.stop is None:
                 self._repair.close_request()
@@ -50,8 +53,12 @@ class DryRunEnd:
             await self._recorder.record_failures(driver, [])
 
     def _conclude(self, error: BaseException | None) -> None:
-        """Finish the survey or the check, whichever this dry run was."""
-        self._state.lost_order = None  # A dry run acts on no order.
+        """Evaluate one of the two dry runs of a repair.
+
+        The first, the *survey*, chooses the failures whose steps should run again. The second, the
+        *check*, shows whether the task makes the same calls without those failures.
+        """
+        self._state.lost_order = None  # A changed order is harmless, because no step has run.
         if self._repair.is_survey:
             escaped = [] if error is None else self._escapes.verdict_of(error).staying()
             self._repair.finish_survey(escaped, self._escapes.in_branches())

@@ -12,7 +12,7 @@ from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.errors import TaskFailed, WaitTimeout
 from raftq.app.errors.frozen import add_note
 from raftq.app.errors.groups import leaves
-from raftq.protocol.steps import RecordedStep, StepKind
+from raftq.protocol.steps import FailedStep, RecordedStep, StepKind
 
 _OTHER_STEPS_MAX: Final = 10
 """A large cancelled TaskGroup must not use up the task's limit of failures."""
@@ -24,6 +24,12 @@ _RETRY_ADVICE: Final = (
 
 
 class Escapes:
+    """Handles the step failures that have *escaped*, which means that they have ended the attempt.
+
+    A `Verdict` decides for each one whether it stays recorded, so that the retry raises it again,
+    or is *withdrawn*, so that the retry runs its step again.
+    """
+
     def __init__(
         self,
         attempt: DurableAttempt,
@@ -61,18 +67,18 @@ class Escapes:
         They may have had an effect, so `run.patched` must not choose a branch that replaces them.
         """
         withdrawn_names = {stored.name for stored, _ in verdict.withdrawals()}
-        by_name = {
-            failure.stored.name: failure.stored
-            for failure in self._failures.held()
-            if _is_begun_ordered_step(failure) and failure.stored.name not in withdrawn_names
-        }
-        for stored in list(by_name.values())[-_OTHER_STEPS_MAX:]:
+        latest_by_step: dict[str, FailedStep] = {}
+        for failure in self._failures.held():
+            if _is_begun_ordered_step(failure) and failure.stored.name not in withdrawn_names:
+                latest_by_step[failure.stored.name] = failure.stored
+        for stored in list(latest_by_step.values())[-_OTHER_STEPS_MAX:]:
+            # A withdrawn failure is never replayed. It only shows that its step has begun.
             self._outbox.withdraw(stored, has_dependents=False)
 
     def record_fatal(self, fatal: Exception | None) -> None:
         """Record a step that has failed with the run's fatal error, so that operators see it."""
         for failure in self._failures.held():
-            if failure.error is fatal:
+            if failure.error is fatal:  # A withdrawn failure is stored, but never replayed.
                 self._outbox.withdraw(failure.stored, has_dependents=False)
 
     # ------------------------------------------------------------ the explanation

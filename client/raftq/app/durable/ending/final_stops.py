@@ -13,6 +13,8 @@ from raftq.protocol.commands import CancelledItem
 
 
 class FinalStops:
+    """Decides, after the function has ended, whether to requeue, suspend or cancel the task."""
+
     def __init__(
         self,
         attempt: DurableAttempt,

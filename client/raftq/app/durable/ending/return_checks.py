@@ -18,6 +18,8 @@ from raftq.app.errors import InvalidStep, Suspended
 
 
 class ReturnChecks:
+    """Detects a replay that has returned without making all the calls of earlier runs."""
+
     def __init__(
         self,
         attempt: DurableAttempt,
@@ -37,7 +39,11 @@ class ReturnChecks:
         self._repeated_work: Final = repeated_work
 
     async def check(self, driver: StepDriver) -> None:
-        """Check that the function has skipped nothing. Each check may end the run in the state."""
+        """Check that the function has repeated the calls and the feed items of earlier runs.
+
+        A failed check stores its stop or its fatal error in `RunState`, where `RunEnd` finds it.
+        The remaining checks are then skipped, which is why each one tests `has_ended`.
+        """
         if self._cursor.expected and not self._state.has_ended:
             self._state.check_may_continue()
             if self._attempt.is_strict:

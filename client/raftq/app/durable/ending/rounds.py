@@ -51,6 +51,7 @@ def start_round_if_requested(
         raise InvalidStep(
             "the task called run.again but returned something else; write `return run.again(…)`"
         )
+    # The next round has new arguments, but keeps the headers and the options of this one.
     payload = invocation.task._payload(
         result.args,
         result.kwargs,

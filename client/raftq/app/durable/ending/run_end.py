@@ -27,6 +27,12 @@ from raftq.protocol.errors import RaftqError
 
 
 class RunEnd:
+    """Finishes the open operations of a run, sends its last records, and chooses its outcome.
+
+    Args:
+        dry_run: Replaces the final checks in a dry run of `raftq task repair`, and is else None.
+    """
+
     def __init__(
         self,
         run: LeasedRun,
@@ -56,7 +62,14 @@ class RunEnd:
         self._dry_run: Final = dry_run
 
     async def end(self, error: BaseException | None) -> bool:
-        """Return whether a stop replaces the function's outcome; see `StepJournal.end`."""
+        """End the run, and return whether a stop, such as a suspension, replaces its outcome.
+
+        Args:
+            error: What the function has raised, or None if it has returned.
+
+        Raises:
+            Exception: An error of raftq's own that replaces the function's outcome.
+        """
         try:
             if self._dry_run is None:
                 if error is None:
@@ -77,12 +90,12 @@ class RunEnd:
     async def _finish_open_operations(self, error: BaseException | None) -> None:
         """Reject new calls, and let running steps be recorded, such as a failed one's siblings."""
         self._state.close(has_failed=error is not None)
-        if self._driver.turns is None:
+        if self._driver.turns is None:  # Only an async task waits for concurrent operations.
             return
-        self._driver.turns.release_all()
+        self._driver.turns.release_all()  # Wake the operations that wait for their turn.
         stop = self._state.stop
         if is_interrupt(error) or (stop is not None and stop.is_abandoned):
-            return
+            return  # The run must end now, or may record nothing more.
         if self._calls.open:
             await asyncio.sleep(0)  # That is enough for the operations that were only waiting.
         while self._calls.open:
@@ -97,7 +110,7 @@ class RunEnd:
             return
         if stop is not None or fatal is not None:  # Either replaces `error`.
             self._escapes.record_fatal(fatal)
-            await self._send_records(wait_name=None)
+            await self._send_records(escaped_wait_name=None)
         elif error is not None:
             self._apply_verdict(error)
             self._signal_values.advise_and_mark_escaped(self._calls.last_step)
@@ -111,10 +124,10 @@ class RunEnd:
         self._escapes.explain(verdict, error)
         self._escapes.withdraw(verdict)
 
-    async def _send_records(self, wait_name: str | None) -> None:
+    async def _send_records(self, escaped_wait_name: str | None) -> None:
         """Send the outbox and the wait whose error has escaped. Only warn if that is rejected."""
         try:
-            await self._recorder.record_failures(self._driver, [], wait_name)
+            await self._recorder.record_failures(self._driver, [], escaped_wait_name)
         except RaftqError as rejection:  # It must not hide the task's own error.
             self._attempt.warn("failure_not_recorded", error=str(rejection))
 
@@ -122,13 +135,13 @@ class RunEnd:
         """Return whether a stop replaces the function's outcome, or raise the error that does."""
         stop, fatal = self._state.stop, self._state.fatal
         if stop is not None:
-            if is_interrupt(error):
+            if is_interrupt(error):  # A stop never hides a time limit, for example.
                 return False
             if stop.error is not None:
                 raise stop.error
             self._warn_if_swallowed(stop, error)
             return True
-        if fatal is not None and fatal is not error:
+        if fatal is not None and fatal is not error:  # The function did not let it propagate.
             raise fatal from fatal.__cause__
         return False
 

@@ -38,11 +38,19 @@ class Boundary:
         if isinstance(error, RaftqError) and not self._is_outcome(error):
             self._state.note_raftq_error(error)
         if self._state.has_ended:
-            task = asyncio.current_task() if running_loop() else None
-            if task is None or task is self._attempt.caller:
-                self._state.has_unwound_caller = True
-            else:
-                task.add_done_callback(_retrieve_exception)
+            self._note_unwinding()
+
+    def _note_unwinding(self) -> None:
+        """Handle an exception, usually `Suspended`, that is raised after the run has ended.
+
+        In the task's function, note it, so that the worker can warn if the function swallows it.
+        Another asyncio task may never be awaited now, which asyncio would log as an error.
+        """
+        task = asyncio.current_task() if running_loop() else None
+        if task is None or task is self._attempt.caller:
+            self._state.has_unwound_caller = True
+        else:
+            task.add_done_callback(_retrieve_exception)
 
     def _is_outcome(self, error: RaftqError) -> bool:
         """Return whether every replay raises this error too, so that a handler may act on it.

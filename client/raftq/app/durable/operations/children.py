@@ -33,6 +33,8 @@ def as_jobs(jobs: Any) -> list[Job[Any]]:
 
 
 class Children:
+    """Tracks the tasks that a run has spawned or joined, and gives their jobs the outcomes."""
+
     def __init__(self, attempt: DurableAttempt, state: RunState, codec: StepCodec) -> None:
         self._attempt: Final = attempt
         self._state: Final = state
@@ -49,7 +51,7 @@ class Children:
         self._outcomes = {outcome.id: outcome for outcome in outcomes}
 
     def note_spawned(self, name: str, ids: bytes) -> None:
-        """Note the children of a spawn. Decoded ids would keep the garbage collector busy."""
+        """Keep the ids of a spawn's children encoded, which spares the garbage collector."""
         self._undecoded_ids[name] = ids
 
     def has_spawned(self, task_id: UUID) -> bool:
@@ -76,12 +78,13 @@ class Children:
         return list(ids)
 
     def fill_outcomes(self, name: str, jobs: Sequence[Job[Any]]) -> None:
-        """Give each job this task's copy of its outcome, which outlives its result TTL.
+        """Set the outcome of each job for which the wait `name` has waited.
 
-        A job without one reads its outcome from the cluster, which normally has pinned it. If not,
-        a strict task ends now instead of in a later replay. Any other task may finish in time.
+        Every replay needs these outcomes, even after a child's result TTL. The cluster therefore
+        copies each one into this task's records, or else *pins* the result, so that it does not
+        expire and the job can read it as usual. A result with neither protection is reported.
         """
-        unkept: ChildOutcome | None = None
+        first_unkept: ChildOutcome | None = None
         for job in jobs:  # A join may have a thousand, so the common case calls no helper.
             if (outcome := self._outcomes.get(job.id.bytes)) is None:
                 raise self._state.mismatch(
@@ -93,16 +96,20 @@ class Children:
             self.joined.add(outcome.id)
             if outcome.state is None or outcome.is_result_omitted:  # There is no copy.
                 if not outcome.is_result_pinned:
-                    unkept = unkept or outcome
+                    first_unkept = first_unkept or outcome
             elif outcome.state is _DONE and not (outcome.result or b"").startswith(PREFIX):
-                job._finished = outcome  # A plain result needs no status, which is costly to build.
+                # A result that no codec has encoded needs no status, which is costly to build.
+                job._finished = outcome
             else:
                 job._end(_status_of(outcome, outcome.state, self._cause_of(job, outcome)))
-        if unkept is not None:
-            self._report_unkept(name, unkept)
+        if first_unkept is not None:
+            self._report_unkept(name, first_unkept)
 
     def _report_unkept(self, name: str, outcome: ChildOutcome) -> None:
-        """End a strict task, or warn, because a later replay may be unable to read a result."""
+        """Report a result that a later replay may be unable to read.
+
+        An `@app.durable` task ends now instead of then. Any other task may finish in time.
+        """
         reason = _why_not_kept(outcome)
         if self._attempt.is_strict:
             self._state.end_strict_task(InvalidStep(f"step {name!r} failed: {reason}"))
@@ -112,9 +119,12 @@ class Children:
         """Return the task whose failure cancelled the rest of a child workflow."""
         if outcome.state is not TaskState.CANCELLED:
             return None
-        # The other members may still change, and older nodes do not name the cause.
-        members = [outcome.cause_id] if outcome.cause_id else [id_.bytes for id_ in job._flow_ids]
-        for member in map(self._outcomes.get, members):
+        if outcome.cause_id:
+            candidate_ids = [outcome.cause_id]  # The workflow's other tasks may still change.
+        else:  # Older nodes do not name the cause, so search the whole workflow.
+            candidate_ids = [task_id.bytes for task_id in job._flow_ids]
+        for candidate_id in candidate_ids:
+            member = self._outcomes.get(candidate_id)
             if member and member.state and member.state in (TaskState.DEAD, TaskState.EXPIRED):
                 return Cause(id=member.id, queue="", state=member.state, error=member.error)
         return None

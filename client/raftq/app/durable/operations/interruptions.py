@@ -21,6 +21,8 @@ from raftq.app.errors.groups import leaves
 
 
 class Interruptions:
+    """Keeps what a replay must know about an operation that was interrupted."""
+
     def __init__(
         self,
         attempt: DurableAttempt,
@@ -39,7 +41,8 @@ class Interruptions:
         """Stop the run if the interruption requires that, or else hold the error as a failure."""
         if self._attempt.is_unwanted:
             self._state.request_stop(Stop("the worker has stopped the attempt", is_abandoned=True))
-        if operation.wait is not None and operation.new_step is not None:
+        has_taken_signal = operation.wait is not None and operation.new_step is not None
+        if has_taken_signal:  # The signal is recorded, so the next run receives it.
             self._state.request_stop(Stop("a wait was interrupted after it had taken a signal"))
         self._record_if_unfinished(operation)
         is_suspension = any(isinstance(leaf, Suspended) for leaf in leaves(error))
@@ -53,8 +56,9 @@ class Interruptions:
         """
         stop = self._state.stop
         attempt_error = self._state.fatal or (stop and stop.error)
-        is_strict_step = operation.note.function != 0  # Only those have this digest.
-        if attempt_error and is_strict_step and operation.began_at and operation.new_step is None:
+        is_strict_step = operation.note.function != 0  # Only those have a function digest.
+        is_unfinished = operation.began_at != 0 and operation.new_step is None
+        if attempt_error and is_strict_step and is_unfinished:
             text = f"interrupted by {type(attempt_error).__qualname__}"
             self._outbox.add_unfinished(operation, text)
 
@@ -63,9 +67,11 @@ class Interruptions:
     ) -> None:
         """Keep a cancellation or a time limit as a failure to record, as the task may catch it."""
         record, note = operation.record, operation.note
-        if record is None or record.is_cancellation:  # Any other record is left for the next call.
+        # The task may call the same name again. That call must get any outcome that this one
+        # did not return: an existing record, or a value recorded just before the interruption.
+        if record is None or record.is_cancellation:
             self._cursor.finish_call(operation.name)
-        if operation.new_step is not None:  # Its value was recorded before the interruption.
+        if operation.new_step is not None:
             self._cursor.keep_for_next_call(operation.new_step)
         if _is_cancelled_by_task(operation, error):
             if record is not None and record.is_cancellation:

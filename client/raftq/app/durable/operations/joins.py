@@ -18,6 +18,8 @@ from raftq.protocol.versions import Since
 
 
 class Joins:
+    """Implements `run.join` and `run.first`."""
+
     def __init__(
         self,
         attempt: DurableAttempt,
@@ -46,7 +48,7 @@ class Joins:
         item = WaitItem(self._attempt.token, name, *expiry(timeout), tasks=unjoined)
         if unjoined or self._cursor.has_record(name):
             await self._waits.wait(driver, item, (StepKind.TASKS, StepKind.TIMEOUT))
-        else:
+        else:  # Earlier waits of this run have already read every outcome.
             self._waits.skip(name)
         self._children.fill_outcomes(name, jobs)
         return await self._results(driver, jobs)
@@ -56,7 +58,7 @@ class Joins:
         results: list[Any] = []
         try:
             for job in jobs:
-                if isinstance(job._finished, ChildOutcome):
+                if isinstance(job._finished, ChildOutcome):  # `fill_outcomes` has set this copy.
                     results.append(job._decode(job._finished.result))
                 else:
                     results.append(await driver.result(job))
@@ -73,7 +75,11 @@ class Joins:
         timeout: Timeout,
         annotation: Any,
     ) -> ReceivedSignal[Any] | Job[Any]:
-        """Wait for the earliest of some signals and jobs, and return it."""
+        """Wait for the earliest of some signals and jobs, and return that signal or job.
+
+        Args:
+            annotation: The type as which a signal's value is decoded.
+        """
         name = self._attempt.checked_name(name)
         signals = self._signal_waits.checked_names(signal_names, count_min=0)
         if not (signals or jobs):
@@ -86,6 +92,7 @@ class Joins:
         ended = await self._signal_waits.receive(driver, item, annotation, is_named=True)
         if isinstance(ended, ReceivedSignal):
             return ended
+        # A job has ended the wait, and the value of the record is its id.
         winner = next((job for job in jobs if job.id.bytes == ended.value), None)
         if winner is None:
             raise self._state.mismatch(

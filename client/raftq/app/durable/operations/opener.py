@@ -23,6 +23,8 @@ from raftq.protocol.steps import RecordedStep, StepKind
 
 
 class Opener:
+    """Turns a call of a step, a spawn or a wait into a `DurableOperation`."""
+
     def __init__(
         self,
         attempt: DurableAttempt,
@@ -50,9 +52,14 @@ class Opener:
     def open(
         self, driver: StepDriver, name: str, kinds: Collection[StepKind], note: Note
     ) -> DurableOperation:
-        """Return the operation for a call, with its record if it has one, and reserve its name."""
+        """Return the operation for a call, with its record if it has one, and reserve its name.
+
+        Args:
+            kinds: The kinds of record that this call can have made, such as SLEEP for a sleep.
+            note: What is stored with the outcome for later replays. This method adds to it.
+        """
         self._state.check_is_open()
-        outer = self._attempt.current_step
+        outer = self._attempt.current_step  # The step whose function makes this call, if any.
         note.version = self._attempt.version
         note.is_unordered = outer is not None or self._is_from_other_thread(driver, name)
         record, retries = self._cursor.match_call(name)
@@ -62,11 +69,13 @@ class Opener:
         self._patches.annotate(operation)
         if record is None:
             if self._records.of_lower_versions and outer is None:
+                # Older code has run this task, so the new operation might repeat its work.
                 operation.lower_versions_ahead = self._cursor.lower_versions_ahead()
             self._check_step_limit(name)
         elif record.is_completed:
             self._check_kind(record.step, kinds)
 
+        # Register the call with every part that tracks calls.
         self._calls.claim(name, operation)
         if outer is None:
             self._feed.note_call(operation)
@@ -77,7 +86,11 @@ class Opener:
         return operation
 
     def _is_from_other_thread(self, driver: StepDriver, name: str) -> bool:
-        """Return whether a blocking call is not the function's own, or raise in a strict task."""
+        """Return whether a blocking call comes from outside the thread of a `def` task.
+
+        Raises:
+            InvalidStep: It does, and the task is an `@app.durable`.
+        """
         if not driver.is_blocking or self._attempt.is_callers_thread:
             return False
         if self._attempt.is_strict:
@@ -111,7 +124,13 @@ class Opener:
         operation: DurableOperation,
         find_substitute: Callable[[], str | None] | None,
     ) -> None:
-        """Delay a call without a record until the replay is done. It may then get a substitute."""
+        """Delay a call without a record until the replay has returned all records that it can.
+
+        Args:
+            find_substitute: For a wait that is named after its signals, and whose name therefore
+                changes with them. It returns the name of a record to use instead,
+                which becomes `operation.record`.
+        """
         await driver.wait_to_begin(operation)
         if find_substitute is not None and (substitute := find_substitute()) is not None:
             self._state.check_is_open()

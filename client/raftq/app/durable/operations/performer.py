@@ -6,7 +6,7 @@ has seen must be recorded, because the operation may act on them.
 
 import asyncio
 import time
-from typing import Final
+from typing import Final, NoReturn
 
 from raftq.app.durable.code_changes.repeated_work import RepeatedWorkGuard
 from raftq.app.durable.drivers.driver import StepDriver
@@ -28,6 +28,8 @@ from raftq.protocol.steps import RecordedStep
 
 
 class Performer:
+    """Runs an operation for the first time, and delivers its outcome to the task."""
+
     def __init__(
         self,
         attempt: DurableAttempt,
@@ -55,7 +57,13 @@ class Performer:
     async def perform(
         self, driver: StepDriver, operation: DurableOperation, perform: Perform
     ) -> Outcome:
-        """Check that a new operation may begin, run it, and return its outcome in its turn."""
+        """Check that a new operation may begin, run it, and return its recorded step or its error.
+
+        Concurrent operations return in the order of their positions, which a replay repeats.
+
+        Args:
+            perform: Does the operation's own work, such as calling and recording a step.
+        """
         await self._recorder.require_step_support(driver)
         self._check_may_begin()
         self._end_replay(operation)
@@ -71,8 +79,10 @@ class Performer:
         else:
             await self._check_failure(driver, outcome, raftq_error)
 
-        await driver.wait_to_return(operation, operation.position or self._outbox.next_position())
+        position = operation.position or self._outbox.next_position()  # A failure has none yet.
+        await driver.wait_to_return(operation, position)
         if not isinstance(outcome, RecordedStep):
+            # Keep it in memory. It is recorded for replays once the task calls another operation.
             self._failures.hold(operation, outcome, operation.note)
         self._cursor.note_received(operation.position, operation.note)
         self._cursor.finish_call(operation.name)
@@ -88,18 +98,22 @@ class Performer:
             self._state.check_is_open()
 
     def _end_replay(self, operation: DurableOperation) -> None:
-        """Check that the replay has not diverged before a new operation. A dry run stops here."""
+        """Check that the replay has made all recorded calls, before a new operation begins."""
         if self._repair.is_dry_run:
-            if self._repair.is_survey:  # A divergence here is not the repair's doing.
-                self._check_nothing_skipped(operation)
-            self._repair.halt(self._calls.open)
-        if not operation.note.is_unordered:
+            self._end_dry_run(operation)
+        if not operation.note.is_unordered:  # A nested or threaded call may come at any point.
             self._check_nothing_skipped(operation)
             self._repeated_work.check_new_operation(operation)
-        if self._attempt.observer is not None:
+        if self._attempt.observer is not None:  # `raftq replay` is checking a deployment.
             self._attempt.observer(operation)
         if self._feed.is_replaying and operation.outer is None:
             self._feed.end_replay(self._calls.open)
+
+    def _end_dry_run(self, operation: DurableOperation) -> NoReturn:
+        """Stop a dry run of `raftq task repair`, which must not begin a new operation."""
+        if self._repair.is_survey:  # It replays the records unchanged, so none may be skipped.
+            self._check_nothing_skipped(operation)
+        self._repair.halt(self._calls.open)
 
     def _check_nothing_skipped(self, operation: DurableOperation) -> None:
         if self._cursor.expected:
@@ -117,29 +131,45 @@ class Performer:
     async def _check_failure(
         self, driver: StepDriver, error: BaseException, raftq_error: Exception | None
     ) -> None:
-        """Stop the run if the task must not receive an operation's exception."""
+        """Stop the run if the task must not receive an operation's exception.
+
+        Args:
+            raftq_error: The part of `error` that is raftq's own, which is fatal for a strict task.
+        """
         self._state.check_may_continue()  # The worker's interruption may have caused the failure.
         self._state.halt_if_nodes_too_old(error)
         if raftq_error is not None:
             self._state.note_raftq_error(raftq_error)
         if not driver.is_blocking:
-            # Continue by `send`. An error that is raised during a `throw` gets the wrong context;
-            # see `failures/tracebacks.py`.
+            # asyncio may have resumed this coroutine with `throw`, during which a raised error gets
+            # the wrong `__context__`. After a sleep it uses `send`; see `failures/tracebacks.py`.
             await asyncio.sleep(0)
 
 
 async def _outcome_and_raftq_error(
     operation: DurableOperation, perform: Perform
 ) -> tuple[Outcome, Exception | None]:
-    """Run an operation. Return its outcome, and any error in it that is raftq's, not the step's."""
+    """Run an operation. Return its outcome, and the error in it that is raftq's own, if any.
+
+    The two differ in a replay, which repeats the failure of a user's function, but not an error of
+    raftq's, such as a value that is too large to store. To separate them, `perform` returns the
+    former and raises the latter:
+
+        the function returned      -> (recorded step, None)
+        the function raised error  -> (error, None)
+        raftq raised error         -> (error, error)
+    """
     try:
         outcome = await perform(operation)
     except Exception as error:
-        is_spawn_with_taken_key = (
-            isinstance(error, Conflict) and operation.note.children is not None
-        )
-        return error, None if is_spawn_with_taken_key else error
+        is_spawn = operation.note.children is not None
+        if is_spawn and isinstance(error, Conflict):
+            # A child's unique key is taken. The task may handle that like a step's own failure.
+            return error, None
+        return error, error
     if isinstance(outcome, RecordedStep):
         return outcome, None
-    # The step's function may have failed because it called another operation wrongly.
-    return outcome, next((leaf for leaf in leaves(outcome) if isinstance(leaf, InvalidStep)), None)
+    for leaf in leaves(outcome):
+        if isinstance(leaf, InvalidStep):  # The function has called another operation wrongly.
+            return outcome, leaf
+    return outcome, None

@@ -22,6 +22,8 @@ BeforeReturn: TypeAlias = Callable[[StepRecord], Awaitable[None]]
 
 
 class RecordReplayer:
+    """Answers a call from its record, without running the operation again."""
+
     def __init__(
         self,
         attempt: DurableAttempt,
@@ -45,17 +47,22 @@ class RecordReplayer:
         record: StepRecord,
         before_return: BeforeReturn | None,
     ) -> Outcome:
-        """Check a call against its record, and return the recorded outcome in its turn."""
+        """Check a call against its record, and return the recorded step or the rebuilt exception.
+
+        Concurrent operations return in the order in which they were recorded.
+
+        Args:
+            before_return: Lets a wait check its record, and replace the outcome in it.
+        """
         await driver.wait_to_return(operation, record.position)
         self._state.check_may_continue()
-        if (
-            record.is_cancellation
-        ):  # If the task had cancelled it again, the wait would have raised.
+        if record.is_cancellation:
+            # If the task had cancelled the call again, `wait_to_return` would have raised.
             self._state.check_is_open()
             why = f"the task cancelled step {record.name!r} in an earlier run, but not this time"
             self._give_up_failure(record, why)
         check_arguments(self._state, operation, record)
-        if self._attempt.observer is not None:
+        if self._attempt.observer is not None:  # `raftq replay` is checking a deployment.
             self._attempt.observer(operation)
         if before_return is not None:
             await before_return(record)
@@ -91,7 +98,11 @@ class RecordReplayer:
         self._state.halt(Stop(why))
 
     def _on_missing_class(self, name: str) -> None:
-        """Let the task wait for a class, unless each replay would repeat a step's effect."""
+        """Note that a recorded exception's class is missing, so that the task waits for new code.
+
+        The task is replayed while it waits, so it must not have begun a step without a record,
+        whose effect each replay would repeat.
+        """
         if not (self._state.has_ended or self._outbox.has_unrecorded_steps):
             self._state.missing_class = name
 

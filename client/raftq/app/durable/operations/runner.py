@@ -27,6 +27,8 @@ T = TypeVar("T")
 
 
 class OperationRunner:
+    """Opens each operation, replays or performs it, and closes it."""
+
     def __init__(
         self,
         calls: Calls,
@@ -60,10 +62,12 @@ class OperationRunner:
         """Return the outcome of one call: its recorded step, or the exception to raise.
 
         Args:
-            name: The checked name.
+            name: The operation's name, already validated.
             kinds: The kinds of step that the operation can end in.
+            note: What is stored with the outcome for later replays.
             perform: Carries out the operation if it is new.
-            settle_transaction: Called when a new SQL step is interrupted. It may stop the run.
+            settle_transaction: Finds out whether an interrupted SQL step has committed, and
+                stops the run if so.
             find_substitute: Returns the name of another record for a wait that has none.
             before_return: Called before a wait's record is returned. It may replace its outcome.
         """
@@ -76,14 +80,15 @@ class OperationRunner:
                     self._calls.add_transaction(operation)
                 await self._wait_for_cancelled_transactions(operation)
                 await self._opener.wait_for_replay(driver, operation, find_substitute)
+            # Check again, because `wait_for_replay` may have found a substitute record.
             if (record := operation.record) is None:
                 outcome = await self._performer.perform(driver, operation, perform)
             else:
                 outcome = await self._replayer.replay(driver, operation, record, before_return)
             return outcome
         except GeneratorExit:
-            raise
-        except BaseException as error:
+            raise  # The coroutine is being closed, so it must not await anything.
+        except BaseException as error:  # A step's own failure is returned, and never gets here.
             if operation.settle_transaction is not None:
                 await operation.settle_transaction(operation)
             self._interruptions.handle(driver, operation, error)
@@ -95,6 +100,7 @@ class OperationRunner:
         """Delay a new operation until it is known whether cancelled SQL steps have committed."""
         while self._calls.follows_cancelled_transaction(operation):
             await asyncio.sleep(POLL_SECONDS)
+            # Their cancellations count as preceding this call, so they are recorded before it.
             operation.seen_failures = self._failures.received_count
 
     def _close(
@@ -116,5 +122,5 @@ def unwrap(outcome: T | BaseException) -> T:
     context = outcome.__context__
     try:
         raise outcome
-    finally:
+    finally:  # Inside an `except` block, `raise` has overwritten the context.
         set_context(outcome, context or outcome.__context__)

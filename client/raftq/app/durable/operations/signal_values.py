@@ -23,9 +23,12 @@ from raftq.app.serialization.value_types import ValueType
 from raftq.protocol.steps import FailedStep, RecordedStep
 
 SKIPPED: Final = object()
+"""Stands for a malformed signal that the wait skips. None is a valid value of a signal."""
 
 
 class SignalValues:
+    """Decodes the signal that has ended a wait, and decides whether to skip a malformed one."""
+
     def __init__(
         self,
         attempt: DurableAttempt,

@@ -38,6 +38,8 @@ class ReceivedSignal(Generic[V]):
 
 
 class SignalWaits:
+    """Names a wait for signals, waits, and returns the first signal that is not skipped."""
+
     def __init__(
         self,
         attempt: DurableAttempt,
@@ -63,7 +65,14 @@ class SignalWaits:
         annotation: Any,
         is_closing: bool,
     ) -> ReceivedSignal[Any]:
-        """Implement `run.wait_signal`."""
+        """Implement `run.wait_signal`.
+
+        Args:
+            names: The signals that can end the wait.
+            step: The name of the wait, or None to name it after its signals.
+            annotation: The type as which the signal's value is decoded.
+            is_closing: The user's `close=True`, with which the task closes at the timeout.
+        """
         signals = self.checked_names(names, count_min=1)
         if is_closing:
             if timeout is None:
@@ -100,14 +109,21 @@ class SignalWaits:
         """Wait, and return the decoded signal or, if a task has won `run.first`, the record.
 
         After a malformed signal that is skipped, this waits again as "NAME (2)", and so on.
+
+        Args:
+            annotation: The type as which the signal's value is decoded.
+            is_named: Whether the user has named the wait. A generated name changes when the code
+                lists other signals, so the record of the wait may have another name.
         """
         kinds = [StepKind.SIGNAL, StepKind.TIMEOUT]
         if item.is_first:
             kinds.append(StepKind.TASKS)
-        substitute = (
-            None if is_named else partial(self._added_signals.find_substitute, item.signals)
+        find_substitute = None
+        if not is_named:
+            find_substitute = partial(self._added_signals.find_substitute, item.signals)
+        ended = await self._waits.wait(
+            driver, item, kinds, annotation, find_substitute=find_substitute
         )
-        ended = await self._waits.wait(driver, item, kinds, annotation, find_substitute=substitute)
         first_name, number = ended.name, 1
         while ended.kind is StepKind.SIGNAL:
             self._added_signals.check_signal(ended, item.signals)

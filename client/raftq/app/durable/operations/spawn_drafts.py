@@ -22,8 +22,9 @@ class DraftedSpawn(NamedTuple):
     plan: DraftBatch[Any]
     jobs: list[Job[Any]]
     planned: JobOutlines
+    """For each job, the exact name, queue, keys and arguments of its tasks."""
     calls: JobOutlines
-    """The two forms of each job's outlines; see `records/spawn_digests.py`."""
+    """The same without what the tasks' declarations add, such as a queue or a default."""
 
     def note(self) -> Note:
         """Return a note with the digests by which a replay recognizes these jobs."""
@@ -40,11 +41,16 @@ NOT_DRAFTED: Final = DraftedSpawn(DraftBatch([], lambda _: ()), [], [], [])
 
 
 def draft_spawn(name: str, work: object, make_plan: MakePlan) -> DraftedSpawn:
-    """Draft the tasks of a group or a workflow, or raise if a spawn cannot start them."""
+    """Build the tasks of a group or a workflow without enqueuing them, or raise InvalidStep.
+
+    A group has one job for each member, and a job has several tasks if it is a workflow. An
+    *outline* is a task's encoded name, queue, keys and arguments, which a replay compares.
+    """
     plan = make_plan(work)
     jobs: list[Job[Any]] = plan.outcome({}) if isinstance(work, Group) else [plan.outcome({})]
     _check_plan(name, plan, jobs)
     drafts_by_id = {draft.id: draft for draft in plan.drafts}
+    # `_flow_ids` lists the tasks of a workflow. Any other job is a single task.
     drafts_of_jobs = [
         [drafts_by_id[task_id] for task_id in job._flow_ids or [job.id]] for job in jobs
     ]

@@ -20,9 +20,12 @@ from raftq.app.tasks.task import TaskOwner
 from raftq.protocol.steps import RecordedStep
 
 NO_ID: Final = UUID(int=0)
+"""The id of a template job, which a recorded id replaces."""
 
 
 class SpawnMatch(NamedTuple):
+    """Which recorded job belongs to each job that a spawn returns."""
+
     templates: list[Job[Any]]
     """For each job that the code starts, a job with its result type, but without its real id."""
     indexes: Sequence[int]
@@ -30,7 +33,9 @@ class SpawnMatch(NamedTuple):
 
 
 def match_unchanged(work: Any, note: Note) -> SpawnMatch | None:
-    """Match work with a record by its outlines alone, which costs less than drafting its tasks.
+    """Match a replayed spawn with its record, without the cost of building its tasks.
+
+    This compares only their *outlines*: the encoded names, queues, keys and arguments.
 
     Return None if it differs from the record, or is a single draft, which has no `_build`.
     """
@@ -41,9 +46,9 @@ def match_unchanged(work: Any, note: Note) -> SpawnMatch | None:
 
 def _match_outlines(work: Any, note: Note) -> SpawnMatch | None:
     """Return the match if every member of a group, or the one workflow, has a recorded job."""
-    members: list[Any] = getattr(work, "_members", [work])
+    members: list[Any] = getattr(work, "_members", [work])  # Only a group has members.
     no_predecessors = Predecessors()
-    try:
+    try:  # Each member returns the outlines of its tasks, and the task that produces its result.
         outlines, last_tasks = zip(
             *[member._outline(no_predecessors) for member in members], strict=True
         )
@@ -67,7 +72,10 @@ class SpawnMatcher:
     def draft_as_recorded(
         self, name: str, work: object, make_plan: MakePlan, note: Note
     ) -> DraftedSpawn:
-        """Draft a recorded spawn in the way that matches the most of its jobs."""
+        """Build the tasks of a recorded spawn, in the way that matches the most of its jobs.
+
+        Older releases computed the keys of children differently, so there is more than one way.
+        """
         return old_spawns.draft_with_best_keys(
             len(note.children or ()),
             draft=partial(draft_spawn, name, work, make_plan),
@@ -80,13 +88,15 @@ class SpawnMatcher:
         """Return the index of each drafted job's record, and report if the jobs differ.
 
         A task that continues despite a difference gets all recorded jobs, with the unmatched ones
-        in the remaining places in order.
+        in the remaining places in order. If [a, b, c] was recorded, [c, x, a] gives [2, 1, 0].
         """
         note = notes.decode(step.note)
         if note.children is None:  # The record has no digests, so jobs are matched by position.
             return range(recorded_count)
         if (indexes := spawn_digests.pair_jobs(spawn.planned, note)) is not None:
-            return indexes
+            return indexes  # The jobs are unchanged, apart from their order.
+
+        # Some have changed. Pair those that are still recognizable, for example after a move.
         count = len(note.children)
         pairs = self._find_jobs(spawn.planned[:count], spawn.calls[:count], note)
         are_all_paired = len(pairs) == len(spawn.planned) == count
@@ -97,7 +107,11 @@ class SpawnMatcher:
         return [pairs[index] if index in pairs else next(unmatched) for index in range(count)]
 
     def _report_other_jobs(self, step: RecordedStep, *, has_other_members: bool) -> None:
-        """Diverge if the record is checked, or if a strict task would get the wrong results."""
+        """Report that a spawn starts other jobs than the recorded ones, if that matters.
+
+        It does if the code must repeat the recorded call exactly. Where it need not, for example
+        after a new `version=`, it matters only if a strict task would get the wrong results.
+        """
         if self._records.is_checked(step):
             self._state.diverge(f"step {step.name!r} was recorded with other child tasks")
         elif has_other_members and self._attempt.is_strict:

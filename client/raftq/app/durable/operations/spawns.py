@@ -37,6 +37,8 @@ _KINDS: Final = (StepKind.VALUE,)
 
 
 class Spawns:
+    """Implements `run.spawn`, which enqueues children once and returns their jobs in every run."""
+
     def __init__(
         self,
         attempt: DurableAttempt,
@@ -58,7 +60,12 @@ class Spawns:
     async def spawn(
         self, driver: StepDriver, name: str, work: object, *, make_plan: MakePlan
     ) -> Any:
-        """Start work as a step, and return its job or jobs with the ids of the first run."""
+        """Start work as a step, and return its job or jobs with the ids of the first run.
+
+        Args:
+            work: A call of a task, a workflow or a group. Each of them has a `_plan`.
+            make_plan: Builds the tasks to enqueue for `work`.
+        """
         if not hasattr(work, "_plan"):
             raise InvalidStep(
                 f"step {name!r} cannot start this work: {not_a_workflow(work).message}"
@@ -69,6 +76,7 @@ class Spawns:
         perform = partial(self._record, driver, spawn)
         step = unwrap(await self._runner.run(driver, name, _KINDS, spawn.note(), perform=perform))
 
+        # The recorded ids are the real ones. A replay may list the same jobs in another order.
         recorded_ids = self._recorded_ids(step, is_group=is_group)
         if match is None:
             indexes = self._matcher.match_drafted(step, spawn, len(recorded_ids), is_group=is_group)
@@ -82,7 +90,10 @@ class Spawns:
     def _draft_or_match(
         self, name: str, work: object, make_plan: MakePlan
     ) -> tuple[DraftedSpawn, SpawnMatch | None]:
-        """Draft the tasks of a spawn, unless it matches its record without that."""
+        """Return (the tasks of a spawn, None), or (`NOT_DRAFTED`, its match with the record).
+
+        The latter is the fast path for the replay of an unchanged spawn, which enqueues nothing.
+        """
         record, _ = self._cursor.match_call(name)
         if record is None or not record.is_completed:
             return draft_spawn(name, work, make_plan), None
@@ -93,7 +104,10 @@ class Spawns:
     async def _record(
         self, driver: StepDriver, spawn: DraftedSpawn, step: DurableOperation
     ) -> RecordedStep:
-        """Enqueue the tasks, and record for each job its id and then those of its workflow."""
+        """Enqueue the tasks and record their ids, in one request.
+
+        The value has a list for each job: [id] for one task, or [id, *all ids] for a workflow.
+        """
         step.is_running = True
         step.follow_ups += [(draft.queue, draft._new_task) for draft in spawn.plan.drafts]
         ids = [[job.id, *(job._flow_ids if len(job._flow_ids) > 1 else ())] for job in spawn.jobs]

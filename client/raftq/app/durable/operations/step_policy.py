@@ -13,6 +13,8 @@ from raftq.protocol.options import Backoff
 
 
 class StepPolicy:
+    """The validated options of a step, which decide whether and when it is tried again."""
+
     def __init__(
         self,
         max_attempts: int | None = None,
@@ -23,7 +25,14 @@ class StepPolicy:
         default_backoff: Backoff | None = None,
         formerly: str = "",
     ) -> None:
-        """Validate the options, or raise InvalidStep."""
+        """Validate the arguments of `run.options`, or raise InvalidStep.
+
+        Args:
+            retry_for: The exceptions after which the step is tried again.
+            fail_on: The exceptions after which it is not.
+            default_backoff: Applies if `backoff` is None.
+            formerly: The step's name before it was renamed, or "".
+        """
         if max_attempts is None and (backoff is not None or retry_for is not None or fail_on):
             raise InvalidStep("the retries of a step need max_attempts, such as max_attempts=5")
         if max_attempts is not None:

@@ -27,6 +27,8 @@ _CANCEL_ADVICE: Final = (
 
 
 class StepRetries:
+    """Records a failed try of a step, and suspends the task until the next one."""
+
     def __init__(
         self,
         attempt: DurableAttempt,
@@ -66,7 +68,11 @@ class StepRetries:
     async def _record_try(
         self, driver: StepDriver, step: DurableOperation, error: Exception, prefix: str
     ) -> None:
-        """Record a failed try, with the held failures that a replay needs to reach the step."""
+        """Record a failed try, with the held failures that a replay needs to reach the step.
+
+        Args:
+            prefix: Precedes the error's text, as in "try 2 of 5: ".
+        """
         self._failures.drop_inner(step)
         note = structs.replace(step.note, is_retried=True)
         position = self._outbox.next_position()

@@ -21,7 +21,7 @@ from raftq.app.durable.records.loaded import LoadedRecords
 from raftq.app.durable.records.notes import Note
 from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.durable.run.calls import Calls
-from raftq.app.durable.run.operation import DurableOperation, Outcome, Perform, running_step
+from raftq.app.durable.run.operation import DurableOperation, Outcome, running_step
 from raftq.app.durable.run.state import RunState
 from raftq.app.durable.sql.transactions import SqlStep, Transaction
 from raftq.app.errors import InvalidStep
@@ -53,6 +53,8 @@ class StepCall(NamedTuple):
 
 
 class Steps:
+    """Implements `run.step` and `run.astep`: `prepare` validates a call, and `run` executes it."""
+
     def __init__(
         self,
         attempt: DurableAttempt,
@@ -78,7 +80,11 @@ class Steps:
         self._runner: Final = runner
 
     def prepare(self, driver: StepDriver, name: str, work: Call, policy: StepPolicy) -> StepCall:
-        """Validate a call of `step` or `astep`, and find the name under which it is recorded."""
+        """Validate a call of `step` or `astep`, and find the name under which it is recorded.
+
+        The names differ after `run.options(formerly="pay").step("charge", …)`: a task that has
+        already recorded "pay" keeps that name. The idempotency key derives from "pay" in any case.
+        """
         declared_name = self._attempt.checked_name(name)
         function, args, kwargs = work
         _check_is_function(declared_name, function)
@@ -92,9 +98,10 @@ class Steps:
         )
         self._calls.claim_key(declared_name, note.formerly or recorded_name)
         if self._attempt.is_strict and not self._cursor.has_result(recorded_name):
+            # The step may run now. This digest recognizes the same work under another name.
             note.function = step_digests.of_function(function, args, kwargs)
         if policy.formerly:
-            self._cursor.note_call(policy.formerly)
+            self._cursor.note_call(policy.formerly)  # The former name must not look skipped.
         return StepCall(driver, recorded_name, note, work, policy, value_type)
 
     def run(self, call: StepCall) -> Coroutine[Any, Any, Outcome]:
@@ -102,14 +109,22 @@ class Steps:
 
         It returns an exception instead of raising it, as a coroutine cannot raise StopIteration.
         """
-        perform: Perform = partial(self._perform, call)
-        settle = None
-        function: object = call.work[0]
-        if type(function) is SqlStep:
-            transaction = self._transaction(call, function)
-            perform, settle = transaction.perform, transaction.settle
+        function: object
+        function, _args, _kwargs = call.work
+        if type(function) is not SqlStep:
+            perform = partial(self._perform, call)
+            return self._runner.run(call.driver, call.name, _KINDS, call.note, perform=perform)
+
+        # The user has wrapped the function in `transactional(…)`. If such a step is interrupted,
+        # raftq must find out whether it has committed before the task sees the interruption.
+        transaction = self._transaction(call, function)
         return self._runner.run(
-            call.driver, call.name, _KINDS, call.note, perform=perform, settle_transaction=settle
+            call.driver,
+            call.name,
+            _KINDS,
+            call.note,
+            perform=transaction.perform,
+            settle_transaction=transaction.resolve_interruption,
         )
 
     def _transaction(self, call: StepCall, function: SqlStep) -> Transaction:
@@ -138,7 +153,8 @@ class Steps:
         """Call the function of a new step, and record its value or return its exception.
 
         Args:
-            commit: Calls the function in a SQL transaction, and returns the value already encoded.
+            commit: For a SQL step only. It calls the function in a transaction, and returns the
+                value already encoded.
         """
         began_after_limit = self._attempt.is_past_limit
         _check_may_retry(step, call.policy)
@@ -150,6 +166,7 @@ class Steps:
         stored = self._encode(call, value) if commit is None else cast(bytes, value)
         recorded = await self._recorder.record_value(call.driver, step, stored)
         if began_after_limit:
+            # The task has handled its time limit, so a strict one is not retried if it fails now.
             self._state.has_stepped_after_limit = True
         return recorded
 
@@ -157,23 +174,23 @@ class Steps:
         self, call: StepCall, call_function: CallFunction, step: DurableOperation
     ) -> tuple[object, Exception | None]:
         """Mark a step as running, and return the value or the exception of its function."""
-        self._feed.discard_step(call.name)
-        check_arguments = None
-        if not self._attempt.is_live:
-            check_arguments = mutated_arguments.watch(self._attempt, call.name, call.work)
+        self._feed.discard_step(call.name)  # Drop the items that an earlier try has emitted.
+        check_for_mutation = None
+        if not self._attempt.is_live:  # Testing mode detects a step that changes its arguments.
+            check_for_mutation = mutated_arguments.watch(self._attempt, call.name, call.work)
         timeout_seconds = call.policy.timeout_seconds
         step.is_running = True
         step.has_timeout = timeout_seconds is not None
         self._outbox.note_start(step)
         if timeout_seconds and self._attempt.is_debugged:
             timeout_seconds = max(timeout_seconds, _DEBUGGED_SECONDS)
-        outer = running_step.set(step)
+        context_token = running_step.set(step)
         try:
             result = await call_function(call.name, call.work, timeout_seconds)
         finally:
-            running_step.reset(outer)
-        if check_arguments is not None:
-            check_arguments()
+            running_step.reset(context_token)
+        if check_for_mutation is not None:
+            check_for_mutation()
         return result
 
     def _encode(self, call: StepCall, value: object) -> bytes:

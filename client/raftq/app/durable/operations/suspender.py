@@ -30,7 +30,7 @@ from raftq.app.durable.run.operation import DurableOperation
 from raftq.app.durable.run.state import RunState
 from raftq.app.durable.run.stops import Stop
 from raftq.app.errors import InvalidStep
-from raftq.protocol.commands import AnyWaitItem, SuspendItem, WaitItem, waits_of
+from raftq.protocol.commands import AnyWaitItem, OpenWait, SuspendItem, WaitItem, waits_of
 from raftq.protocol.steps import RecordedStep, StepKind
 
 _BACKGROUND_ADVICE: Final = (
@@ -44,6 +44,8 @@ _SEQUENCE_ADVICE: Final = (
 
 
 class Suspender:
+    """Chooses the request with which a waiting task gives up its lease, and stops the run."""
+
     def __init__(
         self,
         attempt: DurableAttempt,
@@ -67,18 +69,23 @@ class Suspender:
     async def suspend(
         self, driver: StepDriver, operation: DurableOperation, item: WaitItem
     ) -> RecordedStep:
-        """Stop the run once no step is running, or return the signal that ends the wait at once."""
+        """Suspend the task for `item` once no step is running, which raises `Suspended`.
+
+        This returns only if a signal that has already arrived ends the wait. Its record is then in
+        `operation.new_step`, which this call or that of a concurrent wait has set.
+        """
         operation.wait = item
         operation.is_running = False
         while operation.new_step is None:
-            if driver.turns is not None:
+            if driver.turns is not None:  # An async task must have nothing else left to do.
                 await driver.turns.wait(operation, Turn.SUSPEND)
             self._state.check_is_open()
             if operation.new_step is not None:  # The request of another wait has ended this one.
                 break
             self._check_no_step_is_running()
-            # Other operations may begin during this request, so take another turn after it.
-            if not await self._recorder.record_failures(driver, self._failures.held()):
+            has_sent = await self._recorder.record_failures(driver, self._failures.held())
+            # Other operations may have begun during such a request, so the loop then starts over.
+            if not has_sent:
                 await self._suspend_unless_signal_arrived(driver, operation, item)
         return operation.new_step
 
@@ -104,7 +111,8 @@ class Suspender:
         position = self._outbox.next_position()
         combined = self._combined_request(waits, position)
         # Only the combined request has fields for further waits and for the type of a signal.
-        if combined is not None and not item.is_backoff and (len(waits) > 1 or chosen.signal_type):
+        needs_combined = not item.is_backoff and (len(waits) > 1 or bool(chosen.signal_type))
+        if combined is not None and needs_combined:
             suspension: SuspendItem = combined
         else:
             suspension = self._recorder.suspension_for(item, chosen.note, position)
@@ -119,13 +127,17 @@ class Suspender:
     def _combined_request(
         self, operations: Sequence[DurableOperation], position: int
     ) -> AnyWaitItem | None:
-        """Return one request that the earliest event ends, or None to wait for each one in turn."""
-        waits = [
-            structs.replace(wait, note=notes.encode(call.note), value_type=call.signal_type)
-            for call in operations
-            if call.wait is not None
-            for wait in waits_of(call.wait)
-        ]
+        """Return one request for all open waits, which the earliest of their events ends.
+
+        Return None if none of them is for a signal, or if the nodes are too old for this request.
+        The task then waits for one after the other.
+        """
+        waits: list[OpenWait] = []
+        for operation in operations:
+            if operation.wait is not None:
+                note, value_type = notes.encode(operation.note), operation.signal_type
+                for wait in waits_of(operation.wait):
+                    waits.append(structs.replace(wait, note=note, value_type=value_type))
         if self._attempt.combines_waits and any(wait.signals for wait in waits):
             # `CancelRequested` is raised from the main wait, so prefer one that the task awaits.
             main = (self._awaited(operations) or operations)[0]

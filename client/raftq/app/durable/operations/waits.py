@@ -35,6 +35,8 @@ Timeout: TypeAlias = Duration | datetime | None
 
 
 class Waits:
+    """Runs a wait as an operation, and turns a recorded timeout into its exception."""
+
     def __init__(
         self,
         attempt: DurableAttempt,
@@ -62,6 +64,7 @@ class Waits:
         if duration is None:
             raise InvalidStep(f"the sleep {name!r} needs a duration or a datetime, but got None")
         item = WaitItem(self._attempt.token, self._attempt.checked_name(name), *expiry(duration))
+        # Watch a new async sleep, to warn if the task mistakes it for a timer in a race.
         may_race = not driver.is_blocking and not self._cursor.has_record(item.name)
         with self._sleep_races.watching(item) if may_race else nullcontext():
             await self.wait(driver, item, (StepKind.SLEEP,))
@@ -75,9 +78,15 @@ class Waits:
         *,
         find_substitute: Callable[[], str | None] | None = None,
     ) -> RecordedStep:
-        """Return what ended a wait, or raise its error. If it has not ended, suspend the task."""
+        """Return what ended a wait, or raise its error. If it has not ended, suspend the task.
+
+        Args:
+            kinds: The ways in which the wait can end, such as SIGNAL and TIMEOUT.
+            signal_type: The type that a signal's value should have.
+            find_substitute: Returns the name of another record, if the wait's own name has none.
+        """
         self._check_may_wait()
-        self._calls.waits[item.name] = item, signal_type
+        self._calls.waits[item.name] = item, signal_type  # For `raftq replay`.
         outcome = await self._runner.run(
             driver,
             item.name,
@@ -89,7 +98,7 @@ class Waits:
         )
         ended = unwrap(outcome)
         if ended.kind is StepKind.TIMEOUT or ended.kind is StepKind.TASKS:
-            self._watch_branch(driver)
+            self._watch_branch(driver)  # Both may raise: `WaitTimeout`, or a child's `TaskFailed`.
         if ended.kind is StepKind.TIMEOUT:
             raise self._error_of_timeout(driver, item, ended)
         return ended
@@ -121,7 +130,7 @@ class Waits:
         await self._added_signals.prefer_older_signal(driver, item.signals, record)
 
     def _watch_branch(self, driver: StepDriver) -> None:
-        """Before a wait raises in a branch, preserve the context of that branch's exception."""
+        """If the wait is in an asyncio task of its own, preserve the context of its exception."""
         is_branch = not driver.is_blocking and not self._attempt.is_caller
         if is_branch and (task := asyncio.current_task()):
             self._contexts.watch(task)
@@ -140,7 +149,10 @@ class Waits:
 
 
 def expiry(timeout: Timeout) -> tuple[int | None, int]:
-    """Return the `timeout_ms` and `until_ms` of a wait, or raise InvalidStep."""
+    """Return the `timeout_ms` and `until_ms` of a wait, or raise InvalidStep.
+
+    "5s" gives (5000, 0), a datetime gives (None, its timestamp), and None gives (None, 0).
+    """
     if timeout is None:
         return None, 0
     try:

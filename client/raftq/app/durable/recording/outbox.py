@@ -24,13 +24,19 @@ class PendingMarker(NamedTuple):
     """The marker of a patch, which records that `run.patched` has returned True."""
 
     position: int
-    following: DurableOperation
+    operation: DurableOperation
     """The first new operation after that answer."""
-    next_operation: str
-    """The value of `Note.next_operation`."""
+    passable_at: str
+    """The name of the operation at which code without the patch may pass the marker."""
 
 
 class Outbox:
+    """Numbers a run's new records, and queues those that are not sent at once.
+
+    Args:
+        publish_tries: Passes on the steps that have begun, for a stopping worker to record.
+    """
+
     def __init__(self, failures: Failures, *, publish_tries: PublishTries | None) -> None:
         self._periods: Final = failures.periods
         self._positions = count(1)
@@ -39,6 +45,7 @@ class Outbox:
         self._known_code: set[Hashable] = set()
         """Identifies each unfinished step together with the code that has already recorded it."""
         self.failures: Final[list[FailedStep]] = []
+        """The queued records that the cluster stores as failures, such as the tries of a step."""
         self.markers: Final[dict[str, PendingMarker]] = {}
         """By the name of their step."""
         self.marker_count = 0
@@ -66,7 +73,12 @@ class Outbox:
         self.failures.append(stored)
 
     def add_marker(self, name: str, following: DurableOperation, next_operation: str) -> None:
-        """Add the marker of a patch, which must be recorded before `following` begins."""
+        """Queue the marker of a patch, which records that `run.patched` has returned True.
+
+        Args:
+            following: The first new operation after that answer. The marker is recorded before it.
+            next_operation: The name at which code without the patch may pass the marker.
+        """
         self.markers[name] = PendingMarker(self.next_position(), following, next_operation)
         self.marker_count += 1
 
@@ -79,12 +91,13 @@ class Outbox:
 
         Args:
             has_dependents: Whether later records may belong to a handler of the failure.
-            repaired_at: The value of `Note.repaired_at`.
+            repaired_at: If `raftq task repair` withdraws it, the last position before that repair.
         """
         note = self._first_code_note(stored) or Note()
         if has_dependents:
             note.withdrawn_at = self.next_position()
         note.repaired_at = repaired_at
+        # The cluster keeps every failure that has a note, so an empty one is omitted.
         encoded = b"" if note == Note() else notes.encode(note)
         self.failures.append(
             FailedStep(stored.name, stored.position, stored.error, is_replayed=False, note=encoded)
@@ -131,8 +144,8 @@ class Outbox:
     # ------------------------------------------------------------ steps that have begun
 
     def note_start(self, step: DurableOperation) -> None:
-        """Prepare what a stopping worker records of a step, unless a replay may skip the step."""
-        if not step.note.is_unordered:
+        """Note that a step has begun, so that a worker that stops during it can record a try."""
+        if not step.note.is_unordered:  # A replay may skip such a step anyway.
             note = self._code_note(step.note)
             self._unrecorded.add(step, b"" if note is None else notes.encode(note))
 

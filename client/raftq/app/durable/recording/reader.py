@@ -10,6 +10,8 @@ from raftq.protocol.steps import RecordedStep, StepKind, StepList, UnreadSignal
 
 
 class RecordReader:
+    """Reads and decodes a task's records, and stops the run if its lease or a codec fails."""
+
     def __init__(self, attempt: DurableAttempt, state: RunState, codec: StepCodec) -> None:
         self._task_id: Final = attempt.task_id
         self._uses_codec: Final = attempt.app._codecs.is_active
@@ -21,7 +23,8 @@ class RecordReader:
         read = driver.send(lambda client: client.steps(self._task_id))
         stored = await self._state.unless_lease_is_lost(read)
         if not (stored.steps or stored.failures or stored.restarts):
-            self._state.abandon("the task has finished since it was leased")  # That drops steps.
+            # The lease reported records, and the cluster drops them when a task finishes.
+            self._state.abandon("the task has finished since it was leased")
         if not (self._uses_codec or has_encoded(stored)):
             return stored
         decoding = self._codec.decode(stored, may_block=driver.is_blocking)

@@ -39,6 +39,12 @@ T = TypeVar("T")
 
 
 class StepRecorder:
+    """Sends the values, failures and patch markers of a run to the cluster.
+
+    Failures wait in two places. *Held* ones are exceptions that the task has received, and that are
+    recorded only if it continues. *Queued* ones are in the outbox, and are sent in any case.
+    """
+
     def __init__(
         self,
         attempt: DurableAttempt,
@@ -63,6 +69,7 @@ class StepRecorder:
         self.earlier_divergence = ""
         """How the replay of an earlier run differed from the records, as that run has stored it."""
         self.has_new_steps = False
+        """Whether this run has recorded a step."""
         self.dies_after_step = False
         """For a test, simulates a worker that dies as soon as it has recorded a step."""
 
@@ -84,15 +91,18 @@ class StepRecorder:
         return has_records or self._changed_divergence() is not None
 
     def _changed_divergence(self) -> str | None:
-        """Return the divergence to store, "" to clear the stored one, or None to leave it."""
+        """Return the divergence to store, "" to clear the stored one, or None to leave it.
+
+        A divergence is the text that shows operators how a replay has differed from the records.
+        """
         stored = self._stored_divergence
         lasting = "" if stored.startswith(TEMPORARY_DIVERGENCE_PREFIX) else stored
-        # A lost order does not replace a divergence, which may be its cause.
+        # A changed order of concurrent operations comes last, because a divergence may cause it.
         current = self._state.divergence or lasting or self._state.lost_order or ""
         return None if current == stored else current
 
     async def require_step_support(self, driver: StepDriver) -> None:
-        """Stop the run if the nodes are too old for steps. Nodes that store failures never are."""
+        """Do nothing, because these nodes support steps. `OldNodesRecorder` has to check."""
 
     # ------------------------------------------------------------ values
 
@@ -112,7 +122,10 @@ class StepRecorder:
     async def record_value(
         self, driver: StepDriver, step: DurableOperation, value: bytes
     ) -> RecordedStep:
-        """Record a step with its follow-ups and earlier failures, or return its existing record."""
+        """Record a step's serialized value, enqueue its follow-ups, and return the record.
+
+        If the cluster already has a record of the step, that one is returned instead.
+        """
         ended_at = time.monotonic()
         self.check_size(step, value)
         may_block = driver.is_blocking
@@ -146,7 +159,14 @@ class StepRecorder:
         value: bytes = b"",
         children: Sequence[EnqueuePart] = (),
     ) -> Recorded:
-        """Send a step or a marker, together with the held failures that preceded its call."""
+        """Store a step or a patch marker, and enqueue its `children`, in one request.
+
+        The request includes the unrecorded failures that the task had received before the call,
+        because a replay must raise them again to reach it.
+
+        Args:
+            ended_at: When the step ended, by `time.monotonic`, for its recorded duration.
+        """
         held, position, note = self._replay_metadata(step)
         failures = [failure.stored for failure in held]
         periods = self._periods_of(failures)
@@ -219,31 +239,48 @@ class StepRecorder:
         """Send the `held` failures and everything in the outbox. Return whether any was sent.
 
         Args:
+            held: Exceptions that the task has received, and that every replay must now raise too.
             escaped_wait: The wait whose error has ended the attempt. A manual retry restarts it.
         """
         markers = self._outbox.markers
         had_markers = bool(markers)
         while markers and not (self._state.has_failed or self._state.fatal):
-            await self._record_marker(driver, next(iter(markers)))
+            oldest_name = next(iter(markers))
+            await self._record_marker(driver, oldest_name)  # This removes it from `markers`.
         divergence = self._changed_divergence()
         if not (held or self._outbox.failures or escaped_wait) and divergence is None:
             return had_markers
-        return await self._send_failures(driver, held, escaped_wait, divergence)
+        await self._send_failures(driver, held, escaped_wait, divergence)
+        return self._attempt.keeps_failures  # Nothing is sent to nodes that are too old for it.
 
     async def _record_marker(self, driver: StepDriver, name: str) -> None:
-        """Record a patch's marker like a step, with the timing of the call that follows it."""
-        position, following, next_operation = self._outbox.markers[name]
-        call = following.note
+        """Record that `run.patched` has returned True, as a step `name` without a value.
+
+        `run.patched` is not an operation, so the marker is a copy of the first new operation after
+        it. Of that one's note, it keeps what also applies to the marker: which code made the call,
+        and when. It omits the rest, such as the digest of the arguments.
+        """
+        pending = self._outbox.markers[name]
+        source = pending.operation.note
         note = Note(
-            version=call.version,
-            is_branch=call.is_branch,
-            called_after=call.called_after,
-            delayed_until_ms=call.delayed_until_ms,
-            patches=call.patches,
-            stages=call.stages,
-            next_operation=next_operation,
+            # Which code made the call.
+            version=source.version,
+            patches=source.patches,
+            stages=source.stages,
+            # From where and when, which a replay needs to order concurrent operations.
+            is_branch=source.is_branch,
+            called_after=source.called_after,
+            delayed_until_ms=source.delayed_until_ms,
+            # Where code without the patch may pass the marker.
+            next_operation=pending.passable_at,
         )
-        marker = structs.replace(following, name=name, note=note, position=position, began_at=0.0)
+        marker = structs.replace(
+            pending.operation,
+            name=name,
+            note=note,
+            position=pending.position,
+            began_at=0.0,  # This means "never ran", so the recorded duration is zero.
+        )
         await self._checkpoint(driver, marker, ended_at=time.monotonic())
         self._outbox.markers.pop(name, None)
 
@@ -253,9 +290,17 @@ class StepRecorder:
         held: Sequence[StepFailure],
         escaped_wait: str | None,
         divergence: str | None,
-    ) -> bool:
-        """Make the request of `record_failures`, and return whether the cluster has stored it."""
-        queued = list(self._outbox.failures)
+    ) -> None:
+        """Store failures in one request, and then remove them from the lists of unsent ones.
+
+        Args:
+            held: Exceptions that the task has received. They follow the records that are queued in
+                the outbox, such as the failed tries of a step with retries.
+            escaped_wait: The wait whose error has ended the attempt, if any.
+            divergence: How the replay has differed from the records. "" clears the stored text,
+                and None leaves it.
+        """
+        queued = list(self._outbox.failures)  # More may be added during the request.
         failures = queued + [failure.stored for failure in held]
         await self._send(
             driver,
@@ -268,12 +313,12 @@ class StepRecorder:
                 durations=self._durations(self._periods_of(failures)),
             ),
         )
-        self._failures.note_recorded(held)
+        self._failures.note_recorded(held)  # Do not send the held ones again.
+        # These steps now have a record, so a worker that stops need not add one.
         self._outbox.note_recorded([failure.name for failure in failures])
-        self._outbox.remove_sent(queued)
+        self._outbox.remove_sent(queued)  # Do not send the queued ones again.
         if divergence is not None:
             self._stored_divergence = divergence
-        return True
 
     # ------------------------------------------------------------ all requests
 
@@ -297,8 +342,12 @@ class StepRecorder:
         ]
 
     async def _send(self, driver: StepDriver, what: str, request: Request[T]) -> T:
-        """Send a request that writes a record. Stop the run or raise InvalidStep if it fails."""
-        await self._feed.flush(driver)  # A replay relies on the items before a record.
+        """Send a request that writes a record. Stop the run or raise InvalidStep if it fails.
+
+        Args:
+            what: Names the record in an error message, as in "step 'charge'".
+        """
+        await self._feed.flush(driver)  # A replay relies on the items emitted before a record.
         try:
             return await driver.send(request)
         except LeaseLost as error:
@@ -306,5 +355,5 @@ class StepRecorder:
         except RequestError as error:
             self._state.halt_if_nodes_too_old(error)
             if isinstance(error, Conflict):
-                raise  # A child's unique key is taken, which may change.
+                raise  # A child's unique key is taken. That is no misuse, and may change.
             raise InvalidStep(f"{what} was not recorded: {error.message}") from None

@@ -29,18 +29,29 @@ AUTOCOMMIT: Final = (
 
 
 class TransactionGuard:
-    """Watches one call of a step's function. `execute` runs SQL and returns its cursor."""
+    """Ensures that one call of a step's function does not end the transaction in which it runs.
+
+    MySQL can also end a transaction implicitly, for example in a stored procedure. So the guard
+    sets a savepoint there, and `finish` checks that it still exists.
+
+    Args:
+        vendor: The kind of database, such as "postgresql" or "mysql".
+        table: The table of the steps' rows, which must support transactions.
+        execute: Runs SQL in the step's transaction, and returns its cursor.
+    """
 
     def __init__(self, vendor: str, table: str, execute: Callable[[str], Any]) -> None:
         self._is_mysql: Final = vendor in ("mysql", "mariadb")
         self._execute: Final = execute
         self._problem = ""
+        """The message of the latest rejection, or "" if there was none."""
         if self._is_mysql:
-            ((is_autocommit, engine),) = execute(_MYSQL_SETTINGS.format(table)).fetchall()
+            settings = execute(_MYSQL_SETTINGS.format(table)).fetchall()
+            ((is_autocommit, unsafe_engine),) = settings  # The engine is NULL if it is suitable.
             if is_autocommit:
                 raise InvalidStep(AUTOCOMMIT)
-            if engine:
-                raise InvalidStep(f"{engine} has no transactions; convert {table} to InnoDB")
+            if unsafe_engine:
+                raise InvalidStep(f"{unsafe_engine} has no transactions; convert {table} to InnoDB")
             execute("SAVEPOINT raftq_step")
 
     def check(self, statement: str) -> None:
@@ -52,10 +63,15 @@ class TransactionGuard:
             self._reject(f"execute {keyword}, which would end its transaction")
 
     def finish(self, has_open_savepoint: bool = False) -> None:
-        """Raise InvalidStep if the function has caught a rejection, or has lost its transaction."""
+        """Raise InvalidStep if the function has caught a rejection, or has lost its transaction.
+
+        Args:
+            has_open_savepoint: Whether the function has left a savepoint of its own open. The
+                check of the transaction would release that one too, so it is skipped.
+        """
         if self._problem:
             raise InvalidStep(self._problem)
-        if self._is_mysql and not has_open_savepoint:  # RELEASE would remove that savepoint too.
+        if self._is_mysql and not has_open_savepoint:
             try:
                 self._execute("RELEASE SAVEPOINT raftq_step")
             except Exception as error:

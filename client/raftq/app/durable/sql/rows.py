@@ -66,7 +66,10 @@ Finish: TypeAlias = Callable[[object], RowWrite]
 
 
 class StepDatabase(Protocol):
-    """Each method is one transaction. Either all are plain functions, or all are async."""
+    """The application's database, as a bridge such as Django's or SQLAlchemy's provides it.
+
+    Each method is one transaction. Either all are plain functions, or all are async.
+    """
 
     def read(self, row_id: UUID) -> StepRow | Awaitable[StepRow | None] | None: ...
 

@@ -134,6 +134,7 @@ class Transaction:
         self._encode: Final = encode
         self._idempotency_key: Final = idempotency_key
         self._step: DurableOperation
+        """The operation, which the runner creates later and passes to either public method."""
         self._status: TaskStatus | None = None
         self._committed: bytes | None = None
         """The step's encoded value, once it is known to have committed."""
@@ -151,7 +152,7 @@ class Transaction:
                 raise
             self._fail_attempt(error)  # For example, the task's steps have no more space.
 
-    async def settle(self, step: DurableOperation) -> None:
+    async def resolve_interruption(self, step: DurableOperation) -> None:
         """Let a cancellation or a time limit reach the task only if the step will never commit.
 
         If it has committed, the run stops instead, and the next one receives the value.
@@ -162,18 +163,19 @@ class Transaction:
             return  # The task can no longer act.
         if self._attempt.observer is not None:
             return  # `raftq replay` must not write to the database.
-        step.is_running = True
+        step.is_running = True  # The task must not be suspended meanwhile.
         try:
-            await self._fence()
-            if self._committed is not None and step.new_step is None:
-                await self._recorder.record_value(self._driver, step, self._committed)
+            committed = await self._fence()
+            is_recorded = step.new_step is not None
+            if committed is not None and not is_recorded:
+                await self._recorder.record_value(self._driver, step, committed)
         except Exception as error:
             self._fail_attempt(error)
-        except BaseException:
+        except BaseException:  # For example, a second cancellation.
             in_doubt = self._in_doubt("it was interrupted again")
             self._state.request_stop(Stop(in_doubt.message, error=in_doubt))
             raise
-        if self._committed is not None:
+        if committed is not None:
             self._state.halt(Stop(f"step {step.name!r} had committed when it was interrupted"))
 
     # ------------------------------------------------------------ the function
@@ -181,36 +183,53 @@ class Transaction:
     async def _commit(
         self, name: str, call: Call, timeout_seconds: float | None
     ) -> tuple[object, Exception | None]:
-        """Commit, retrying on conflicts. Return (encoded value, None) or (None, error).
+        """Commit the step at most once. Return (encoded value, None) or (None, error).
 
-        `_run_function` sets `_committed`, as does a read or a fence that finds a committed row.
+        An error does not prove that nothing has committed: the reply to the commit may be lost, or
+        a thread that has timed out may still commit. So the step is fenced before it fails.
         """
-        tries = 0
-        while True:
-            self._state.check_may_continue()
-            row = await self._with_retries(self._read_and_note_commit)
-            if self._committed is not None:
-                return self._committed, None
-            error = await self._run_function(call, row, timeout_seconds)
-            if error is None:
-                return self._committed, None
-            tries += 1
-            if tries == CONFLICT_TRIES_MAX or not is_conflict(error):
-                break
-            await self._pause(tries)
+        value, error = await self._run_with_conflict_retries(call, timeout_seconds)
+        if error is None:
+            return value, None
+
         self._state.check_may_continue()
-        await self._fence()  # Prevent a late commit, or find one whose reply was lost.
-        if self._committed is None:
+        value = await self._fence()
+        if value is None:
             return None, error
         details = {"task_id": str(self._attempt.task_id), "step": name}
         text = self._attempt.secrets.text(f"{type(error).__qualname__}: {error}")
         _log.warning("transaction_committed_despite_error", extra={**details, "error": text})
-        return self._committed, None
+        return value, None
+
+    async def _run_with_conflict_retries(
+        self, call: Call, timeout_seconds: float | None
+    ) -> tuple[bytes | None, Exception | None]:
+        """Run the function unless the step has committed, and retry if a transaction conflicts.
+
+        Return (encoded value, None), or (None, the error of the last try).
+        """
+        tries = 0
+        while True:
+            self._state.check_may_continue()
+            row, value = await self._with_retries(self._read_row_and_value)
+            if value is not None:  # An earlier or a concurrent run has committed.
+                return value, None
+            value, error = await self._run_function(call, row, timeout_seconds)
+            if error is None:
+                self._committed = value
+                return value, None
+            tries += 1
+            if tries == CONFLICT_TRIES_MAX or not is_conflict(error):
+                return None, error
+            await self._pause(tries)
 
     async def _run_function(
         self, call: Call, row: StepRow | None, timeout_seconds: float | None
-    ) -> Exception | None:
-        """Run the function in a transaction that replaces `row`, and return its error, if any."""
+    ) -> tuple[bytes | None, Exception | None]:
+        """Run the function in a transaction that also writes its value in the place of `row`.
+
+        Return (encoded value, None) if that has committed, or else (None, error).
+        """
         encoded: list[bytes] = []  # `finish` adds the function's value, just before the commit.
 
         def finish(value: object) -> RowWrite:
@@ -223,12 +242,12 @@ class Transaction:
         run: Call = (self._database.run, (args, kwargs, finish), {})
         _, error = await self._driver.call(self._step.name, run, timeout_seconds)
         if error is None:
-            self._committed = encoded[0]
-            return None
-        # The database's own context managers replace a frozen exception. Wrapping them would put a
-        # frame of raftq below a commit that hangs, which could then no longer be interrupted.
+            return encoded[0], None
+        # If the function's exception is immutable, such as a frozen dataclass, the database's
+        # context managers replace it with another error, so recover the original. Wrapping them
+        # instead would put a frame of raftq below a hanging commit, and prevent its interruption.
         original = replaced_by(error)
-        return original if isinstance(original, Exception) else error
+        return None, original if isinstance(original, Exception) else error
 
     def _checked_value(self, value: object) -> bytes:
         """Encode a value. Whatever could fail after the commit must fail here instead."""
@@ -254,21 +273,26 @@ class Transaction:
 
     # ------------------------------------------------------------ the row
 
-    async def _fence(self) -> None:
-        """Find the step's value, or else ensure that no earlier run can commit one."""
+    async def _fence(self) -> bytes | None:
+        """Return the step's committed value, or else None after ensuring that none can follow."""
         self._has_given_up = True
         if self._committed is None and not self._is_fenced:
-            await self._with_retries(self._write_fence)
+            await self._with_retries(self._write_fence)  # Its read may find a committed value.
             self._is_fenced = True
+        return self._committed
 
     async def _write_fence(self) -> None:
-        """Give the row a new revision without a value, unless it already has a value."""
-        row = await self._read_and_note_commit()
-        if self._committed is None:
+        """Give a row without a value a new revision, which fails every pending compare-and-swap."""
+        row, value = await self._read_row_and_value()
+        if value is None:
             await self._query(self._database.write, self._replacing(row, None))
 
-    async def _read_and_note_commit(self) -> StepRow | None:
-        """Return the row that this run may replace, or set `_committed` if it has a value."""
+    async def _read_row_and_value(self) -> tuple[StepRow | None, bytes | None]:
+        """Return the step's row, if it exists, and its encoded value, if it has committed.
+
+        The value is also kept in `_committed`, because no later error may then fail the step.
+        """
+        # The first read also checks the lease, and keeps the status that identifies this task.
         status = self._status = self._status or await self._check_lease()
         row: StepRow | None = await self._query(self._database.read, self._row_id)
         if row is not None and row.value is not None:
@@ -277,7 +301,7 @@ class Transaction:
             self._check_arguments(row)
         elif row is not None:
             await self._check_lease()  # The row may be the fence of a later attempt.
-        return row
+        return row, self._committed
 
     async def _check_lease(self) -> TaskStatus:
         """Stop the run unless it holds the lease.
@@ -320,18 +344,15 @@ class Transaction:
 
     @property
     def _arguments(self) -> str:
-        """The value of `StepRow.arguments` for this call."""
+        """This call as "VERSION:DIGEST" for `StepRow.arguments`, or "" if it has no digest."""
         digest = self._step.note.arguments
         return "" if digest is None else f"{self._attempt.version}:{digest.hex()}"
 
     def _check_arguments(self, row: StepRow) -> None:
         """Treat a committed row like a recorded step, which a replay must call in the same way."""
         is_same_version = row.arguments.split(":")[0] == self._arguments.split(":")[0]
-        if (
-            is_same_version
-            and row.arguments != self._arguments
-            and not self._step.note.is_unordered
-        ):
+        must_match = is_same_version and not self._step.note.is_unordered
+        if must_match and row.arguments != self._arguments:
             self._state.diverge(f"step {row.step!r} has committed with other arguments")
 
     async def _query(self, method: Callable[..., object], argument: object) -> Any:
@@ -344,12 +365,15 @@ class Transaction:
         return answer
 
     async def _with_retries(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Retry a read or write of the step's row. `_fail_attempt` raises, which ends the loop."""
+        """Return the result of a read or write of the step's row, with a few tries.
+
+        If all fail, it is unknown whether the step has committed, so the whole attempt fails.
+        """
         tries = 0
         while True:
             try:
                 return await work()
-            except (InvalidStep, CodecError) as error:
+            except (InvalidStep, CodecError) as error:  # Another try would not help.
                 self._fail_attempt(error)
             except Exception as error:
                 tries += 1
