@@ -7,7 +7,7 @@ from tests.support.oracle.interpreter import Violation
 from tests.support.oracle.payrolls import IDIOMS, UNDOING_HANDLERS, Payroll
 
 from raftq.app.durable.recording.outbox import Outbox
-from raftq.app.durable.repair import Repair
+from raftq.app.durable.repair.dry_run import Repair
 from raftq.client import AsyncClient
 
 OUTCOMES = {

@@ -35,7 +35,6 @@ _SCALARS: Final = frozenset(
 )
 _RECORDED_MODULES: Final = {
     "raftq.app.context.context": "raftq.app.context",
-    "raftq.app.context.running": "raftq.app.context",
     "raftq.app.context.step_options": "raftq.app.durable.steps",
 }
 """A step can use functions of raftq, which stored digests have under their earlier modules."""
