@@ -116,7 +116,7 @@ MUTATIONS = {
         deploy(ROLLBACK, Flag("edit"), Sleep("first"), replaced("patched flag")),
     ),
     "only its if reaches a marker": Mutation(
-        _returning(ReplayCursor, "note_call"), deploy((NEW, CLEANED), replaced("patched"))
+        _returning(ReplayCursor, "on_call"), deploy((NEW, CLEANED), replaced("patched"))
     ),
     "a declared patch does not bind": Mutation(partial(_unbound), _declared(*ROLLBACK)),
     "a retired patch does not bind": Mutation(partial(_unbound), _declared(CLEANED, OLD, NEW)),
@@ -134,7 +134,7 @@ MUTATIONS = {
         _replacing(loaded, "PatchStage", SimpleNamespace(DROPPED=None)), _declared(DROPPED, REMOVED)
     ),
     "a shutdown records no try": Mutation(
-        _returning(Outbox, "note_start"), EXAMPLES["shutdown in the old branch"]
+        _returning(Outbox, "on_step_started"), EXAMPLES["shutdown in the old branch"]
     ),
     "a missing class ends the task": Mutation(
         _returning(MissingClasses, "stop_if_missing"), EXAMPLES["moved exception"]

@@ -71,7 +71,7 @@ async def failures_are_not_recorded_before_a_step(_original, *_args):
     pass
 
 
-@_replacing(StepRecorder, "record_failures")
+@_replacing(StepRecorder, "flush")
 async def failures_are_not_recorded_before_a_wait(original, recorder, driver, held, *args):
     is_step = any(operation.wait is None for operation in current()._journal.calls.open)
     return await original(recorder, driver, held if is_step else [], *args)
@@ -135,7 +135,7 @@ def any_error_in_a_handler_ends_a_strict_task(_original, *_args):
 # ---------------------------------------------------------------- mistakes
 
 
-@_replacing(RunState, "note_raftq_error")
+@_replacing(RunState, "on_raftq_error")
 def a_strict_task_survives_an_invalid_step(_original, _state, _error):
     pass
 
@@ -197,7 +197,7 @@ async def a_signal_that_has_arrived_is_not_decoded(_original, _reader, _driver, 
 # ---------------------------------------------------------------- retries of a step
 
 
-@_replacing(Outbox, "add_failure")
+@_replacing(Outbox, "add_record")
 def tries_are_not_counted(_original, _outbox, _stored):
     pass
 
@@ -256,7 +256,7 @@ def a_late_step_is_in_time_in_a_replay(_original, _stalls, _call):
     return 0.0
 
 
-@_replacing(Stalls, "note_new_outcome")
+@_replacing(Stalls, "annotate_new_outcome")
 def a_delayed_call_counts_only_once_it_is_recorded(_original, _stalls, _operation):
     pass
 
@@ -290,7 +290,7 @@ async def outcomes_overtake_items(original, buffer, client):
         await original(buffer, client)
 
 
-@_replacing(FeedWriter, "_add_marker")
+@_replacing(FeedWriter, "_add_discard_marker")
 def items_outside_steps_are_never_discarded(original, feed, step, first, keys):
     if step is not None:
         original(feed, step, first, keys)
@@ -312,7 +312,7 @@ def a_record_does_not_keep_the_items_of_its_inner_steps(_original, _step):
     return str(next(_numbers))
 
 
-@_replacing(FeedWriter, "_add_marker")
+@_replacing(FeedWriter, "_add_discard_marker")
 def markers_discard_the_items_of_earlier_rounds(original, feed, step, _first, keys):
     original(feed, step, 1, keys)
 

@@ -219,7 +219,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         if journal is None or journal.state.is_closed or current_run.get() is not self:
             return
         if not self._running_step and (journal.attempt.is_strict or journal.recorder.step_count):
-            journal.state.note_raftq_error(error)
+            journal.state.on_raftq_error(error)
 
     def _journal_for_emit(self) -> StepJournal:
         """Return the run's journal, or raise InvalidRequest if the calling code may not emit."""

@@ -212,7 +212,7 @@ class StepJournal:
         stored = await self._reader.read_records(self._callers_driver())
         self.recorder.load(stored)
         # A repair is requested with a signal. `raftq replay`, which sets an observer, ignores it.
-        if stored.signals and self.attempt.observer is None:
+        if stored.signals and not self.attempt.is_deployment_check:
             stored = await self._start_any_repair(stored)
         self.records.load(stored, version)
         self.cursor.rewind()
@@ -239,7 +239,7 @@ class StepJournal:
         if missing := missing_code(self.records, stages):
             self.state.needed_code = missing.code
             self._repair.postpone()
-            self.state.note_divergence(missing.reason)
+            self.state.keep_divergence(missing.reason)
             self.state.end_strict_task(InvalidStep(missing.reason))
 
     # ------------------------------------------------------------ drivers

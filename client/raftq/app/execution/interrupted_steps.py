@@ -4,7 +4,7 @@ import logging
 import time
 from typing import Final
 
-from raftq.app.durable.run.unrecorded_steps import StepTry
+from raftq.app.durable.run.unrecorded_steps import InterruptedStep
 from raftq.app.execution.run import Run
 from raftq.client.async_client import AsyncClient
 from raftq.protocol.errors import RaftqError
@@ -36,7 +36,7 @@ async def record_interrupted_steps(client: AsyncClient, run: Run, timeout_second
         _log.warning("failure_not_recorded", extra=fields)
 
 
-def _tries_of(run: Run) -> list[StepTry]:
+def _tries_of(run: Run) -> list[InterruptedStep]:
     if run._journal is None:
         return run._child_tries()
     return run._journal.outbox.unrecorded_tries()

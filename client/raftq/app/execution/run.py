@@ -15,7 +15,7 @@ from msgspec import structs
 
 from raftq._aliases import released_names
 from raftq.app.durable.journal import StepJournal
-from raftq.app.durable.run.unrecorded_steps import PublishTries, StepTry
+from raftq.app.durable.run.unrecorded_steps import InterruptedStep, PublishTries
 from raftq.app.errors import (
     RetryLater,
     RunFailed,
@@ -151,7 +151,9 @@ class Run:
     """Whether a debugger may pause the attempt, so that its steps have no timeouts."""
     _publish_tries: PublishTries | None = field(default=None, repr=False)
     """In a child process, shares the steps that have begun and have no record with the worker."""
-    _child_tries: Callable[[], list[StepTry]] = field(default=list[StepTry], repr=False)
+    _child_tries: Callable[[], list[InterruptedStep]] = field(
+        default=list[InterruptedStep], repr=False
+    )
     """In the worker, returns those steps."""
 
     def write_log(self, text: str) -> None:

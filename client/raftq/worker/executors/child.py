@@ -27,7 +27,7 @@ from msgspec import structs
 from raftq.app.application.app import App
 from raftq.app.application.loading import AppNotFound, load_app
 from raftq.app.durable.drivers.step_calls import stop_timed_steps
-from raftq.app.durable.run.unrecorded_steps import StepTry
+from raftq.app.durable.run.unrecorded_steps import InterruptedStep
 from raftq.app.errors import LimitReached
 from raftq.app.execution.app_attempts import limit_seconds, make_context
 from raftq.app.execution.logs import LogRouting, restore_root_logger
@@ -183,7 +183,7 @@ class Child:
             run.write_log(text)
             child_messages.write_log(self._log_fd, run.token, bytes(run.log))
 
-    def _write_tries(self, token: int, tries: list[StepTry]) -> None:
+    def _write_tries(self, token: int, tries: list[InterruptedStep]) -> None:
         if self._log_fd is not None and self._log_owner == (os.getpid(), token):
             child_messages.write_tries(self._log_fd, token, tries)
 

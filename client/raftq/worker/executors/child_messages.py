@@ -21,7 +21,7 @@ from uuid import UUID
 import msgspec
 from msgspec import Struct
 
-from raftq.app.durable.run.unrecorded_steps import StepTry
+from raftq.app.durable.run.unrecorded_steps import InterruptedStep
 from raftq.app.execution.stacks import StackSample
 from raftq.app.jobs.feed_buffer import BufferedEntry
 from raftq.protocol import limits
@@ -180,16 +180,16 @@ def read_log(fd: int, token: int) -> bytes:
     return b""
 
 
-def write_tries(fd: int, token: int, tries: list[StepTry]) -> None:
+def write_tries(fd: int, token: int, tries: list[InterruptedStep]) -> None:
     body = _encoder.encode(tries)
     with suppress(OSError):  # A full disk must not fail the step.
         os.pwrite(fd, _LOG_HEADER.pack(token, len(body)) + body, _TRIES_OFFSET)
 
 
-def read_tries(fd: int, token: int) -> list[StepTry]:
+def read_tries(fd: int, token: int) -> list[InterruptedStep]:
     with suppress(OSError, struct.error, msgspec.DecodeError):
         owner, size = _LOG_HEADER.unpack(os.pread(fd, _LOG_HEADER.size, _TRIES_OFFSET))
         if owner == token:
             body = os.pread(fd, size, _TRIES_OFFSET + _LOG_HEADER.size)
-            return msgspec.msgpack.decode(body, type=list[StepTry])
+            return msgspec.msgpack.decode(body, type=list[InterruptedStep])
     return []

@@ -102,7 +102,7 @@ class AddedSignals:
                 self.check_signal(step, signals)
         return None
 
-    def note_new_wait(self, note: Note, item: WaitItem) -> None:
+    def annotate_new_wait(self, note: Note, item: WaitItem) -> None:
         """Store in a new wait's note what other code needs to recognize its record.
 
         A name such as "signal:a|b" already lists the signals, but may be confused with another open

@@ -54,7 +54,7 @@ class MissingClasses:
         self._outbox: Final = outbox
         self._recorder: Final = recorder
 
-    def note_unimported_class(self, error: BaseException | None) -> None:
+    def detect_unimported_class(self, error: BaseException | None) -> None:
         """Regard a class whose module is not imported as missing, if the replay failed without it.
 
         A replay raises a substitute for such a class. That usually suffices, because it has the

@@ -46,7 +46,7 @@ class RepeatedWorkGuard:
         if self._records.of_lower_versions or self._records.unfinished:
             self.check_unfinished_steps(f"reached the new step {operation.name!r}")
             self._check_is_not_renamed(operation)
-            self._note_if_late(operation)
+            self._flag_if_late(operation)
 
     def check_unfinished_steps(self, event: str) -> None:
         """Check that this run has called again the steps that other code has left unfinished.
@@ -79,7 +79,7 @@ class RepeatedWorkGuard:
                     f"the new step {operation.name!r} would repeat the recorded {record.name!r}"
                 )
 
-    def _note_if_late(self, operation: DurableOperation) -> None:
+    def _flag_if_late(self, operation: DurableOperation) -> None:
         """Mark an operation as late if the calls of a lower version still lie ahead of it.
 
         If it is unknown which branch of a patch that version took, a late operation may belong to

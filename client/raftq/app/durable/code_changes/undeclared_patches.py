@@ -94,9 +94,9 @@ class UndeclaredPatches(PatchAnswers):
         if latest and latest.position < self._records.released_until < self._last_outcome:
             return False  # Since that answer, an operator has let older code record more steps.
         if lower_versions := self._cursor.lower_versions_ahead():
-            self._note_if_undecidable(name, latest, lower_versions)
+            self._flag_if_undecidable(name, latest, lower_versions)
         else:
-            self._note_if_uncertain(name, latest)
+            self._flag_if_uncertain(name, latest)
         if latest is not None:
             return latest.patches.get(name, True)  # A marker itself means True.
         if self._has_earlier_run_passed():
@@ -104,7 +104,7 @@ class UndeclaredPatches(PatchAnswers):
         self._unmarked.append(name)  # The next new operation records its marker.
         return True
 
-    def _note_if_uncertain(self, name: str, latest_answer: StepRecord | None) -> None:
+    def _flag_if_uncertain(self, name: str, latest_answer: StepRecord | None) -> None:
         """Allow trials for a patch if the records ahead are newer than its latest answer."""
         answered_at = latest_answer.position if latest_answer else 0
         unfinished = self._cursor.unfinished_ahead()
@@ -113,7 +113,7 @@ class UndeclaredPatches(PatchAnswers):
             if unfinished and latest_answer is None:
                 self._unfinished_after.append(unfinished)
 
-    def _note_if_undecidable(
+    def _flag_if_undecidable(
         self, name: str, latest_answer: StepRecord | None, lower_versions: list[StepRecord]
     ) -> None:
         """Note a patch that was True before a lower version, which lacks it, continued the task.
@@ -188,4 +188,4 @@ class UndeclaredPatches(PatchAnswers):
         position = earlier.position if earlier else self._outbox.next_position()
         note = notes.encode(Note(called_after=self._last_outcome, patches=answers))
         trial = FailedStep(PATCH_PREFIX, position, _TRIAL_TEXT, is_replayed=False, note=note)
-        self._outbox.add_failure(trial)
+        self._outbox.add_record(trial)

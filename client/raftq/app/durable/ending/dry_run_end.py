@@ -50,7 +50,7 @@ class DryRunEnd:
         else:
             self._conclude(error)
             # If the cluster rejects this, the attempt must fail, or the run would repeat forever.
-            await self._recorder.record_failures(driver, [])
+            await self._recorder.flush(driver, [])
 
     def _conclude(self, error: BaseException | None) -> None:
         """Evaluate one of the two dry runs of a repair.

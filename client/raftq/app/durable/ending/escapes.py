@@ -143,8 +143,11 @@ class Escapes:
 
 def _is_begun_ordered_step(failure: StepFailure) -> bool:
     """Return whether a failure is that of a step which has begun, and which no replay may skip."""
-    is_step = failure.note.function != 0  # Only the steps of a strict task have this digest.
-    return is_step and failure.operation.began_at != 0 and not failure.note.is_unordered
+    return (
+        failure.note.is_strict_step
+        and failure.operation.began_at != 0
+        and not failure.note.is_unordered
+    )
 
 
 def escaped_wait(last_step: RecordedStep | None, error: BaseException) -> str | None:

@@ -41,7 +41,7 @@ class FinalStops:
 
     def _stop_for_other_code(self, error: BaseException | None) -> None:
         """If the replay has failed, try another branch of a patch, or wait for newer code."""
-        self._missing_classes.note_unimported_class(error)
+        self._missing_classes.detect_unimported_class(error)
         is_waiting_for_class = self._missing_classes.missing_since() is not None
         if not is_waiting_for_class:  # Otherwise an earlier run has found that no patch helps.
             self._newer_code.stop_if_replay_failed(error)

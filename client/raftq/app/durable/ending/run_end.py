@@ -127,7 +127,7 @@ class RunEnd:
     async def _send_records(self, escaped_wait_name: str | None) -> None:
         """Send the outbox and the wait whose error has escaped. Only warn if that is rejected."""
         try:
-            await self._recorder.record_failures(self._driver, [], escaped_wait_name)
+            await self._recorder.flush(self._driver, [], escaped_wait_name)
         except RaftqError as rejection:  # It must not hide the task's own error.
             self._attempt.warn("failure_not_recorded", error=str(rejection))
 

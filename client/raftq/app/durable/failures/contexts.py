@@ -33,7 +33,7 @@ class ExceptionContexts:
         self.thrown: Final[list[Thrown]] = []
         """Those of the whole run, in order. A handler may have caught them instead of a failure."""
 
-    def note_cancellation(self, error: BaseException) -> None:
+    def add_cancellation(self, error: BaseException) -> None:
         """Add the cancellation of an operation, with the frames that are awaiting the operation."""
         self.thrown.append(Thrown(error, None, calling_frames()))
 
@@ -45,14 +45,16 @@ class ExceptionContexts:
         # The new callback must precede the one that wakes a coroutine which awaits the task, and
         # so may overwrite `__context__`. asyncio only appends, so remove and re-add the others.
         earlier = asyncio_internals.done_callbacks(task)
-        note_end = partial(self._note_end, asyncio_internals.group_parent(task))
+        note_end = partial(self._on_task_done, asyncio_internals.group_parent(task))
         for callback, _ in earlier:
             task.remove_done_callback(callback)
         task.add_done_callback(note_end, context=Context())
         for callback, context in earlier:
             task.add_done_callback(callback, context=context)
 
-    def _note_end(self, group_parent: asyncio.Task[Any] | None, task: asyncio.Task[Any]) -> None:
+    def _on_task_done(
+        self, group_parent: asyncio.Task[Any] | None, task: asyncio.Task[Any]
+    ) -> None:
         """Keep a finished task's exception, and the frames that are waiting for its TaskGroup."""
         if (error := asyncio_internals.peek_exception(task)) is not None:
             frames = () if group_parent is None else asyncio_internals.waiting_frames(group_parent)

@@ -104,7 +104,7 @@ class Failures:
             self._add_received(failure)
             self._held.append(failure)
 
-    def note_replayed(
+    def add_replayed_failure(
         self, operation: DurableOperation, record: StepRecord, error: BaseException
     ) -> None:
         """Add the failure that a replay has raised again from an operation's record."""
@@ -119,7 +119,7 @@ class Failures:
         self.received.append(failure)
         self.received_count += 1
         if failure.is_cancellation:
-            self._contexts.note_cancellation(failure.error)
+            self._contexts.add_cancellation(failure.error)
         if operation.task is not None and operation.note.is_branch:
             self._contexts.watch(operation.task)
 
@@ -184,7 +184,7 @@ class Failures:
         # A failure inside a concurrent step is not visible to this operation.
         return [failure for failure in received_before_call if failure.operation.outer in scopes]
 
-    def note_recorded(self, failures: Sequence[StepFailure]) -> None:
+    def on_recorded(self, failures: Sequence[StepFailure]) -> None:
         """Stop holding the failures that the cluster has now stored."""
         with self._lock:
             for failure in failures:

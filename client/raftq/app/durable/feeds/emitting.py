@@ -195,10 +195,10 @@ def _is_encodable(text: str) -> bool:
     return text.encode(errors="replace").decode() == text
 
 
-def _note_fork() -> None:
+def _on_fork() -> None:
     """In a new process, remember the attempt that has forked it."""
     if (run := current_run.get()) is not None:
         _forked_tokens.add(run.token)
 
 
-after_fork(_note_fork)
+after_fork(_on_fork)

@@ -73,7 +73,7 @@ class RunFeed:
             )
         return self.writer
 
-    def note_call(self, operation: DurableOperation) -> None:
+    def on_call(self, operation: DurableOperation) -> None:
         """Note that the task has called an operation outside of steps.
 
         The call gets the next number, unless the replay has not reached its last recorded call yet.
@@ -82,9 +82,9 @@ class RunFeed:
             self.call_number += 1
             operation.note.call_number = self.call_number
         else:
-            self.note_replayed_call(operation)
+            self.on_replayed_call(operation)
 
-    def note_replayed_call(self, operation: DurableOperation) -> None:
+    def on_replayed_call(self, operation: DurableOperation) -> None:
         """Drop the items before a call that has records, because an earlier run has sent them."""
         has_records = operation.record or operation.retries
         if self.writer is not None and has_records:
@@ -104,7 +104,7 @@ class RunFeed:
         for operation in list(open_operations):
             is_new_in_body = operation.record is None and operation.outer is None
             if is_new_in_body and not operation.note.call_number:
-                self.note_call(operation)
+                self.on_call(operation)
         if self.writer is not None:
             self.writer.add_replayed(number_before_new_calls)
 

@@ -198,15 +198,17 @@ class FeedWriter:
         sections = [self._sections.pop(number) for number in numbers if number >= call_number]
         if sections:
             first_position = min(section.first_position for section in sections)
-            self._add_marker(None, first_position, [section.key for section in sections])
+            self._add_discard_marker(None, first_position, [section.key for section in sections])
 
     def discard_step(self, name: str) -> None:
         """Discard the items of a step, if it has any, because its function runs again."""
         if (section := self._sections.get(name)) is not None:
-            self._add_marker(name, section.first_position, [section.key])
+            self._add_discard_marker(name, section.first_position, [section.key])
             del self._sections[name]
 
-    def _add_marker(self, step: str | None, first_position: int, section_keys: list[str]) -> None:
+    def _add_discard_marker(
+        self, step: str | None, first_position: int, section_keys: list[str]
+    ) -> None:
         """Buffer an entry that makes the feed's readers discard earlier items.
 
         Args:

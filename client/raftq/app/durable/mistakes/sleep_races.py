@@ -77,7 +77,7 @@ class SleepRaces:
         state = self._state
         return bool(state.stop or state.fatal or state.has_failed or self._attempt.is_interrupted)
 
-    def note_outcome(self, operation: DurableOperation, outcome: Outcome | None) -> None:
+    def on_outcome(self, operation: DurableOperation, outcome: Outcome | None) -> None:
         """Note on each sleep in progress how another operation has ended.
 
         `outcome` is its record, its exception, or None if it was interrupted.
@@ -91,7 +91,7 @@ class SleepRaces:
                 sleep.step = operation.name
                 sleep.is_overdue = time.time() > sleep.due_at
 
-    def note_losers(self, pending: Collection[object]) -> None:
+    def on_race_ended(self, pending: Collection[object]) -> None:
         """Mark the sleeps that have lost an `asyncio.wait` to a step, and warn of overdue ones.
 
         `pending` are the asyncio tasks that had not finished when it returned its first result.

@@ -36,11 +36,11 @@ class Boundary:
         if error is None:
             return
         if isinstance(error, RaftqError) and not self._is_outcome(error):
-            self._state.note_raftq_error(error)
+            self._state.on_raftq_error(error)
         if self._state.has_ended:
-            self._note_unwinding()
+            self._on_unwinding()
 
-    def _note_unwinding(self) -> None:
+    def _on_unwinding(self) -> None:
         """Handle an exception, usually `Suspended`, that is raised after the run has ended.
 
         In the task's function, note it, so that the worker can warn if the function swallows it.

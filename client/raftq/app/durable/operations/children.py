@@ -50,7 +50,7 @@ class Children:
     def load(self, outcomes: Sequence[ChildOutcome]) -> None:
         self._outcomes = {outcome.id: outcome for outcome in outcomes}
 
-    def note_spawned(self, name: str, ids: bytes) -> None:
+    def add_spawned(self, name: str, ids: bytes) -> None:
         """Keep the ids of a spawn's children encoded, which spares the garbage collector."""
         self._undecoded_ids[name] = ids
 

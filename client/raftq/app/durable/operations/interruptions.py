@@ -56,7 +56,7 @@ class Interruptions:
         """
         stop = self._state.stop
         attempt_error = self._state.fatal or (stop and stop.error)
-        is_strict_step = operation.note.function != 0  # Only those have a function digest.
+        is_strict_step = operation.note.is_strict_step
         is_unfinished = operation.began_at != 0 and operation.new_step is None
         if attempt_error and is_strict_step and is_unfinished:
             text = f"interrupted by {type(attempt_error).__qualname__}"
@@ -75,7 +75,7 @@ class Interruptions:
             self._cursor.keep_for_next_call(operation.new_step)
         if _is_cancelled_by_task(operation, error):
             if record is not None and record.is_cancellation:
-                self._failures.note_replayed(operation, record, error)
+                self._failures.add_replayed_failure(operation, record, error)
                 return  # This repeats a recorded cancellation, so there is nothing new to record.
             assert driver.turns is not None
             note = structs.replace(  # A replay needs to know when to expect the cancellation.

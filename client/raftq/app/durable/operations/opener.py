@@ -78,11 +78,11 @@ class Opener:
         # Register the call with every part that tracks calls.
         self._calls.claim(name, operation)
         if outer is None:
-            self._feed.note_call(operation)
+            self._feed.on_call(operation)
         if driver.turns is not None:
             driver.turns.enter(operation)
         if self._repair.is_dry_run:
-            self._repair.note_call(operation)
+            self._repair.on_call(operation)
         return operation
 
     def _is_from_other_thread(self, driver: StepDriver, name: str) -> bool:
@@ -136,7 +136,7 @@ class Opener:
             self._state.check_is_open()
             self._calls.claim(substitute)
             operation.record, _ = self._cursor.match_call(substitute)
-            self._feed.note_replayed_call(operation)
+            self._feed.on_replayed_call(operation)
         elif driver.turns is not None and self._records.of_lower_versions and self._cursor.expected:
             # A wait that began in the same turn may have taken a lower version's record. The calls
             # that follow it must come first, or their records would look skipped.

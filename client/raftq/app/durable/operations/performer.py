@@ -84,7 +84,7 @@ class Performer:
         if not isinstance(outcome, RecordedStep):
             # Keep it in memory. It is recorded for replays once the task calls another operation.
             self._failures.hold(operation, outcome, operation.note)
-        self._cursor.note_received(operation.position, operation.note)
+        self._cursor.on_received(operation.position, operation.note)
         self._cursor.finish_call(operation.name)
         return outcome
 
@@ -125,7 +125,7 @@ class Performer:
         held = self._failures.held_before(operation)
         if all(failure.stored.name == operation.name for failure in held):
             held = []  # The operation's own failures are recorded with its value.
-        if await self._recorder.record_failures(driver, held):
+        if await self._recorder.flush(driver, held):
             self._check_may_begin()  # The run may have stopped during the request.
 
     async def _check_failure(
@@ -139,7 +139,7 @@ class Performer:
         self._state.check_may_continue()  # The worker's interruption may have caused the failure.
         self._state.halt_if_nodes_too_old(error)
         if raftq_error is not None:
-            self._state.note_raftq_error(raftq_error)
+            self._state.on_raftq_error(raftq_error)
         if not driver.is_blocking:
             # asyncio may have resumed this coroutine with `throw`, during which a raised error gets
             # the wrong `__context__`. After a sleep it uses `send`; see `failures/tracebacks.py`.
@@ -162,7 +162,7 @@ async def _outcome_and_raftq_error(
     try:
         outcome = await perform(operation)
     except Exception as error:
-        is_spawn = operation.note.children is not None
+        is_spawn = operation.note.is_spawn
         if is_spawn and isinstance(error, Conflict):
             # A child's unique key is taken. The task may handle that like a step's own failure.
             return error, None

@@ -74,7 +74,7 @@ class RecordReplayer:
             on_unstored=partial(self._on_unstored, record),
             on_missing_class=self._on_missing_class,
         )
-        self._failures.note_replayed(operation, record, error)
+        self._failures.add_replayed_failure(operation, record, error)
         return error
 
     def _receive(self, record: StepRecord) -> None:
@@ -83,14 +83,14 @@ class RecordReplayer:
             how = f"{later.name!r} returned before {record.name!r}"
             if self._patches.is_from_other_code(record):
                 self._state.diverge(how)
-            self._state.note_lost_order(how)
+            self._state.report_lost_order(how)
         self._cursor.finish_call(record.name)
 
     def _give_up_failure(self, record: StepRecord, why: str) -> NoReturn:
         """If a failure cannot be replayed, end a strict task, or let a new run repeat the step."""
         self._state.check_may_continue()
         if self._attempt.is_strict:
-            self._state.note_divergence(why)
+            self._state.keep_divergence(why)
             self._state.end_strict_task(InvalidStep(why))
         advice = f"{why}; the step runs again"
         self._attempt.warn("failure_not_replayed", step=record.name, advice=advice)

@@ -108,7 +108,7 @@ class OperationRunner:
     ) -> None:
         """End a call and break its reference cycles. It has no outcome if it was interrupted."""
         self._calls.close(operation, outcome)
-        self._sleep_races.note_outcome(operation, outcome)
+        self._sleep_races.on_outcome(operation, outcome)
         operation.settle_transaction = None  # Its transaction refers to the operation.
         if driver.turns is not None:
             driver.turns.leave(operation)

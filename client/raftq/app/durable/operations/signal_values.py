@@ -108,4 +108,4 @@ class SignalValues:
         text = shortened(prefix + self._attempt.secrets.text(error.message))
         note = notes.encode(Note(malformed=state))
         position = self._outbox.next_position()
-        self._outbox.add_failure(FailedStep(name, position, text, is_replayed=False, note=note))
+        self._outbox.add_record(FailedStep(name, position, text, is_replayed=False, note=note))

@@ -84,7 +84,7 @@ class Spawns:
         jobs = self._jobs_with_ids(
             match.templates, [recorded_ids[index] for index in match.indexes]
         )
-        self._children.note_spawned(name, step.value)
+        self._children.add_spawned(name, step.value)
         return jobs if is_group else jobs[0]
 
     def _draft_or_match(

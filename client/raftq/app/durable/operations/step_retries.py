@@ -76,5 +76,5 @@ class StepRetries:
         self._failures.drop_inner(step)
         note = structs.replace(step.note, is_retried=True)
         position = self._outbox.next_position()
-        self._outbox.add_failure(self._failures.describe(step, position, error, note, prefix))
-        await self._recorder.record_failures(driver, self._failures.held_before(step))
+        self._outbox.add_record(self._failures.describe(step, position, error, note, prefix))
+        await self._recorder.flush(driver, self._failures.held_before(step))

@@ -101,7 +101,7 @@ class Steps:
             # The step may run now. This digest recognizes the same work under another name.
             note.function = step_digests.of_function(function, args, kwargs)
         if policy.formerly:
-            self._cursor.note_call(policy.formerly)  # The former name must not look skipped.
+            self._cursor.on_call(policy.formerly)  # The former name must not look skipped.
         return StepCall(driver, recorded_name, note, work, policy, value_type)
 
     def run(self, call: StepCall) -> Coroutine[Any, Any, Outcome]:
@@ -181,7 +181,7 @@ class Steps:
         timeout_seconds = call.policy.timeout_seconds
         step.is_running = True
         step.has_timeout = timeout_seconds is not None
-        self._outbox.note_start(step)
+        self._outbox.on_step_started(step)
         if timeout_seconds and self._attempt.is_debugged:
             timeout_seconds = max(timeout_seconds, _DEBUGGED_SECONDS)
         context_token = running_step.set(step)

@@ -83,7 +83,7 @@ class Suspender:
             if operation.new_step is not None:  # The request of another wait has ended this one.
                 break
             self._check_no_step_is_running()
-            has_sent = await self._recorder.record_failures(driver, self._failures.held())
+            has_sent = await self._recorder.flush(driver, self._failures.held())
             # Other operations may have begun during such a request, so the loop then starts over.
             if not has_sent:
                 await self._suspend_unless_signal_arrived(driver, operation, item)

@@ -121,7 +121,7 @@ class Waits:
     ) -> RecordedStep:
         """Perform a new wait, which normally suspends the task."""
         operation.signal_type = described_type(signal_type)
-        self._added_signals.note_new_wait(operation.note, item)
+        self._added_signals.annotate_new_wait(operation.note, item)
         return await self._suspender.suspend(driver, operation, item)
 
     async def _check_record(self, driver: StepDriver, item: WaitItem, record: StepRecord) -> None:

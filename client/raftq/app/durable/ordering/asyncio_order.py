@@ -58,9 +58,9 @@ def _report_ending(turns: Turns, done: set[Any], pending: set[Any], return_when:
     wants_all = return_when in (None, asyncio.ALL_COMPLETED)
     has_timed_out = bool(pending) and (wants_all or not done)
     if has_timed_out:
-        turns.note_timeout()
+        turns.on_timeout()
     elif return_when == asyncio.FIRST_COMPLETED:
-        turns.note_first_result(pending)
+        turns.on_first_result(pending)
     turns.raise_if_spinning(done)
 
 

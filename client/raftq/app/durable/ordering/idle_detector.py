@@ -34,7 +34,7 @@ class IdleDetector:
         self._newest_at_wake_up: ref[asyncio.Handle] | None = None
         """The newest callback when the run was last woken. The older ones are not its own."""
 
-    def note_wake_up(self) -> None:
+    def on_wake_up(self) -> None:
         """Note that an idle run is about to continue, so `check` can skip the older callbacks."""
         self._newest_at_wake_up = ref(self._ready[-1]) if self._ready else None
 

@@ -66,7 +66,7 @@ class Stalls:
         self._returned_at = time.monotonic()
         """When the latest operation returned."""
 
-    def note_call(self, operation: DurableOperation) -> None:
+    def on_call(self, operation: DurableOperation) -> None:
         """Track a call, which may end a stall, or which later replays may have to stall for."""
         if self._awaited_calls:
             self._called_names.add(operation.name)
@@ -75,7 +75,7 @@ class Stalls:
         if operation.note.delayed_until_ms and not operation.note.is_unordered:
             self._open_delayed[operation] = None
 
-    def note_new_outcome(self, operation: DurableOperation) -> None:
+    def annotate_new_outcome(self, operation: DurableOperation) -> None:
         """Write the latest open delayed call into the note of an operation that has just ended.
 
         That call may never get a record of its own, but a replay must still wait for it before it
@@ -85,7 +85,7 @@ class Stalls:
         if latest is not None and latest.note.delayed_until_ms > operation.note.delayed_until_ms:
             operation.note.delayed_call = _call_of(latest)
 
-    def note_return(self, operation: DurableOperation) -> None:
+    def on_return(self, operation: DurableOperation) -> None:
         """Stop tracking a call that has ended."""
         # A call that the end of the run has cut off gets no record, so running steps must store it.
         if not self._state.has_ended:
@@ -137,7 +137,7 @@ class Stalls:
             else:
                 awaited.clear()  # The call is overdue and the order is lost, so stop stalling.
                 how = f"{returning.name!r} returned before the call of {call.name!r}"
-                self._state.note_lost_order(how)
+                self._state.report_lost_order(how)
         return 0.0
 
     def _is_called(self, awaited: _AwaitedCall) -> bool:

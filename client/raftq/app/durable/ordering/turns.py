@@ -125,20 +125,20 @@ class Turns:
         operation.note.called_after = self._highest_returned
         cancellations = task.cancelling() if task else 0
         self._tickets[operation] = Ticket(operation, number, now, cancellations)
-        self._stalls.note_call(operation)
-        self._note_activity(now)
+        self._stalls.on_call(operation)
+        self._mark_active(now)
 
     def leave(self, operation: DurableOperation) -> None:
         """Remove the ticket of an operation that returns or raises, and continue with the rest."""
         ticket = self._tickets.pop(operation)
         ticket.turn = ticket.order = None  # The queues now skip any entries that it has left.
         self._suspending.pop(ticket, None)
-        self._stalls.note_return(operation)
+        self._stalls.on_return(operation)
         # Only a timer or I/O can end an operation while the coroutines are idle.
         operation.is_cancelled_by_timer = self._is_idle and not ticket.is_cancelled_by_outcome
         if self._has_wait_timed_out and operation.new_step is not None:
             self._attempt.warn("timeout_not_recorded", step=operation.name, advice=_TIMEOUT_ADVICE)
-        self._note_activity(time.monotonic())
+        self._mark_active(time.monotonic())
         self._delayed_until_ms = 0
         if self._tickets and not self._loop.is_closed():
             self._deliver_simultaneous_cancellations(operation)
@@ -148,7 +148,7 @@ class Turns:
             self._returning.clear()
             self._beginning.clear()
 
-    def _note_activity(self, now: float) -> None:
+    def _mark_active(self, now: float) -> None:
         """Note that the task's code is running, because an operation was called or has ended."""
         self._active_at = now
         self._is_idle = self._is_stalled = self._has_wait_timed_out = False
@@ -186,7 +186,7 @@ class Turns:
         if ticket.order == operation.order:
             return  # It is already queued there.
         if operation.record is None:
-            self._stalls.note_new_outcome(operation)
+            self._stalls.annotate_new_outcome(operation)
         self._returning.add(ticket, operation.order)
 
     def try_begin(self) -> bool:
@@ -203,7 +203,7 @@ class Turns:
         if not self._may_continue_at_once(returning=operation):
             return False
         self._is_idle = False
-        self._idle_detector.note_wake_up()
+        self._idle_detector.on_wake_up()
         self._highest_returned = max(self._highest_returned, operation.position)
         return True
 
@@ -296,13 +296,13 @@ class Turns:
         """Do not warn of the last timeout of `asyncio.wait`, because the task is only polling."""
         self._has_wait_timed_out = False
 
-    def note_timeout(self) -> None:
+    def on_timeout(self) -> None:
         """Note that an `asyncio.wait` has timed out, which no record shows to a replay."""
         self._has_wait_timed_out = self._state.has_asyncio_wait_timed_out = True
 
-    def note_first_result(self, pending: Collection[object]) -> None:
+    def on_first_result(self, pending: Collection[object]) -> None:
         """Note the asyncio tasks that were pending at the first result of an `asyncio.wait`."""
-        self._sleep_races.note_losers(pending)
+        self._sleep_races.on_race_ended(pending)
 
     def raise_if_spinning(self, done: Iterable[asyncio.Future[Any]]) -> None:
         """Raise `Suspended` if `asyncio.wait` returns suspended tasks twice in a stopped run.
@@ -429,7 +429,7 @@ class Turns:
         assert ticket.granted is not None
         # Of several returns in one iteration, only the first wakes the run.
         if self._is_idle or ticket.turn is not Turn.RETURN:
-            self._idle_detector.note_wake_up()
+            self._idle_detector.on_wake_up()
         if ticket.turn is Turn.RETURN:
             self._is_idle = False
             position, _ = ticket.operation.order

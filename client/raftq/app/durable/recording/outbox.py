@@ -1,6 +1,6 @@
 """Assigns the positions of new records, and collects the records that are sent later.
 
-A step's value is sent at once. The records here are sent by `StepRecorder.record_failures`, before
+A step's value is sent at once. The records here are sent by `StepRecorder.flush`, before
 the next operation begins or when the run ends.
 """
 
@@ -16,7 +16,7 @@ from raftq.app.durable.records import notes
 from raftq.app.durable.records.loaded import LoadedRecords
 from raftq.app.durable.records.notes import Note
 from raftq.app.durable.run.operation import DurableOperation
-from raftq.app.durable.run.unrecorded_steps import PublishTries, StepTry, UnrecordedSteps
+from raftq.app.durable.run.unrecorded_steps import InterruptedStep, PublishTries, UnrecordedSteps
 from raftq.protocol.steps import FailedStep
 
 
@@ -44,7 +44,7 @@ class Outbox:
         self._has_recorded_markers = False
         self._known_code: set[Hashable] = set()
         """Identifies each unfinished step together with the code that has already recorded it."""
-        self.failures: Final[list[FailedStep]] = []
+        self.records: Final[list[FailedStep]] = []
         """The queued records that the cluster stores as failures, such as the tries of a step."""
         self.markers: Final[dict[str, PendingMarker]] = {}
         """By the name of their step."""
@@ -54,37 +54,37 @@ class Outbox:
     def continue_after(self, records: LoadedRecords) -> None:
         """Number the new records after those of earlier runs."""
         self._positions = count(records.last_position + 1)
-        self._unrecorded.note_position(records.last_position)
+        self._unrecorded.on_position_taken(records.last_position)
         self._has_recorded_markers = bool(records.patch_markers)
         self._known_code = {_code_key(record.name, record.note) for record in records.unfinished}
 
     def next_position(self) -> int:
         """Take the next free position in the order of the task's outcomes."""
         position = next(self._positions)
-        self._unrecorded.note_position(position)
+        self._unrecorded.on_position_taken(position)
         return position
 
     # ------------------------------------------------------------ records to send
 
-    def add_failure(self, stored: FailedStep) -> None:
+    def add_record(self, stored: FailedStep) -> None:
         """Add a record that the cluster stores as a failure, such as a step's own retry."""
         now = time.monotonic()  # A record without a period also needs its place in the timeline.
         self._periods.setdefault(stored.position, (now, now))
-        self.failures.append(stored)
+        self.records.append(stored)
 
-    def add_marker(self, name: str, following: DurableOperation, next_operation: str) -> None:
+    def add_marker(self, name: str, operation: DurableOperation, passable_at: str) -> None:
         """Queue the marker of a patch, which records that `run.patched` has returned True.
 
         Args:
-            following: The first new operation after that answer. The marker is recorded before it.
-            next_operation: The name at which code without the patch may pass the marker.
+            operation: The first new operation after that answer. The marker is recorded before it.
+            passable_at: The name at which code without the patch may pass the marker.
         """
-        self.markers[name] = PendingMarker(self.next_position(), following, next_operation)
+        self.markers[name] = PendingMarker(self.next_position(), operation, passable_at)
         self.marker_count += 1
 
     def replace_note(self, stored: FailedStep, note: Note) -> None:
         """Change the note of a recorded failure. A record replaces the one at its position."""
-        self.failures.append(structs.replace(stored, note=notes.encode(note)))
+        self.records.append(structs.replace(stored, note=notes.encode(note)))
 
     def withdraw(self, stored: FailedStep, *, has_dependents: bool, repaired_at: int = 0) -> None:
         """Turn a failure into the record of an unfinished step, so that the step runs again.
@@ -99,7 +99,7 @@ class Outbox:
         note.repaired_at = repaired_at
         # The cluster keeps every failure that has a note, so an empty one is omitted.
         encoded = b"" if note == Note() else notes.encode(note)
-        self.failures.append(
+        self.records.append(
             FailedStep(stored.name, stored.position, stored.error, is_replayed=False, note=encoded)
         )
 
@@ -111,8 +111,8 @@ class Outbox:
 
     def remove_sent(self, sent: Iterable[FailedStep]) -> None:
         for failure in sent:
-            if failure in self.failures:  # A concurrent call may have sent and removed it too.
-                self.failures.remove(failure)
+            if failure in self.records:  # A concurrent call may have sent and removed it too.
+                self.records.remove(failure)
 
     # ------------------------------------------------------------ which code has tried a step
 
@@ -143,13 +143,13 @@ class Outbox:
 
     # ------------------------------------------------------------ steps that have begun
 
-    def note_start(self, step: DurableOperation) -> None:
+    def on_step_started(self, step: DurableOperation) -> None:
         """Note that a step has begun, so that a worker that stops during it can record a try."""
         if not step.note.is_unordered:  # A replay may skip such a step anyway.
             note = self._code_note(step.note)
             self._unrecorded.add(step, b"" if note is None else notes.encode(note))
 
-    def note_recorded(self, names: Iterable[str]) -> None:
+    def on_recorded(self, names: Iterable[str]) -> None:
         """Note that the cluster now has a record of these steps."""
         for name in names:
             self._unrecorded.remove(name)
@@ -159,7 +159,7 @@ class Outbox:
         """Whether a step has begun of which the cluster has no record yet."""
         return bool(self._unrecorded)
 
-    def unrecorded_tries(self) -> list[StepTry]:
+    def unrecorded_tries(self) -> list[InterruptedStep]:
         """Return those steps for a stopping worker to record, each with a new position."""
         return self._unrecorded.tries(self.next_position)
 

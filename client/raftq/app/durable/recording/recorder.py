@@ -86,8 +86,8 @@ class StepRecorder:
 
     @property
     def has_unsent(self) -> bool:
-        """Whether `record_failures` has something to send, apart from held failures."""
-        has_records = bool(self._outbox.failures or self._outbox.markers)
+        """Whether `flush` has something to send, apart from held failures."""
+        has_records = bool(self._outbox.records or self._outbox.markers)
         return has_records or self._changed_divergence() is not None
 
     def _changed_divergence(self) -> str | None:
@@ -187,8 +187,8 @@ class StepRecorder:
             ),
         )
         if held:
-            self._failures.note_recorded(held)
-        self._outbox.note_recorded([*(failure.name for failure in failures), step.name])
+            self._failures.on_recorded(held)
+        self._outbox.on_recorded([*(failure.name for failure in failures), step.name])
         self.has_new_steps = True
         return reply
 
@@ -233,7 +233,7 @@ class StepRecorder:
 
     # ------------------------------------------------------------ failures and the outbox
 
-    async def record_failures(
+    async def flush(
         self, driver: StepDriver, held: Sequence[StepFailure], escaped_wait: str | None = None
     ) -> bool:
         """Send the `held` failures and everything in the outbox. Return whether any was sent.
@@ -248,7 +248,7 @@ class StepRecorder:
             oldest_name = next(iter(markers))
             await self._record_marker(driver, oldest_name)  # This removes it from `markers`.
         divergence = self._changed_divergence()
-        if not (held or self._outbox.failures or escaped_wait) and divergence is None:
+        if not (held or self._outbox.records or escaped_wait) and divergence is None:
             return had_markers
         await self._send_failures(driver, held, escaped_wait, divergence)
         return self._attempt.keeps_failures  # Nothing is sent to nodes that are too old for it.
@@ -272,7 +272,7 @@ class StepRecorder:
             called_after=source.called_after,
             delayed_until_ms=source.delayed_until_ms,
             # Where code without the patch may pass the marker.
-            next_operation=pending.passable_at,
+            passable_at=pending.passable_at,
         )
         marker = structs.replace(
             pending.operation,
@@ -300,7 +300,7 @@ class StepRecorder:
             divergence: How the replay has differed from the records. "" clears the stored text,
                 and None leaves it.
         """
-        queued = list(self._outbox.failures)  # More may be added during the request.
+        queued = list(self._outbox.records)  # More may be added during the request.
         failures = queued + [failure.stored for failure in held]
         await self._send(
             driver,
@@ -313,9 +313,9 @@ class StepRecorder:
                 durations=self._durations(self._periods_of(failures)),
             ),
         )
-        self._failures.note_recorded(held)  # Do not send the held ones again.
+        self._failures.on_recorded(held)  # Do not send the held ones again.
         # These steps now have a record, so a worker that stops need not add one.
-        self._outbox.note_recorded([failure.name for failure in failures])
+        self._outbox.on_recorded([failure.name for failure in failures])
         self._outbox.remove_sent(queued)  # Do not send the queued ones again.
         if divergence is not None:
             self._stored_divergence = divergence

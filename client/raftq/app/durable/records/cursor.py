@@ -44,7 +44,7 @@ class ReplayCursor:
             The outcome, or None if the call is new, and the step's own retries that preceded it.
         """
         retries: list[StepRecord] = []
-        self.note_call(name)
+        self.on_call(name)
         for record in self._unreceived.get(name, ()):
             self._mark_called(record)
             if record.kind is not RecordKind.RETRY:
@@ -52,7 +52,7 @@ class ReplayCursor:
             retries.append(record)
         return None, retries
 
-    def note_call(self, name: str) -> None:
+    def on_call(self, name: str) -> None:
         """Mark as called an operation's unfinished records, and the patch markers just before it.
 
         A marker is the record that `run.patched` returned True. Code from which that call has been
@@ -62,7 +62,7 @@ class ReplayCursor:
             if record.name == name:
                 record.is_called = True
         for marker in self._records.patch_markers.values():
-            if marker.note.next_operation == name and marker.note.version <= self._records.version:
+            if marker.note.passable_at == name and marker.note.version <= self._records.version:
                 self._mark_called(marker)
 
     def pass_marker(self, patch: str) -> None:
@@ -74,7 +74,7 @@ class ReplayCursor:
         record.is_called = True
         self.expected.pop(record, None)
 
-    def note_received(self, position: int, note: Note) -> None:
+    def on_received(self, position: int, note: Note) -> None:
         """Note that the task has received the outcome at a position.
 
         A late step is ignored: its position is the newest, but its place in the code is earlier.
@@ -89,7 +89,7 @@ class ReplayCursor:
             A required record that originally came after this one but has already been received, or
             None if there is none, or if the order of this record does not matter.
         """
-        self.note_received(record.position, record.note)
+        self.on_received(record.position, record.note)
         if not record.is_required:
             return None
         furthest = self._furthest_required

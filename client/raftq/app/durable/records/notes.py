@@ -93,7 +93,7 @@ class Note(Struct, omit_defaults=True, gc=False):
     """The patches that the code declared."""
     has_competing_wait: bool = field(default=False, name="q")
     """Whether an earlier wait for one of the same signals was open."""
-    next_operation: str = field(default="", name="w")
+    passable_at: str = field(default="", name="w")
     """For the marker of a patch, the operation at which code without that patch may pass it."""
     is_operator_release: bool = field(default=False, name="z")
 
@@ -114,6 +114,16 @@ class Note(Struct, omit_defaults=True, gc=False):
     """For a failure that a repair has withdrawn, the last position before that repair."""
     malformed: MalformedSignal | None = field(default=None, name="m")
     repair: RepairProgress | None = field(default=None, name="rp")
+
+    @property
+    def is_spawn(self) -> bool:
+        """Whether it belongs to a spawn, which is the only operation with digests of children."""
+        return self.children is not None
+
+    @property
+    def is_strict_step(self) -> bool:
+        """Whether it belongs to a step of a strict task. Only those have a digest of a function."""
+        return self.function != 0
 
 
 encode: Final = msgspec.msgpack.Encoder().encode

@@ -126,7 +126,7 @@ def load_record(stored: RecordedStep | FailedStep) -> StepRecord:
 
 
 def _kind_of_step(note: Note) -> RecordKind:
-    if note.next_operation:  # Only the marker of a patch has this field.
+    if note.passable_at:  # Only the marker of a patch has this field.
         return RecordKind.PATCH_MARKER
     if note.is_operator_release:
         return RecordKind.OPERATOR_RELEASE

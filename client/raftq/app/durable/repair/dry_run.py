@@ -100,7 +100,7 @@ class Repair:
 
     # ------------------------------------------------------------ while the function runs
 
-    def note_call(self, operation: DurableOperation) -> None:
+    def on_call(self, operation: DurableOperation) -> None:
         """Remember an operation as the latest call of its name and of its asyncio task."""
         self._last_call_of_name[operation.name] = operation
         self._last_call_of_branch[operation.task] = operation

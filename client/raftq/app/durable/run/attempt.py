@@ -115,6 +115,11 @@ class DurableAttempt:
         return self.version > 0
 
     @property
+    def is_deployment_check(self) -> bool:
+        """Whether `raftq replay` runs the task on a copy of its records, and not a worker."""
+        return self.observer is not None
+
+    @property
     def is_live(self) -> bool:
         """Whether the task runs on a real cluster, and not in testing mode."""
         return self.app._access.is_live

@@ -44,8 +44,8 @@ class RunState:
 
     | method            | in a strict task            | in any other task |
     |-------------------|-----------------------------|-------------------|
-    | `note_divergence` | only keeps the description  | the same          |
-    | `note_lost_order` | logs a warning              | the same          |
+    | `keep_divergence` | only keeps the description  | the same          |
+    | `report_lost_order` | logs a warning              | the same          |
     | `diverge`         | raises InvalidStep, fatally | logs a warning    |
     | `mismatch`        | returns an error to raise   | the same          |
 
@@ -191,7 +191,7 @@ class RunState:
 
     # ------------------------------------------------------------ errors and divergences
 
-    def note_raftq_error(self, error: Exception) -> None:
+    def on_raftq_error(self, error: Exception) -> None:
         """Note that the task is about to receive an error of raftq's own, such as a limit.
 
         A replay would not repeat the error. It is therefore fatal for a strict task, and causes a
@@ -208,7 +208,7 @@ class RunState:
         self.fatal = self.fatal or error
         raise self.fatal
 
-    def note_divergence(self, how: str) -> None:
+    def keep_divergence(self, how: str) -> None:
         """Keep the first divergence, which is stored for operators to see."""
         self.divergence = self.divergence or shortened(how)
 
@@ -219,12 +219,12 @@ class RunState:
             how: How the call differs from its record.
             advice: What the user can do, such as "give it a new name".
         """
-        self.note_divergence(how)
+        self.keep_divergence(how)
         return InvalidStep(
             f"{how}; {advice}, and declare a change of the code with patches=[…] and run.patched"
         )
 
-    def note_lost_order(self, how: str) -> None:
+    def report_lost_order(self, how: str) -> None:
         """Report that the replay continues in another order, which is often harmless."""
         text = f"it continued although {how}, which matters only if the two are in a race"
         self.lost_order = self.lost_order or shortened(text)
@@ -239,7 +239,7 @@ class RunState:
             how: What differs, such as "step 'a' was recorded with other arguments".
             from_step: The step from which the error suggests to retry the task, if it is known.
         """
-        self.note_divergence(how)
+        self.keep_divergence(how)
         if self._attempt.is_strict:
             message = (
                 f"the replay diverged: {how}. Code outside of steps must do the same in every run, "

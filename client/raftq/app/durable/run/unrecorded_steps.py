@@ -17,7 +17,7 @@ _TRIES_MAX: Final = 100
 they show how far the run got."""
 
 
-class StepTry(NamedTuple):
+class InterruptedStep(NamedTuple):
     """What a stopping worker records of an interrupted step.
 
     A child process of another release may supply it, so the fields must not change.
@@ -30,7 +30,7 @@ class StepTry(NamedTuple):
     """By `time.monotonic`, which the processes of a host share."""
 
 
-PublishTries: TypeAlias = Callable[[list[StepTry]], None]
+PublishTries: TypeAlias = Callable[[list[InterruptedStep]], None]
 
 
 class UnrecordedSteps:
@@ -62,7 +62,7 @@ class UnrecordedSteps:
         if self._steps.pop(name, None) is not None:
             self._publish_tries()
 
-    def note_position(self, position: int) -> None:
+    def on_position_taken(self, position: int) -> None:
         """Note that a position is taken, so that the published tries get higher ones."""
         if self._publish is not None:
             with self._publishing:
@@ -70,11 +70,14 @@ class UnrecordedSteps:
                 if self._steps:
                     self._publish_tries()
 
-    def tries(self, next_position: Callable[[], int]) -> list[StepTry]:
+    def tries(self, next_position: Callable[[], int]) -> list[InterruptedStep]:
         """Return the latest steps without a record, each with a new position."""
         steps = self._steps.copy()  # Other threads may change the original.
         latest = list(steps.items())[-_TRIES_MAX:]
-        return [StepTry(name, next_position(), note, began_at) for name, (note, began_at) in latest]
+        return [
+            InterruptedStep(name, next_position(), note, began_at)
+            for name, (note, began_at) in latest
+        ]
 
     def _publish_tries(self) -> None:
         """In a child process, pass the current tries to the worker."""

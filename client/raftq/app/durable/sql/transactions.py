@@ -161,7 +161,7 @@ class Transaction:
         self._has_given_up = True
         if self._attempt.is_unwanted or self._state.stop or self._state.fatal is not None:
             return  # The task can no longer act.
-        if self._attempt.observer is not None:
+        if self._attempt.is_deployment_check:
             return  # `raftq replay` must not write to the database.
         step.is_running = True  # The task must not be suspended meanwhile.
         try:
