@@ -113,8 +113,9 @@ class MissingClasses:
             f"{_SINCE_PREFIX}{since.isoformat()}, a recorded exception needs the {needed}"
         )
         state.is_left_to_newer_code = True
-        until_past_limit_ms = 1 + int(1_000 * seconds_left)
-        delay_ms = min(retry_delay_ms(int(1_000 * waited_seconds)), until_past_limit_ms)
+        usual_delay_ms = retry_delay_ms(int(1_000 * waited_seconds))
+        # The last delay ends just after the limit, which is infinite in a deployment check.
+        delay_ms = 1 + int(min(usual_delay_ms, 1_000 * seconds_left))
         backoff = backoff_for_code(self._attempt.token, needed, delay_ms)
         state.request_stop(Stop(f"the task needs the {needed}", backoff))
         if first_noticed is None:  # Warn only at the start of the wait.
