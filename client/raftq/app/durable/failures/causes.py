@@ -25,12 +25,12 @@ _OPERATION_ERRORS: Final = (WaitTimeout, TaskFailed, CancelRequested, Unreadable
 class _Trail:
     """The progress of the search for the causes of one exception."""
 
-    fallbacks: list[BaseException | None]
+    untried_contexts: list[BaseException | None]
     """The contexts that the search has passed over, with the innermost one last."""
     causes: list[StepFailure] = field(default_factory=list[StepFailure])
     visited_ids: set[int] = field(default_factory=set[int])
-    has_ended: bool = False
-    """Whether it has found a cause, another error of an operation, or an interruption."""
+    has_found_source: bool = False
+    """Whether it has reached a step's failure, an error such as WaitTimeout, or an interruption."""
 
 
 class CauseSearch:
@@ -54,11 +54,12 @@ class CauseSearch:
 
         `groups` are the exception groups that contain `error`, innermost first.
         """
-        trail = _Trail(fallbacks=[group.__context__ for group in reversed(groups)])
+        trail = _Trail(untried_contexts=[group.__context__ for group in reversed(groups)])
         self._follow([error], trail)
-        # If a `from` clause or a group's member has led nowhere, try what was being handled.
-        while trail.fallbacks and not trail.has_ended:
-            handled = trail.fallbacks.pop()
+        # The handler of a failed step may `raise Declined from other`, where `other` leads to no
+        # step. Then try the exceptions that were being handled at the time, innermost first.
+        while trail.untried_contexts and not trail.has_found_source:
+            handled = trail.untried_contexts.pop()
             if isinstance(handled, Exception):
                 self._follow(leaves(handled), trail)
         return trail.causes
@@ -73,9 +74,10 @@ class CauseSearch:
         return [cause for cause in causes if cause.is_recorded]
 
     def _follow(self, pending: list[BaseException], trail: _Trail) -> None:
-        """Follow each `pending` exception back to step failures, and add those to `trail.causes`.
+        """Follow each `pending` exception back to its source, and update `trail` with the result.
 
-        The contexts on the way are added to `trail.fallbacks`, in case the chains lead nowhere.
+        If the handler of the failed step "pay" has raised `Declined`, this goes from `Declined` to
+        the step's exception, and adds the failure of "pay" to `trail.causes`.
         """
         while pending:
             error = pending.pop()
@@ -83,37 +85,38 @@ class CauseSearch:
                 continue
             trail.visited_ids.add(id(error))
             failures = self._failures_by_error_id.get(id(error), [])
-            if failures and not failures[0].is_cancellation:
+            is_raised_by_step = bool(failures) and not failures[0].is_cancellation
+            if is_raised_by_step:
                 trail.causes += failures
             elif isinstance(error, asyncio.CancelledError):  # Several steps may share it.
                 trail.causes += self._cancelled_together(failures)
-            else:  # No step has raised it, so continue with the exception that it has replaced.
+            else:  # Other code has raised it, so continue with its cause or context.
                 context = handled_exception(error, self._received, self._thrown)
                 if (replaced := _replaced_by(error, context)) is not None:
                     pending += leaves(replaced)
-                    trail.fallbacks.append(context)
-            is_interruption = not isinstance(error, Exception)
+                    trail.untried_contexts.append(context)
+            is_interruption = not isinstance(error, Exception)  # For example, CancelledError.
             if trail.causes or is_interruption or isinstance(error, _OPERATION_ERRORS):
-                trail.has_ended = True
+                trail.has_found_source = True
 
-    def _cancelled_together(self, sources: Sequence[StepFailure]) -> list[StepFailure]:
+    def _cancelled_together(self, raised_by: Sequence[StepFailure]) -> list[StepFailure]:
         """Return the cancelled operations that one CancelledError stands for.
 
         A timeout around `gather` or a TaskGroup cancels several operations, but only one
         CancelledError propagates.
 
         Args:
-            sources: The failures whose exception is this very CancelledError object.
+            raised_by: The failures of the operations that raised this very object, if any did.
         """
-        if not sources:
-            # `gather` or a TaskGroup raised a new one. It stands for the last cancelled task.
+        if not raised_by:
+            # `gather` or a TaskGroup raised a new one. Assume the latest cancelled task.
             for failure in reversed(self._received):
-                if _has_ended_its_task(failure):
+                if _is_uncaught_cancellation(failure):
                     return self._cancellations_up_to(failure)
             return []
-        if _has_ended_its_task(sources[0]):
-            return self._cancellations_up_to(sources[0])
-        return list(sources)  # The timeout was inside this asyncio task, and affects no other.
+        if _is_uncaught_cancellation(raised_by[0]):  # Sibling tasks may be cancelled with it.
+            return self._cancellations_up_to(raised_by[0])
+        return list(raised_by)  # Its asyncio task caught it, so the timeout affected no other.
 
     def _cancellations_up_to(self, last: StepFailure) -> list[StepFailure]:
         """Return `last` and the earlier cancellations by the same timeout, newest first.
@@ -122,20 +125,22 @@ class CauseSearch:
         """
         together: list[StepFailure] = []
         for failure in reversed(self._received[: self._received.index(last) + 1]):
-            has_gap = together and together[-1].stored.position != failure.stored.position + 1
-            if has_gap or not failure.is_cancellation:
+            is_consecutive = (
+                not together or failure.stored.position + 1 == together[-1].stored.position
+            )
+            if not (is_consecutive and failure.is_cancellation):
                 break
             together.append(failure)
             if failure.operation.is_cancelled_by_timer:
-                break  # It is the first operation that this timeout has cancelled.
+                break  # The timeout hit this one first, so earlier failures are unrelated.
         return together
 
 
 def _index_by_error(received: Sequence[StepFailure]) -> dict[int, list[StepFailure]]:
     """Map the id of each exception, including those in groups, to the failures that raised it.
 
-    An exception that propagates through nested steps is the failure of each one. Otherwise, a later
-    failure with the same object replaces the earlier ones.
+    If the step "order" calls the step "pay" and lets its exception through, that maps to both
+    failures. If two unrelated steps raise the same object, it maps only to the later failure.
     """
     index: dict[int, list[StepFailure]] = {}
     for failure in received:
@@ -147,16 +152,17 @@ def _index_by_error(received: Sequence[StepFailure]) -> dict[int, list[StepFailu
     return index
 
 
-def _has_ended_its_task(failure: StepFailure) -> bool:
+def _is_uncaught_cancellation(failure: StepFailure) -> bool:
     """Return whether a failure is a cancellation that its asyncio task has not caught."""
     task = failure.task
     return failure.is_cancellation and task is not None and task.cancelled()
 
 
 def _replaced_by(error: BaseException, context: BaseException | None) -> BaseException | None:
-    """Return the cause or context that `error` stands for, or None if an operation raised it.
+    """Return the exception that has led to `error`: its `__cause__`, or else `context`.
 
-    An error such as WaitTimeout leaves its `except` block unfinished. It must not count as the
-    failure that the block handles, because a retry must replay that to reach the block again.
+    An error of an operation has none. Suppose that the handler of the failed step "pay" waits for a
+    signal, and gets WaitTimeout. If that counted as the failure of "pay", the retry could run "pay"
+    again, succeed, and never finish the handler.
     """
     return None if isinstance(error, _OPERATION_ERRORS) else error.__cause__ or context

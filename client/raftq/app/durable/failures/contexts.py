@@ -45,23 +45,30 @@ class ExceptionContexts:
         # The new callback must precede the one that wakes a coroutine which awaits the task, and
         # so may overwrite `__context__`. asyncio only appends, so remove and re-add the others.
         earlier = asyncio_internals.done_callbacks(task)
-        note_end = partial(self._on_task_done, asyncio_internals.group_parent(task))
+        on_done = partial(self._on_task_done, asyncio_internals.group_parent(task))
         for callback, _ in earlier:
             task.remove_done_callback(callback)
-        task.add_done_callback(note_end, context=Context())
+        task.add_done_callback(on_done, context=Context())
         for callback, context in earlier:
             task.add_done_callback(callback, context=context)
 
     def _on_task_done(
         self, group_parent: asyncio.Task[Any] | None, task: asyncio.Task[Any]
     ) -> None:
-        """Keep a finished task's exception, and the frames that are waiting for its TaskGroup."""
+        """Add a finished task's exception to `thrown`, before Python overwrites its context.
+
+        `group_parent` is the task that runs its TaskGroup, if any. That task receives an
+        ExceptionGroup instead of this exception, so its frames are kept to link the two later.
+        """
         if (error := asyncio_internals.peek_exception(task)) is not None:
             frames = () if group_parent is None else asyncio_internals.waiting_frames(group_parent)
             self.thrown.append(Thrown(error, error.__context__, list(frames)))
 
     def restore(self) -> None:
-        """Give each exception the context that it had in the first task that it left."""
+        """Undo Python's overwriting of `__context__` in exceptions that have left asyncio tasks.
+
+        An exception that has passed through several tasks gets the earliest context that it had.
+        """
         for error, context, _ in reversed(self.thrown):  # The earliest entry is applied last.
             set_context(error, context or error.__context__)
 

@@ -15,7 +15,12 @@ import msgspec
 
 from raftq.app.durable.failures.exceptions.format import Error
 from raftq.app.durable.failures.exceptions.reader import read_error
-from raftq.app.durable.failures.exceptions.unstored import MissingClass, OnUnstored, Origin, probing
+from raftq.app.durable.failures.exceptions.unstored import (
+    MissingClass,
+    OnUnstored,
+    Origin,
+    internal_access,
+)
 from raftq.app.durable.failures.exceptions.writer import Detail, ErrorWriter
 
 RECORD_BYTES_MAX: Final = 16 * 1024
@@ -42,8 +47,8 @@ def record_of(error: BaseException, *, only_class: bool = False) -> bytes:
         only_class: Keep only numbers and classes, including those of causes and group members.
     """
     for detail in (_ONLY_CLASS,) if only_class else _DETAILS:
-        # `probing` makes a placeholder in a replayed exception raise instead of ending the run.
-        with suppress(Exception), probing():
+        # `error` may itself come from a replay. Touching its missing parts must not end the run.
+        with suppress(Exception), internal_access():
             expanded = msgspec.msgpack.encode(ErrorWriter(detail).error(error))
             if len(expanded) <= _EXPANDED_BYTES_MAX:
                 record = zlib.compress(expanded)
@@ -58,24 +63,22 @@ def rebuild(
     """Return a new exception that behaves like the recorded one.
 
     Args:
-        on_unstored: Called with a dotted name, such as `HTTPError.response.raw`, when code uses
-            something that the original had and the record lacks. This function itself calls it if
-            the record is unreadable, or if its class was removed or renamed without an alias: a
-            base class would silently select another `except` clause.
-        on_missing_class: Called first, with the name of a class, if the record is complete and this
-            process lacks that class.
+        on_unstored: Must raise. If the task later reads `error.response.raw`, which was not stored,
+            it is called with "HTTPError.response.raw". It is called at once if the whole exception
+            is unavailable, because the record is unreadable or its class was removed or renamed.
+        on_missing_class: Called just before `on_unstored`, with the name of a class, if the only
+            problem is that this process lacks that class.
     """
-    unavailable = "exception"  # What to report on failure. It gets more precise along the way.
-    # Under `probing`, a placeholder that the rebuilding itself uses does not call `on_unstored`.
-    with suppress(Exception), probing():
+    name_to_report = "exception"  # It gets more precise as the record is decoded.
+    with suppress(Exception), internal_access():
         expanded = zlib.decompressobj().decompress(record, _EXPANDED_BYTES_MAX)
         error = _decoder.decode(expanded)
         class_name = error.classes[0].name
-        unavailable = str(class_name)
+        name_to_report = str(class_name)
         short_name = class_name.qualname.rpartition(".")[2]
         try:
             return read_error(error, Origin(short_name, on_unstored, on_missing_class))
-        except MissingClass as missing:  # It may be that of a group's member.
-            unavailable = str(missing)
-            on_missing_class(unavailable)
-    on_unstored(unavailable)  # The block has failed. This call raises.
+        except MissingClass as missing:  # The exception's own class, or that of a group's member.
+            name_to_report = str(missing)
+            on_missing_class(name_to_report)
+    on_unstored(name_to_report)  # Rebuilding has failed. This call raises.

@@ -92,7 +92,7 @@ class Failures:
         Raises:
             InvalidStep: The task has reached its limit of failures.
         """
-        self.drop_inner(operation)
+        self.drop_inner(operation)  # This failure replaces those of the steps nested in it.
         with self._lock:
             if self._is_full:
                 # Free a slot by dropping this step's latest held failure, if it has one. A loop
@@ -120,6 +120,7 @@ class Failures:
         self.received_count += 1
         if failure.is_cancellation:
             self._contexts.add_cancellation(failure.error)
+        # The exception may end an asyncio task that the function has started, as with `gather`.
         if operation.task is not None and operation.note.is_branch:
             self._contexts.watch(operation.task)
 
@@ -131,7 +132,9 @@ class Failures:
         note: Note,
         prefix: str = "",
     ) -> FailedStep:
-        """Return the stored form of a failure, and count it towards the task's limits.
+        """Return the stored form of a new failure, and count it towards the task's limits.
+
+        It also keeps the failure's times in `periods`, and the exception for `release`.
 
         Args:
             position: The number of this outcome among those of the task.
@@ -147,7 +150,8 @@ class Failures:
                     f"step {operation.name!r} failed, and a task can record "
                     f"{limits.STEP_FAILURES_MAX} failures: continue with run.again"
                 ) from error
-            if note.cancelled_ms is not None:
+            is_cancellation = note.cancelled_ms is not None
+            if is_cancellation:
                 text = _CANCELLED
             else:
                 is_brief = self._stored_bytes > _DETAILED_BYTES_MAX
@@ -173,16 +177,24 @@ class Failures:
         return list(self._held)
 
     def held_before(self, operation: DurableOperation) -> list[StepFailure]:
-        """Return the held failures that the task may have acted on by calling an operation."""
+        """Return the held failures that the task may have acted on by calling an operation.
+
+        If the task catches the failure of "pay" and then calls "refund", the result for "refund"
+        includes that failure.
+        """
         # The steps around the operation, innermost first, and then None for the task's body.
-        scopes = [operation.outer]
-        while (step := scopes[-1]) is not None:
-            scopes.append(step.outer)
+        enclosing_steps = [operation.outer]
+        while (step := enclosing_steps[-1]) is not None:
+            enclosing_steps.append(step.outer)
         received_before_call = [
             failure for failure in self.held() if failure.number < operation.seen_failures
         ]
         # A failure inside a concurrent step is not visible to this operation.
-        return [failure for failure in received_before_call if failure.operation.outer in scopes]
+        return [
+            failure
+            for failure in received_before_call
+            if failure.operation.outer in enclosing_steps
+        ]
 
     def on_recorded(self, failures: Sequence[StepFailure]) -> None:
         """Stop holding the failures that the cluster has now stored."""

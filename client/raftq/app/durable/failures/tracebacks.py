@@ -23,8 +23,9 @@ def handled_exception(
 ) -> BaseException | None:
     """Return the exception that was being handled when `error` was raised.
 
-    That is usually `error.__context__`. But Python may skip an exception that was thrown into a
-    coroutine, so the known exceptions are compared with `error` by their tracebacks.
+    That is usually `error.__context__`. But if a handler of A awaits a coroutine, which catches B
+    from an asyncio task and raises `error`, Python sets the context to A. This returns B, which it
+    finds by comparing tracebacks.
 
     Args:
         received: The failures of operations in this run, oldest first.
@@ -50,10 +51,16 @@ def is_from_timeout(error: BaseException) -> bool:
 def _cancellation_of_timeout(
     depths: _TracebackDepths, context: BaseException, failures: Sequence[StepFailure]
 ) -> asyncio.CancelledError:
-    """Return the CancelledError that `asyncio.timeout` has converted, or a new one if unknown.
+    """Return the CancelledError that `asyncio.timeout` has turned into a TimeoutError.
 
-    Of the TimeoutError's `context` and the cancelled operations among `failures`, it is the one
-    that has reached the deepest frame of the TimeoutError's traceback.
+    It has travelled up to the `async with` block, where the TimeoutError begins. So it is the
+    candidate that shares the deepest frame with the TimeoutError. If that candidate is no
+    CancelledError, the result is a new one, which leads to no particular step.
+
+    Args:
+        depths: Measures candidates against the traceback of the TimeoutError.
+        context: The `__context__` of the TimeoutError, which is the preferred candidate.
+        failures: The failures of operations, newest first.
     """
     cancellations = [failure.error for failure in failures if failure.is_cancellation]
     cause = depths.deepest(context, *cancellations)
@@ -66,10 +73,11 @@ def _caught_by_deepest_handler(
     failures: Sequence[StepFailure],
     thrown: Sequence[Thrown],
 ) -> BaseException:
-    """Return the exception that the handler which raised an error had caught.
+    """Return the exception that was caught by the `except` block that raised an error.
 
-    A caught exception has the handler's frame in its traceback, and so has the handler's error. So
-    the result is the candidate that shares the deepest frame with that error.
+    If `pay()` catches B and raises C, the frame of `pay` is in both tracebacks. An exception that a
+    caller of `pay` caught shares only an outer frame with C. So the result is the candidate that
+    shares the deepest frame with the error.
 
     Args:
         depths: Measures candidates against the traceback of the handler's error.
@@ -77,31 +85,36 @@ def _caught_by_deepest_handler(
         failures: The failures of operations, newest first.
         thrown: The exceptions that ended asyncio tasks or cancelled operations, newest first.
     """
-    handler_stack = _stack_through_handler(depths, context, thrown)
-    handler_depth = depths.of_frames(handler_stack)
+    handler_frames = _frames_reaching_handler(depths, context, thrown)
+    handler_depth = depths.of_frames(handler_frames)
 
-    if depths.of_error(context) == handler_depth:
-        # A timeout around asyncio tasks leaves no frames, so start at the newest cancellation.
+    has_context_reached_handler = depths.of_error(context) == handler_depth
+    if has_context_reached_handler:
+        # Keep only the failures up to the newest cancellation. That may have come from a timeout
+        # around asyncio tasks, which leaves no frames to compare.
         failures = list(dropwhile(lambda failure: not failure.is_cancellation, failures))
     candidates = [other.error for other in thrown] + [failure.error for failure in failures]
-    uncancelled = [error for error in candidates if not isinstance(error, asyncio.CancelledError)]
-    caught = depths.deepest(context, *uncancelled)
-    if depths.of_error(caught) >= handler_depth:
+    real_errors = [error for error in candidates if not isinstance(error, asyncio.CancelledError)]
+    caught = depths.deepest(context, *real_errors)
+    has_reached_handler = depths.of_error(caught) >= handler_depth
+    if has_reached_handler:
         return caught
 
-    # No known exception got that far, so a TaskGroup or a timeout raised one in their place.
-    group_members = [other.error for other in thrown if other.waiting_frames == handler_stack]
+    # The handler has caught what a TaskGroup or a timeout raised in place of a known exception.
+    group_members = [other.error for other in thrown if other.waiting_frames == handler_frames]
     if group_members:
         return BaseExceptionGroup("", group_members)
-    return depths.deepest(*candidates)
+    return depths.deepest(*candidates)  # This time, cancellations count too.
 
 
-def _stack_through_handler(
+def _frames_reaching_handler(
     depths: _TracebackDepths, context: BaseException, thrown: Sequence[Thrown]
 ) -> list[FrameType]:
-    """Return the list of frames that reaches deepest into the traceback that `depths` measures.
+    """Return the frames of an earlier exception that include the frame of an error's handler.
 
-    The handler is in the deepest frame that another exception has reached, or that awaited one.
+    The handler is the `except` block that raised the error which `depths` measures. Python does not
+    record its frame, so this takes the deepest one that the error shares with an earlier exception,
+    or with the code that was waiting for one.
     """
     stacks = [_frames_of(context)]
     for other in thrown:

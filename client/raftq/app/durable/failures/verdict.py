@@ -48,8 +48,9 @@ class Verdict:
     @property
     def is_final(self) -> bool:
         """Whether the task is dead, by a decision or because a step has used up its own tries."""
-        retried = self._failures_with(Decision.RETRY_STEP)
-        has_used_up_tries = any(failure.note.is_final for failure in retried)
+        # These steps would run again, unless they have reached `run.options(max_attempts=…)`.
+        to_retry = self._failures_with(Decision.RETRY_STEP)
+        has_used_up_tries = any(failure.note.is_final for failure in to_retry)
         return has_used_up_tries or bool(self._failures_with(Decision.END_TASK))
 
     def _failures_with(self, *wanted: Decision) -> list[StepFailure]:
@@ -70,15 +71,16 @@ class Verdict:
         return sorted(failures, key=lambda failure: failure.number)
 
     def withdrawals(self) -> Iterator[tuple[FailedStep, bool]]:
-        """Yield each record to withdraw, and whether later steps may depend on it.
+        """Yield `(record, has_dependents)` for each failure to withdraw, so that its step reruns.
 
-        A step that runs again loses the record of its failure, and those of its earlier tries.
+        `has_dependents` is true if a later operation, such as a refund, may have acted on the
+        failure.
         """
         for failure in self.repeated():
             for retry in failure.operation.retries:
-                yield retry.failure, False  # The task never saw the step's own retries.
-            is_unrecorded_cancellation = failure.is_cancellation and not failure.is_recorded
-            if not is_unrecorded_cancellation:
+                yield retry.failure, False  # An earlier try, whose failure the task never saw.
+            # A failure that is only held is included too, unless it is a mere cancellation.
+            if failure.is_recorded or not failure.is_cancellation:
                 yield failure.stored, failure.is_recorded
 
 
@@ -119,8 +121,9 @@ def _decision_for(failure: StepFailure, raised: BaseException, is_strict: bool) 
     if not failure.is_recorded:  # No later operation has acted on the failure.
         return Decision.RETRY_STEP
     if is_strict:  # An `@app.durable` may have run a refund since, so the step must stay failed.
-        is_deliberate = isinstance(raised, DoNotRetry) or _is_raised_from(raised, failure)
-        return Decision.END_TASK if is_deliberate else Decision.RETRY_HANDLER
+        # `raise` or `raise … from error` gives up. An unrelated error, as in the refund, does not.
+        has_given_up = isinstance(raised, DoNotRetry) or _is_raised_from(raised, failure)
+        return Decision.END_TASK if has_given_up else Decision.RETRY_HANDLER
     # An `@app.task` runs the step again, unless its tries are used up or its handler gives up.
     if failure.note.is_final or (is_from_handler and isinstance(raised, DoNotRetry)):
         return Decision.END_TASK
@@ -152,10 +155,11 @@ def _reports_cancellation(error: BaseException) -> bool:
 def _with_consequences(
     repeated: Sequence[StepFailure], received: Sequence[StepFailure]
 ) -> list[StepFailure]:
-    """Return the failures of the `repeated` steps, and those that followed from them.
+    """Return the `repeated` failures, whose steps run again, and those that followed from them.
 
-    These are later failures of the same steps, and the later cancellations that an outcome has
-    caused, such as those of a TaskGroup. Both lists are in the order of the failures' numbers.
+    Suppose that "pay" fails in a TaskGroup, which then cancels "ship". If "pay" runs again, the
+    cancellation of "ship" must not be replayed, and neither must a later failure of "pay". Both
+    lists are in the order in which the task received the failures.
     """
     if not repeated:
         return []

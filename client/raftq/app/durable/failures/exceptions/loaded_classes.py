@@ -43,33 +43,34 @@ def name_of(kind: type) -> ClassName:
 
 
 def find_classes(name: ClassName) -> list[type]:
-    """Return the loaded class that a recorded name refers to, in a list that is empty if none is.
+    """Return the loaded classes that a recorded name may refer to. Usually there is one, or none.
 
-    The list has several classes if it is unclear which one the task's `except` clauses use.
+    There are several if, for example, each of two boto3 sessions has created its own `NoSuchKey`.
     """
     # First read `module.qualname` as an attribute, so that an alias finds a renamed or moved class.
-    module_attributes = [
+    found_in_module = [
         kind for kind in _global_classes(name.module, name.qualname) if issubclass(kind, name.root)
     ]
-    if name.is_global and module_attributes:
-        return module_attributes
+    if name.is_global and found_in_module:
+        return found_in_module
 
     # A class that a function has created is no such attribute, so search all loaded classes.
-    search_results = [
+    found_anywhere = [
         kind for kind in _namesakes(name) if _names(kind) == (name.module, name.qualname)
     ]
-    if not search_results:
-        return module_attributes
-    if len(search_results) == 1:
-        return search_results
-    return _choose_among_duplicates(search_results, name)
+    if not found_anywhere:
+        return found_in_module
+    if len(found_anywhere) == 1:
+        return found_anywhere
+    return _choose_among_duplicates(found_anywhere, name)
 
 
 def _choose_among_duplicates(duplicates: list[type], name: ClassName) -> list[type]:
     """Choose from several loaded classes, newest first, that all have the recorded `name`."""
     is_defined_in_function = "<locals>" in name.qualname
-    if is_defined_in_function or name.is_global:
-        # A `class` statement has run several times, for example once in each attempt of a task.
+    is_from_class_statement = is_defined_in_function or name.is_global
+    if is_from_class_statement:
+        # The statement has run several times, for example once in each attempt of a task.
         # Prefer the copy that the running task has in a local variable to the newest one.
         return [class_in_callers(duplicates) or duplicates[0]]
     # A factory has created them. For example, each session of boto3 has its own exceptions. The
@@ -84,9 +85,11 @@ def _is_base_of_any(kind: type, others: list[type]) -> bool:
 def may_have_moved(name: ClassName) -> bool:
     """Return whether a class that was not found may have been renamed or moved.
 
-    If its module merely has not been imported yet, no `except` clause can refer to the class.
+    The record names `shop.errors.Declined`. If `shop.errors` is loaded without that class, or no
+    longer exists, the task may now catch the class under another name. If `shop.errors` merely has
+    not been imported yet, the class is probably still there.
     """
-    if not name.is_global:
+    if not name.is_global:  # A function creates the class, and may not have run yet.
         return False
     if name.module in sys.modules:  # Another thread may be in the middle of importing it.
         return not is_being_imported(sys.modules[name.module])

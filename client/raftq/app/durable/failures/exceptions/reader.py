@@ -57,12 +57,14 @@ def read_error(error: stored.Error, origin: Origin) -> BaseException:
         ],
         line_errors=_read(error.line_errors, origin.at(".errors")),
     )
-    # The attributes that only a stand-in can supply.
+    # A stand-in must supply the constants of classes that are not loaded, such as `status = 404`,
+    # and placeholders for the methods that cannot work.
     overrides = {key: value for key, value in class_attributes.items() if key not in parts.state}
     overrides |= _unusable_methods(bases[0], parts.line_errors, origin)
 
     real_class = bases[0] if has_real_class else None
-    if real_class is not None and len(bases) == 1 and not overrides:
+    needs_stand_in = len(bases) != 1 or bool(overrides)
+    if real_class is not None and not needs_stand_in:
         rebuilt = parts.as_real_class(real_class)
         if rebuilt is not None:
             return rebuilt
@@ -125,7 +127,7 @@ class _ErrorParts(NamedTuple):
 
     def _set_attributes(self, rebuilt: BaseException) -> dict[str, Any]:
         """Set the attributes, and return those that are missing or that could not be set."""
-        # Now that the exception exists, the attributes that refer to it can be read again.
+        # An attribute such as `error.all = [error]` can only be rebuilt now that `rebuilt` exists.
         cyclic = {key: value for key, value in self.recorded.state.items() if _has_itself(value)}
         return _fill(rebuilt, self.state | _read_state(cyclic, self.origin, owner=rebuilt))
 
@@ -151,7 +153,11 @@ class _LoadedBases(NamedTuple):
 
 
 def _loaded_bases(mro: list[stored.ErrorClass], origin: Origin) -> _LoadedBases:
-    """Find the loaded classes of a recorded MRO, which begins with the exception's real class."""
+    """Return the loaded classes from which to rebuild an exception, given its recorded MRO.
+
+    That is normally its real class, `mro[0]`. If `CardError(PaymentError)` is not loaded, it is
+    `PaymentError`, together with the recorded class attributes of `CardError`.
+    """
     real_name = mro[0].name
     if kinds := find_classes(real_name):
         return _LoadedBases(kinds, has_real_class=True, class_attributes={})
@@ -175,10 +181,11 @@ def _loaded_bases(mro: list[stored.ErrorClass], origin: Origin) -> _LoadedBases:
 
 
 def _unusable_methods(kind: type, line_errors: Any, origin: Origin) -> dict[str, Any]:
-    """Return placeholders for a C extension's public methods, as its native state is not stored.
+    """Return a placeholder for each method that cannot work on a rebuilt exception.
 
-    pydantic's ValidationError needs none if it can be created again from `line_errors`, the
-    recorded result of its `errors()`.
+    The public methods of a class from a C extension read native state, which is not stored.
+    pydantic's ValidationError is a special case: that state can usually be created again from
+    `line_errors`, the recorded result of its `errors()`.
     """
     base: type = stored.native_base(kind)
     if base.__module__ == "builtins":
@@ -203,14 +210,16 @@ def _validation_error(kind: Any, title: object, line_errors: Any) -> Any:
     custom_error = sys.modules["pydantic_core"].PydanticCustomError
     title = title if type(title) is str else ""  # It may be a placeholder.
 
-    def as_input(line: Any) -> Any:
-        if "url" in line:  # Only pydantic's own error types have one. It knows them by name.
+    def with_known_type(line: Any) -> Any:
+        is_builtin_type = "url" in line  # Only pydantic's own types link to its documentation.
+        if is_builtin_type:  # pydantic finds it by name. A custom type must be created again.
             return line
         return line | {"type": custom_error(line["type"], line["msg"], line.get("ctx"))}
 
     with suppress(Exception):
-        lines = [as_input(line) for line in line_errors]
-        for input_type in ("python", "json"):  # It is not recorded, and some messages depend on it.
+        lines = [with_known_type(line) for line in line_errors]
+        # Some messages differ if the input was JSON. The record omits which it was, so try both.
+        for input_type in ("python", "json"):
             error = kind.from_exception_data(title, lines, input_type)
             if [line["msg"] for line in error.errors()] == [line["msg"] for line in line_errors]:
                 return error
@@ -262,7 +271,7 @@ def _read(value: Value, origin: Origin, owner: object = None) -> Any:
             case _:  # None, a bool, a number or a string.
                 return value
     except MissingClass as missing:
-        return Unstored(origin.lacking(str(missing)))
+        return Unstored(origin.with_missing_class(str(missing)))
     except Exception:
         return Unstored(origin)
 
@@ -271,7 +280,8 @@ def _constant(kind: ClassName, name: str | int) -> object:
     """Find a recorded enum member or constant among the loaded classes."""
     try:
         return _member(find_classes(kind)[0], name)
-    except LookupError, ValueError:  # Newer code may have the class, or more members in it.
+    except LookupError, ValueError:  # The class is not loaded, or it lacks this member.
+        # A worker with newer code may have both. Report the class if it has an importable name.
         raise MissingClass(kind) if kind.is_global else NotStorable from None
 
 
@@ -295,7 +305,7 @@ def _instance(instance: stored.Instance, origin: Origin) -> object:
     kinds = find_classes(instance.kind)
     if not kinds:
         if instance.kind.is_global:  # A worker with other code may have it, so report its name.
-            origin = origin.lacking(str(instance.kind))
+            origin = origin.with_missing_class(str(instance.kind))
         return Unstored(origin, _public(state))
     kind = kinds[0]
     if stored.is_plain_struct(kind):
@@ -310,10 +320,11 @@ def _public(state: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _copy_of(kind: type, state: Mapping[str, Any], content: object) -> object:
-    """Create an instance of `kind` with some attributes and the content of its built-in base.
+    """Create an instance of `kind` with the attributes in `state`, and `content` in its base.
 
-    If an attribute was not recorded, the instance gets a subclass that reports any read of it. A
-    mere placeholder in the attribute would pass a test such as `is None` unnoticed.
+    `content` is, for example, the items of a list subclass. If `response.raw` was not stored, the
+    instance gets a subclass that raises when the task reads `raw`. A placeholder alone would let
+    `response.raw is None` silently be false.
     """
     overrides = {name: value for name, value in state.items() if is_missing(value)}
     if overrides:
@@ -321,8 +332,9 @@ def _copy_of(kind: type, state: Mapping[str, Any], content: object) -> object:
         kind = stand_in_class(kind.__module__, kind.__qualname__, [kind], body)
     rebuilt = _allocate(kind, content)
     unset = _fill(rebuilt, state)
-    if unset.keys() - overrides.keys():
-        raise NotStorable  # An attribute could not be set, and no override supplies it.
+    lost_attributes = unset.keys() - overrides.keys()  # They were stored, but could not be set.
+    if lost_attributes:
+        raise NotStorable
     return rebuilt
 
 
@@ -339,9 +351,10 @@ def _allocate(kind: type, content: Any) -> object:
 
 
 def _fill(target: object, state: Mapping[str, Any]) -> dict[str, Any]:
-    """Set attributes without running the class's code.
+    """Set the attributes in `state` on `target`, and return those that it still lacks.
 
-    Return those whose values were not recorded, and those that could not be set.
+    It lacks one that was not stored, or whose field rejects the value. No `__setattr__` or property
+    of the class runs.
     """
     fields = stored.native_fields(type(target))
     lacking = {name: value for name, value in state.items() if is_missing(value)}

@@ -16,7 +16,7 @@ from raftq.app.durable.failures.exceptions.interpreter_internals import (
 
 OnUnstored: TypeAlias = Callable[[str], NoReturn]
 
-_is_probing: Final = ContextVar("raftq_is_probing", default=False)
+_is_internal_access: Final = ContextVar("raftq_is_internal_access", default=False)
 _DISPLAY_MODULES: Final = frozenset({"logging", "traceback", "raftq.app.errors.remote_error"})
 """What these modules read is only shown to people, so it cannot change the path of a task."""
 _CHAIN_LINKS: Final = ("__cause__", "__context__")
@@ -35,13 +35,17 @@ class MissingClass(NotStorable):
 
 
 @contextmanager
-def probing() -> Generator[None]:
-    """Make the use of a placeholder raise NotStorable, instead of being reported."""
-    token = _is_probing.set(True)
+def internal_access() -> Generator[None]:
+    """Mark a block in which raftq itself, not the task, may touch values that were not stored.
+
+    For example, raftq calls `str(error)` to write a record. If that touches such a value, it raises
+    NotStorable, which raftq catches. The same use by the task would stop its run.
+    """
+    token = _is_internal_access.set(True)
     try:
         yield
     finally:
-        _is_probing.reset(token)
+        _is_internal_access.reset(token)
 
 
 class Origin(NamedTuple):
@@ -59,28 +63,39 @@ class Origin(NamedTuple):
         """Return the origin of an attribute or an item of this value."""
         return self._replace(path=self.path + suffix)
 
-    def lacking(self, class_name: str) -> Origin:
+    def with_missing_class(self, class_name: str) -> Origin:
         """Return this origin with the class whose absence makes the value unusable."""
         return self._replace(missing_class=class_name)
 
-    def report(self) -> NoReturn:
-        """Raise, because code has used the missing value. A task's use ends or repeats its run."""
-        if _is_probing.get():  # raftq itself has used it, while writing or reading a record.
+    def raise_for_use(self) -> NoReturn:
+        """Raise, because code has used the value at `path`, which is missing from this replay.
+
+        If the task has used it, the callbacks stop the run, so that it cannot take another path
+        than it did the first time.
+        """
+        if (
+            _is_internal_access.get()
+        ):  # raftq itself has used it, while writing or reading a record.
             raise MissingClass(self.missing_class) if self.missing_class else NotStorable
         if self.missing_class:
             self.on_missing_class(self.missing_class)
         self.on_unstored(self.path)
 
-    def read(self, shown: object) -> Any:
-        """Raise for a read of the missing value, or return `shown` to a log or a traceback."""
-        is_only_displayed = not _is_probing.get() and _is_called_for_display()
-        if not is_only_displayed:
-            self.report()
-        return shown
+    def substitute_or_raise(self, substitute: object) -> Any:
+        """Return `substitute` for the missing value if it is only being displayed, or else raise.
 
-    def text(self) -> str:
-        """Report the use of the value as a string, or return a substitute for a log."""
-        text: str = self.read(f"<{self.path} was not recorded>")
+        Suppose that `error.response.raw` was not stored. If the task reads it, this raises. If
+        `logging` reads it to format a message, a substitute cannot change what the task does.
+        """
+        # While raftq writes or reads a record, a substitute could be mistaken for the real value.
+        needs_real_value = _is_internal_access.get() or not _is_called_for_display()
+        if needs_real_value:
+            self.raise_for_use()
+        return substitute
+
+    def text_or_raise(self) -> str:
+        """Return a text for a log or a traceback to show. Raise if other code wants a string."""
+        text: str = self.substitute_or_raise(f"<{self.path} was not recorded>")
         return text
 
 
@@ -107,17 +122,17 @@ class Unstored:
         """Return a recorded attribute. Reading any other one raises, except in a log."""
         known = object.__getattribute__(self, "known")
         if name in known:
-            return checked(known[name])
+            return value_or_raise(known[name])
         if name.startswith("__") and name not in ("__class__", "__dict__"):
             raise AttributeError(name)  # Python probes for protocols such as `__notes__`.
-        shown_in_logs = Unstored if name == "__class__" else None  # Outside logs, `read` raises.
-        return _origin_of(self).at(f".{name}").read(shown_in_logs)
+        shown_in_logs = Unstored if name == "__class__" else None
+        return _origin_of(self).at(f".{name}").substitute_or_raise(shown_in_logs)
 
     def __repr__(self) -> str:
-        return _origin_of(self).text()
+        return _origin_of(self).text_or_raise()
 
     def __format__(self, _: str) -> str:
-        return _origin_of(self).text()
+        return _origin_of(self).text_or_raise()
 
 
 def _origin_of(placeholder: Unstored) -> Origin:
@@ -126,13 +141,13 @@ def _origin_of(placeholder: Unstored) -> Origin:
     return origin
 
 
-def _report_use(placeholder: Unstored, *_: object, **__: object) -> NoReturn:
-    """Implement each operator of a placeholder by reporting its use."""
-    _origin_of(placeholder).report()
+def _raise_for_operator(placeholder: Unstored, *_: object, **__: object) -> NoReturn:
+    """Implement `len(placeholder)`, `placeholder == 1` and the other operators by raising."""
+    _origin_of(placeholder).raise_for_use()
 
 
 for _operation in _OPERATIONS.split():
-    setattr(Unstored, f"__{_operation}__", _report_use)
+    setattr(Unstored, f"__{_operation}__", _raise_for_operator)
 
 
 def is_missing(value: object) -> bool:
@@ -140,9 +155,9 @@ def is_missing(value: object) -> bool:
     return type(value) is Unstored and not object.__getattribute__(value, "known")
 
 
-def checked(value: Any) -> Any:
-    """Return an attribute's value, or report that it is missing."""
-    return _origin_of(value).read(None) if is_missing(value) else value
+def value_or_raise(value: Any) -> Any:
+    """Return `value`, unless it is an empty placeholder: then raise, or return None to a log."""
+    return _origin_of(value).substitute_or_raise(None) if is_missing(value) else value
 
 
 class StandIn:
@@ -158,9 +173,10 @@ class StandIn:
         """Keep the other bases from registering or rejecting the subclass."""
 
     def __getattribute__(self, name: str) -> Any:
-        """Look in `__overrides__` first, and return the original class as `__class__`.
+        """Return an attribute, from `__overrides__` if it is there, and otherwise as usual.
 
-        Reading an override whose value was not recorded raises, except in a log.
+        If `error.response` was not stored, `__overrides__` has a placeholder for it, and reading it
+        raises, except in a log.
         """
         kind = type(self)
         if name in kind.__overrides__:
@@ -168,8 +184,8 @@ class StandIn:
             # exception. A missing link must not stop the run, so they get the ordinary attribute.
             is_chain_search = name in _CHAIN_LINKS and calling_package() in ("raftq", "contextlib")
             if not is_chain_search:
-                return checked(kind.__overrides__[name])
-        if name == "__class__":
+                return value_or_raise(kind.__overrides__[name])
+        if name == "__class__":  # Pose as the real class, for `error.__class__ is HTTPError`.
             return original_class(kind)
         return super().__getattribute__(name)
 

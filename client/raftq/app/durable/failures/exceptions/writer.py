@@ -90,7 +90,7 @@ class ErrorWriter:
             {name: self._value(value, depth) for name, value in state.items()},
             {
                 "__str__": self._result_of(str, error),
-                "__repr__": self._result_of(_safe_repr, error),
+                "__repr__": self._result_of(_repr_unless_secret, error),
             },
             [self.error(member, depth) for member in members],
         )
@@ -123,8 +123,9 @@ class ErrorWriter:
         """Convert a class's public attributes, for a reader that has not loaded the class."""
         if kind.__module__ == "builtins":
             return {}
+        depth_max = self._detail.depth  # At this depth, `code = 404` is kept, but no plain object.
         return {
-            name: self._value(member, self._detail.depth)  # The maximum depth omits objects.
+            name: self._value(member, depth_max)
             for name, member in vars(kind).items()
             if not name.startswith("_")
         }
@@ -141,8 +142,8 @@ class ErrorWriter:
         if _is_msgpack_scalar(value):
             return cast(Value, value)
         kind = _type_of(value)
-        if self._is_enclosing_object(value) and _is_a(kind, BaseException):
-            return stored.Itself()
+        if self._is_self_reference(value) and _is_a(kind, BaseException):
+            return stored.Itself()  # This is the only kind of cycle that the reader can rebuild.
         is_cycle = id(value) in map(id, self._ancestors)
         if is_cycle or len(self._ancestors) > _NESTING_MAX:
             return Opaque()
@@ -155,13 +156,17 @@ class ErrorWriter:
             return self._compound(value, kind, depth)
         except Exception:
             if self._value_count > _VALUES_MAX:
-                raise  # This is the NotStorable from a nested value, which must end the record.
+                raise  # A nested value has exceeded the limit, so the whole record is too large.
             return Opaque()  # For example, another thread has changed a collection.
         finally:
             self._ancestors.pop()
 
-    def _is_enclosing_object(self, value: object) -> bool:
-        """Return whether `value` refers back to its own object, as in `error.all = [error]`."""
+    def _is_self_reference(self, value: object) -> bool:
+        """Return whether `value` is the very object whose attribute is being converted.
+
+        Lists and other standard types in between do not count, so this is true for the inner
+        `error` of `error.all = [error]`.
+        """
         objects = [outer for outer in self._ancestors if type(outer) not in stored.BUILTINS]
         return bool(objects) and objects[-1] is value
 
@@ -173,8 +178,9 @@ class ErrorWriter:
             return stored.Binary(value)
         if kind is str:
             return _text(value)
-        # Copy psycopg's error details (`error.diag`) out of native memory. That has no side effect.
-        if _is_libpq_result(kind):  # psycopg 3 can also read them from a dict of code: value.
+        # A task may read `error.diag.constraint_name`, which psycopg keeps in native memory. Copy
+        # such fields out. psycopg 3 accepts a dict of them in place of its native result.
+        if _is_libpq_result(kind):
             fields = [part for code in _LIBPQ_FIELDS for part in (code, value.error_field(code))]
             return stored.Builtin("dict", [self._value(part, depth) for part in fields])
         if (kind.__module__, kind.__name__) == ("psycopg2.extensions", "Diagnostics"):
@@ -236,9 +242,10 @@ class ErrorWriter:
 
 
 def _attributes_to_store(error: BaseException) -> dict[str, Any]:
-    """Return an exception's attributes, adjusted for those that its record does not keep.
+    """Return the attributes of an exception that belong in its record.
 
-    The reader restores a removed attribute. It reports any use of an `_OMITTED` one.
+    One that the reader can derive is removed. One that must not be stored becomes `_OMITTED`, so
+    that a replay raises if the task reads it.
     """
     kind, state = _type_of(error), _state_of(error)
     if _is_a(kind, BaseExceptionGroup):
@@ -246,9 +253,9 @@ def _attributes_to_store(error: BaseException) -> dict[str, Any]:
     if _is_a(kind, AttributeError) and state.get("obj") is not None:
         state["obj"] = _OMITTED  # It can be any object that the step was working with.
     if state.get("__context__") is state.get("__cause__"):
-        state.pop("__context__", None)
+        state.pop("__context__", None)  # The reader copies it from `__cause__`.
     if _is_libpq_result(_type_of(state.get("_info"))):
-        state["pgresult"] = _OMITTED  # On the rebuilt error, psycopg would silently return None.
+        state["pgresult"] = _OMITTED  # Otherwise a replay would silently read None from it.
     return state
 
 
@@ -312,8 +319,12 @@ def _text(text: str) -> Value:
     return text
 
 
-def _safe_repr(error: BaseException) -> str:
-    """Return the `repr`, or raise if only it shows a credential, as aiohttp's headers can."""
+def _repr_unless_secret(error: BaseException) -> str:
+    """Return `repr(error)`, or raise NotStorable if storing it would reveal a credential.
+
+    For example, the `repr` of an aiohttp error can show `'Authorization': …` among its headers. If
+    `str(error)` shows a credential too, the `repr` is kept, since that string is stored anyway.
+    """
     text = repr(error)
     if _QUOTED_CREDENTIAL.search(text) and not _QUOTED_CREDENTIAL.search(str(error)):
         raise NotStorable
@@ -328,13 +339,14 @@ def _is_left_out(name: str, value: object) -> bool:
 
 
 def _without_credentials(collection: Any) -> object:
-    """Omit the secret in `{"token": secret}`, or in a sequence such as `("Cookie", secret)`."""
+    """Return a collection with `_OMITTED` in place of each secret, as in `{"token": secret}`."""
     kind = _type_of(collection)
     create: Callable[[Iterable[object]], object] = cast(Any, kind)
     if kind in (dict, OrderedDict):
         return create(
             (key, _OMITTED if _names_credential(key) else item) for key, item in collection.items()
         )
+    # In a header such as `("Cookie", secret)`, keep the name and omit the value.
     if kind in (list, tuple) and collection and _names_credential(collection[0]):
         return create(item if _names_credential(item) else _OMITTED for item in collection)
     return collection
