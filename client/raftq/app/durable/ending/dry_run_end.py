@@ -37,19 +37,21 @@ class DryRunEnd:
         self._final_stops: Final = final_stops
 
     async def finish(self, driver: StepDriver, error: BaseException | None) -> None:
-        """Store the result of the dry run, or give the repair up if the run has none."""
+        """Evaluate the dry run and store its result, unless something has cut it short."""
         if self._attempt.is_unwanted:
             self._state.abandon("the worker has stopped the attempt")
         if self._attempt.is_past_limit and self._state.stop is None:
             self._repair.reject("its replay has reached the task's timeout")
         elif is_interrupt(error) or not self._repair.is_conclusive:
-            # The dry run has no result. The repair stays pending only if the run has stopped.
+            # It was cut short. If the run is stopped, for example to wait for newer code, the next
+            # run repeats the dry run. Otherwise the repair is dropped.
             self._final_stops.request_if_needed(error)
             if self._state.stop is None:
                 self._repair.close_request()
         else:
             self._conclude(error)
-            # If the cluster rejects this, the attempt must fail, or the run would repeat forever.
+            # Send the result here, where a rejection fails the attempt. `RunEnd` would only warn,
+            # and the same dry run would then repeat forever.
             await self._recorder.flush(driver, [])
 
     def _conclude(self, error: BaseException | None) -> None:
@@ -60,7 +62,8 @@ class DryRunEnd:
         """
         self._state.lost_order = None  # A changed order is harmless, because no step has run.
         if self._repair.is_survey:
-            escaped = [] if error is None else self._escapes.verdict_of(error).staying()
-            self._repair.finish_survey(escaped, self._escapes.in_branches())
+            # The candidates are the recorded failures that ended the task or an asyncio task of it.
+            ended_task = [] if error is None else self._escapes.verdict_of(error).staying()
+            self._repair.finish_survey(ended_task, self._escapes.in_branches())
         else:
             self._repair.finish_check(self._records, self._cursor)

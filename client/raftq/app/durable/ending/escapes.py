@@ -55,16 +55,21 @@ class Escapes:
     # ------------------------------------------------------------ the records
 
     def withdraw(self, verdict: Verdict) -> None:
-        """Withdraw the failures of the steps that the next attempt runs again."""
+        """Queue the steps that the next attempt runs again as "begun, but without an outcome".
+
+        These are the steps whose failures the verdict withdraws. An `@app.durable` adds the other
+        steps that have no recorded outcome, such as those that a TaskGroup has cancelled.
+        """
         for stored, has_dependents in verdict.withdrawals():
             self._outbox.withdraw(stored, has_dependents=has_dependents)
         if self._attempt.is_strict:
             self._record_other_unfinished_steps(verdict)
 
     def _record_other_unfinished_steps(self, verdict: Verdict) -> None:
-        """Record that the latest cancelled or caught steps have begun, although none escaped.
+        """Record that steps have begun whose own failures did not end the attempt.
 
-        They may have had an effect, so `run.patched` must not choose a branch that replaces them.
+        For example, "pay" failed in a TaskGroup, which cancelled "ship". That step may have had an
+        effect, so `run.patched` must not later choose a branch without it.
         """
         withdrawn_names = {stored.name for stored, _ in verdict.withdrawals()}
         latest_by_step: dict[str, FailedStep] = {}
@@ -84,7 +89,11 @@ class Escapes:
     # ------------------------------------------------------------ the explanation
 
     def explain(self, verdict: Verdict, error: BaseException) -> None:
-        """Warn if a handled step runs again, or add to the error why a failed step does not."""
+        """Explain a retry that may surprise the user, in a warning or in a note on the error.
+
+        Suppose that "pay" failed, and the task ran "refund" and raised. The warning is for a retry
+        that runs "pay" again despite the refund, and the note for a "pay" that stays failed.
+        """
         if name := verdict.first_step(Decision.RETRY_HANDLED_STEP):
             self._attempt.warn("handled_failure_retried", step=name, advice=_RETRY_ADVICE)
         if reason := self._why_step_is_not_retried(verdict):
@@ -97,16 +106,20 @@ class Escapes:
 
     def _why_step_is_not_retried(self, verdict: Verdict) -> str | None:
         """Return a sentence about a failed step that no retry runs again, if there is one."""
+        # "pay" failed, and the `except` block ran "refund" and, for example, raised it again.
         if name := verdict.first_step(Decision.END_TASK):
             return f"The task is not retried, because other steps followed the failure of {name!r}."
+        # The same, but the `except` block raised an unrelated error.
         if name := verdict.first_step(Decision.RETRY_HANDLER):
             return (
                 f"A retry repeats the handler of step {name!r}, but not the step. To end the task "
                 "at once, raise the handler's error `from` the step's."
             )
-        # The task may have collected the failures of its branches, and raised an error of its own.
-        if not verdict.decisions and self._attempt.is_strict and (failures := self.in_branches()):
-            name = failures[0].stored.name
+        # `gather(…, return_exceptions=True)` collected the failure of "pay", and the task raised
+        # its own error. A failure is recorded only if another step follows, and is then replayed.
+        is_own_error = not verdict.decisions  # No step's failure has led to it.
+        if is_own_error and self._attempt.is_strict and (recorded := self.in_branches()):
+            name = recorded[0].stored.name
             return (
                 f"A retry does not repeat the failed step {name!r}, because other steps followed "
                 "it."
@@ -130,13 +143,15 @@ class Escapes:
         )
 
     def _unrepairable_step(self) -> str | None:
-        """Return a step with a recorded failure inside a step that has no record.
+        """Return a failed inner step that `raftq task repair` cannot run again, if there is one.
 
-        Every retry calls the outer step and replays that failure, and no dry run reaches it.
+        For example, the step "checkout" called "pay", whose failure is recorded, and then failed
+        without a record of its own. Every retry runs "checkout" and replays the failure of "pay".
+        A repair's dry run stops before "checkout" begins, so it never reaches "pay".
         """
-        unrecorded = {failure.operation for failure in self._failures.held()}
+        failed_without_record = {failure.operation for failure in self._failures.held()}
         for failure in self._failures.received:
-            if failure.is_recorded and failure.operation.outer in unrecorded:
+            if failure.is_recorded and failure.operation.outer in failed_without_record:
                 return failure.stored.name
         return None
 

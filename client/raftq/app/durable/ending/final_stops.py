@@ -28,22 +28,32 @@ class FinalStops:
         self._newer_code: Final = newer_code
 
     def request_if_needed(self, error: BaseException | None) -> None:
-        """Request a stop if the task needs other code or newer nodes, or has been cancelled."""
+        """Stop the run instead of failing it, if the task itself is not at fault.
+
+        Its replay may need other code, it may have let `CancelRequested` propagate, or it may have
+        used a feature for which the nodes are too old.
+        """
         state = self._state
-        if self._attempt.is_strict and state.stop is None and not is_interrupt(error):
+        has_ended_by_itself = state.stop is None and not is_interrupt(error)
+        if self._attempt.is_strict and has_ended_by_itself:
             self._stop_for_other_code(error)
         if error is None or state.fatal is not None:
-            return
+            return  # The function has returned, or a fatal error replaces its exception.
         if state.has_cancel_request and _is_cancel_request(error):
             state.request_stop(Stop("the task is cancelled", CancelledItem(self._attempt.token)))
         elif stop := stop_for_upgrade(error):
             state.request_stop(stop)
 
     def _stop_for_other_code(self, error: BaseException | None) -> None:
-        """If the replay has failed, try another branch of a patch, or wait for newer code."""
+        """Stop the run if its replay has failed, and could succeed with other code.
+
+        That may be a newer release, the other branch of a patch, or a worker that has the class of
+        a recorded exception.
+        """
         self._missing_classes.detect_unimported_class(error)
-        is_waiting_for_class = self._missing_classes.missing_since() is not None
-        if not is_waiting_for_class:  # Otherwise an earlier run has found that no patch helps.
+        # If an earlier run already waited for a class, it has found that no patch helps.
+        was_waiting_for_class = self._missing_classes.missing_since() is not None
+        if not was_waiting_for_class:
             self._newer_code.stop_if_replay_failed(error)
         self._missing_classes.stop_if_missing()
 
@@ -55,6 +65,10 @@ def _is_cancel_request(error: BaseException) -> bool:
 
 def is_interrupt(error: BaseException | None) -> bool:
     """Return whether the worker or the user stopped the function, for example at its time limit."""
-    return error is not None and not all(
+    if error is None:
+        return False
+    # An interrupt is a BaseException, such as KeyboardInterrupt. Operations raise two others.
+    is_ordinary = all(
         isinstance(leaf, Exception | Suspended | CancelRequested) for leaf in leaves(error)
     )
+    return not is_ordinary

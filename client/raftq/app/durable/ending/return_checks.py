@@ -47,7 +47,7 @@ class ReturnChecks:
         if self._cursor.expected and not self._state.has_ended:
             self._state.check_may_continue()
             if self._attempt.is_strict:
-                await self._wait_for_branches(driver)
+                await self._wait_for_asyncio_tasks(driver)
             with suppress(InvalidStep):  # The state keeps it as the fatal error.
                 check_nothing_skipped(self._state, self._cursor, "returned")
         if self._records.unfinished and not self._state.has_ended:
@@ -56,12 +56,14 @@ class ReturnChecks:
         if self._feed.writer is not None and not self._state.has_ended:
             self._feed.end_replay(self._calls.open)
 
-    async def _wait_for_branches(self, driver: StepDriver) -> None:
-        """Let the coroutines that the function has left behind call their records.
+    async def _wait_for_asyncio_tasks(self, driver: StepDriver) -> None:
+        """Let asyncio tasks that outlive the function finish their replay.
 
-        A placeholder operation waits for that, because a new one can begin only after the replay.
+        After `create_task(notify())` and `return`, the recorded step in `notify` may not have been
+        called yet, and would look skipped. A new operation may begin only after the replay, so this
+        waits by pretending to be one.
         """
-        if driver.turns is None:
+        if driver.turns is None:  # The task is not async.
             return
         placeholder = DurableOperation(
             "", Note(), self._attempt.token, outer=None, record=None, retries=[], seen_failures=0

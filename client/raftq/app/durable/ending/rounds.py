@@ -39,10 +39,10 @@ def again(
 def start_round_if_requested(
     state: RunState, run: LeasedRun, invocation: Invocation, result: object
 ) -> None:
-    """Stop the run for a new round, if its function has called `again` and returned `result`.
+    """If the function ended with `return run.again(…)`, stop the run to start the next round.
 
     Raises:
-        InvalidStep: The function has dropped the call.
+        InvalidStep: The function called `run.again`, but its `result` is something else.
         InvalidArguments: The arguments do not match the function.
     """
     if not state.has_called_again or state.stop is not None:
@@ -60,6 +60,7 @@ def start_round_if_requested(
         has_backoff=invocation.has_backoff,
         inherited_secrets=invocation.secret_places,
     )
+    # An argument that is passed on unchanged keeps the stored fields that this code does not know.
     payload = keep_unknown_fields(invocation, CallArguments(result.args, result.kwargs), payload)
     item = AgainItem(run.token, payload, in_parts(run.follow_ups))
     state.request_stop(Stop("the task starts a new round", item))

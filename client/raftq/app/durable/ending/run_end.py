@@ -72,11 +72,14 @@ class RunEnd:
         """
         try:
             if self._dry_run is None:
+                # This check comes before new calls are rejected, because asyncio tasks that outlive
+                # the function may still have to repeat their recorded calls.
                 if error is None:
                     await self._return_checks.check(self._driver)
                 await self._finish_open_operations(error)
                 self._final_stops.request_if_needed(error)
             else:
+                # A dry run skips that check: a missing call is a result, which `finish` evaluates.
                 await self._finish_open_operations(error)
                 await self._dry_run.finish(self._driver, error)
             await self._record_ending(error)
@@ -105,13 +108,15 @@ class RunEnd:
         """Send what the next run must know: withdrawn failures, and any other unsent records."""
         stop, fatal = self._state.stop, self._state.fatal
         self._repeated_work.warn_if_replaced(has_returned=error is None and stop is None)
+        # An abandoned run, such as one that lost its lease, sends nothing, as if it had crashed.
+        # One that carries an error, such as a codec's, fails the attempt, and does send records.
         ends_like_crash = stop is not None and stop.is_abandoned and stop.error is None
         if ends_like_crash or self._attempt.is_unwanted:
             return
-        if stop is not None or fatal is not None:  # Either replaces `error`.
+        if stop is not None or fatal is not None:  # Either replaces the function's outcome.
             self._escapes.record_fatal(fatal)
             await self._send_records(escaped_wait_name=None)
-        elif error is not None:
+        elif error is not None:  # The attempt fails with the function's own exception.
             self._apply_verdict(error)
             self._signal_values.advise_and_mark_escaped(self._calls.last_step)
             await self._send_records(escaped_wait(self._calls.last_step, error))
@@ -119,6 +124,8 @@ class RunEnd:
     def _apply_verdict(self, error: BaseException) -> None:
         """Decide whether the task is retried after its error, and which steps then run again."""
         verdict = self._escapes.verdict_of(error)
+        # An `@app.durable` that caught its time limit and ran a step, such as a refund, is not
+        # retried: the retry would continue the work that it has just undone.
         has_handled_time_limit = self._attempt.is_strict and self._state.has_stepped_after_limit
         self._run._is_final = verdict.is_final or has_handled_time_limit
         self._escapes.explain(verdict, error)
@@ -132,7 +139,12 @@ class RunEnd:
             self._attempt.warn("failure_not_recorded", error=str(rejection))
 
     def _is_stopped(self, error: BaseException | None) -> bool:
-        """Return whether a stop replaces the function's outcome, or raise the error that does."""
+        """Return whether a stop, such as a suspension, replaces the function's result or `error`.
+
+        Raises:
+            Exception: An error replaces them instead: that of the stop, such as a CodecError, or
+                a fatal one that the function has caught, such as a divergence.
+        """
         stop, fatal = self._state.stop, self._state.fatal
         if stop is not None:
             if is_interrupt(error):  # A stop never hides a time limit, for example.

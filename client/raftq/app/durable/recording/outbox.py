@@ -27,7 +27,7 @@ class PendingMarker(NamedTuple):
     operation: DurableOperation
     """The first new operation after that answer."""
     passable_at: str
-    """The name of the operation at which code without the patch may pass the marker."""
+    """The operation whose call lets a replay skip the marker; see `Outbox.add_marker`."""
 
 
 class Outbox:
@@ -67,8 +67,9 @@ class Outbox:
     # ------------------------------------------------------------ records to send
 
     def add_record(self, stored: FailedStep) -> None:
-        """Add a record that the cluster stores as a failure, such as a step's own retry."""
-        now = time.monotonic()  # A record without a period also needs its place in the timeline.
+        """Queue a record that the cluster stores as a failure, such as one failed try of a step."""
+        # The task's timeline shows when each record began and ended. If unknown, both are now.
+        now = time.monotonic()
         self._periods.setdefault(stored.position, (now, now))
         self.records.append(stored)
 
@@ -76,8 +77,12 @@ class Outbox:
         """Queue the marker of a patch, which records that `run.patched` has returned True.
 
         Args:
+            name: The step name under which the marker is stored: a prefix and the patch's name.
             operation: The first new operation after that answer. The marker is recorded before it.
-            passable_at: The name at which code without the patch may pass the marker.
+            passable_at: If `if run.patched("tax"):` is later deleted around the step "add-tax",
+                no replay asks for the marker. With "add-tax" here, calling that step counts as
+                asking. A declared patch passes a name that no operation has, so that workers of
+                0.3.0, which ignore declarations, cannot skip its marker in this way.
         """
         self.markers[name] = PendingMarker(self.next_position(), operation, passable_at)
         self.marker_count += 1
@@ -87,24 +92,31 @@ class Outbox:
         self.records.append(structs.replace(stored, note=notes.encode(note)))
 
     def withdraw(self, stored: FailedStep, *, has_dependents: bool, repaired_at: int = 0) -> None:
-        """Turn a failure into the record of an unfinished step, so that the step runs again.
+        """Queue a failure as "this step has begun, but has no outcome", so that it runs again.
+
+        The new record replaces the failure in the cluster, or is added if that was never sent.
 
         Args:
-            has_dependents: Whether later records may belong to a handler of the failure.
+            has_dependents: Whether later records may come from an `except` block for the failure,
+                such as a refund. If the step now succeeds, a replay may skip those.
             repaired_at: If `raftq task repair` withdraws it, the last position before that repair.
         """
-        note = self._first_code_note(stored) or Note()
-        if has_dependents:
+        note = self._code_note_if_new(stored) or Note()
+        if has_dependents:  # The records between the failure and this position become optional.
             note.withdrawn_at = self.next_position()
         note.repaired_at = repaired_at
-        # The cluster keeps every failure that has a note, so an empty one is omitted.
+        # An empty note is omitted, because the cluster can evict only failures without a note.
         encoded = b"" if note == Note() else notes.encode(note)
         self.records.append(
             FailedStep(stored.name, stored.position, stored.error, is_replayed=False, note=encoded)
         )
 
     def add_unfinished(self, step: DurableOperation, text: str) -> None:
-        """Record that a step without an outcome has begun, so that no patch replaces it."""
+        """Queue the record that a step has begun, and was interrupted as `text` describes.
+
+        "charge" may have had its effect, so `run.patched` must not later choose a branch without
+        it. Such a record has the same form as a withdrawn failure.
+        """
         note = notes.encode(step.note)
         stored = FailedStep(step.name, self.next_position(), text, is_replayed=False, note=note)
         self.withdraw(stored, has_dependents=False)
@@ -117,13 +129,14 @@ class Outbox:
     # ------------------------------------------------------------ which code has tried a step
 
     def _code_note(self, call: Note) -> Note | None:
-        """Return a note with only the version and the patches of the code that made a call.
+        """Return the part of a call's note that identifies its code: the version and the patches.
 
-        Return None if the code declares no change, because the cluster keeps every failure that
-        has a note.
+        Return None for code that was never changed. A failure needs no note then, which lets the
+        cluster evict it.
         """
         has_patches = self._has_recorded_markers or call.patches or call.stages
-        if not (has_patches or call.version > 1 or call.formerly):
+        is_changed_code = has_patches or call.version > 1 or call.formerly
+        if not is_changed_code:
             return None
         return Note(
             version=call.version,
@@ -133,8 +146,12 @@ class Outbox:
             stages=call.stages,
         )
 
-    def _first_code_note(self, stored: FailedStep) -> Note | None:
-        """Return `_code_note` once for each step and code, so that retries accumulate no notes."""
+    def _code_note_if_new(self, stored: FailedStep) -> Note | None:
+        """Return which version and patches have tried a step, or None if no note is needed.
+
+        The cluster never evicts a failure with a note. So if version 2 fails at "charge" in 100
+        attempts, only the first of those failures gets one.
+        """
         note = self._code_note(notes.decode(stored.note))
         if note is None or (key := _code_key(stored.name, note)) in self._known_code:
             return None
@@ -144,8 +161,9 @@ class Outbox:
     # ------------------------------------------------------------ steps that have begun
 
     def on_step_started(self, step: DurableOperation) -> None:
-        """Note that a step has begun, so that a worker that stops during it can record a try."""
-        if not step.note.is_unordered:  # A replay may skip such a step anyway.
+        """Remember a running step, so that the worker can record its start if it has to stop."""
+        may_be_skipped_by_replay = step.note.is_unordered  # For example, inside another step.
+        if not may_be_skipped_by_replay:
             note = self._code_note(step.note)
             self._unrecorded.add(step, b"" if note is None else notes.encode(note))
 
@@ -160,7 +178,7 @@ class Outbox:
         return bool(self._unrecorded)
 
     def unrecorded_tries(self) -> list[InterruptedStep]:
-        """Return those steps for a stopping worker to record, each with a new position."""
+        """Number and return the begun steps that have no record, for a stopping worker to send."""
         return self._unrecorded.tries(self.next_position)
 
 

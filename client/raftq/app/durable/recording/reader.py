@@ -38,7 +38,10 @@ class RecordReader:
         return failed[-1].ended_at_ms if failed else 0
 
     async def decode_step(self, driver: StepDriver, step: RecordedStep) -> RecordedStep:
-        """Decode a step that a signal has ended. Its sender may have used other codecs."""
+        """Decode the outcome of a wait, such as the value of the signal that it has received.
+
+        Even an App without codecs must do this, because the signal's sender may have used some.
+        """
         decoding = self._codec.decode_step(step, may_block=driver.is_blocking)
         return await self._state.unless_codecs_fail(decoding)
 

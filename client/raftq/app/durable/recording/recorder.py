@@ -81,7 +81,7 @@ class StepRecorder:
 
     @property
     def step_count(self) -> int:
-        """How many steps the task has, for its limit."""
+        """How many steps count towards the task's limit. A patch marker is stored as a step."""
         return self._step_count_without_new_markers + self._outbox.marker_count
 
     @property
@@ -96,9 +96,11 @@ class StepRecorder:
         A divergence is the text that shows operators how a replay has differed from the records.
         """
         stored = self._stored_divergence
-        lasting = "" if stored.startswith(TEMPORARY_DIVERGENCE_PREFIX) else stored
+        # A worker with outdated code stores a temporary one, which the next good replay clears.
+        is_temporary = stored.startswith(TEMPORARY_DIVERGENCE_PREFIX)
+        kept_from_earlier = "" if is_temporary else stored
         # A changed order of concurrent operations comes last, because a divergence may cause it.
-        current = self._state.divergence or lasting or self._state.lost_order or ""
+        current = self._state.divergence or kept_from_earlier or self._state.lost_order or ""
         return None if current == stored else current
 
     async def require_step_support(self, driver: StepDriver) -> None:
@@ -129,17 +131,18 @@ class StepRecorder:
         ended_at = time.monotonic()
         self.check_size(step, value)
         may_block = driver.is_blocking
-        stored, follow_ups = value, step.follow_ups
-        if self._uses_codec:
+        encoded, follow_ups = value, step.follow_ups
+        if self._uses_codec:  # For example, encryption.
             encoding = self._codec.encode(step.name, value, follow_ups, may_block=may_block)
-            stored, follow_ups = await self._state.unless_codecs_fail(encoding)
+            encoded, follow_ups = await self._state.unless_codecs_fail(encoding)
 
-        self._failures.drop_inner(step)  # The value replaces the failures of nested steps.
+        # A replay will not call this step's function, so failures inside it need no record.
+        self._failures.drop_inner(step)
         step.position = self._outbox.next_position()
-        if driver.turns is not None:
-            driver.turns.line_up(step)  # No later outcome may return before this one.
+        if driver.turns is not None:  # Concurrent steps return in the order of their positions.
+            driver.turns.line_up(step)
         children = in_parts(follow_ups) if follow_ups else ()
-        reply = await self._checkpoint(driver, step, ended_at, stored, children)
+        reply = await self._checkpoint(driver, step, ended_at, encoded, children)
         if reply.is_new:
             self._step_count_without_new_markers += 1
         self._restart_advice.add(reply.step)
@@ -148,7 +151,7 @@ class StepRecorder:
 
         if not self._uses_codec:
             return reply.step
-        decoding = self._codec.decode_reply(reply.step, stored, value, may_block=may_block)
+        decoding = self._codec.decode_reply(reply.step, encoded, value, may_block=may_block)
         return await self._state.unless_codecs_fail(decoding)
 
     async def _checkpoint(
@@ -193,7 +196,11 @@ class StepRecorder:
         return reply
 
     def _replay_metadata(self, step: DurableOperation) -> tuple[list[StepFailure], int, bytes]:
-        """Return the held failures, the position and the note to store with a step."""
+        """Return what is stored with a step for replays: failures, its position and its note.
+
+        The failures are the unrecorded ones that the task had caught before it called the step.
+        `OldNodesRecorder` overrides this method to store none of the three.
+        """
         held = self._failures.held_before(step) if step.seen_failures else []
         return held, step.position, notes.encode(step.note)
 
@@ -225,7 +232,11 @@ class StepRecorder:
         return step
 
     async def widen_wait(self, driver: StepDriver, name: str, signals: list[str]) -> RecordedStep:
-        """Let the oldest of further signals replace the outcome of a wait, if it came earlier."""
+        """End the recorded wait `name` again as if it had also accepted `signals`, and return it.
+
+        For example, "approve" ended the wait, and new code also accepts "reject". If a "reject"
+        had arrived first, it becomes the outcome.
+        """
         token = self._attempt.token
         return await self._send(
             driver, f"step {name!r}", lambda client: client.widen_wait(token, name, signals)
@@ -244,14 +255,20 @@ class StepRecorder:
         """
         markers = self._outbox.markers
         had_markers = bool(markers)
-        while markers and not (self._state.has_failed or self._state.fatal):
+        while markers and not self._has_run_failed:
             oldest_name = next(iter(markers))
             await self._record_marker(driver, oldest_name)  # This removes it from `markers`.
         divergence = self._changed_divergence()
-        if not (held or self._outbox.records or escaped_wait) and divergence is None:
+        needs_request = held or self._outbox.records or escaped_wait or divergence is not None
+        if not needs_request:
             return had_markers
         await self._send_failures(driver, held, escaped_wait, divergence)
         return self._attempt.keeps_failures  # Nothing is sent to nodes that are too old for it.
+
+    @property
+    def _has_run_failed(self) -> bool:
+        """Whether the run has failed, and so must not bind the task to a patch's new branch."""
+        return bool(self._state.has_failed or self._state.fatal)
 
     async def _record_marker(self, driver: StepDriver, name: str) -> None:
         """Record that `run.patched` has returned True, as a step `name` without a value.
@@ -347,7 +364,8 @@ class StepRecorder:
         Args:
             what: Names the record in an error message, as in "step 'charge'".
         """
-        await self._feed.flush(driver)  # A replay relies on the items emitted before a record.
+        # Send emitted items first: once a step is recorded, no replay runs it to emit them again.
+        await self._feed.flush(driver)
         try:
             return await driver.send(request)
         except LeaseLost as error:

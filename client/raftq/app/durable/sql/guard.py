@@ -55,19 +55,24 @@ class TransactionGuard:
             execute("SAVEPOINT raftq_step")
 
     def check(self, statement: str) -> None:
-        """Raise InvalidStep unless the function may execute a statement."""
+        """Raise InvalidStep if a statement would end the transaction, for example COMMIT."""
         if self._is_mysql:
-            statement = re.sub(r"\\.", "", statement)  # A backslash escapes a quote.
-        if match := re.search(_ENDS_IN_MYSQL if self._is_mysql else _ENDS, _keywords(statement)):
+            statement = re.sub(r"\\.", "", statement)  # An escaped quote ends no literal.
+        # MySQL also commits implicitly, for example before CREATE TABLE.
+        ends_transaction = _ENDS_IN_MYSQL if self._is_mysql else _ENDS
+        if match := re.search(ends_transaction, _keywords(statement)):
             keyword = match[0].removeprefix(";").split()[0]
             self._reject(f"execute {keyword}, which would end its transaction")
 
     def finish(self, has_open_savepoint: bool = False) -> None:
-        """Raise InvalidStep if the function has caught a rejection, or has lost its transaction.
+        """After the step's function has returned, raise InvalidStep if the step must not commit.
+
+        Either the function tried to end its transaction and caught the InvalidStep for that, or
+        MySQL has ended the transaction, which also removes the savepoint set at its start.
 
         Args:
-            has_open_savepoint: Whether the function has left a savepoint of its own open. The
-                check of the transaction would release that one too, so it is skipped.
+            has_open_savepoint: Whether the function has left a savepoint of its own open.
+                Releasing the guard's would release that one too, so the MySQL check is skipped.
         """
         if self._problem:
             raise InvalidStep(self._problem)
@@ -75,7 +80,8 @@ class TransactionGuard:
             try:
                 self._execute("RELEASE SAVEPOINT raftq_step")
             except Exception as error:
-                if _MYSQL_NO_SAVEPOINT not in (error.__cause__ or error).args:
+                driver_error = error.__cause__ or error  # Django and SQLAlchemy wrap it.
+                if _MYSQL_NO_SAVEPOINT not in driver_error.args:
                     raise
                 raise InvalidStep(
                     "the server has ended the transaction of a transactional step; its function "

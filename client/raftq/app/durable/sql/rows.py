@@ -107,14 +107,18 @@ def check_is_same_task(row: StepRow, status: TaskStatus) -> None:
     The new task may be the same work, enqueued again after a restore, or it may be other work.
     Skipping the step and repeating it could therefore both be wrong.
 
-    A recreated cluster repeats sequence numbers, but with a later `enqueued_at_ms` than the row's.
-    A forward step of the cluster's clock also makes that timestamp later, and is rejected too.
+    The task's sequence number distinguishes the two, unless the cluster was recreated and repeats
+    its numbers. The new task was then enqueued later than the row's. A forward step of the
+    cluster's clock looks the same, and is rejected too.
     """
-    is_same = row.sequence == status.sequence and row.enqueued_at_ms >= status.enqueued_at_ms
-    if is_same or row.sequence == ANY_SEQUENCE:
+    has_same_sequence = row.sequence == status.sequence
+    is_enqueued_later = status.enqueued_at_ms > row.enqueued_at_ms
+    is_same_task = has_same_sequence and not is_enqueued_later
+    is_allowed_by_operator = row.sequence == ANY_SEQUENCE
+    if is_same_task or is_allowed_by_operator:
         return
     who = f"an earlier task with the id {row.task_id}"
-    if row.sequence == status.sequence:
+    if has_same_sequence:
         who += ", or by this task before the cluster's clock was stepped forward"
     raise InvalidStep(
         f"step {row.step!r} was committed by {who}. New work needs a new id. Otherwise, change the "

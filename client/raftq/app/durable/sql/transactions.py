@@ -143,7 +143,11 @@ class Transaction:
         self._is_fenced = False
 
     async def perform(self, step: DurableOperation) -> Outcome:
-        """Run the step. Once it has committed, an error fails the attempt, and not the step."""
+        """Run the step, and return its outcome.
+
+        An error after the commit, for example while the value is recorded, bypasses the task's
+        `except` blocks, which could refund a debit that stands. It fails the attempt instead.
+        """
         self._step = step
         try:
             return await self._perform_step(step, self._commit)
@@ -153,14 +157,16 @@ class Transaction:
             self._fail_attempt(error)  # For example, the task's steps have no more space.
 
     async def resolve_interruption(self, step: DurableOperation) -> None:
-        """Let a cancellation or a time limit reach the task only if the step will never commit.
+        """After a cancellation or a time limit, find out whether the step has committed.
 
-        If it has committed, the run stops instead, and the next one receives the value.
+        If it has not, ensure that it never will, and return, so that the task may handle the
+        interruption. If it has, the task must not regard it as failed: record the value and stop
+        the run, so that the next run receives the value.
         """
         self._step = step
         self._has_given_up = True
         if self._attempt.is_unwanted or self._state.stop or self._state.fatal is not None:
-            return  # The task can no longer act.
+            return  # The run is ending, so no `except` block can run another step.
         if self._attempt.is_deployment_check:
             return  # `raftq replay` must not write to the database.
         step.is_running = True  # The task must not be suspended meanwhile.
@@ -243,9 +249,9 @@ class Transaction:
         _, error = await self._driver.call(self._step.name, run, timeout_seconds)
         if error is None:
             return encoded[0], None
-        # If the function's exception is immutable, such as a frozen dataclass, the database's
-        # context managers replace it with another error, so recover the original. Wrapping them
-        # instead would put a frame of raftq below a hanging commit, and prevent its interruption.
+        # If the function raised a frozen dataclass, the database's `with` blocks failed to set its
+        # `__traceback__`, and raised that error instead. The original is recovered only here: a
+        # wrapper around those blocks would keep a time limit from interrupting a hanging commit.
         original = replaced_by(error)
         return None, original if isinstance(original, Exception) else error
 
@@ -274,7 +280,10 @@ class Transaction:
     # ------------------------------------------------------------ the row
 
     async def _fence(self) -> bytes | None:
-        """Return the step's committed value, or else None after ensuring that none can follow."""
+        """Prevent any pending commit of the step. Return its value if it has already committed.
+
+        For example, a thread that has timed out may still be running the step's function.
+        """
         self._has_given_up = True
         if self._committed is None and not self._is_fenced:
             await self._with_retries(self._write_fence)  # Its read may find a committed value.
@@ -292,22 +301,24 @@ class Transaction:
 
         The value is also kept in `_committed`, because no later error may then fail the step.
         """
-        # The first read also checks the lease, and keeps the status that identifies this task.
-        status = self._status = self._status or await self._check_lease()
+        # Only the first call requests the status, which shows whether a row is this task's.
+        self._status = self._status or await self._check_lease()
+        status = self._status
         row: StepRow | None = await self._query(self._database.read, self._row_id)
         if row is not None and row.value is not None:
             check_is_same_task(row, status)
             self._committed = self._codecs.decode_inline(row.value)
             self._check_arguments(row)
         elif row is not None:
-            await self._check_lease()  # The row may be the fence of a later attempt.
+            # A newer attempt may have written this empty row to keep this worker from committing.
+            await self._check_lease()
         return row, self._committed
 
     async def _check_lease(self) -> TaskStatus:
-        """Stop the run unless it holds the lease.
+        """Return the task's status from the cluster, or stop the run if it has lost its lease.
 
-        Comparing fencing tokens in the database would save this read, but a second restore of one
-        backup can grant smaller tokens than the first.
+        Storing the lease's token in the row could not replace this request: after a backup has been
+        restored twice, a newer lease can have a smaller token than an older one.
         """
         read = self._driver.send(lambda client: client.task(self._attempt.task_id))
         status = await self._state.unless_lease_is_lost(read)
@@ -326,7 +337,10 @@ class Transaction:
         return UUID(key) if session_id is None else uuid5(session_id, key)
 
     def _replacing(self, old: StepRow | None, value: bytes | None) -> RowWrite:
-        """Return the compare-and-swap that replaces `old` with a value, or with a fence if None."""
+        """Return a write of the step's row that succeeds only if the row is still `old`.
+
+        With a `value` of None it is a fence: only its new revision matters.
+        """
         status = self._status
         assert status is not None
         row = StepRow(
@@ -338,7 +352,7 @@ class Transaction:
             enqueued_at_ms=status.enqueued_at_ms,
             written_at_ms=now_ms(),
             arguments=self._arguments,
-            value=value and self._codecs.encode_inline(value),
+            value=self._codecs.encode_inline(value) if value else value,  # None and b"" stay.
         )
         return RowWrite(row, None if old is None else old.revision)
 
@@ -349,10 +363,13 @@ class Transaction:
         return "" if digest is None else f"{self._attempt.version}:{digest.hex()}"
 
     def _check_arguments(self, row: StepRow) -> None:
-        """Treat a committed row like a recorded step, which a replay must call in the same way."""
-        is_same_version = row.arguments.split(":")[0] == self._arguments.split(":")[0]
-        must_match = is_same_version and not self._step.note.is_unordered
-        if must_match and row.arguments != self._arguments:
+        """Report a divergence if the step committed as `debit(10)`, and is now `debit(20)`."""
+        committed_version = row.arguments.split(":")[0]  # The format is "VERSION:DIGEST".
+        current_version = self._arguments.split(":")[0]
+        # Another version of the task may pass other arguments. So may a call that a replay need
+        # not repeat, such as one inside another step.
+        may_differ = committed_version != current_version or self._step.note.is_unordered
+        if not may_differ and row.arguments != self._arguments:
             self._state.diverge(f"step {row.step!r} has committed with other arguments")
 
     async def _query(self, method: Callable[..., object], argument: object) -> Any:
