@@ -53,16 +53,18 @@ class ReplayCursor:
         return None, retries
 
     def on_call(self, name: str) -> None:
-        """Mark as called an operation's unfinished records, and the patch markers just before it.
+        """Mark the records as called that a call of `name` passes, other than its outcomes.
 
-        A marker is the record that `run.patched` returned True. Code from which that call has been
-        deleted would otherwise skip the marker, and so diverge.
+        - The records of that step's unfinished runs, for example after a worker was stopped.
+        - The markers of patches that lead to that step. If `if run.patched("tax"):` has been
+          deleted above the step "add-tax", calling the step still counts as passing the marker.
         """
         for record in self._records.unfinished:
             if record.name == name:
                 record.is_called = True
         for marker in self._records.patch_markers.values():
-            if marker.note.passable_at == name and marker.note.version <= self._records.version:
+            leads_to_this_call = marker.note.passable_at == name
+            if leads_to_this_call and marker.note.version <= self._records.version:
                 self._mark_called(marker)
 
     def pass_marker(self, patch: str) -> None:
@@ -75,15 +77,19 @@ class ReplayCursor:
         self.expected.pop(record, None)
 
     def on_received(self, position: int, note: Note) -> None:
-        """Note that the task has received the outcome at a position.
+        """Advance the cursor to the position of an outcome that the task has received.
 
-        A late step is ignored: its position is the newest, but its place in the code is earlier.
+        A late step does not advance it. If version 1 recorded "a" at 1 and "b" at 2, and version 2
+        inserts "x" between them, "x" gets position 3 although "b" still lies ahead.
         """
         if not note.is_late and position > self._received_by_version.get(note.version, 0):
             self._received_by_version[note.version] = position
 
     def receive(self, record: StepRecord) -> StepRecord | None:
-        """Note that a replayed call returns to the task, and check that it does so in order.
+        """Advance the cursor to a replayed record, and return any record that has overtaken it.
+
+        If "a" originally returned before "b", but this run has already received "b", then receiving
+        "a" returns the record of "b". The usual result is None. Only required records are compared.
 
         Returns:
             A required record that originally came after this one but has already been received, or
@@ -106,13 +112,21 @@ class ReplayCursor:
                 return
 
     def keep_for_next_call(self, step: RecordedStep) -> None:
-        """Keep a value whose call was interrupted, in case the task calls that name again."""
+        """Keep a recorded value that never reached the task, for the next call of its name.
+
+        For example, `asyncio.timeout` cancels "pay" while its value is being recorded. If the task
+        calls "pay" again, it gets that value. It need not call again, so the record is optional.
+        """
         record = load_record(step)
         record.is_optional = True
         self._unreceived.setdefault(step.name, deque()).append(record)
 
     def take_expected_names(self) -> list[str]:
-        """Return the names of the expected records, and stop expecting them."""
+        """Return the names of the required records that this run has not called, only once.
+
+        They are no longer expected afterwards, so a task that continues is not reported for them
+        again.
+        """
         names = list(dict.fromkeys([record.name for record in list(self.expected)]))
         self.expected.clear()
         return names
@@ -129,8 +143,9 @@ class ReplayCursor:
         return bool(self._unreceived.get(name))
 
     def has_result(self, name: str) -> bool:
-        """Return whether a name has a result, and not only failures, that is still to come."""
+        """Return whether a recorded result of this name is still to be received."""
         records = self._unreceived.get(name)
+        # A name's failures come first, so only its last record can be a result.
         return records[-1].is_completed if records else False
 
     # ------------------------------------------------------------ what lies ahead
@@ -140,7 +155,12 @@ class ReplayCursor:
         return max(self._received_by_version.values(), default=0)
 
     def is_ahead(self, record: StepRecord) -> bool:
-        """Return whether this run has neither called a record nor received a later one."""
+        """Return whether this run has yet to reach the call that made a record.
+
+        If version 1 recorded "a", "b" and "c", and this run has received only "b", then "c" is
+        ahead and "a" was skipped. Only outcomes of the record's own version show that it was
+        skipped.
+        """
         received = self._received_by_version.get(record.note.version, 0)
         return not record.is_called and record.position >= received
 
@@ -150,9 +170,10 @@ class ReplayCursor:
 
     def unfinished_ahead(self) -> list[StepRecord]:
         """Return the records of unfinished steps that this run has not got to yet."""
-        return self._uncalled_after_last_outcome(self._records.unfinished)
+        return self._uncalled_ahead(self._records.unfinished)
 
-    def _uncalled_after_last_outcome(self, records: list[StepRecord]) -> list[StepRecord]:
+    def _uncalled_ahead(self, records: list[StepRecord]) -> list[StepRecord]:
+        """Return the uncalled records that follow every outcome that this run has received."""
         received = self._highest_received
         return [record for record in records if not record.is_called and record.position > received]
 
@@ -164,14 +185,18 @@ class ReplayCursor:
         """
         if self.expected or self.unfinished_ahead() or self.lower_versions_ahead():
             return True
+        # What remains are records that a replay may skip, such as a step inside another step. They
+        # prove nothing while an operation is open, because they may belong to it or its handler.
         if has_open_operations:
-            return False  # The other records may be an open operation's inner steps or handlers.
-        return bool(self._uncalled_after_last_outcome(self._records.outcomes))
+            return False
+        return bool(self._uncalled_ahead(self._records.outcomes))
 
     def due_records(self, *, is_branch: bool) -> Iterator[StepRecord]:
-        """Yield the records that a strict task may call next.
+        """Yield the required records whose calls a strict task could be repeating right now.
 
-        A record is due once every outcome that preceded its original call has been received.
+        If "ship" was originally called after "pay" had returned, it is due once this run has
+        received "pay". Several branches can each have a record due, and the function itself at most
+        one.
 
         Args:
             is_branch: True for the calls of asyncio tasks that the function has started, and False
@@ -186,19 +211,23 @@ class ReplayCursor:
             if record.note.called_after <= received:
                 yield record
             if not is_branch:
-                return  # The task's own coroutine makes one call at a time.
+                return  # The function makes one call at a time, so only its first can be due.
 
     def unreceived_results(self) -> Iterator[RecordedStep]:
-        """Yield the values and ended waits that this run has not received and may still need."""
+        """Yield the results that the next call of each name would get, except optional ones.
+
+        A signal wait without a record searches them for one that was recorded under another name.
+        """
         for records in list(self._unreceived.values()):
             if records and records[0].is_completed and not records[0].is_optional:
                 yield records[0].step
 
     def skipped_lower_versions(self, *, has_returned: bool) -> list[str]:
-        """Return the names of the lower versions' outcomes that this run has passed uncalled.
+        """Return the names of the outcomes that a lower version recorded and this run skipped.
 
         Args:
-            has_returned: Whether the task's function has returned, and so has passed all of them.
+            has_returned: Whether the task's function has returned. If so, every uncalled record was
+                skipped. Until then, one that is still ahead may yet be called.
         """
         uncalled = [record for record in self._records.of_lower_versions if not record.is_called]
         return [record.name for record in uncalled if has_returned or not self.is_ahead(record)]

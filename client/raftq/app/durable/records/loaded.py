@@ -20,7 +20,10 @@ class LoadedRecords:
         self.load(stored, declared_version)
 
     def load(self, stored: StepList, declared_version: int) -> None:
-        """Replace the records. A hook may already have called an operation that must see them.
+        """Replace the contents with a task's stored records, and index them for the replay.
+
+        This works in place because a hook may call an operation before the records are read, and
+        the parts that it uses already hold this object.
 
         Args:
             stored: The task's steps, failures and unread signals, as the cluster returns them.
@@ -89,9 +92,14 @@ class LoadedRecords:
         them by name, and may skip or reorder them."""
 
     def _find_required_patches(self) -> dict[str, PatchStage]:
-        """Return the declared patches whose new branch the task has taken, except dropped ones."""
+        """Return the patches that code must declare to continue the task, with their stages.
+
+        If a call was recorded after `run.patched("tax")` returned True, only code that knows "tax"
+        can replay it. A patch that was already in `dropped_patches` is not required.
+        """
         required: dict[str, PatchStage] = {}
         for record in self.calls:
+            # An operator may have let older code continue despite the earlier records.
             if record.note.stages and record.position > self.released_until:
                 for name, stage in record.stages.items():
                     has_taken_new_branch = record.patches.get(name)
@@ -102,8 +110,9 @@ class LoadedRecords:
     def _effective_version(self, declared_version: int) -> int:
         """Return the version with which to replay, which is usually the declared one.
 
-        An `@app.task` has version 0. It replays strictly, as version 1, if newer code has recorded
-        a patch or a higher version.
+        The exception is an `@app.task`, which has version 0, with records of a patch or of version
+        2 or higher, for example after a rollback. It replays as version 1, so that a divergence
+        stops it instead of only logging a warning.
         """
         if self.patch_markers or self.required_patches or self.newest_version() > 1:
             return max(declared_version, 1)
@@ -117,18 +126,30 @@ class LoadedRecords:
         return has_order and is_checked and not record.is_optional
 
     def _is_of_lower_version(self, record: StepRecord) -> bool:
-        """Return whether a strict task leaves a record unchecked only because it is old."""
-        if not self.version or self._is_checked(record.position, record.note):
+        """Return whether a strict task has inherited an outcome from older code, and may skip it.
+
+        That is a record of a lower version, or one from before an operator let this code continue.
+        Patch markers do not count, and neither do records that any replay may skip.
+        """
+        is_lenient = self.version == 0
+        if is_lenient or self._is_checked(record.position, record.note):
             return False
         is_marker = record.kind is RecordKind.PATCH_MARKER
-        return not (is_marker or record.is_optional or record.note.is_unordered)
+        is_always_skippable = record.is_optional or record.note.is_unordered
+        return not (is_marker or is_always_skippable)
 
     def is_checked(self, stored: RecordedStep | FailedStep) -> bool:
-        """Return whether a call that gets a record must be the same as the one that made it."""
+        """Return whether the replay diverges if a call differs from this record of it.
+
+        For example, version 2 checks its own records, but not those of version 1.
+        """
         return self._is_checked(stored.position, notes.decode(stored.note))
 
     def _is_checked(self, position: int, note: Note) -> bool:
-        """Return whether a replay checks a record: one of this version or of a higher one."""
+        """Return whether the replay diverges if a call differs from the record with this note.
+
+        For example, version 2 checks the records of versions 2 and 3, but not those of version 1.
+        """
         if position <= self.released_until:
             return False  # An operator has let this code continue despite the record.
         if self.version == 0:  # An `@app.task` ignores what `@app.durable` has recorded.
@@ -136,9 +157,9 @@ class LoadedRecords:
         return note.version >= self.version
 
     def newest_version(self) -> int:
-        """Return the highest version that has recorded a call, not counting released records.
+        """Return the highest version of the code that has recorded a call, or 0.
 
-        Those precede the point at which an operator let older code continue the task.
+        If an operator has let older code continue the task, only the calls since then count.
         """
         recent = [record for record in self.calls if record.position > self.released_until]
         return max([record.note.version for record in recent], default=0)
@@ -163,7 +184,11 @@ class LoadedRecords:
         }
 
     def last_called(self) -> StepRecord | None:
-        """Return the record whose call was the last one, among those that a replay repeats."""
+        """Return the record of the last call that a replay is sure to repeat, if there is one.
+
+        Earlier runs have already sent the feed items that a replay emits before that call.
+        """
+        # Calls inside a step have no number. A repair may have changed the order of others.
         numbered = [
             record
             for record in self.outcomes
@@ -189,15 +214,20 @@ def _has_pending_cancel(stored: StepList) -> bool:
 
 
 def _last_used_position(records: Iterable[StepRecord]) -> int:
-    """Return the highest position in use. Withdrawing a failure uses one too."""
+    """Return the highest position in use, after which this run numbers its new records.
+
+    The withdrawal of a failure can take a position without adding a record. That position is stored
+    as the failure's `withdrawn_at`.
+    """
     return max([max(record.position, record.note.withdrawn_at) for record in records], default=0)
 
 
 def _positions_of_withdrawn_handlers(failures: Iterable[StepRecord]) -> list[range]:
-    """Return the positions between each withdrawn failure and its withdrawal.
+    """Return the positions at which the handlers of withdrawn failures may have made records.
 
-    The failure is not raised again, so a replay skips its handler, which may have made the records
-    at these positions.
+    For example, "pay" failed at position 3, its handler ran "alert" at 4, and the failure was
+    withdrawn at 5. That gives the range from 4 to 5. "pay" now runs again and may succeed, so a
+    replay may never call "alert".
     """
     return [
         range(failure.position + 1, failure.note.withdrawn_at + 1)
@@ -219,19 +249,22 @@ def _mark_optional(records: Sequence[StepRecord], withdrawn_handlers: Sequence[r
     """
     previous_position = -1
     for record in records:
-        # A call can be cancelled while its value is being recorded. The cancellation then has the
-        # higher position, and the task has never seen the value.
-        is_superseded = previous_position >= record.position
-        record.is_optional = is_superseded or _is_within(record, withdrawn_handlers)
+        # Positions normally rise. But if "pay" was cancelled at 4 while its value was being
+        # recorded at 3, the list is [cancellation 4, value 3]. The task never saw that value, and
+        # need not call "pay" a second time to get it.
+        is_unseen_value = previous_position >= record.position
+        record.is_optional = is_unseen_value or _is_within(record, withdrawn_handlers)
         previous_position = record.position
 
 
 def _reordered_by_repairs(
     outcomes: Iterable[StepRecord], failures: Iterable[StepRecord]
 ) -> set[StepRecord]:
-    """Return the outcomes between a repaired failure and its repair.
+    """Return the outcomes whose calls may come in another order after `raftq task repair`.
 
-    The repaired step runs again, and can reorder these calls, for example by holding a semaphore.
+    For example, "a" failed and freed a semaphore, which let "b" begin. After the repair, "a" runs
+    again and holds the semaphore, so "b" is called later than it was. This can happen to any
+    outcome between the failure and its repair.
     """
     spans = [
         range(failure.position, failure.note.repaired_at + 1)
@@ -244,16 +277,18 @@ def _reordered_by_repairs(
 def _malformed_signals(
     failures: Iterable[StepRecord], last_position: int
 ) -> dict[str, MalformedSignal]:
-    """Map waits to the state of their malformed signals.
+    """Return, by wait, whether its undecodable signal was skipped or has just failed an attempt.
 
-    A signal that the wait has skipped always counts. One whose error has failed an attempt counts
-    only if it is the last record, because later steps may depend on that error.
+    A retry may skip a signal that has failed an attempt, and take a corrected one. That is safe
+    only while nothing else has been recorded. If a later run caught the error and ran "reject",
+    every replay must raise the error again, so the wait is left out.
     """
     states: dict[str, MalformedSignal] = {}
     for record in _of_kind(RecordKind.MALFORMED_SIGNAL, failures):
         state = record.note.malformed
         if state is None:
             continue
-        if state is MalformedSignal.SKIPPED or record.position == last_position:
+        is_last_record = record.position == last_position
+        if state is MalformedSignal.SKIPPED or is_last_record:
             states[record.name] = state
     return states

@@ -72,7 +72,7 @@ class StepRecord:
 
     @property
     def is_completed(self) -> bool:
-        """Whether the record is a `step`. Otherwise it is a `failure`."""
+        """Whether the cluster stores it as a completed step, and not as a failure."""
         return self.kind in _COMPLETED
 
     @property
@@ -98,8 +98,9 @@ class StepRecord:
     def order(self) -> tuple[int, int]:
         """The key that sorts records in the order in which the task received them.
 
-        That is the position, except for a cancellation. It does not wait for its turn, so it can
-        reach the task before outcomes with lower positions.
+        That is the order of their positions, except that a cancellation reaches the task at once.
+        If one has position 5, but the task had only received position 2 by then, its key is (2, 5).
+        It sorts between (2, 0) and (3, 0).
         """
         if self.note.cancelled_after is None:
             return self.position, 0
@@ -138,6 +139,7 @@ def _kind_of_failure(failure: FailedStep, note: Note) -> RecordKind:
         if note.is_retried:
             return RecordKind.RETRY
         return RecordKind.FAILURE if note.cancelled_ms is None else RecordKind.CANCELLATION
-    if failure.name == PATCH_PREFIX:  # A trial is stored under the prefix alone.
+    # The rest are not raised in a replay. They use the format of a failure to store other facts.
+    if failure.name == PATCH_PREFIX:  # The bare prefix is reserved for this kind of record.
         return RecordKind.PATCH_TRIAL
     return RecordKind.UNFINISHED if note.malformed is None else RecordKind.MALFORMED_SIGNAL

@@ -31,12 +31,23 @@ _outline_decoder: Final = msgspec.msgpack.Decoder(tuple[str, str, Any, list[tupl
 
 
 def of_job(outlines: Sequence[Raw]) -> bytes:
-    """Return an item of `Note.children`: the exact and the unordered digest of one job."""
+    """Return the digests by which a replay recognizes one job, as an item of `Note.children`.
+
+    The first covers the exact bytes. The second still matches if a set in the arguments is encoded
+    in another order.
+    """
     return of_outlines(outlines) + _unordered_digest(outlines)
 
 
 def of_calls(jobs: JobOutlines) -> bytes:
-    """Return `Note.child_calls`: the two digests of each job, shortened and concatenated."""
+    """Return `Note.child_calls`, by which a replay recognizes jobs after a changed declaration.
+
+    Each job contributes a shortened digest of its exact bytes, and one that ignores the order
+    inside its arguments.
+
+    Args:
+        jobs: The outlines without what the tasks' declarations add, such as a default queue.
+    """
     return b"".join(
         of_outlines(outlines)[:_CALL_BYTES] + _unordered_digest(outlines)[:_CALL_BYTES]
         for outlines in jobs
@@ -49,7 +60,10 @@ def of_outlines(outlines: Sequence[Raw | Sequence[Raw]]) -> bytes:
 
 
 def _unordered_digest(outlines: Sequence[Raw]) -> bytes:
-    """Return a digest of outlines that ignores the order of the items inside each argument."""
+    """Return a digest of outlines that ignores the order of the items inside each argument.
+
+    The set {"a", "b"} may be encoded as ["a", "b"] in one process, and as ["b", "a"] in another.
+    """
     return digest(_encode(_unordered_calls(outlines)))
 
 
@@ -86,7 +100,7 @@ def pair_jobs(planned: JobOutlines, note: Note) -> Sequence[int] | None:
     """
     if note.all_children == of_outlines(planned):  # The same jobs, in the same order.
         return range(len(planned))
-    pairs = find_jobs(planned, calls=(), note=note)
+    pairs = find_jobs(planned, calls=(), note=note)  # Without `calls`, no changed job matches.
     are_all_paired = len(pairs) == len(planned) == len(note.children or ())
     return [pairs[index] for index in sorted(pairs)] if are_all_paired else None
 
@@ -95,9 +109,11 @@ def find_jobs(planned: JobOutlines, calls: JobOutlines, note: Note) -> dict[int,
     """Map the index of each job of a spawn to that of its recorded job, if it has one.
 
     Four passes each pair some of the remaining jobs. Exact matches take precedence over those that
-    ignore the order inside arguments. The calls come first, because a changed declaration can make
-    one member exactly what another one was, for example by moving it to the queue that the other
-    one specifies.
+    ignore the order inside arguments.
+
+    `calls` is tried before `planned`. Suppose that a group has the same job twice, once on its
+    task's default queue and once with the explicit queue "fast". If the default becomes "fast",
+    `planned` would pair the first job with the record of the second.
 
     Args:
         planned: The jobs, described exactly.
@@ -141,7 +157,10 @@ def _pair_remaining(
 def with_recorded_names(
     calls: JobOutlines, renamings: Sequence[Mapping[str, str]], note: Note
 ) -> JobOutlines:
-    """Apply to each job the first renaming of tasks, if any, that gives it a recorded digest.
+    """Return the jobs under the task names that they had when the spawn was recorded.
+
+    If "shop.ship" has since moved to "mail.ship", its job matches a recorded digest only under the
+    old name. Each job gets the first renaming that makes it match, or else stays as it is.
 
     Args:
         renamings: Candidate maps from current task names to former ones, such as
@@ -179,7 +198,11 @@ def _split(digests: bytes, size: int) -> list[bytes]:
 
 
 def of_any_job(note: Note) -> set[bytes]:
-    """Return digests that two spawns share if they start the same child, even a changed one."""
+    """Return all digests of a spawn's jobs, to find out whether two spawns share a child.
+
+    They do if their sets overlap. The digests in `child_calls` still match if the child's
+    declaration has changed in between, for example to another queue.
+    """
     call_digests = _split(note.child_calls, 2 * _CALL_BYTES)  # Each job has two digests.
     return {*(note.children or ()), *call_digests}
 

@@ -45,11 +45,12 @@ def digest(data: bytes) -> bytes:
 
 
 def of_arguments(args: Sequence[object], kwargs: Mapping[str, object]) -> bytes | None:
-    """Return the digest of the scalar arguments, or None if they are not checked.
+    """Return the digest by which a replay detects changed arguments, or None for no check.
 
-    Other arguments may be connections, or lists that earlier steps changed. A step in an `except`
-    block is not checked, because it may receive the traceback, which differs in a replay.
+    In `charge(connection, 100)`, only the 100 is covered. Anything but a scalar may differ in a
+    correct replay, for example a connection, or a list that an earlier step appended to.
     """
+    # In an `except` block, a step may be passed the traceback, which differs in a replay.
     if not (args or kwargs) or sys.exception() is not None:
         return None
     return _of_scalars(args, kwargs)
@@ -79,14 +80,18 @@ def _scalar(value: object) -> object:
 
 
 def of_function(function: Any, args: Sequence[object], kwargs: Mapping[str, object]) -> int:
-    """Return a checksum of a function's name, its bound values and what `of_arguments` omits.
+    """Return a checksum that recognizes the same work under another step name.
 
-    It reveals a new step that would repeat a recorded one. Arbitrary objects are left out, so two
-    different steps may look equal. That is safe: it stops the task instead of repeating an effect.
+    If `run.step("pay", charge, 100)` is renamed to "bill", this checksum and `of_arguments` stay
+    equal, so the task can be stopped before it charges twice. It covers the function's name, the
+    values bound to it, and the arguments that `of_arguments` omits.
+
+    Arbitrary objects are left out, so two different steps may look equal. That errs on the safe
+    side, because it stops the task.
     """
     if hasattr(function, "__wrapped__"):  # It is decorated.
         function = inspect.unwrap(function)
-    values = _arguments_without_digest(args, kwargs)
+    values = _arguments_for_checksum(args, kwargs)
     while isinstance(function, partial):
         bound = cast(Any, function)
         values += [*bound.args, bound.keywords]
@@ -97,10 +102,15 @@ def of_function(function: Any, args: Sequence[object], kwargs: Mapping[str, obje
     return crc32(_name_of(function).encode() + details)
 
 
-def _arguments_without_digest(args: Sequence[object], kwargs: Mapping[str, object]) -> list[object]:
-    """Return the arguments that `of_arguments` does not cover."""
+def _arguments_for_checksum(args: Sequence[object], kwargs: Mapping[str, object]) -> list[object]:
+    """Return the arguments that `of_function` covers because `of_arguments` omits them.
+
+    Those are the dicts, tuples and functions. In an `except` block they are all arguments, because
+    `of_arguments` computes no digest there.
+    """
     values = [*args, *map(kwargs.get, sorted(kwargs))]
-    if sys.exception() is not None:  # In an `except` block, it covers none.
+    is_in_except_block = sys.exception() is not None
+    if is_in_except_block:
         return values
     return [value for value in values if type(value) in _COMPOUND]
 
@@ -116,7 +126,11 @@ def _values_of_local_function(function: object) -> list[object]:
 
 
 def _stable_parts(value: Any) -> Iterable[object]:
-    """Flatten a value by one level, and omit what may differ in a replay."""
+    """Return the parts of a value that go into a checksum, which must be equal in a replay.
+
+    A function gives its name, and a dict or a tuple its first values. A string of several lines
+    gives nothing, because it may be a traceback.
+    """
     kind = type(cast(object, value))
     if kind is FunctionType:
         return [_name_of(value)]
@@ -134,4 +148,5 @@ def _name_of(function: Any) -> str:
     if type(function) is FunctionType and function.__name__ == "<lambda>":
         name = ascii(names_and_strings(function))
     module = f"{getattr(function, '__module__', '')}"
+    # Some of raftq's own functions have moved. Stored checksums have their earlier modules.
     return f"{_RECORDED_MODULES.get(module, module)}.{name}"

@@ -29,7 +29,10 @@ def ready_handles(loop: asyncio.AbstractEventLoop) -> deque[asyncio.Handle] | No
 
 
 def newest_contexts(ready: deque[Any], after: asyncio.Handle | None) -> Iterator[Context]:
-    """Yield the contexts of the ready callbacks that are newer than `after`, newest first."""
+    """Yield the contexts of the ready callbacks that were queued after `after`, newest first.
+
+    A context shows which run has scheduled the callback, and therefore that this run is not idle.
+    """
     for handle in reversed(ready.copy()):  # Other threads may append to it.
         if handle is after:
             return
@@ -59,7 +62,8 @@ def waiting_frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
     awaiting: object = task.get_coro()
     while inspect.iscoroutine(awaiting) and awaiting.cr_frame:
         yield awaiting.cr_frame
-        # `Limited`, which enforces the time limit, has the task's coroutine as its `work`.
+        # Descend into what it awaits. If that is raftq's `Limited` wrapper, which enforces the time
+        # limit, continue with the wrapped coroutine in its `work` attribute.
         awaiting = getattr(awaiting.cr_await, "work", awaiting.cr_await)
 
 

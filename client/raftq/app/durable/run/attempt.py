@@ -96,7 +96,11 @@ class DurableAttempt:
         self._started_at = time.monotonic()
 
     def restart_time_limit(self) -> None:
-        """Grant the full time limit again, after a wait that has ended without a suspension."""
+        """Move the deadline so that the attempt has its full time limit again.
+
+        A task that is woken from a wait starts with a full limit. One whose signal had already
+        arrived continues without a suspension, and must get the same.
+        """
         if (deadline := self.control.deadline) is not None:
             limit_seconds = deadline - self._time_limit_started_at
             self.control.extend(math.ceil(10 * limit_seconds) / 10)  # Round up to 0.1 s.
@@ -104,7 +108,10 @@ class DurableAttempt:
 
     @property
     def nodes_version_min(self) -> int:
-        """The entry version that the nodes have at least, according to the flags of the lease."""
+        """The version of the log's entry format that the cluster is known to support.
+
+        It is inferred from the newest feature that the lease reports as available.
+        """
         if self.keeps_feeds:
             return Since.FEEDS
         return Since.STEP_FAILURES if self.keeps_failures else 0
@@ -164,12 +171,17 @@ class DurableAttempt:
 
     @property
     def current_step(self) -> DurableOperation | None:
-        """The step of this run inside whose function the calling code is."""
+        """The step of this run whose function is running the calling code, if there is one."""
         step = running_step.get()
+        # The context may be inherited from a step of another run, which has another lease token.
         return step if step is not None and step.token == self.token else None
 
     def checked_name(self, name: object, what: str = "step") -> str:
-        """Return a valid name, or raise InvalidStep. The secrets in a step's name are masked.
+        """Return a valid name, or raise InvalidStep. Secrets are masked only in a step's name.
+
+        A step's name is often built from arguments, as in f"login-{password}", and is stored. A
+        signal or a patch keeps its name, which must equal the one that its sender or `patches=[…]`
+        uses.
 
         Args:
             what: What the name belongs to: "step", "signal" or "patch".

@@ -60,7 +60,15 @@ class Calls:
             self.open[operation] = None
 
     def claim_key(self, name: str, original_name: str) -> None:
-        """Reserve a step's idempotency key, which is derived from its name before any renaming."""
+        """Reserve a step's idempotency key, or raise InvalidStep if another step has it.
+
+        If "pay" was renamed to "bill" with `formerly="pay"`, it keeps the key of "pay". Another
+        step that is now called "pay" would get the same key.
+
+        Args:
+            name: What the code calls the step now, such as "bill".
+            original_name: The name from which its key is derived, such as "pay".
+        """
         if (owner := self._key_owners.setdefault(original_name, name)) != name:
             raise InvalidStep(
                 f"the steps {owner!r} and {name!r} would share the record and the idempotency key "
@@ -75,7 +83,7 @@ class Calls:
         number = self._numbers.get(stem, 1)
         while (name := _with_number(stem, number)) in self._claims:
             is_still_open = isinstance(self._claims.get(name), DurableOperation)
-            if is_still_open:
+            if is_still_open:  # Two concurrent waits might swap their numbers in a replay.
                 self._attempt.warn("concurrent_signal_waits", step=name, advice=_CONCURRENT_ADVICE)
             number += 1
         self._numbers[stem] = number
@@ -88,11 +96,14 @@ class Calls:
         operation.began_at = time.monotonic()
 
     def close(self, operation: DurableOperation, outcome: Outcome | None) -> None:
-        """End a call. Unless it has returned a value, the task may call the same name again."""
+        """End a call. Its name stays in use if it has returned a value, and is freed otherwise.
+
+        A task may therefore catch the failure of "pay" and call "pay" again.
+        """
         self.open.pop(operation, None)
         self._transactions.pop(operation, None)
         if isinstance(outcome, RecordedStep):
-            self._claims[operation.name] = None  # The name stays in use.
+            self._claims[operation.name] = None  # Still claimed, but no longer open.
             self.last_step = outcome
         else:
             self._claims.pop(operation.name, None)
@@ -102,15 +113,19 @@ class Calls:
         return [operation for operation in list(self.open) if operation.is_running]
 
     def add_transaction(self, operation: DurableOperation) -> None:
-        """Track an async SQL step for `follows_cancelled_transaction`."""
+        """Start to watch an async SQL step for a cancellation, until it is closed.
+
+        It has been cancelled once its asyncio task has more cancellation requests than it has now.
+        """
         if operation.task is not None:
             self._transactions[operation] = operation.task.cancelling()
 
     def follows_cancelled_transaction(self, operation: DurableOperation) -> bool:
-        """Return whether another SQL step has been cancelled, and is still open.
+        """Return whether an operation must wait for a cancelled SQL step that may have committed.
 
-        `gather` raises a cancellation as soon as one child has ended, while another may still be
-        finding out whether it has committed. The handler's operations must wait for that.
+        For example, a timeout cancels `gather(debit, notify)`. `gather` raises as soon as "notify"
+        has ended, while the SQL step "debit" is still finding out whether it has committed. The
+        handler's "refund" must not begin before that is known.
         """
         if not self._transactions or operation.task is None:
             return False

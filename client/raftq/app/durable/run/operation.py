@@ -59,9 +59,10 @@ class DurableOperation(Struct, eq=False):
 
     @property
     def order(self) -> tuple[int, int]:
-        """The key that sorts operations in the order in which they must return.
+        """The key that sorts operations in the order in which they must return to the task.
 
-        It starts with a position. The second number only places a recorded cancellation.
+        It is (position, 0), except that a replayed cancellation sorts directly after the outcome
+        that the task had received before it.
         """
         return (self.position, 0) if self.record is None else self.record.order
 

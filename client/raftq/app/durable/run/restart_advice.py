@@ -33,7 +33,8 @@ class RestartAdvice:
         placeholder STEP, and the operator chooses the step.
         """
         points = restart_points(self._records)
-        if from_step in points.kept:
+        can_retry_from_step = from_step in points.kept
+        if can_retry_from_step:
             step = shlex.quote(from_step)
             names = points.repeated(from_step)
             heading = "Successful steps that it repeats"

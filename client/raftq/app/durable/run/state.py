@@ -108,11 +108,13 @@ class RunState:
 
     def check_may_continue(self) -> None:
         """Raise `Suspended` if the run has stopped or failed, or the worker is ending it."""
+        # `_stop_if_disturbed` is a pending suspension, which any further operation makes final.
         if (stop := self.stop or self._stop_if_disturbed) is not None:
             self.halt(stop)
         if self._attempt.is_unwanted:
             self.abandon("the worker is stopping the attempt, or has lost its lease")
-        if self.fatal is not None:  # Raising `fatal` would let a retry loop catch it forever.
+        if self.fatal is not None:
+            # Not `fatal` itself: a loop with `except Exception` would catch that forever.
             raise Suspended(f"the attempt has failed: {self.fatal}") from None
 
     def check_is_open(self) -> None:
@@ -142,7 +144,11 @@ class RunState:
 
     @contextmanager
     def stopping_if_disturbed(self, stop: Stop) -> Generator[None]:
-        """Stop the run if the block raises, or if the task calls another operation meanwhile."""
+        """Try to avoid a suspension in the block, and fall back to `stop` if anything interferes.
+
+        For example, a wait tries to take a signal that has already arrived. If that request raises,
+        or the task calls another operation meanwhile, the task is suspended after all.
+        """
         self._stop_if_disturbed = stop  # Every operation calls `check_may_continue`.
         try:
             yield
@@ -177,7 +183,8 @@ class RunState:
         """
         if self._attempt.nodes_version_min >= version:
             return
-        if self.is_closed:  # The caller is a hook, and nothing would catch `Suspended`.
+        if self.is_closed:
+            # The function has ended, so the caller is a hook and there is no run left to stop.
             raise nodes_too_old(feature)
         self.halt_if_nodes_too_old(nodes_too_old(feature))
 
@@ -192,10 +199,10 @@ class RunState:
     # ------------------------------------------------------------ errors and divergences
 
     def on_raftq_error(self, error: Exception) -> None:
-        """Note that the task is about to receive an error of raftq's own, such as a limit.
+        """Make an error of raftq itself fatal for a strict task, or log a warning for any other.
 
-        A replay would not repeat the error. It is therefore fatal for a strict task, and causes a
-        warning in any other.
+        For example, "pay" succeeds, but its value is too large to store. That error is not
+        recorded, so if the task caught it and ran "refund", a replay could take another path.
         """
         if self._attempt.is_strict:
             self.fatal = self.fatal or error
@@ -213,7 +220,10 @@ class RunState:
         self.divergence = self.divergence or shortened(how)
 
     def mismatch(self, how: str, advice: str) -> InvalidStep:
-        """Note a divergence after which no task can continue, and return the error to raise.
+        """Note that a call cannot use its record at all, and return the InvalidStep to raise.
+
+        For example, a sleep has the name of a recorded step. Unlike after `diverge`, even a lenient
+        task gets an error, because the call has nothing to return.
 
         Args:
             how: How the call differs from its record.
@@ -225,7 +235,13 @@ class RunState:
         )
 
     def report_lost_order(self, how: str) -> None:
-        """Report that the replay continues in another order, which is often harmless."""
+        """Log a warning that concurrent operations ran in another order than the recorded one.
+
+        The replay continues, because the order matters only if they are in a race.
+
+        Args:
+            how: What differs, such as "'b' returned before 'a'".
+        """
         text = f"it continued although {how}, which matters only if the two are in a race"
         self.lost_order = self.lost_order or shortened(text)
         self._attempt.warn("replay_order_lost", divergence=how, advice=_ORDER_ADVICE)

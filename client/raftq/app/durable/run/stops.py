@@ -26,7 +26,10 @@ class Stop:
 
 
 def stop_for_upgrade(error: BaseException) -> Stop | None:
-    """Return a stop that requeues the task, if an exception only means that nodes are too old."""
+    """Return a stop that requeues the task if `error` only means that the nodes are too old.
+
+    For any other error, return None. In an exception group, every member must have that meaning.
+    """
     errors = leaves(error)
     if not all(map(needs_newer_nodes, errors)):
         return None

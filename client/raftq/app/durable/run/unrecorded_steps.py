@@ -63,7 +63,11 @@ class UnrecordedSteps:
             self._publish_tries()
 
     def on_position_taken(self, position: int) -> None:
-        """Note that a position is taken, so that the published tries get higher ones."""
+        """In a child process, renumber the published steps so that they follow `position`.
+
+        If the child is killed, the worker records those steps as they were last published. Their
+        positions must not collide with one that an outcome has taken since.
+        """
         if self._publish is not None:
             with self._publishing:
                 self._last_position = max(self._last_position, position)
@@ -71,7 +75,11 @@ class UnrecordedSteps:
                     self._publish_tries()
 
     def tries(self, next_position: Callable[[], int]) -> list[InterruptedStep]:
-        """Return the latest steps without a record, each with a new position."""
+        """Return what a stopping worker records of the latest steps that have no record yet.
+
+        Args:
+            next_position: Returns a free position. It is called once for each step.
+        """
         steps = self._steps.copy()  # Other threads may change the original.
         latest = list(steps.items())[-_TRIES_MAX:]
         return [
@@ -80,8 +88,9 @@ class UnrecordedSteps:
         ]
 
     def _publish_tries(self) -> None:
-        """In a child process, pass the current tries to the worker."""
+        """In a child process, pass the unrecorded steps to the worker, in case of a kill."""
         if self._publish is not None:
             with self._publishing:
+                # The positions are provisional: this run may still take them for its outcomes.
                 free_positions = count(self._last_position + 1)
                 self._publish(self.tries(lambda: next(free_positions)))
