@@ -65,7 +65,10 @@ class StepDriver:
         self.is_blocking: Final = turns is None
 
     async def wait_to_begin(self, operation: DurableOperation) -> None:
-        """Wait until the replay has returned every record that it can return."""
+        """Hold a new async operation back until the replay has no more records to return.
+
+        In `gather(a(), b())`, if only b has a record, b returns before the function of a starts.
+        """
         if self.turns is not None and not self.turns.try_begin():
             await self.turns.wait(operation, Turn.BEGIN)
 
@@ -97,11 +100,10 @@ class StepDriver:
         return job.result() if self.is_blocking else await job.aresult()
 
     async def send(self, request: Request[T]) -> T:
-        """Send an idempotent request until it is answered, or raise LeaseLost once the lease is.
+        """Send an idempotent request, and retry it during an outage until the lease is lost.
 
-        While it retries, the task may lend its concurrency slot in the worker to other tasks. If
-        the request's Raft group is down, the tasks of other groups may use the slot. If the
-        leader's memory is short, any task may, and the leader limits how many start.
+        A retrying task does no work, so it may let the worker run another task in its concurrency
+        slot meanwhile. `_reason_to_lend_slot` decides whether that would help.
         """
         has_lent_slot = False
         try:
@@ -129,7 +131,7 @@ class StepDriver:
             await asyncio.sleep(_RETRY_SECONDS)
 
     def _check_may_retry(self, error: RaftqError) -> None:
-        """After an outage, raise if retrying is pointless, and otherwise log the delay."""
+        """Raise if a request that met an outage must not be retried. Otherwise log the delay."""
         if self._control.is_lost:
             raise LeaseLost("the lease was lost while the cluster was unavailable") from None
         if not self._connections.is_live:
@@ -138,14 +140,15 @@ class StepDriver:
 
 
 def _reason_to_lend_slot(error: RaftqError) -> UUID | None:
-    """Return why other tasks may use the attempt's concurrency slot, or None if they may not.
+    """Return why another task may use this one's concurrency slot during an outage, or None.
 
     The reason is a reserved UUID, because `RunControl.wait_for` otherwise takes the ids of tasks.
     """
     if error.has_reason(ErrorReason.MEMORY_SHORT):
-        return WAITS_FOR_CAPACITY
+        return WAITS_FOR_CAPACITY  # Any task may use it, as the leader limits how many start.
     if isinstance(error, NO_CAPACITY):
-        return None  # A full group grants any number of leases, which would all wait too.
+        return None  # The worker would start task after task, and each would get stuck here too.
+    # This task's Raft group is down, but the tasks of any other group can still run.
     has_other_groups = not shared_views.is_empty()
     return WAITS_FOR_GROUP if has_other_groups else None
 

@@ -45,7 +45,10 @@ _slots: Final = WeakValueDictionary[tuple[int, int], asyncio.Semaphore]()
 
 
 def stop_timed_steps() -> None:
-    """Interrupt all steps with a timeout, in a process whose only attempt is being stopped."""
+    """Interrupt all steps with a timeout, in a process whose only attempt is being stopped.
+
+    They run in threads of the pool, so the signal that stops the main thread does not reach them.
+    """
     for threaded in running_calls.copy():
         if isinstance(threaded, ThreadedCall) and threaded.is_stoppable:
             threaded.abandon()
@@ -94,14 +97,18 @@ class ThreadedCall(HelperCall):
             self._error = None  # Its traceback refers to this object.
 
     def abandon(self) -> None:
-        """Keep the function from starting. If it is stoppable, also interrupt it and end its
-        subprocesses, without waiting for either."""
+        """Give up on the call, because its caller has timed out or was cancelled.
+
+        A function that has not started never will. A running one is interrupted if it is stoppable,
+        and its subprocesses are ended. This method waits for neither.
+        """
         self.is_abandoned = True
         if not self.is_stoppable:
             return
         programs = self.interrupt()  # The subprocesses that were sent SIGTERM, or None to retry.
         must_retry = programs is None
-        if must_retry or programs:
+        may_have_to_kill = bool(programs)
+        if must_retry or may_have_to_kill:  # Both take time, so another thread does them.
             with suppress(RuntimeError):  # No thread can be started.
                 thread_pool.submit(lambda: self._finish_stopping(programs))
 
@@ -115,7 +122,9 @@ class ThreadedCall(HelperCall):
                 self._value = self.call(self._call)
         except BaseException as error:
             self._error = error
-            if self.is_abandoned:  # Nothing may call `result`, which would break the cycle.
+            # The traceback refers to `self`, which makes a reference cycle. `result` breaks it, but
+            # an abandoned call may never get there.
+            if self.is_abandoned:
                 drop_tracebacks([error])
 
     def _finish_stopping(self, programs: list[started_programs.Program] | None) -> None:
@@ -253,6 +262,7 @@ class _Timeout:
         if self._cancelled_task is None or self._seconds is None:
             return
         remaining_cancellations = self._cancelled_task.uncancel()  # Withdraw the timer's own.
+        # A higher count than at `start` means that other code has cancelled the task too.
         is_only_cause = remaining_cancellations <= self._earlier_cancellations
         is_cancellation = isinstance(error, asyncio.CancelledError)
         is_task_time_limit = isinstance(error, LimitReached)  # That is a CancelledError too.

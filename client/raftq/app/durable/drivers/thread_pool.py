@@ -39,7 +39,8 @@ def _serve(inbox: SimpleQueue[_Work]) -> None:
             # The work is called without being named, so that an idle thread does not keep it alive.
             notify = inbox.get(timeout=_IDLE_SECONDS)()
         except Empty:
-            # If the inbox is gone, `submit` has just taken this thread, which must then continue.
+            # Exit, unless `remove` fails: `submit` has then just taken this inbox from `_idle`, and
+            # is about to put work into it.
             with suppress(ValueError):
                 _idle.remove(inbox)
                 return

@@ -52,18 +52,19 @@ class Emitter:
     def emit(self, name: str, value: object, driver: StepDriver) -> None:
         """Add an item, and block if the buffer is full or the rate limit is exceeded.
 
-        `driver` sends a full buffer to the cluster. `paced_until` is when the rate allows more.
+        On an event loop, which must not be blocked, it raises RateLimited instead once the caller
+        is far ahead. `driver` sends a full buffer to the cluster.
         """
         writer = self._feed.writer or self._feed.open()
-        if running_loop() is not None:  # An event loop must not be blocked.
-            self._reject_if_far_ahead(writer, name)
+        if running_loop() is not None:
+            self._raise_if_far_ahead(writer, name)
             self._append(writer, name, value)
             return
         must_wait = self._append(writer, name, value)
         if must_wait:
             if writer.buffer.size_bytes > UNCONFIRMED_BYTES_MAX:
                 run_blocking(self._feed.flush(driver))
-            if self._attempt.is_live:
+            if self._attempt.is_live:  # Sleep until the rate limit allows more items.
                 _sleep_interruptibly(writer.paced_until - time.monotonic())
 
     async def aemit(self, name: str, value: object, *, driver: Callable[[], StepDriver]) -> None:
@@ -76,8 +77,11 @@ class Emitter:
             if self._attempt.is_live:
                 await asyncio.sleep(writer.paced_until - time.monotonic())
 
-    def _reject_if_far_ahead(self, writer: FeedWriter, name: str) -> None:
-        """Raise RateLimited if a caller that cannot wait is far ahead of the rate or the nodes."""
+    def _raise_if_far_ahead(self, writer: FeedWriter, name: str) -> None:
+        """Raise RateLimited if too many bytes exceed the rate limit, or are still in the buffer.
+
+        A blocking `emit` on an event loop cannot be slowed down, so only this bounds its backlog.
+        """
         bytes_over_rate = (writer.paced_until - time.monotonic()) * limits.FEED_BYTES_PER_SECOND_MAX
         is_too_fast = bytes_over_rate > UNPACED_BYTES_MAX and self._attempt.is_live
         if is_too_fast or writer.buffer.size_bytes > UNPACED_BYTES_MAX:
@@ -102,12 +106,10 @@ class Emitter:
             )
         stored = self._encoded(name, value)
 
-        # A step's function that is running is not being replayed, so its items are always new. The
-        # other cases concern the code outside of steps.
         if (step := self._emitting_step()) is not None:
-            self._check_may_emit_in(step)
+            self._check_may_emit_in(step)  # A replayed step does not run, so this item is new.
         elif self._state.stop is not None or self._state.fatal is not None:
-            return False  # The function is only being unwound, and gets here again in its next run.
+            return False  # The run is stopping, and a `finally` block, for example, has emitted.
         elif self._state.is_closed and not self._attempt.is_caller:  # A hook may still emit.
             raise NotRunning("the task's function has ended, so code that outlives it cannot emit")
         elif self._feed.is_replaying:
@@ -153,10 +155,10 @@ class Emitter:
         return self._step_of_other_thread()
 
     def _step_of_other_thread(self) -> DurableOperation | None:
-        """Return the step that a thread without the task's context variables works for.
+        """Return the running step, if any, for a thread that lacks the task's context variables.
 
-        Libraries call back from threads of their own. If such an item did not belong to the running
-        step, a replay would discard it although the step does not run again.
+        For example, a step uploads a file, and the library emits the progress from its own thread.
+        Those items must belong to the step, so that they stay in the feed when a replay skips it.
         """
         running = self._calls.running_steps()
         enclosing_steps = [step.outer for step in running]

@@ -48,7 +48,9 @@ class RunFeed:
     async def load(self, driver: StepDriver, records: LoadedRecords, end_position: int) -> None:
         """Continue the feed of earlier runs, and discard the items that this run emits again.
 
-        Those are the items of steps without a record, and those after the last recorded call.
+        For example, a worker crashed in a step that had emitted two items. That step has no record
+        and runs again, so its items are discarded. So are those that the task's body emitted after
+        its last recorded call.
 
         Args:
             end_position: The position of the feed's last entry, or 0 if it has none.
@@ -74,33 +76,37 @@ class RunFeed:
         return self.writer
 
     def on_call(self, operation: DurableOperation) -> None:
-        """Note that the task has called an operation outside of steps.
-
-        The call gets the next number, unless the replay has not reached its last recorded call yet.
-        """
-        if self._last_recorded_call is None:
+        """Number a call that the task has made outside of steps, or handle it as a replayed one."""
+        is_past_recorded_calls = self._last_recorded_call is None
+        if is_past_recorded_calls:
             self.call_number += 1
             operation.note.call_number = self.call_number
         else:
             self.on_replayed_call(operation)
 
     def on_replayed_call(self, operation: DurableOperation) -> None:
-        """Drop the items before a call that has records, because an earlier run has sent them."""
+        """Advance the feed's replay past a call, and end it if that is the last recorded one.
+
+        If the task emits an item and then calls a recorded step, the earlier run sent that item
+        before it wrote the record. The copy that this run has kept back is therefore dropped.
+        """
         has_records = operation.record or operation.retries
         if self.writer is not None and has_records:
             self.writer.drop_replayed()
         last = self._last_recorded_call
-        if last is operation.record or last in operation.retries:
+        is_last_recorded_call = last is operation.record or last in operation.retries
+        if is_last_recorded_call:
             self._last_recorded_call = None  # All later items are new.
 
     def end_replay(self, open_operations: Iterable[DurableOperation]) -> None:
-        """End a replay that has not reached its last recorded call, because the task skips it.
+        """Treat all items as new from now on, even if the task has skipped recorded calls.
 
-        The items that were kept back as repeats turn out to be new, so they are sent. The new
-        operations that were called during the replay get their call numbers now.
+        For example, changed code emits an item, and then begins a new step instead of the recorded
+        one. The item was kept back as a likely repeat, so it is sent now.
         """
         self._last_recorded_call = None
         number_before_new_calls = self.call_number
+        # New operations that were called during the replay have no call number yet.
         for operation in list(open_operations):
             is_new_in_body = operation.record is None and operation.outer is None
             if is_new_in_body and not operation.note.call_number:
@@ -114,7 +120,10 @@ class RunFeed:
             self.writer.discard_step(name)
 
     async def flush(self, driver: StepDriver) -> None:
-        """Wait until the cluster has the items so far. If it rejects them, raise `Suspended`."""
+        """Wait until the cluster has all items so far.
+
+        If the lease is lost or the cluster rejects them, this stops the run and raises `Suspended`.
+        """
         if self.writer is None:
             return
         buffer = self.writer.buffer

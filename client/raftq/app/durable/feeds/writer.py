@@ -99,7 +99,11 @@ class FeedWriter:
     def _append(
         self, name: str, value: bytes, step: DurableOperation | None, call_number: int
     ) -> None:
-        """Buffer an item, with its section if that is new, and count it towards the rate limit."""
+        """Buffer an item, and count it towards the rate limit.
+
+        The first item of a step, or the first after a call, also starts a *section*. The cluster
+        stores where that begins, so that a later run can discard the items from there.
+        """
         step_name = None if step is None else step.name
         entry = FeedEntry(name, value, step_name)
         size = len(value) + len(name) + len(step_name or "") + _ENTRY_OVERHEAD_BYTES
@@ -112,7 +116,8 @@ class FeedWriter:
             self.buffer.entries.append((entry, size, {section.key: section.first_position}))
             self._sections[owner] = section
         self.buffer.size_bytes += size
-        # Each item uses up time at the allowed rate. Unused time is saved only for one burst.
+        # Each item moves `paced_until` ahead by the time that it takes at the allowed rate. After a
+        # quiet period that starts in the past, by at most `_BURST_SECONDS`, to allow a burst.
         started_at = max(self.paced_until, time.monotonic() - _BURST_SECONDS)
         self.paced_until = started_at + size / limits.FEED_BYTES_PER_SECOND_MAX
 
@@ -148,7 +153,10 @@ class FeedWriter:
     # ------------------------------------------------------------ replays
 
     def keep_replayed(self, name: str, value: bytes) -> None:
-        """Keep an item of a replay, until it is known whether a recorded operation follows it."""
+        """Hold back an item that a replay emits, because the feed probably has it already.
+
+        `drop_replayed` drops it if a recorded call follows. Otherwise `add_replayed` sends it.
+        """
         self._replayed_bytes += len(value) + _ENTRY_OVERHEAD_BYTES
         # Above the limit items are only counted, and `add_replayed` raises if they are needed.
         if self._replayed_bytes <= limits.FEED_BYTES_MAX:
@@ -189,11 +197,15 @@ class FeedWriter:
         recorded_digests = set(map(_digest, recorded_steps))
         for name in steps:
             outermost_digest, _, _ = self._sections[name].key.partition(":")
-            if name not in recorded_steps and outermost_digest not in recorded_digests:
+            is_skipped_by_replay = name in recorded_steps or outermost_digest in recorded_digests
+            if not is_skipped_by_replay:
                 self.discard_step(name)
 
     def discard_after_call(self, call_number: int) -> None:
-        """Discard the items that were emitted outside of steps after the call with this number."""
+        """Discard the items that were emitted outside of steps after the call with this number.
+
+        Section 3 holds the items between calls 3 and 4, so "after call 3" includes section 3.
+        """
         numbers = [owner for owner in self._sections if isinstance(owner, int)]
         sections = [self._sections.pop(number) for number in numbers if number >= call_number]
         if sections:

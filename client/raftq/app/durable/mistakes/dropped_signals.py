@@ -30,7 +30,10 @@ class DroppedSignals:
         self._failures: Final = failures
 
     def log(self, step: DurableOperation, receiver: UUID, name: str, is_certain: bool) -> None:
-        """Warn that the cluster has dropped a step's signal, or that it may have.
+        """Warn that the cluster has dropped a step's signal as a duplicate, or may have.
+
+        For example, a step sends "paid", fails, and sends "paid" again in its next try. The second
+        signal is dropped, which loses it if it was about another payment.
 
         Args:
             receiver: The id of the task to which the signal was sent.
@@ -50,9 +53,10 @@ class DroppedSignals:
             _log.warning("signal_dropped" if is_certain else "signal_maybe_dropped", extra=fields)
 
     def _may_have_run_before(self, step: DurableOperation) -> bool:
-        """Return whether a running step, or one around it, may have been called earlier."""
+        """Return whether this may be a repeated try of a step, or of a step that encloses it."""
         if self._attempt.number > 1:  # A crash leaves no record, but it counts as an attempt.
             return True
+        # The step is running now, so a record or a failure with its name is from an earlier try.
         called_names = [record.name for record in self._records.calls]
         called_names += [failure.stored.name for failure in self._failures.received]
         if step.name in called_names:

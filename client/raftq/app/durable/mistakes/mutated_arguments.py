@@ -36,10 +36,10 @@ def _are_same_objects(first: list[Any], second: list[Any]) -> bool:
 
 
 def _contents(argument: object) -> list[Any]:
-    """Return an argument and all values nested in its containers and declared fields.
+    """Return a flat list of an argument and all values in its containers and declared fields.
 
-    Other objects, such as connections, may change freely. A container's type follows its items
-    as a delimiter, so that moving an item to the next container changes the result.
+    Other objects, such as connections, are not searched, so they may change freely. Each
+    container's type marks the end of its items, or `[[1], []]` and `[[], [1]]` would look the same.
     """
     values: list[Any] = [argument]
     for value in values:  # The list grows during the loop.

@@ -58,14 +58,20 @@ class SleepRaces:
 
     @contextmanager
     def watching(self, item: WaitItem) -> Generator[None]:
-        """Track the sleep `item` during the block. Warn if it raced a step and is abandoned."""
+        """Track a sleep during the block, and warn if the task drops it after a race with a step.
+
+        For example, the task uses a sleep of 5 s as the timeout of a step. The step takes 60 s and
+        still wins, because the sleep starts only after it. The task then cancels the sleep.
+        """
         due_ms = item.until_ms or time.time() * 1_000 + (item.timeout_ms or 0)
         task = asyncio.current_task()
         sleep = self._open[task] = _Sleep(item.name, due_ms / 1_000)
         try:
             yield
         except asyncio.CancelledError, Suspended:
-            has_raced = sleep.has_lost or (sleep.is_overdue and not sleep.has_other_failed)
+            # After a failure, `gather` may have left the sleep behind without any race.
+            should_have_won = sleep.is_overdue and not sleep.has_other_failed
+            has_raced = sleep.has_lost or should_have_won
             if has_raced and not self._is_run_ending_early():
                 self._warn(sleep)
             raise
@@ -78,9 +84,10 @@ class SleepRaces:
         return bool(state.stop or state.fatal or state.has_failed or self._attempt.is_interrupted)
 
     def on_outcome(self, operation: DurableOperation, outcome: Outcome | None) -> None:
-        """Note on each sleep in progress how another operation has ended.
+        """Note on each open sleep how another operation has ended, as evidence of a race.
 
-        `outcome` is its record, its exception, or None if it was interrupted.
+        A step that has run beside a sleep may have raced it. A failure or another wait's result is
+        an innocent reason to drop the sleep. `outcome` is None if the operation was interrupted.
         """
         for sleep in list(self._open.values()):
             if not isinstance(outcome, RecordedStep):
@@ -94,7 +101,9 @@ class SleepRaces:
     def on_race_ended(self, pending: Collection[object]) -> None:
         """Mark the sleeps that have lost an `asyncio.wait` to a step, and warn of overdue ones.
 
-        `pending` are the asyncio tasks that had not finished when it returned its first result.
+        For example, a step of 60 s has won against a sleep of 5 s, which the user meant as its
+        timeout. `pending` are the losers: the asyncio tasks that had not finished at the first
+        result.
         """
         for task, sleep in self._open.items():
             has_only_steps_as_rivals = sleep.step and not sleep.has_other_wait_ended

@@ -25,7 +25,9 @@ def install() -> None:
 def _with_ordered_sets(wait: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap `asyncio.wait`, so that its two sets iterate in the order of its argument.
 
-    That applies only in the body of a durable task, where it also reports how it has ended.
+    In a durable task's body, `for task in done:` then has the same order in every replay. There the
+    wrapper also supplies some warnings, and raises `Suspended` to end a loop that keeps waiting
+    after the run has stopped.
     """
 
     @wraps(wait)
@@ -33,13 +35,14 @@ def _with_ordered_sets(wait: Callable[..., Any]) -> Callable[..., Any]:
         is_iterator = hasattr(fs, "__next__")
         futures: Any = list(fs) if is_iterator else fs  # It is iterated twice.
         if options.get("timeout") is not None and (turns := _turns_of_body()):
-            turns.excuse_timeout()  # Another timed wait after a timeout is only polling.
+            turns.cancel_timeout_warning()  # If the previous wait timed out, the task is polling.
         done, pending = await wait(futures, **options)
         # Check again: an `@app.task` becomes durable with its first step, possibly during the wait.
         if (turns := _turns_of_body()) is None:
             return done, pending
-        _report_ending(turns, done, pending, options.get("return_when"))
-        # Follow the order of the arguments. Any future that is not among them comes last.
+        _note_wait_for_warnings(turns, done, pending, options.get("return_when"))
+        turns.raise_if_spinning(done)
+        # List the arguments first, then any other futures, and keep the first occurrence of each.
         with_duplicates = turns.in_order(futures) + turns.in_order(done | pending)
         ordered = dict.fromkeys(with_duplicates)
         ordered_done = _OrderedSet(future for future in ordered if future in done)
@@ -49,11 +52,13 @@ def _with_ordered_sets(wait: Callable[..., Any]) -> Callable[..., Any]:
     return ordered_wait
 
 
-def _report_ending(turns: Turns, done: set[Any], pending: set[Any], return_when: object) -> None:
-    """Report to `turns` whether an `asyncio.wait` has timed out, or ended at its first result.
+def _note_wait_for_warnings(
+    turns: Turns, done: set[Any], pending: set[Any], return_when: object
+) -> None:
+    """Note how an `asyncio.wait` has ended, so that two likely mistakes can be warned about.
 
-    Raises:
-        Suspended: The run has stopped, and the task keeps calling `asyncio.wait`.
+    After a timeout, a step that was too late may be in time in a replay. After a first result, the
+    task may have raced a step against a durable sleep, which cannot win.
     """
     wants_all = return_when in (None, asyncio.ALL_COMPLETED)
     has_timed_out = bool(pending) and (wants_all or not done)
@@ -61,7 +66,6 @@ def _report_ending(turns: Turns, done: set[Any], pending: set[Any], return_when:
         turns.on_timeout()
     elif return_when == asyncio.FIRST_COMPLETED:
         turns.on_first_result(pending)
-    turns.raise_if_spinning(done)
 
 
 def _with_ordered_results(as_completed: Callable[..., Any]) -> Callable[..., Any]:
@@ -78,11 +82,11 @@ def _with_ordered_results(as_completed: Callable[..., Any]) -> Callable[..., Any
         distinct = dict.fromkeys(turns.in_order(fs))
         futures = [asyncio.ensure_future(awaitable) for awaitable in distinct]
         pending = [future for future in futures if not future.done()]
-        # `_Completions` takes one item from each entry. A finished future gets its own iterator,
-        # which fixes its place. The pending ones share an iterator, listed once for each of them.
-        finished_sources = [as_completed([future]) for future in futures if future.done()]
-        pending_sources = [as_completed(pending, **options)] * len(pending)
-        return _Completions(finished_sources + pending_sources)
+        # `_Completions` takes one item from each iterator. If a and b are done and c and d are not,
+        # it gets [iterator of a, iterator of b, iterator of c and d, that same iterator again].
+        finished_iterators = [as_completed([future]) for future in futures if future.done()]
+        pending_iterators = [as_completed(pending, **options)] * len(pending)
+        return _Completions(finished_iterators + pending_iterators)
 
     return ordered_as_completed
 

@@ -41,7 +41,10 @@ class DeferredCancellations:
         *,
         is_stalled: bool,
     ) -> bool:
-        """Return whether an operation is cancelled earlier than in the original run.
+        """Return whether a cancellation must be deferred, because the original run had it later.
+
+        For example, a step once returned within `asyncio.timeout(1)`, and the task continued with
+        its value. If that timeout expires in a slow replay, the step must still return the value.
 
         Args:
             error: The cancellation that the operation has just received.
@@ -54,27 +57,33 @@ class DeferredCancellations:
             return False  # A new operation has no original, and the worker must not be delayed.
         if record.is_cancellation:
             return record.is_required and self._overtakes(record, next_record)
-        # The record is a value or a failure. It must still return if an earlier run has acted on
-        # it, or if the replay's own delay may have let a timeout expire.
+        # The original run did not cancel the operation, so its record is a value or a failure.
         was_received = record.is_required and record.position <= self._last_position_received
+        # During a stall, a timeout may have expired only because the replay held the outcome back.
         return was_received or is_stalled
 
     def _overtakes(self, cancellation: StepRecord, next_record: StepRecord | None) -> bool:
-        """Return whether repeating a recorded cancellation now would change the original order."""
+        """Return whether a recorded cancellation has come before something that once preceded it.
+
+        For example, step a returned, and then a timeout cancelled step b. If that timeout expires
+        in the replay while a has yet to return, it overtakes a.
+        """
         if self._state.has_ended:
             return False
-        if self.replayed_now not in (None, cancellation.note.cancelled_after):
-            # This event-loop iteration has delivered a cancellation that originally came in a
-            # different iteration. The two timers now coincide, as replayed steps take no time.
+        has_just_replayed_another = self.replayed_now is not None
+        if has_just_replayed_another and self.replayed_now != cancellation.note.cancelled_after:
+            # Two timeouts that once expired apart now coincide, as replayed steps take no time.
+            # The task must handle the first one before it receives this one.
             return True
         if next_record is None or next_record is cancellation:
             return False
-        return next_record.is_required
+        return next_record.is_required  # Another outcome is first, and no replay may skip it.
 
     def is_due(self, operation: DurableOperation) -> bool:
-        """Return whether to deliver a deferred cancellation to an operation when it continues.
+        """Return whether an operation must raise its asyncio task's deferred cancellation.
 
-        An operation with a recorded value or failure returns that, so it is never the one.
+        The cancellation passes over operations with a recorded value or failure, which replay that.
+        It reaches the first one that is new, or that the original run cancelled too.
         """
         task, record = operation.task, operation.record
         # `cancelling` is 0 again if the cancellation was withdrawn, as `asyncio.timeout` does.

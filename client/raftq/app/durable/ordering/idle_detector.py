@@ -35,7 +35,10 @@ class IdleDetector:
         """The newest callback when the run was last woken. The older ones are not its own."""
 
     def on_wake_up(self) -> None:
-        """Note that an idle run is about to continue, so `check` can skip the older callbacks."""
+        """Remember the end of the loop's queue, just before an idle run continues.
+
+        An idle run has no callbacks in that queue, so `check` need only search the later ones.
+        """
         self._newest_at_wake_up = ref(self._ready[-1]) if self._ready else None
 
     def check(self) -> bool:
@@ -44,7 +47,9 @@ class IdleDetector:
         if self._ready is None:  # The loop's callbacks cannot be inspected, as with uvloop.
             is_idle = self._checks_since_idle > _BLIND_CHECKS
         else:
-            is_idle = self._checks_since_idle > _CHECKS_MAX or not self._has_callback(self._ready)
+            # A coroutine that loops on `asyncio.sleep(0)` always has a callback, so limit the wait.
+            is_spinning = self._checks_since_idle > _CHECKS_MAX
+            is_idle = is_spinning or not self._has_callback(self._ready)
         if is_idle:
             self._checks_since_idle = 0
             self._newest_at_wake_up = None

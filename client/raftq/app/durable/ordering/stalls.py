@@ -67,19 +67,21 @@ class Stalls:
         """When the latest operation returned."""
 
     def on_call(self, operation: DurableOperation) -> None:
-        """Track a call, which may end a stall, or which later replays may have to stall for."""
-        if self._awaited_calls:
+        """Track an operation that the task has just called, until `on_return`."""
+        if self._awaited_calls:  # This replay may be waiting for a call of this name.
             self._called_names.add(operation.name)
         if not operation.note.is_branch:
             self._open_in_function += 1
-        if operation.note.delayed_until_ms and not operation.note.is_unordered:
+        follows_timer_or_io = operation.note.delayed_until_ms
+        if follows_timer_or_io and not operation.note.is_unordered:  # Later replays wait for it.
             self._open_delayed[operation] = None
 
     def annotate_new_outcome(self, operation: DurableOperation) -> None:
-        """Write the latest open delayed call into the note of an operation that has just ended.
+        """Store with a new outcome the latest call that followed a timer or I/O and is still open.
 
-        That call may never get a record of its own, but a replay must still wait for it before it
-        returns this outcome.
+        For example, while step a runs, another branch calls step b after `asyncio.sleep(1)`. Then a
+        ends, and the worker crashes. Step b has no record, so only the note of a can make a replay
+        wait for the call of b before it returns a.
         """
         latest = next(reversed(self._open_delayed), None)
         if latest is not None and latest.note.delayed_until_ms > operation.note.delayed_until_ms:
@@ -87,7 +89,8 @@ class Stalls:
 
     def on_return(self, operation: DurableOperation) -> None:
         """Stop tracking a call that has ended."""
-        # A call that the end of the run has cut off gets no record, so running steps must store it.
+        # Once the run has ended, keep the call: it may get no record of its own, so the steps that
+        # are still running must mention it in their notes (`annotate_new_outcome`).
         if not self._state.has_ended:
             self._open_delayed.pop(operation, None)
         if not operation.note.is_branch:
@@ -95,7 +98,10 @@ class Stalls:
         self._returned_at = time.monotonic()
 
     def seconds_before(self, returning: DurableOperation | None) -> float:
-        """Return how long to wait for the calls that the original run had made by this point.
+        """Return how long to hold an operation back, until the task has repeated earlier calls.
+
+        Those are the calls that had already returned at this point of the original run, and then
+        those that were still open and had followed a timer or I/O. 0 means that it may continue.
 
         Args:
             returning: The operation that is about to return, or None if a new one is to begin.
@@ -107,14 +113,15 @@ class Stalls:
         return self._seconds_for_delayed_calls(returning)
 
     def _seconds_for_earlier_records(self, returning: DurableOperation | None) -> float:
-        """Return how long to wait for the calls whose outcomes once returned before this one.
+        """Return how long to wait for the call of a record that must return before `returning`.
 
-        If `returning` is None, a new operation is about to begin, which follows all records. The
-        records that need no more waiting are removed from the list.
+        In `gather(a(), b())`, b returned first in the original run. If the replay has called only a
+        so far, a waits for the call of b. A new operation (None) waits for the calls of all
+        records.
         """
         awaited = self._awaited_records
         while awaited and (returning is None or awaited[-1].order < returning.order):
-            record = awaited[-1]
+            record = awaited[-1]  # The list is reversed, so this is the earliest.
             is_uncalled = record in self._cursor.expected
             if is_uncalled and (seconds := self._seconds_left(_call_of(record))):
                 return seconds
@@ -122,16 +129,17 @@ class Stalls:
         return 0.0
 
     def _seconds_for_delayed_calls(self, returning: DurableOperation) -> float:
-        """Return how long to wait for the delayed calls that were once made before this return.
+        """Return how long to wait for a call that the original run made while `returning` ran.
 
-        The calls that need no more waiting are removed from the list.
+        For example, step a took 3 s, and another branch called step b after `asyncio.sleep(1)`. A
+        replayed a takes no time, so it must wait for the call of b to keep that order.
         """
         awaited = self._awaited_calls
         while awaited and awaited[-1].called_after < returning.position:
-            call = awaited[-1].call
-            may_race = call.is_branch or returning.note.is_branch  # That takes two asyncio tasks.
-            if self._is_called(awaited[-1]) or not may_race:
-                awaited.pop()
+            call = awaited[-1].call  # The list is reversed, so this is the earliest.
+            are_both_in_function = not (call.is_branch or returning.note.is_branch)
+            if self._is_called(awaited[-1]) or are_both_in_function:
+                awaited.pop()  # It was made, or there is no race, which takes two asyncio tasks.
             elif seconds := self._seconds_left(call):
                 return seconds
             else:
@@ -152,13 +160,15 @@ class Stalls:
         Args:
             expected_at: When it should come according to its record, by `time.monotonic`.
         """
+        # The latest return may have started the timeout, so the grace period never starts earlier.
         overdue_at = max(expected_at, self._returned_at) + OVERDUE_SECONDS
         return max(overdue_at - time.monotonic(), 0.0)
 
     def _seconds_left(self, call: DelayedCall) -> float:
         """Return how much longer the task may take to make a call, or 0 to stop waiting for it.
 
-        The time counts from the latest return of an operation.
+        If the original run made the call after a timer, 2 s into the run, that timer took at most 2
+        s. The replay allows those 2 s and a grace period, counted from the latest return.
         """
         if not call.is_branch and self._open_in_function:
             return 0.0  # The function cannot make this call while it awaits another operation.
@@ -171,13 +181,14 @@ class Stalls:
 
 
 def _delayed_calls(records: list[StepRecord]) -> list[_AwaitedCall]:
-    """Return the delayed calls that some records show, with the earliest one last."""
+    """Return the calls that followed a timer or I/O in earlier runs, with the earliest one last."""
     calls: list[_AwaitedCall] = []
     for record in records:
         if record.note.delayed_until_ms:  # The record's own call was delayed.
             calls.append(_AwaitedCall(record.note.called_after, _call_of(record), record))
         if record.note.delayed_call is not None:
-            # Another call was delayed. It is only known to have preceded this record's outcome.
+            # The note mentions another call, which was open when this operation ended. Its exact
+            # place is unknown, so put it just before this outcome.
             calls.append(_AwaitedCall(record.position - 1, record.note.delayed_call, None))
     return sorted(calls, key=lambda awaited: -awaited.called_after)
 

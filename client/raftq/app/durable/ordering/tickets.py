@@ -67,7 +67,7 @@ class ReturnQueue:
         return None
 
     def in_order(self) -> list[Ticket]:
-        """Return the tickets of all entries, including stale ones."""
+        """Return the tickets in order. The caller must skip any that have left the queue."""
         return [ticket for _, _, ticket in sorted(self._heap)]
 
     def clear(self) -> None:
@@ -77,7 +77,8 @@ class ReturnQueue:
 def first_to_suspend(tickets: Iterable[Ticket]) -> Ticket:
     """Choose the wait that suspends the task: the longest backoff, or else the oldest wait.
 
-    A backoff is the pause before a step's next try. The longest one covers the shorter ones.
+    A backoff is the pause before a step's next try. With backoffs of 5 s and 30 s, the task is
+    suspended for 30 s, after which both steps may try again.
     """
     # A postponed wait comes last, so that it does not block the handler of `CancelRequested`.
     candidates = sorted(tickets, key=lambda ticket: (ticket.is_postponed, ticket.number))

@@ -118,6 +118,8 @@ class Turns:
         if task is not self._function_task:
             operation.note.is_branch = True
             self._first_calls.setdefault(task or self, number)  # None cannot be a weak key.
+        # If all coroutines were waiting, only a timer or I/O can have woken the caller. A gap in
+        # time reveals a blocking one, such as `time.sleep`.
         follows_timer_or_io = self._is_idle or now - self._active_at > _PROMPT_SECONDS
         if follows_timer_or_io:
             self._delayed_until_ms = max(self._attempt.elapsed_ms, 1)  # 0 would mean no delay.
@@ -136,7 +138,9 @@ class Turns:
         self._stalls.on_return(operation)
         # Only a timer or I/O can end an operation while the coroutines are idle.
         operation.is_cancelled_by_timer = self._is_idle and not ticket.is_cancelled_by_outcome
-        if self._has_wait_timed_out and operation.new_step is not None:
+        # A step that missed the timeout of `asyncio.wait` takes no time in a replay, and meets it.
+        has_recorded_value = operation.new_step is not None
+        if self._has_wait_timed_out and has_recorded_value:
             self._attempt.warn("timeout_not_recorded", step=operation.name, advice=_TIMEOUT_ADVICE)
         self._mark_active(time.monotonic())
         self._delayed_until_ms = 0
@@ -162,7 +166,7 @@ class Turns:
         cancelled_after = ended.record.note.cancelled_after if ended.record else None
         self._deferred.replayed_now = cancelled_after
         if cancelled_after is None or not self._deferred.tasks:
-            return
+            return  # `ended` has replayed no cancellation, or no other one is being held back.
         for ticket in self._returning.in_order():
             record = ticket.operation.record
             if record is None or record.note.cancelled_after != cancelled_after:
@@ -193,28 +197,32 @@ class Turns:
         """Return whether a new operation may begin at once. If not, it must call `wait`."""
         if not self._may_continue_at_once(returning=None):
             return False
-        self._is_idle = True  # As in `_grant`, only a return makes the task's own code continue.
+        # The check has found the run idle. It stays so, as the caller still awaits this operation.
+        self._is_idle = True
         return True
 
     def try_return(self, operation: DurableOperation) -> bool:
         """Let an operation return at once if possible. After False, it must call `wait`."""
         if operation.record is not None and operation.record.is_cancellation:
-            return False  # It must stay open until the task cancels it again.
+            return False  # The original run cancelled it, so it waits for the replay to do so too.
         if not self._may_continue_at_once(returning=operation):
             return False
-        self._is_idle = False
+        self._is_idle = False  # The task's code continues with the outcome.
         self._idle_detector.on_wake_up()
         self._highest_returned = max(self._highest_returned, operation.position)
         return True
 
     def _may_continue_at_once(self, returning: DurableOperation | None) -> bool:
-        """Return whether the calling operation is the only open one, and has nothing to wait for.
+        """Return whether an operation can skip the queue, because nothing could come before it.
+
+        That is the usual case in a task that awaits one step after another.
 
         Args:
             returning: That operation if it wants to return, or None if it wants to begin.
         """
         if len(self._tickets) > 1 or self._deferred.tasks:
-            return False
+            return False  # Another operation is open, or a cancellation is being held back.
+        # A coroutine that is about to run could still call an operation that comes first.
         is_idle = self._is_idle or self._idle_detector.check()
         return is_idle and not self._stalls.seconds_before(returning)
 
@@ -261,18 +269,18 @@ class Turns:
     # ------------------------------------------------------------ sleeps, signal waits and joins
 
     def open_waits(self) -> list[DurableOperation]:
-        """Return the open sleeps, signal waits and joins, in the order of their calls.
+        """Return the sleeps, signal waits and joins that can wake the task, in call order.
 
-        The backoffs between a step's tries are left out. So are the waits that were open when the
-        task received `CancelRequested`, unless there are no others.
+        The backoff before a step's next try is not one of them. If the task's handler of
+        `CancelRequested` has called waits, only those count, and not those left over from before.
         """
         waiting = [
             ticket
             for operation, ticket in self._tickets.items()
             if operation.wait is not None and not operation.wait.is_backoff
         ]
-        current = [ticket for ticket in waiting if not ticket.is_postponed]
-        return [ticket.operation for ticket in current or waiting]
+        preferred = [ticket for ticket in waiting if not ticket.is_postponed]
+        return [ticket.operation for ticket in preferred or waiting]
 
     def resume_wait(self, operation: DurableOperation) -> None:
         """Queue the outcome of a wait whose signal had already arrived, and wake its coroutine."""
@@ -283,32 +291,34 @@ class Turns:
             self._grant(ticket)
 
     def postpone_open_waits(self) -> None:
-        """Let the waits that are called from now on suspend the task before the open ones.
+        """Give the waits that are open now a lower priority than any that are called later.
 
-        The task is receiving `CancelRequested`, and the open waits must not block its handler.
+        When one wait in a `gather` raises `CancelRequested`, the others stay open. If the handler
+        then sleeps, the task must be suspended for that sleep, and not for the leftover waits.
         """
         for ticket in self._tickets.values():
             ticket.is_postponed = True
 
     # ------------------------------------------------------------ for `asyncio_order.py`
 
-    def excuse_timeout(self) -> None:
-        """Do not warn of the last timeout of `asyncio.wait`, because the task is only polling."""
+    def cancel_timeout_warning(self) -> None:
+        """Keep `leave` from warning about the last timeout of `asyncio.wait`."""
         self._has_wait_timed_out = False
 
     def on_timeout(self) -> None:
-        """Note that an `asyncio.wait` has timed out, which no record shows to a replay."""
+        """Note that an `asyncio.wait` has timed out, so that `leave` can warn of a late step."""
         self._has_wait_timed_out = self._state.has_asyncio_wait_timed_out = True
 
     def on_first_result(self, pending: Collection[object]) -> None:
-        """Note the asyncio tasks that were pending at the first result of an `asyncio.wait`."""
+        """Pass on the losers of an `asyncio.wait`, to warn if a sleep has raced a step."""
         self._sleep_races.on_race_ended(pending)
 
     def raise_if_spinning(self, done: Iterable[asyncio.Future[Any]]) -> None:
-        """Raise `Suspended` if `asyncio.wait` returns suspended tasks twice in a stopped run.
+        """Raise `Suspended` if the task keeps calling `asyncio.wait` after its run has stopped.
 
-        `asyncio.wait` does not raise the exceptions of the `done` tasks, so a loop around it could
-        spin. Its first return is allowed, so that the function can cancel its asyncio tasks.
+        Every new operation then raises `Suspended`, but `asyncio.wait` leaves that exception in its
+        `done` tasks, so a loop that restarts them would never end. The first such wait may return,
+        so that the function can cancel its asyncio tasks. The second one raises.
         """
         if not self._state.has_ended or sys.exception() is not None:
             return  # Cleanup code that is handling an exception may wait any number of times.
@@ -350,55 +360,61 @@ class Turns:
         self._deferred.replayed_now = None
         if self._state.has_ended:
             self.release_all()
-        elif self._check_is_idle():
+        elif self._update_is_idle():
             self._grant_next_turn()
         else:
             self._schedule()
 
-    def _check_is_idle(self) -> bool:
-        """Return whether all coroutines are waiting, and note it if they have just started to."""
+    def _update_is_idle(self) -> bool:
+        """Find out whether all of the run's coroutines are waiting, and store and return that."""
         if not self._is_idle and self._idle_detector.check():
             self._is_idle = True
-            if self._failures.received:
-                self._flag_cancelled_operations()
+            if self._failures.received:  # The flags only serve to find the causes of failures.
+                self._flag_cancelled_by_outcome()
         return self._is_idle
 
-    def _flag_cancelled_operations(self) -> None:
-        """Flag the steps that the last outcome has cancelled, and that are still cleaning up."""
+    def _flag_cancelled_by_outcome(self) -> None:
+        """Flag the open operations that the task has cancelled in response to the last outcome.
+
+        For example, a step fails in a `TaskGroup`, which cancels its sibling. If the sibling's
+        cleanup takes a while, it ends in an idle run, and `leave` would attribute that to a timer.
+        """
         for ticket in self._tickets.values():
             if (task := ticket.operation.task) and task.cancelling() > ticket.cancellations:
-                ticket.is_cancelled_by_outcome = True
+                ticket.is_cancelled_by_outcome = True  # It was cancelled since its call.
 
     def _grant_next_turn(self) -> None:
         """Unless the replay is stalled, let an operation return, or else begin, or else suspend."""
-        first = self._returning.first()
-        stall_seconds = self._stall_seconds(first)
+        next_up = self._returning.first()
+        stall_seconds = self._stall_seconds(next_up)
         self._is_stalled = stall_seconds > 0
         if self._is_stalled:
             self._schedule(stall_seconds)
-        elif first is not None and first.is_waiting_for(Turn.RETURN):
-            self._grant(first)
+        elif next_up is not None and next_up.is_waiting_for(Turn.RETURN):
+            self._grant(next_up)
         elif self._beginning:
             self._grant_beginnings()
         elif self._suspending:
             self._grant_suspension()
 
-    def _stall_seconds(self, first: Ticket | None) -> float:
-        """Return how long the task may still take to repeat an earlier call or a cancellation.
+    def _stall_seconds(self, next_up: Ticket | None) -> float:
+        """Return how long to grant no turn, so that the task can catch up with the original run.
+
+        It may have yet to make a call that once came earlier, or to cancel the next operation.
 
         Args:
-            first: The ticket that returns next, or None if no operation has an outcome.
+            next_up: The ticket that returns next, or None if no operation has an outcome.
         """
-        if first is None:
+        if next_up is None:
             return self._stalls.seconds_before(None)
-        if seconds := self._stalls.seconds_before(first.operation):
+        if seconds := self._stalls.seconds_before(next_up.operation):
             return seconds
-        record = first.operation.record
+        record = next_up.operation.record
         cancelled_ms = None if record is None else record.note.cancelled_ms
-        if cancelled_ms is None or self._deferred.is_due(first.operation):
+        if cancelled_ms is None or self._deferred.is_due(next_up.operation):
             return 0.0  # No cancellation is recorded, or the task has already repeated it.
         # The original run cancelled this operation, so wait for the task to do that again.
-        return self._stalls.seconds_for_cancellation(first.called_at + cancelled_ms / 1_000)
+        return self._stalls.seconds_for_cancellation(next_up.called_at + cancelled_ms / 1_000)
 
     def _grant_beginnings(self) -> None:
         """Let all new operations begin, so that they run concurrently."""
@@ -406,7 +422,8 @@ class Turns:
         for ticket in beginning:
             if ticket.is_waiting_for(Turn.BEGIN):
                 self._grant(ticket)
-        # Check again: if these operations were cancelled, none of them would schedule `_advance`.
+        # Do not rely on these operations to schedule `_advance` for the others, because they may
+        # all have been cancelled.
         if len(self._tickets) > 1 or self._suspending:
             self._schedule()
 
@@ -427,11 +444,13 @@ class Turns:
     def _grant(self, ticket: Ticket) -> None:
         """Wake a waiting operation, or deliver to it a deferred cancellation that is due."""
         assert ticket.granted is not None
-        # Of several returns in one iteration, only the first wakes the run.
-        if self._is_idle or ticket.turn is not Turn.RETURN:
+        is_return = ticket.turn is Turn.RETURN
+        # When one timeout cancels several steps, the first of them has already woken the run.
+        is_already_awake = is_return and not self._is_idle
+        if not is_already_awake:
             self._idle_detector.on_wake_up()
-        if ticket.turn is Turn.RETURN:
-            self._is_idle = False
+        if is_return:
+            self._is_idle = False  # The task's code continues with the outcome.
             position, _ = ticket.operation.order
             self._highest_returned = max(self._highest_returned, position)
         if self._deferred.is_due(ticket.operation):
