@@ -51,34 +51,39 @@ class AddedSignals:
     # ------------------------------------------------------------ finding the record
 
     def recorded_name(self, name: str, signals: Sequence[str]) -> str:
-        """Return the name that this wait was recorded under with more or fewer signals, or `name`.
+        """Return the name under which other code has recorded this wait, or else `name`.
 
-        For example, the wait "signal:a|b" takes over the record "signal:a" of older code. Only
-        records that are due at this point of the replay match, so a wait keeps its place in a race.
+        Old code waited for "a", and recorded "signal:a". New code waits for "a" or "b", so `name`
+        is "signal:a|b", and this returns "signal:a". Only the records that the replay may call next
+        can match, so a wait keeps its place in a race.
         """
-        is_branch = not self._attempt.is_caller
-        for record in self._cursor.due_records(is_branch=is_branch):
-            if record.name == name or self._has_older_record(name, before=record):
+        is_in_main_function = self._attempt.is_caller  # Not in an asyncio task that it started.
+        for record in self._cursor.due_records(is_branch=not is_in_main_function):
+            if record.name == name or self._has_lower_version_record(name, before=record):
                 return name  # The wait was recorded under its own name.
             if not record.is_completed:
                 continue
             if _has_changed_signals(record.step, signals):
                 if record.note.has_competing_wait and record.step.kind is StepKind.TIMEOUT:
-                    # The timeout is that of the later of two concurrent waits, and this may be the
-                    # earlier one. A signal is unambiguous, because it goes to the earlier wait.
+                    # Two waits for one signal were open, and the second timed out. This call may be
+                    # the first. (A signal would be unambiguous, because it goes to the first.)
                     continue
                 if not self._cursor.has_record(name):
                     # Use the name up, so that a repeat of this wait is "#2" in old and new code.
                     self._calls.claim(name)
                 return record.name
-            if not is_branch and _has_more_signals(record.step, signals):
+            if is_in_main_function and _has_more_signals(record.step, signals):
                 # The due wait has received a signal that this code lacks. Diverge now, because a
                 # record of `name` may be a later wait's.
                 self.check_signal(record.step, signals)
         return name
 
-    def _has_older_record(self, name: str, *, before: StepRecord) -> bool:
-        """Return whether a lower version recorded a wait as `name`, before another unnamed wait."""
+    def _has_lower_version_record(self, name: str, *, before: StepRecord) -> bool:
+        """Return whether a lower version recorded `name` earlier than the unnamed wait `before`.
+
+        Version 1 recorded "signal:a", and version 2 later recorded "signal:a|b". A wait for "a"
+        must then take the first record, although the second would fit too.
+        """
         is_unnamed_wait = bool(_signals_in_name(before.name))
         if not (is_unnamed_wait and self._cursor.has_record(name)):
             return False
@@ -99,19 +104,18 @@ class AddedSignals:
             if _can_end(step, signals):
                 return step.name
             if _has_more_signals(step, signals):
-                self.check_signal(step, signals)
+                self.check_signal(step, signals)  # Diverges if it has a signal like "b" above.
         return None
 
     def annotate_new_wait(self, note: Note, item: WaitItem) -> None:
-        """Store in a new wait's note what other code needs to recognize its record.
-
-        A name such as "signal:a|b" already lists the signals, but may be confused with another open
-        wait for one of them. `run.first` and waits with other names store their signals.
-        """
+        """Store in a new wait's note what changed code will need to recognize its record."""
         signals = set(item.signals)
-        if item.is_first or signals != _signals_in_name(item.name):
-            note.signals = item.signals
+        is_run_first = item.is_first  # The user's program has called `run.first`.
+        if is_run_first or signals != _signals_in_name(item.name):
+            note.signals = item.signals  # A name such as "approval" does not list them.
         elif signals:
+            # The name lists them, as in "signal:a|b". Changed code finds only such records by their
+            # signals, and so could confuse this wait with another open one for "a" or "b".
             waits = [operation.wait for operation in list(self._calls.open) if operation.wait]
             note.has_competing_wait = any(not signals.isdisjoint(wait.signals) for wait in waits)
 
@@ -126,7 +130,11 @@ class AddedSignals:
             self._state.diverge(f"step {step.name!r} has received the other signal {step.signal!r}")
 
     def check_timeout(self, item: WaitItem, record: StepRecord) -> None:
-        """Diverge if other code recorded a timeout under this name that cannot be this wait's."""
+        """Diverge if a wait would replay the timeout of a different wait with the same name.
+
+        Other code waited a day for "a" under the name "reply", and timed out. That record does not
+        fit if this code's "reply" has no timeout, or waits only for "b".
+        """
         if not (record.is_completed and record.step.kind is StepKind.TIMEOUT):
             return
         has_timeout = item.timeout_ms is not None or item.until_ms
@@ -145,7 +153,9 @@ class AddedSignals:
         accepts "b", and "b" arrived first, the cluster records "b" instead.
         """
         if record.position != self._records.last_position or self._attempt.number > 1:
-            return  # A later record, or an earlier attempt without one, may have acted on it.
+            # The task may already have acted on "a": it has recorded something since, or an
+            # earlier attempt may have received "a" and then failed.
+            return
         added = _added_signals(record, signals)
         has_added_signal_arrived = bool(self._records.signal_arrivals(added))
         if has_added_signal_arrived and self._attempt.combines_waits:  # Older nodes cannot do this.

@@ -44,7 +44,8 @@ def _missing_new_branch(records: LoadedRecords, stages: PatchStages) -> MissingC
     """Find a patch that the task has taken, and that this code does not declare."""
     for name, stage in records.required_patches.items():
         if name not in stages:
-            next_stage = PatchStage(stage + 1)  # Code that is one stage further has the branch too.
+            # The stages are active, retired and dropped. The next one has the new branch too.
+            next_stage = PatchStage(stage + 1)
             code = f"patch {name!r} in {stage.keyword} or {next_stage.keyword}"
             return MissingCode(code, f"the task has the patch {name!r}, which this code lacks")
     return None
@@ -52,8 +53,9 @@ def _missing_new_branch(records: LoadedRecords, stages: PatchStages) -> MissingC
 
 def _missing_old_branch(records: LoadedRecords, stages: PatchStages) -> MissingCode | None:
     """Find a retired or dropped patch whose old branch the task needs."""
-    if all(record.position < records.released_until for record in records.calls):
-        return None  # The task is new, or an operator has just released it.
+    release_position = records.released_until  # Where an operator let any code continue, or -1.
+    if all(record.position < release_position for record in records.calls):
+        return None  # The task has no records, or none since the operator's release.
     for name, stage in stages.items():
         if stage is PatchStage.ACTIVE:
             continue
@@ -72,12 +74,13 @@ def recorded_answer(records: LoadedRecords, name: str) -> bool | None:
     """
     if (latest := records.latest_patch_answer(name)) is None:
         return None
-    released_until = records.released_until
-    if latest.position < released_until:
-        older_code = _made_without_patch(records, name)
-        if any(record.position > released_until for record in older_code):
-            return False  # Since that answer, an operator has let older code continue.
-    return latest.patches.get(name, True)  # A marker itself means True.
+    release_position = records.released_until  # Where an operator let older code continue, or -1.
+    is_answer_before_release = latest.position < release_position
+    if is_answer_before_release:
+        older_code_records = _made_without_patch(records, name)
+        if any(record.position > release_position for record in older_code_records):
+            return False  # Code without the patch did continue, and it has only the old branch.
+    return latest.patches.get(name, True)  # If `latest` lists no answer, it is the record of True.
 
 
 def may_need_old_branch(records: LoadedRecords, name: str) -> bool:
@@ -126,16 +129,21 @@ class DeclaredPatches(PatchAnswers):
         # Retired code does not call `run.patched`, but the task still needs a marker: the record
         # that keeps older code from continuing it.
         retired = [name for name, stage in stages.items() if stage is PatchStage.RETIRED]
-        if retired and not any(name in records.patch_markers for name in retired):
-            self._unmarked.append(retired[-1])  # One marker has the answers of all.
+        has_retired_marker = any(name in records.patch_markers for name in retired)
+        if retired and not has_retired_marker:
+            self._unmarked.append(retired[-1])  # One suffices, because its note lists all answers.
 
     def _is_true_from_the_start(self, name: str, stage: PatchStage) -> bool:
-        """Return whether code without the `if` runs or has run this task on the new branch."""
-        if stage >= PatchStage.RETIRED:
+        """Return whether a patch is True even before the task calls `run.patched`.
+
+        Code that has retired or dropped a patch has no `if`, and always takes the new branch.
+        """
+        if stage >= PatchStage.RETIRED:  # Retired or dropped.
             return True
-        # The patch is active here, but code that had retired it may have run the task before.
+        # This code has the `if`. After a rollback, code without it may have run the task before.
         was_retired = any(
-            record.stages.get(name, stage) >= PatchStage.RETIRED for record in self._records.calls
+            record.stages.get(name, PatchStage.ACTIVE) >= PatchStage.RETIRED
+            for record in self._records.calls
         )
         return was_retired and recorded_answer(self._records, name) is True
 
@@ -156,19 +164,22 @@ class DeclaredPatches(PatchAnswers):
         self._cursor.pass_marker(name)
         if (recorded := recorded_answer(self._records, name)) is not None:
             return recorded
-        if not self._is_first_to_pass(name):
+        takes_new_branch = self._choose_new_answer_or_diverge(name)
+        if not takes_new_branch:
             return False
         self._unmarked.append(name)  # The next new operation records this answer.
         return True
 
-    def _is_first_to_pass(self, name: str) -> bool:
-        """Return whether no earlier run has got past this call of `run.patched`.
+    def _choose_new_answer_or_diverge(self, name: str) -> bool:
+        """Return the answer for a patch that has no recorded one.
 
-        If a run that declared the patch has got past it without asking, the replay diverges.
+        It is False if code from before the patch has got past this point, and so has taken the old
+        branch. The replay diverges if code that declared the patch got past it without asking.
         """
         if _made_without_patch(self._records, name):
             return not self._has_earlier_run_passed()
-        # All earlier runs would have asked here, unless their code lacked the `if` by mistake.
+        # All earlier runs declared the patch. If one got further, its code lacked the `if`. Only
+        # the function's own calls show that, because the asyncio tasks that it starts overlap.
         has_got_further = any(not record.note.is_branch for record in self._cursor.expected)
         if has_got_further and self._attempt.is_caller:
             self._state.needed_code = (
@@ -191,10 +202,10 @@ class DeclaredPatches(PatchAnswers):
 
     @override
     def may_be_from_other_branch(self, record: StepRecord) -> bool:
-        """Return whether strict code without a patch made a record after that patch's marker.
+        """Return whether this run took a new branch, but `record` may come from the old one.
 
-        Such code may have taken the old branch, although the marker shows the new one. It could
-        continue the task as long as the patch was not declared.
+        New code took the new branch before the patch was declared. After a rollback, code without
+        the patch continued the task and made `record`. Now the patch is declared, and is True.
         """
         markers = self._records.patch_markers
         taken_before_record = [
@@ -205,5 +216,5 @@ class DeclaredPatches(PatchAnswers):
         code_lacked_a_patch = any(
             name not in record.patches and name not in record.stages for name in taken_before_record
         )
-        code_was_strict = record.note.version > 0
+        code_was_strict = record.note.version > 0  # An `@app.task` records version 0.
         return code_lacked_a_patch and code_was_strict

@@ -55,10 +55,11 @@ class MissingClasses:
         self._recorder: Final = recorder
 
     def detect_unimported_class(self, error: BaseException | None) -> None:
-        """Regard a class whose module is not imported as missing, if the replay failed without it.
+        """Set `missing_class` if a replay may have failed because a module is not imported.
 
-        A replay raises a substitute for such a class. That usually suffices, because it has the
-        same bases, but it matches no `except` clause for a class that has moved.
+        A step raised `billing.Declined`, and this worker has not imported `billing`, so the replay
+        raises a substitute with the same bases. That usually suffices. But if the class has moved,
+        `except Declined` misses the substitute, and the task would die.
 
         Args:
             error: What the task's function has raised, if anything.
@@ -68,7 +69,7 @@ class MissingClasses:
         if not self._cursor.expected:
             return  # The replay has repeated all required calls, so the substitutes have sufficed.
         if self._outbox.has_unrecorded_steps:
-            return  # Each replay during the wait would repeat their effects.
+            return  # While the task waited for the class, each replay would run them again.
         if self._would_end_task(error):
             errors = [failure.error for failure in self._failures.received]
             self._state.missing_class = next(_unimported_classes(errors), "")
@@ -83,10 +84,11 @@ class MissingClasses:
         return verdict.decide(error, received, self._contexts, is_strict=True).is_final
 
     def missing_since(self) -> datetime | None:
-        """If this run lacks a class as earlier runs did, return when the first one found that."""
-        if not self._state.missing_class or self._recorder.has_new_steps:
+        """Return when the task began to wait for a missing class, or None if it has not yet."""
+        has_made_progress = self._recorder.has_new_steps  # That ends any earlier wait.
+        if not self._state.missing_class or has_made_progress:
             return None
-        # The first such run has put the time into the divergence that it stored for operators.
+        # The run that began the wait has put the time into the divergence message that it stored.
         match = _SINCE.match(self._recorder.earlier_divergence)
         return datetime.fromisoformat(match[1]) if match else None
 

@@ -28,12 +28,15 @@ def full_names(calls: JobOutlines) -> list[str] | None:
 
 
 def as_recorded(tasks: _Tasks, planned: JobOutlines, calls: JobOutlines, note: Note) -> JobOutlines:
-    """Return `calls` with the former names of moved tasks, wherever a recorded digest has them.
+    """Return `calls` with each moved task under the full name that it was recorded with.
+
+    Old code spawned "shop.tasks.ship", which has since moved to "mail.tasks.ship". The recorded
+    digests cover the old name, so the call can match only under that one.
 
     Args:
         tasks: The App's tasks, by their short names.
         planned: The spawn's children under their short names, such as "ship".
-        calls: The same children under their current full names, such as "shop.tasks.ship".
+        calls: The same children under their current full names, such as "mail.tasks.ship".
         note: The note of the recorded spawn.
     """
     current_names = spawn_digests.task_names(chain(*calls))
@@ -98,18 +101,27 @@ class _MoveSearch:
                     former_names[module + suffix] = recorded_name
         return former_names
 
-    def _may_have_moved(self, full_name: str, name: str) -> bool:
-        """Return whether a child belongs to another App, or its short name identifies it."""
-        if full_name not in self._declared:
-            return True
-        return name in self._tasks and full_name == f"{self._tasks[name]._module}.{name}"
+    def _may_have_moved(self, full_name: str, short_name: str) -> bool:
+        """Return whether a child may be the task that another module had under its short name.
+
+        "mail.ship" may be the former "shop.ship", unless the App has a second task named "ship".
+        """
+        is_in_other_app = full_name not in self._declared
+        if is_in_other_app:
+            return True  # The names of that App's tasks are unknown, so assume that it is unique.
+        # Tasks that share a short name are listed as "module.name", so a lookup of "ship" finds
+        # this child only if the name identifies it.
+        return (
+            short_name in self._tasks
+            and full_name == f"{self._tasks[short_name]._module}.{short_name}"
+        )
 
     def _is_gone(self, module: str, name: str) -> bool:
-        """Return whether no task of any App has this module and this short name."""
+        """Return whether the task `module.name` no longer exists, and so may have moved."""
         full_name = f"{module}.{name}"
         if full_name in self._declared or full_name in self._children:
             return False
-        # A task of another App is not in `_declared`, but its module may have been imported.
+        # It may still exist in another App, so look for it in its module, if that is imported.
         member = getattr(sys.modules.get(module), "__dict__", {}).get(name)
         is_in_other_app = isinstance(member, Task) and member._module == module
         return not is_in_other_app

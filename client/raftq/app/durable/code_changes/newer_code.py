@@ -82,7 +82,7 @@ class NewerCode:
         if cause is None or not self._has_failed_in_replay(cause):
             return
         if needed_code := self._state.needed_code or self._find_needed_code():
-            self._leave_to_newer_code(needed_code, cause)
+            self._try_other_branch_or_suspend(needed_code, cause)
         else:
             self._stop_for_next_trial()
 
@@ -103,19 +103,22 @@ class NewerCode:
         if (version := self._records.newest_version()) > self._attempt.version:
             return f"version {version}"
         for record in reversed(self._records.calls):
-            if self._should_know_patches_of(record) and (patch := self._unasked_patch(record)):
+            if self._can_reveal_missing_patch(record) and (patch := self._unasked_patch(record)):
                 return patch
         signal = self._state.unknown_signal
         return f"signal {signal!r}" if signal else None
 
-    def _should_know_patches_of(self, record: StepRecord) -> bool:
-        """Return whether this run should have asked for the patches that precede a record.
+    def _can_reveal_missing_patch(self, record: StepRecord) -> bool:
+        """Return whether a patch that `record` has, and this run has not, counts as missing.
 
-        An ordinary exception may have ended the run before the `run.patched` of a later record.
+        If the task's own exception ended the run early, it never reached the `run.patched` calls
+        before later records, so those prove nothing. After a fatal error, such as a divergence,
+        any record counts, unless the replay does not check it.
         """
         is_next = record is next(iter(self._cursor.expected), None)
-        is_reached = record.is_called or is_next or self._state.fatal is not None
-        return is_reached and self._records.is_checked(record.stored)
+        is_reached = record.is_called or is_next
+        has_fatal_error = self._state.fatal is not None
+        return (is_reached or has_fatal_error) and self._records.is_checked(record.stored)
 
     def _unasked_patch(self, record: StepRecord) -> str | None:
         """Describe a patch that a record's run had passed, and for which this run has no answer.
@@ -140,13 +143,13 @@ class NewerCode:
         self._state.request_stop(NEXT_TRIAL)
         return True
 
-    def _leave_to_newer_code(self, needed_code: str, cause: BaseException) -> None:
-        """Store why the replay has failed, and suspend the task until a worker tries again."""
+    def _try_other_branch_or_suspend(self, needed_code: str, cause: BaseException) -> None:
+        """Try another branch of a patch if one is left, or else suspend the task for newer code."""
         state = self._state
-        # The text is stored unencrypted, so it omits the error's message, which may quote a value.
+        # Operators see this text. It is stored unencrypted, so it omits the error's message.
         reason = state.divergence or f"the replay raised {type(cause).__qualname__}"
         state.divergence = shortened(TEMPORARY_DIVERGENCE_PREFIX + reason)
-        # If an earlier run has stored the same divergence, there is nothing new to send.
+        # Nothing is unsent if an earlier run has failed in the same way, and has stored this text.
         is_first_report = self._recorder.has_unsent
         if is_first_report and self._stop_for_next_trial():
             return  # Another branch may match the records, and then no newer code is needed.
@@ -159,18 +162,20 @@ class NewerCode:
             )
 
     def _wait_for(self, needed_code: str) -> WaitItem:
-        """Return the wait with which to suspend the task, which is usually a backoff.
+        """Return the wait with which to suspend a task that needs newer code.
 
-        An operator can send a signal that *releases* the task to older code. The wait then takes
-        that signal at once, and its record exempts the earlier records from the replay's checks.
+        Usually that is a backoff, after which any worker tries again. But an operator may have sent
+        the *release* signal, to let older code continue. Then it is a wait for that signal, which
+        ends at once, and whose record turns off the replay's checks of all earlier records.
         """
         token, position = self._attempt.token, self._outbox.next_position()
-        recorded_at_ms = max(record.stored.at_ms for record in self._records.calls)
+        last_record_at_ms = max(record.stored.at_ms for record in self._records.calls)
         # Ignore a release from before the latest record, because newer code has continued since.
         releases_at_ms = self._records.signal_arrivals([RELEASE_SIGNAL])
-        if any(at_ms >= recorded_at_ms for at_ms in releases_at_ms):
+        is_released = any(at_ms >= last_record_at_ms for at_ms in releases_at_ms)
+        if is_released:
             name = f"{RELEASE_SIGNAL}:{position}"
             note = notes.encode(Note(is_operator_release=True))
             return WaitItem(token, name, signals=[RELEASE_SIGNAL], position=position, note=note)
-        waited_ms = int(time.time() * 1_000) - recorded_at_ms
+        waited_ms = int(time.time() * 1_000) - last_record_at_ms
         return backoff_for_code(token, needed_code, retry_delay_ms(waited_ms))

@@ -103,7 +103,10 @@ class Patches:
         self._rules.annotate(operation)
 
     def is_from_other_code(self, record: StepRecord) -> bool:
-        """Return whether a newer version or another branch may have made a required record."""
+        """Return whether a record that the replay must repeat may come from different code.
+
+        That is a higher `version=`, or the other side of an `if run.patched(…)`.
+        """
         return record.is_required and (
             record.note.version > self._attempt.version
             or self._has_other_answers(record)
@@ -111,7 +114,11 @@ class Patches:
         )
 
     def _has_other_answers(self, record: StepRecord) -> bool:
-        """Return whether a record followed an answer that this run has not given."""
+        """Return whether `run.patched` answered differently in the run that made a record.
+
+        A patch that this run has not asked for differs too. One that the record's code had in
+        `dropped_patches` is ignored, because code without it is assumed to have its new branch.
+        """
         return any(
             self.answers.get(name) != answer
             for name, answer in record.patches.items()

@@ -8,10 +8,10 @@ from raftq.app.durable.records.record import StepRecord
 def recorded_names(
     records: LoadedRecords, cursor: ReplayCursor, name: str, formerly: str
 ) -> tuple[str, str]:
-    """Return a step's name in this task's records, and its name before a renaming, or "".
+    """Return the `name` and the `formerly` to use for a step, which its record overrides.
 
-    A step that other code has recorded keeps the names of that record. If "pay" was renamed to
-    "charge", its old record gives ("pay", ""), and a new one ("charge", "pay").
+    Suppose that "pay" was renamed to "charge", with `formerly="pay"`. If old code has recorded the
+    step, both versions get ("pay", ""). If new code has, both get ("charge", "pay").
 
     Args:
         name: The step's name in this code.
@@ -20,7 +20,8 @@ def recorded_names(
     if not (formerly or records.renamed_steps):
         return name, ""
     # After a rollback, for example, this code calls "pay", which was recorded as "charge".
-    name_in_other_code = records.renamed_steps.get(formerly or name, "")
+    original_name = formerly or name
+    name_in_other_code = records.renamed_steps.get(original_name, "")
     for alias in (name, formerly, name_in_other_code):
         if record := cursor.next_record(alias) or _unfinished_record(records, alias):
             return alias, record.note.formerly

@@ -45,14 +45,15 @@ class RepeatedWorkGuard:
         """
         if self._records.of_lower_versions or self._records.unfinished:
             self.check_unfinished_steps(f"reached the new step {operation.name!r}")
-            self._check_is_not_renamed(operation)
-            self._flag_if_late(operation)
+            self._diverge_if_renamed(operation)
+            self._mark_late_or_diverge(operation)
 
     def check_unfinished_steps(self, event: str) -> None:
-        """Check that this run has called again the steps that other code has left unfinished.
+        """Stop the run if it has skipped a step that other code began and did not finish.
 
-        Such a step may have had an effect, so skipping it is a divergence. If the chosen branch of
-        a patch has called none of them, the task is replayed with the other branch instead.
+        Other code called "charge", which failed, but may have charged the card. A run that skips
+        it diverges. If the answer of an undeclared patch was a guess, and may have caused the skip,
+        the task is requeued to try the other answer.
 
         Args:
             event: What the task has just done, such as "returned".
@@ -63,14 +64,19 @@ class RepeatedWorkGuard:
         if self._patches.has_missed_unfinished_steps and self._patches.start_next_trial():
             self._state.halt(NEXT_TRIAL)
 
-    def _check_is_not_renamed(self, operation: DurableOperation) -> None:
-        """Diverge if a new operation would repeat a lower version's work under another name."""
+    def _diverge_if_renamed(self, operation: DurableOperation) -> None:
+        """Diverge if a new operation would repeat a lower version's work under another name.
+
+        Version 1 recorded `run.step("pay", charge, 5)`. Version 2 calls that step "charge", which
+        has no record, and so would charge again.
+        """
         same_work = [
             record
             for record in self._records.of_lower_versions
             if _is_same_work(operation.note, record.note)
         ]
-        # If the task has made this call under several names, skipping one of them proves nothing.
+        # If this run has replayed such a record and now makes the call again, it means to repeat
+        # the work. Then only a record that still lies ahead can be this step under its old name.
         is_repeated_on_purpose = any(record.is_called for record in same_work)
         for record in same_work:
             is_still_ahead = record in operation.lower_versions_ahead and not record.is_called
@@ -79,11 +85,11 @@ class RepeatedWorkGuard:
                     f"the new step {operation.name!r} would repeat the recorded {record.name!r}"
                 )
 
-    def _flag_if_late(self, operation: DurableOperation) -> None:
-        """Mark an operation as late if the calls of a lower version still lie ahead of it.
+    def _mark_late_or_diverge(self, operation: DurableOperation) -> None:
+        """Mark a new operation as late if a lower version has already passed its place.
 
-        If it is unknown which branch of a patch that version took, a late operation may belong to
-        the wrong one, so the replay diverges.
+        Version 1 recorded "a" and "c". Version 2 inserts "b" between them, so "b" is late. The
+        replay diverges if "b" follows a patch of which version 1 may have taken the other branch.
         """
         precedes_outcomes = any(not record.is_called for record in operation.lower_versions_ahead)
         operation.note.is_late = precedes_outcomes or self._precedes_older_unfinished_steps()
@@ -93,12 +99,17 @@ class RepeatedWorkGuard:
             self._cursor.late_names.append(operation.name)
 
     def _precedes_older_unfinished_steps(self) -> bool:
-        """Return whether a lower version's unfinished steps lie ahead, and none has run again."""
-        # Only the first such record of a step has its version, so compare by name. A record without
-        # a version may be one of version 1.
+        """Return whether this run has yet to reach the unfinished steps of a lower version.
+
+        Once it has called any of them again, it has caught up with that version.
+        """
+        # A step can have several such records, but only the first has a version, so group them
+        # by name. A missing version reads as 0, and may have been 1.
         unfinished, version = self._records.unfinished, self._records.version
-        current_names = {step.name for step in unfinished if max(step.note.version, 1) >= version}
-        older_steps = {step for step in unfinished if step.name not in current_names}
+        names_of_this_version = {
+            step.name for step in unfinished if max(step.note.version, 1) >= version
+        }
+        older_steps = {step for step in unfinished if step.name not in names_of_this_version}
         if any(step.is_called for step in older_steps):
             return False
         return not older_steps.isdisjoint(self._cursor.unfinished_ahead())

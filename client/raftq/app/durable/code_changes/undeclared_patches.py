@@ -91,40 +91,49 @@ class UndeclaredPatches(PatchAnswers):
         """
         latest = self._records.latest_patch_answer(name)
         self._cursor.pass_marker(name)
-        if latest and latest.position < self._records.released_until < self._last_outcome:
-            return False  # Since that answer, an operator has let older code record more steps.
+        release_position = self._records.released_until  # An operator's release to older code.
+        if latest and latest.position < release_position < self._last_outcome:
+            return False  # After that answer came a release, and then the steps of older code.
         if lower_versions := self._cursor.lower_versions_ahead():
             self._flag_if_undecidable(name, latest, lower_versions)
         else:
             self._flag_if_uncertain(name, latest)
         if latest is not None:
-            return latest.patches.get(name, True)  # A marker itself means True.
+            return latest.patches.get(name, True)  # If it lists no answer, it is a record of True.
         if self._has_earlier_run_passed():
             return False  # An earlier run passed this point without the patch.
         self._unmarked.append(name)  # The next new operation records its marker.
         return True
 
     def _flag_if_uncertain(self, name: str, latest_answer: StepRecord | None) -> None:
-        """Allow trials for a patch if the records ahead are newer than its latest answer."""
+        """Allow a retry with the other answer if code without the patch may have passed it.
+
+        Code that asks for a patch stores the answer in every later record. So a record that lies
+        ahead, and is newer than the latest answer, may come from code without the `if`. That code
+        may be older than the patch, or newer, so it may have taken either branch.
+        """
         answered_at = latest_answer.position if latest_answer else 0
         unfinished = self._cursor.unfinished_ahead()
         if any(record.position > answered_at for record in (*self._cursor.expected, *unfinished)):
             self._uncertain.append(name)
             if unfinished and latest_answer is None:
-                self._unfinished_after.append(unfinished)
+                self._unfinished_after.append(unfinished)  # The right branch calls one of these.
 
     def _flag_if_undecidable(
         self, name: str, latest_answer: StepRecord | None, lower_versions: list[StepRecord]
     ) -> None:
-        """Note a patch that was True before a lower version, which lacks it, continued the task.
+        """Set `undecidable` if it is impossible to find out which branch a lower version took.
 
-        No trial can find that version's branch. A wrong trial must diverge before it runs a step,
-        and the records of a lower version are not checked.
+        The patch was True, and then a lower version without it continued the task. Trying both
+        answers cannot help: a replay does not check that version's records, so the wrong answer
+        would run its steps instead of diverging.
         """
         if latest_answer is None or not latest_answer.patches.get(name, True):
             return
         later = [record for record in lower_versions if record.position > latest_answer.position]
-        if any(not record.note.is_branch for record in later):
+        # Only the function's own calls count, and not those of the asyncio tasks that it started.
+        has_lower_version_continued = any(not record.note.is_branch for record in later)
+        if has_lower_version_continued:
             self.undecidable = name
 
     @override
@@ -141,7 +150,10 @@ class UndeclaredPatches(PatchAnswers):
 
     @override
     def may_be_from_other_branch(self, record: StepRecord) -> bool:
-        """Return whether a later trial may still choose another branch, for any record."""
+        """Return whether an answer of this run is a guess that another replay may still invert.
+
+        While that is so, any record may come from the other branch, so `record` is not examined.
+        """
         return bool(self._uncertain) and not self._is_last_trial
 
     @property

@@ -25,13 +25,16 @@ class OldNodesRecorder(StepRecorder):
 
     @override
     async def require_step_support(self, driver: StepDriver) -> None:
-        """Stop the run if the nodes are too old for steps. No lease shows that, so try a read."""
+        """Stop the run if the nodes are too old to store steps.
+
+        A lease does not show whether they are, so this reads the task's steps as a test.
+        """
         if self.step_count:  # The nodes have already stored a step of this task.
             return
         try:
             with needing_new_nodes("durable steps"):
                 await driver.send(lambda client: client.steps(self._attempt.task_id))
-        except RequestError as error:  # Recording the step reports the other errors.
+        except RequestError as error:  # Any other error is reported when the step is recorded.
             self._state.halt_if_nodes_too_old(error)
 
     @override

@@ -62,21 +62,23 @@ def may_differ_only_in_declarations(
 ) -> bool:
     """Return whether a changed declaration, such as a new queue, can explain the unpaired jobs.
 
-    A record with `Note.child_calls` matches despite such a change, so this concerns only older
-    ones. The change affects all calls of a task, and leaves the jobs in their order.
+    An older worker recorded the group [ship(1), ship(2), bill(1)]. If `ship` then gets a new queue,
+    both of its jobs stop matching, and `bill` keeps its index. If only one `ship` stops matching,
+    or `bill` has another index, the group itself has changed.
 
     Args:
         note: The note of the recorded spawn.
         planned: The jobs that this run would spawn.
         pairs: Maps the index of each planned job that has a match to that of the recorded job.
     """
-    if note.child_calls or len(planned) != len(note.children or ()):
+    ignores_declarations = bool(note.child_calls)  # Newer records match despite such changes.
+    if ignores_declarations or len(planned) != len(note.children or ()):
         return False
     names = [spawn_digests.task_names(outlines) for outlines in planned]
-    changed = {name for index, name in enumerate(names) if index not in pairs}
-    unchanged = {names[index] for index in pairs}
-    has_moved_member = any(index != recorded_index for index, recorded_index in pairs.items())
-    return not has_moved_member and changed.isdisjoint(unchanged)
+    changed_tasks = {name for index, name in enumerate(names) if index not in pairs}
+    unchanged_tasks = {names[index] for index in pairs}
+    has_same_order = all(index == recorded_index for index, recorded_index in pairs.items())
+    return has_same_order and changed_tasks.isdisjoint(unchanged_tasks)
 
 
 def guess_moves(

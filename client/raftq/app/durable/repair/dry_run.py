@@ -120,6 +120,7 @@ class Repair:
 
     def without_own_cancellation(self, error: BaseException | None) -> BaseException | None:
         """Return what the function has raised, or `Suspended` if this class has cancelled it."""
+        # `uncancel` withdraws this class's request, and returns how many other requests remain.
         if self._cancelled_function and self._cancelled_function.uncancel() == 0:
             return Suspended(_DRY_RUN.reason)
         return error
@@ -140,19 +141,20 @@ class Repair:
 
         Args:
             escaped: The recorded failures that have ended the task.
-            in_branches: Those that have ended one of its asyncio tasks.
+            in_branches: The failures that have ended an asyncio task that the function started.
         """
         fatal = [failure for failure in escaped if self._may_withdraw(failure)]
         concurrent = self._concurrent_failures(in_branches, fatal)
         hidden, withdrawn = _choose_failures(fatal, concurrent)
-        can_continue = bool(self._new_at_end)  # An ordinary retry would begin these operations.
+        # If new operations were about to begin, a rejection advises an ordinary retry instead.
+        can_continue = bool(self._new_at_end)
         if not withdrawn:
             self.reject("no recorded failure has ended it", can_continue=can_continue)
             return
         progress = RepairProgress(
             self._progress.request,
-            hidden=_positions(hidden),
-            withdrawn=_positions(withdrawn),
+            hidden=_positions_with_retries(hidden),
+            withdrawn=_positions_with_retries(withdrawn),
             can_continue=can_continue,
             calls=self._call_digests(),
         )
@@ -162,7 +164,15 @@ class Repair:
     def _concurrent_failures(
         self, in_branches: Sequence[StepFailure], fatal: Sequence[StepFailure]
     ) -> list[StepFailure]:
-        """Return the other withdrawable failures, after which their asyncio task made no call."""
+        """Return the other failures that a repair may withdraw, such as siblings in a `gather`.
+
+        A failure counts only if it was the last call of its asyncio task. Any later call, such as a
+        refund, may have acted on it.
+
+        Args:
+            in_branches: The failures that have ended an asyncio task that the function started.
+            fatal: The failures that have ended the whole task, which are left out.
+        """
         concurrent: list[StepFailure] = []
         for failure in dict.fromkeys(in_branches):  # Without duplicates, in order.
             is_candidate = self._may_withdraw(failure) and failure not in fatal
@@ -226,15 +236,17 @@ class Repair:
         if missing := [record.name for record in later_calls if _is_missing(record)]:
             return f"{listed_names(missing)} waited for {cause}, and may have acted on it"
 
-        # A call without a record is missing. Either the survey has seen it, or it must have
-        # existed, because a failure is recorded only when another operation begins.
+        # A call without a record is missing, such as a refund during which the worker crashed.
+        # A failure is recorded only when another operation begins, so there must have been one. It
+        # is missing if no later call is recorded, and just one step, the hidden one, was to begin.
         has_no_other_call = not later_calls and len(self._new_at_end) == 1
         has_all_surveyed_calls = set(self._call_digests()).issuperset(self._progress.calls)
         if has_no_other_call or not has_all_surveyed_calls:
             return f"an unrecorded step waited for {cause}, and may have acted on it"
 
-        # The run has not ended with all records replayed and all hidden steps about to begin.
-        if cursor.expected or not self._new_at_end.issuperset(hidden_names):
+        # The dry run should have replayed all records, and stopped just before the hidden steps.
+        has_reached_hidden_steps = self._new_at_end.issuperset(hidden_names)
+        if cursor.expected or not has_reached_hidden_steps:
             how = f" ({self._state.divergence})" if self._state.divergence else ""
             return f"it has acted on {cause}, and may have undone work{how}"
 
@@ -262,7 +274,10 @@ class Repair:
         self.close_request()
 
     def close_request(self) -> None:
-        """Store a progress without hidden failures, so that no later retry continues the repair."""
+        """Mark the operator's request as finished, so that no later retry continues the repair.
+
+        A stored progress that lists no hidden failures has that meaning.
+        """
         self._store(RepairProgress(self._progress.request))
 
     def _store(self, progress: RepairProgress) -> None:
@@ -284,22 +299,26 @@ class Repair:
 def _choose_failures(
     fatal: list[StepFailure], concurrent: list[StepFailure]
 ) -> tuple[list[StepFailure], list[StepFailure]]:
-    """Return the failures to hide in the check, and those of them to withdraw afterwards.
+    """Return the failures to hide in the check, and the failures whose steps then run again.
 
-    Both have the `fatal` ones, which ended the task. A `concurrent` failure is hidden if it came
-    after their calls. It is withdrawn only if its step was not called before them, because the task
-    has continued without such an earlier step, and may have replaced it.
+    Both lists have the `fatal` failures, which ended the task. Suppose that "ship" is one. A
+    `concurrent` failure is hidden if it happened after "ship" was called. But its step runs again
+    only if it was called together with "ship" or later. The task has continued without an earlier
+    step, and may have replaced it, as in a race between two couriers.
     """
     decisive = fatal or concurrent[-1:]  # Without a fatal failure, the last other one stands in.
-    # The position of the latest outcome that the task had received at the first of those calls.
-    cutoff = min([failure.note.called_after for failure in decisive], default=0)
-    hidden = [failure for failure in concurrent if failure.stored.position > cutoff]
-    withdrawn = [failure for failure in concurrent if failure.note.called_after >= cutoff]
+    # When "ship" was called, measured as the position of the last outcome received by then.
+    fatal_called_at = min([failure.note.called_after for failure in decisive], default=0)
+    hidden = [failure for failure in concurrent if failure.stored.position > fatal_called_at]
+    withdrawn = [failure for failure in concurrent if failure.note.called_after >= fatal_called_at]
     return fatal + hidden, fatal + withdrawn
 
 
-def _positions(failures: Sequence[StepFailure]) -> list[int]:
-    """Return the positions of failures, and of the retries before them, so that those restart."""
+def _positions_with_retries(failures: Sequence[StepFailure]) -> list[int]:
+    """Return the positions of failures, and of the earlier tries of their steps.
+
+    Withdrawing those tries too lets a step with `max_attempts` start again from its first try.
+    """
     retries = [record.position for failure in failures for record in failure.operation.retries]
     return retries + [failure.stored.position for failure in failures]
 
