@@ -198,10 +198,13 @@ class StepJournal:
         if run.has_steps:
             await self._load_records(version)
             version = self.records.version
-        if run.has_steps or run._feed_position:  # An earlier run may have emitted feed items.
+        may_have_emitted = run.has_steps or run._feed_position  # In an earlier run, to its feed.
+        if may_have_emitted:
             await self.feed.load(self._callers_driver(), self.records, run._feed_position)
-            self._async_drivers.clear()  # They were created before the records were known.
-            self.attempt.begin(version, run._caller)  # The time for reading does not count.
+            # Start afresh: a driver that was created for this reading does not know the records,
+            # and the time that the reading took must not count as the function's.
+            self._async_drivers.clear()
+            self.attempt.begin(version, run._caller)
         if stages:
             self.patches.declare(stages)
         if run.has_steps:
@@ -211,9 +214,9 @@ class StepJournal:
         """Read the task's records, and pass to each part what it needs of them."""
         stored = await self._reader.read_records(self._callers_driver())
         self.recorder.load(stored)
-        # A repair is requested with a signal. `raftq replay`, which sets an observer, ignores it.
+        # `raftq task repair` sends its request as a signal, which `raftq replay` must not act on.
         if stored.signals and not self.attempt.is_deployment_check:
-            stored = await self._start_any_repair(stored)
+            stored = await self._start_repair_if_requested(stored)
         self.records.load(stored, version)
         self.cursor.rewind()
         self.patches.reset()
@@ -221,13 +224,18 @@ class StepJournal:
         self.failures.load(stored.failures)
         self.children.load(stored.children)
 
-    async def _start_any_repair(self, stored: StepList) -> StepList:
-        """Make this a dry run if a repair is pending, and return the records to replay."""
+    async def _start_repair_if_requested(self, stored: StepList) -> StepList:
+        """Make this a dry run if `raftq task repair` is pending, and return the records to replay.
+
+        Raises:
+            InvalidStep: A repair is pending, but the task is not an `@app.durable`.
+        """
         progress = await pending_repair(stored, self._reader, self._callers_driver())
         if progress is None:
             return stored
         self._repair.start(progress, stored)
         self.feed.is_muted = True
+        # This comes after `start`, so that `end` handles the rejection as the end of a dry run.
         self._repair.require_strict_task()
         return self._repair.records_to_replay()
 
@@ -267,18 +275,19 @@ class StepJournal:
     # ------------------------------------------------------------ the end of a run
 
     async def end(self, run: LeasedRun, error: BaseException | None) -> bool:
-        """End the run, and return whether a stop, such as a suspension, replaces its outcome.
+        """End the run. Return True if it was stopped, so that the function's outcome is ignored.
 
-        This is called inside the hooks' contexts, so that they see a suspension as a normal exit.
+        For example, a task that sleeps is suspended instead of acked or failed. The worker calls
+        this inside the hooks' contexts, so that they see a suspension as a normal exit.
 
         Args:
             error: What the function has raised, if anything.
 
         Raises:
-            Exception: The stop's own error, such as a codec's failure, or else an error of raftq's
-                own that a strict task has received, even if it has caught it.
+            Exception: The error that stopped the run, such as a codec's failure. Or else an error
+                of raftq's own that a strict task has received, even if it has caught it.
         """
-        if self._repair.is_dry_run:
+        if self._repair.is_dry_run:  # A cancellation by the dry run is no failure of the task.
             error = self._repair.without_own_cancellation(error)
         return await self._new_run_end(run).end(error)
 

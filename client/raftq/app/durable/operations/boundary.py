@@ -32,30 +32,27 @@ class Boundary:
         pass
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        """Note an error of raftq's own, and whether the error is unwinding a run that has ended."""
+        """Report an error of raftq's own, such as a limit, before the task can catch it."""
         if error is None:
             return
         if isinstance(error, RaftqError) and not self._is_outcome(error):
             self._state.on_raftq_error(error)
-        if self._state.has_ended:
+        if self._state.has_ended:  # The error, usually `Suspended`, is unwinding the task's code.
             self._on_unwinding()
 
     def _on_unwinding(self) -> None:
-        """Handle an exception, usually `Suspended`, that is raised after the run has ended.
-
-        In the task's function, note it, so that the worker can warn if the function swallows it.
-        Another asyncio task may never be awaited now, which asyncio would log as an error.
-        """
+        """Prepare for an exception that unwinds the task's function, or one of its branches."""
         task = asyncio.current_task() if running_loop() else None
         if task is None or task is self._attempt.caller:
-            self._state.has_unwound_caller = True
-        else:
+            self._state.has_unwound_caller = True  # The worker warns if the function swallows it.
+        else:  # Nothing may await this branch any more, which asyncio would log as an error.
             task.add_done_callback(_retrieve_exception)
 
     def _is_outcome(self, error: RaftqError) -> bool:
-        """Return whether every replay raises this error too, so that a handler may act on it.
+        """Return whether an error is an operation's outcome, on which a handler may act.
 
-        A step's failure may be raftq's own error, but `Performer` has then noted that.
+        Every failure of a step counts. If raftq itself has caused one, `Performer` has already
+        reported that.
         """
         return (
             isinstance(error, WaitTimeout | TaskFailed | InvalidArguments)

@@ -62,7 +62,11 @@ class Children:
         return task_id in self._spawned
 
     def awaited_ids(self, name: str, jobs: Sequence[Job[Any]]) -> list[bytes]:
-        """Return the distinct ids of some jobs, or raise InvalidStep if they cannot be awaited."""
+        """Validate the jobs that the wait `name` was given, and return their distinct ids.
+
+        Raises:
+            InvalidStep: One is this task itself or is debounced, or there are too many.
+        """
         ids = dict.fromkeys([job.id.bytes for job in jobs])
         if self._attempt.task_id.bytes in ids:
             raise InvalidStep(f"step {name!r} waits for its own task, which would never finish")
@@ -78,13 +82,12 @@ class Children:
         return list(ids)
 
     def fill_outcomes(self, name: str, jobs: Sequence[Job[Any]]) -> None:
-        """Set the outcome of each job for which the wait `name` has waited.
+        """Give each job the result or the failure that its task had when the wait `name` ended.
 
-        Every replay needs these outcomes, even after a child's result TTL. The cluster therefore
-        copies each one into this task's records, or else *pins* the result, so that it does not
-        expire and the job can read it as usual. A result with neither protection is reported.
+        A replay needs that outcome even after the child's result TTL. So the cluster copies it into
+        this task's records, or else *pins* the result, which then does not expire.
         """
-        first_unkept: ChildOutcome | None = None
+        first_at_risk: ChildOutcome | None = None  # It is neither copied nor pinned.
         for job in jobs:  # A join may have a thousand, so the common case calls no helper.
             if (outcome := self._outcomes.get(job.id.bytes)) is None:
                 raise self._state.mismatch(
@@ -94,21 +97,23 @@ class Children:
             if error := self._codec.undecodable_children.get(outcome.id):
                 self._state.fail_attempt(error)
             self.joined.add(outcome.id)
-            if outcome.state is None or outcome.is_result_omitted:  # There is no copy.
+            if outcome.state is None or outcome.is_result_omitted:
+                # There is no copy, so the job reads its result from the cluster as usual.
                 if not outcome.is_result_pinned:
-                    first_unkept = first_unkept or outcome
+                    first_at_risk = first_at_risk or outcome
             elif outcome.state is _DONE and not (outcome.result or b"").startswith(PREFIX):
                 # A result that no codec has encoded needs no status, which is costly to build.
                 job._finished = outcome
             else:
                 job._end(_status_of(outcome, outcome.state, self._cause_of(job, outcome)))
-        if first_unkept is not None:
-            self._report_unkept(name, first_unkept)
+        if first_at_risk is not None:
+            self._report_result_at_risk(name, first_at_risk)
 
-    def _report_unkept(self, name: str, outcome: ChildOutcome) -> None:
-        """Report a result that a later replay may be unable to read.
+    def _report_result_at_risk(self, name: str, outcome: ChildOutcome) -> None:
+        """Report a child's result that may be gone when a later replay needs it.
 
-        An `@app.durable` task ends now instead of then. Any other task may finish in time.
+        An `@app.durable` fails now, rather than in that replay. An `@app.task` only gets a warning,
+        because it may finish before the result expires.
         """
         reason = _why_not_kept(outcome)
         if self._attempt.is_strict:
@@ -116,11 +121,16 @@ class Children:
         self._attempt.warn("joined_result_not_kept", step=name, reason=reason)
 
     def _cause_of(self, job: Job[Any], outcome: ChildOutcome) -> Cause | None:
-        """Return the task whose failure cancelled the rest of a child workflow."""
+        """If a child workflow was cancelled because one of its tasks failed, return that task.
+
+        For example, `a` dies in a chain of `a` and `b`. The job is that of the cancelled `b`, and
+        its cause is `a`.
+        """
         if outcome.state is not TaskState.CANCELLED:
             return None
         if outcome.cause_id:
-            candidate_ids = [outcome.cause_id]  # The workflow's other tasks may still change.
+            # Ignore tasks that have failed since, so that every replay finds the same cause.
+            candidate_ids = [outcome.cause_id]
         else:  # Older nodes do not name the cause, so search the whole workflow.
             candidate_ids = [task_id.bytes for task_id in job._flow_ids]
         for candidate_id in candidate_ids:

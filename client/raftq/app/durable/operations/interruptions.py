@@ -38,26 +38,33 @@ class Interruptions:
         self._outbox: Final = outbox
 
     def handle(self, driver: StepDriver, operation: DurableOperation, error: BaseException) -> None:
-        """Stop the run if the interruption requires that, or else hold the error as a failure."""
-        if self._attempt.is_unwanted:
+        """Keep an interruption as the operation's failure, unless it ends the run.
+
+        For example, `asyncio.timeout` cancels a step, and the task catches that and continues. A
+        replay must then take the same path.
+        """
+        if self._attempt.is_unwanted:  # The lease is lost, or the worker is stopping the attempt.
             self._state.request_stop(Stop("the worker has stopped the attempt", is_abandoned=True))
         has_taken_signal = operation.wait is not None and operation.new_step is not None
         if has_taken_signal:  # The signal is recorded, so the next run receives it.
             self._state.request_stop(Stop("a wait was interrupted after it had taken a signal"))
         self._record_if_unfinished(operation)
         is_suspension = any(isinstance(leaf, Suspended) for leaf in leaves(error))
-        if not (self._state.has_ended or is_suspension):
+        is_run_ending = self._state.has_ended or is_suspension
+        if not is_run_ending:
             self._hold_as_failure(driver, operation, error)
 
     def _record_if_unfinished(self, operation: DurableOperation) -> None:
-        """If the attempt fails in a strict task's step, record that the step has begun.
+        """Record that a step has begun, if the attempt of a strict task fails in the middle of it.
 
-        It may have had an effect, so a later `run.patched` must not replace it.
+        An interrupted "charge" may have charged the card. Without a record, a later `run.patched`
+        could replace that step, and charge again.
         """
         stop = self._state.stop
         attempt_error = self._state.fatal or (stop and stop.error)
         is_strict_step = operation.note.is_strict_step
-        is_unfinished = operation.began_at != 0 and operation.new_step is None
+        has_begun = operation.began_at != 0
+        is_unfinished = has_begun and operation.new_step is None
         if attempt_error and is_strict_step and is_unfinished:
             text = f"interrupted by {type(attempt_error).__qualname__}"
             self._outbox.add_unfinished(operation, text)
@@ -67,11 +74,12 @@ class Interruptions:
     ) -> None:
         """Keep a cancellation or a time limit as a failure to record, as the task may catch it."""
         record, note = operation.record, operation.note
-        # The task may call the same name again. That call must get any outcome that this one
-        # did not return: an existing record, or a value recorded just before the interruption.
-        if record is None or record.is_cancellation:
+        # The task may catch the error and call the same step again. That call must get any outcome
+        # that this one was interrupted before returning.
+        has_outcome_to_replay = record is not None and not record.is_cancellation
+        if not has_outcome_to_replay:
             self._cursor.finish_call(operation.name)
-        if operation.new_step is not None:
+        if operation.new_step is not None:  # Its value was recorded just before the interruption.
             self._cursor.keep_for_next_call(operation.new_step)
         if _is_cancelled_by_task(operation, error):
             if record is not None and record.is_cancellation:

@@ -46,6 +46,7 @@ class Joins:
         task_ids = self._children.awaited_ids(name, jobs)
         unjoined = [task_id for task_id in task_ids if task_id not in self._children.joined]
         item = WaitItem(self._attempt.token, name, *expiry(timeout), tasks=unjoined)
+        # A recorded wait is replayed even with nothing left to join, or it would look skipped.
         if unjoined or self._cursor.has_record(name):
             await self._waits.wait(driver, item, (StepKind.TASKS, StepKind.TIMEOUT))
         else:  # Earlier waits of this run have already read every outcome.
@@ -75,7 +76,7 @@ class Joins:
         timeout: Timeout,
         annotation: Any,
     ) -> ReceivedSignal[Any] | Job[Any]:
-        """Wait for the earliest of some signals and jobs, and return that signal or job.
+        """Implement `run.first`: wait for some signals and jobs, and return the earliest one.
 
         Args:
             annotation: The type as which a signal's value is decoded.
@@ -85,7 +86,7 @@ class Joins:
         if not (signals or jobs):
             raise InvalidStep(f"step {name!r} needs a signal's name or a job to wait for")
         task_ids = self._children.awaited_ids(name, jobs)
-        item = WaitItem(
+        item = WaitItem(  # With `is_first`, one finished job ends the wait instead of all of them.
             self._attempt.token, name, *expiry(timeout), signals, task_ids, is_first=True
         )
         self._state.require_nodes_since(Since.STEP_FAILURES, "run.first")

@@ -61,7 +61,7 @@ class Opener:
         self._state.check_is_open()
         outer = self._attempt.current_step  # The step whose function makes this call, if any.
         note.version = self._attempt.version
-        note.is_unordered = outer is not None or self._is_from_other_thread(driver, name)
+        note.is_unordered = outer is not None or self._check_for_other_thread(driver, name)
         record, retries = self._cursor.match_call(name)
         operation = DurableOperation(
             name, note, self._attempt.token, outer, record, retries, self._failures.received_count
@@ -69,7 +69,8 @@ class Opener:
         self._patches.annotate(operation)
         if record is None:
             if self._records.of_lower_versions and outer is None:
-                # Older code has run this task, so the new operation might repeat its work.
+                # Code with a lower `version=` may have done this work under another name. Keep its
+                # records that the replay has not reached, for `RepeatedWorkGuard` to compare.
                 operation.lower_versions_ahead = self._cursor.lower_versions_ahead()
             self._check_step_limit(name)
         elif record.is_completed:
@@ -85,11 +86,11 @@ class Opener:
             self._repair.on_call(operation)
         return operation
 
-    def _is_from_other_thread(self, driver: StepDriver, name: str) -> bool:
-        """Return whether a blocking call comes from outside the thread of a `def` task.
+    def _check_for_other_thread(self, driver: StepDriver, name: str) -> bool:
+        """Return whether a blocking call is from another thread or a coroutine, if that is allowed.
 
         Raises:
-            InvalidStep: It does, and the task is an `@app.durable`.
+            InvalidStep: It is, and the task is an `@app.durable`, which does not allow it.
         """
         if not driver.is_blocking or self._attempt.is_callers_thread:
             return False
@@ -110,8 +111,9 @@ class Opener:
 
     def _check_kind(self, step: RecordedStep, kinds: Collection[StepKind]) -> None:
         """Reject a call that cannot have made its record, such as a sleep for a step's value."""
-        is_wait = StepKind.VALUE not in kinds
-        if step.kind in kinds or (is_wait and step.is_cancel_request):  # That can end any wait.
+        is_wait = StepKind.VALUE not in kinds  # Only steps and spawns record a value.
+        is_cancelled_wait = is_wait and step.is_cancel_request  # A cancellation ends any wait.
+        if step.kind in kinds or is_cancelled_wait:
             return
         raise self._state.mismatch(
             f"step {step.name!r} was recorded as another kind of step ({step.kind})",
@@ -126,10 +128,11 @@ class Opener:
     ) -> None:
         """Delay a call without a record until the replay has returned all records that it can.
 
+        A wait may then turn out to have a record under another name. Old code waited for "a" or
+        "b", and recorded "signal:a|b". New code waits only for "a", and may use that record.
+
         Args:
-            find_substitute: For a wait that is named after its signals, and whose name therefore
-                changes with them. It returns the name of a record to use instead,
-                which becomes `operation.record`.
+            find_substitute: Returns the name of such a record, which becomes `operation.record`.
         """
         await driver.wait_to_begin(operation)
         if find_substitute is not None and (substitute := find_substitute()) is not None:
@@ -138,6 +141,6 @@ class Opener:
             operation.record, _ = self._cursor.match_call(substitute)
             self._feed.on_replayed_call(operation)
         elif driver.turns is not None and self._records.of_lower_versions and self._cursor.expected:
-            # A wait that began in the same turn may have taken a lower version's record. The calls
-            # that follow it must come first, or their records would look skipped.
+            # A concurrent wait may just have found a substitute among a lower version's records.
+            # Let its branch replay the calls that follow, or their records would look skipped.
             await driver.turns.wait(operation, Turn.BEGIN)

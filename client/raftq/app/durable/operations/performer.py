@@ -71,15 +71,16 @@ class Performer:
             await self._record_seen_failures(driver, operation)
 
         self._calls.begin(operation)
-        outcome, raftq_error = await _outcome_and_raftq_error(operation, perform)
+        outcome, raftq_error = await _run_and_classify(operation, perform)
         operation.ended_at = time.monotonic()
         operation.is_running = False
         if isinstance(outcome, RecordedStep):
             operation.new_step = outcome
         else:
-            await self._check_failure(driver, outcome, raftq_error)
+            await self._prepare_to_raise(driver, outcome, raftq_error)
 
-        position = operation.position or self._outbox.next_position()  # A failure has none yet.
+        # A value got its position when it was recorded. A failure gets one now.
+        position = operation.position or self._outbox.next_position()
         await driver.wait_to_return(operation, position)
         if not isinstance(outcome, RecordedStep):
             # Keep it in memory. It is recorded for replays once the task calls another operation.
@@ -89,16 +90,21 @@ class Performer:
         return outcome
 
     def _check_may_begin(self) -> None:
-        """Raise `Suspended` if the run has stopped, or if its function has failed.
+        """Raise `Suspended` if the run has stopped, or if the task's function has raised.
 
-        A call that the function made before it returned normally still begins.
+        If the function has returned normally, a step that one of its branches had already called
+        still begins.
         """
         self._state.check_may_continue()
         if self._state.has_failed:
-            self._state.check_is_open()
+            self._state.check_is_open()  # This raises, because the function has ended.
 
     def _end_replay(self, operation: DurableOperation) -> None:
-        """Check that the replay has made all recorded calls, before a new operation begins."""
+        """Switch from replaying to new work, unless the task has diverged or this is a dry run.
+
+        If "charge" is recorded, and the code reaches a new "ship" without calling it, the task has
+        diverged.
+        """
         if self._repair.is_dry_run:
             self._end_dry_run(operation)
         if not operation.note.is_unordered:  # A nested or threaded call may come at any point.
@@ -111,7 +117,9 @@ class Performer:
 
     def _end_dry_run(self, operation: DurableOperation) -> NoReturn:
         """Stop a dry run of `raftq task repair`, which must not begin a new operation."""
-        if self._repair.is_survey:  # It replays the records unchanged, so none may be skipped.
+        # The first dry run, the survey, replays the records as they are, and so must repeat every
+        # call. The second hides some failures, precisely to see which calls are then missing.
+        if self._repair.is_survey:
             self._check_nothing_skipped(operation)
         self._repair.halt(self._calls.open)
 
@@ -121,17 +129,21 @@ class Performer:
             check_nothing_skipped(self._state, self._cursor, event)
 
     async def _record_seen_failures(self, driver: StepDriver, operation: DurableOperation) -> None:
-        """Record the failures that the task has seen, before a new operation can act on them."""
+        """Record the failures that the task has caught, before a new operation can act on them.
+
+        If it catches a failed "ship" and calls "refund", every replay must see "ship" fail too.
+        """
         held = self._failures.held_before(operation)
-        if all(failure.stored.name == operation.name for failure in held):
-            held = []  # The operation's own failures are recorded with its value.
+        is_only_retrying = all(failure.stored.name == operation.name for failure in held)
+        if is_only_retrying:  # A loop calls the failed step again.
+            held = []  # Those failures are recorded with its value.
         if await self._recorder.flush(driver, held):
             self._check_may_begin()  # The run may have stopped during the request.
 
-    async def _check_failure(
+    async def _prepare_to_raise(
         self, driver: StepDriver, error: BaseException, raftq_error: Exception | None
     ) -> None:
-        """Stop the run if the task must not receive an operation's exception.
+        """Prepare to raise an operation's exception in the task, or stop the run instead.
 
         Args:
             raftq_error: The part of `error` that is raftq's own, which is fatal for a strict task.
@@ -146,22 +158,17 @@ class Performer:
             await asyncio.sleep(0)
 
 
-async def _outcome_and_raftq_error(
+async def _run_and_classify(
     operation: DurableOperation, perform: Perform
 ) -> tuple[Outcome, Exception | None]:
-    """Run an operation. Return its outcome, and the error in it that is raftq's own, if any.
+    """Run an operation, and return its outcome and any error in it that is raftq's own.
 
-    The two differ in a replay, which repeats the failure of a user's function, but not an error of
-    raftq's, such as a value that is too large to store. To separate them, `perform` returns the
-    former and raises the latter:
-
-        the function returned      -> (recorded step, None)
-        the function raised error  -> (error, None)
-        raftq raised error         -> (error, error)
+    A replay repeats the failure of a user's function, but not an error of raftq's, such as a value
+    that is too large to store.
     """
     try:
         outcome = await perform(operation)
-    except Exception as error:
+    except Exception as error:  # raftq has failed. A user's exception would have been returned.
         is_spawn = operation.note.is_spawn
         if is_spawn and isinstance(error, Conflict):
             # A child's unique key is taken. The task may handle that like a step's own failure.
@@ -169,7 +176,8 @@ async def _outcome_and_raftq_error(
         return error, error
     if isinstance(outcome, RecordedStep):
         return outcome, None
+    # The user's function has raised, possibly an exception group.
     for leaf in leaves(outcome):
-        if isinstance(leaf, InvalidStep):  # The function has called another operation wrongly.
+        if isinstance(leaf, InvalidStep):  # raftq has rejected a call in it, such as a sleep.
             return outcome, leaf
     return outcome, None

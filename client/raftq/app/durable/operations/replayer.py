@@ -57,28 +57,33 @@ class RecordReplayer:
         await driver.wait_to_return(operation, record.position)
         self._state.check_may_continue()
         if record.is_cancellation:
-            # If the task had cancelled the call again, `wait_to_return` would have raised.
+            # An earlier run cancelled this call, for example with `asyncio.timeout`. This run has
+            # not, or the `await` above would have raised, and there is no value to return.
             self._state.check_is_open()
             why = f"the task cancelled step {record.name!r} in an earlier run, but not this time"
-            self._give_up_failure(record, why)
+            self._stop_at_unreplayable_failure(record, why)
         check_arguments(self._state, operation, record)
         if self._attempt.observer is not None:  # `raftq replay` is checking a deployment.
             self._attempt.observer(operation)
         if before_return is not None:
             await before_return(record)
-        self._receive(record)
+        self._advance_cursor(record)
         if record.is_completed:
             return record.step
         error = exception_records.rebuild(
             record.note.exception,
-            on_unstored=partial(self._on_unstored, record),
+            on_unstored=partial(self._on_unstored_attribute, record),
             on_missing_class=self._on_missing_class,
         )
         self._failures.add_replayed_failure(operation, record, error)
         return error
 
-    def _receive(self, record: StepRecord) -> None:
-        """Move the cursor past a record, and report if a later one has returned before it."""
+    def _advance_cursor(self, record: StepRecord) -> None:
+        """Move the cursor past a record, and report if it returns out of the recorded order.
+
+        For example, "a" finished before "b" in the first run, but this run has received "b"
+        already. That is a divergence if other code made the record, and otherwise a warning.
+        """
         if (later := self._cursor.receive(record)) is not None:
             how = f"{later.name!r} returned before {record.name!r}"
             if self._patches.is_from_other_code(record):
@@ -86,8 +91,11 @@ class RecordReplayer:
             self._state.report_lost_order(how)
         self._cursor.finish_call(record.name)
 
-    def _give_up_failure(self, record: StepRecord, why: str) -> NoReturn:
-        """If a failure cannot be replayed, end a strict task, or let a new run repeat the step."""
+    def _stop_at_unreplayable_failure(self, record: StepRecord, why: str) -> NoReturn:
+        """End the run, because a recorded failure cannot be raised as it was the first time.
+
+        A strict task diverges. Any other withdraws the failure, so its next run repeats the step.
+        """
         self._state.check_may_continue()
         if self._attempt.is_strict:
             self._state.keep_divergence(why)
@@ -98,19 +106,23 @@ class RecordReplayer:
         self._state.halt(Stop(why))
 
     def _on_missing_class(self, name: str) -> None:
-        """Note that a recorded exception's class is missing, so that the task waits for new code.
+        """Let the task wait for code that has a recorded exception's class, if that is safe.
 
-        The task is replayed while it waits, so it must not have begun a step without a record,
-        whose effect each replay would repeat.
+        The task is replayed again and again while it waits. If it has begun a step that has no
+        record, each of those replays would repeat the step's effect.
         """
-        if not (self._state.has_ended or self._outbox.has_unrecorded_steps):
+        is_too_late_to_wait = self._state.has_ended or self._outbox.has_unrecorded_steps
+        if not is_too_late_to_wait:
             self._state.missing_class = name
 
-    def _on_unstored(self, record: StepRecord, attribute: str) -> NoReturn:
-        """Give up a replayed failure, because the task uses an attribute that its record lacks."""
+    def _on_unstored_attribute(self, record: StepRecord, attribute: str) -> NoReturn:
+        """End the run, because the task reads an attribute that a replayed exception lacks.
+
+        For example, a handler reads `error.response`, which could not be stored in the record.
+        """
         if self._state.is_closed:  # The function has ended, so there is no run to stop.
             raise AttributeError(f"the attribute {attribute!r} was not recorded with the exception")
-        self._give_up_failure(
+        self._stop_at_unreplayable_failure(
             record,
             f"the exception of step {record.name!r} cannot be replayed, because `{attribute}` is "
             "missing. If that is a class, import it or keep an alias under its old name; otherwise "

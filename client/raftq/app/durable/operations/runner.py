@@ -59,17 +59,18 @@ class OperationRunner:
         find_substitute: Callable[[], str | None] | None = None,
         before_return: BeforeReturn | None = None,
     ) -> Outcome:
-        """Return the outcome of one call: its recorded step, or the exception to raise.
+        """Replay a call from its record, or else perform it, and return its step or its exception.
 
         Args:
             name: The operation's name, already validated.
             kinds: The kinds of step that the operation can end in.
             note: What is stored with the outcome for later replays.
             perform: Carries out the operation if it is new.
-            settle_transaction: Finds out whether an interrupted SQL step has committed, and
-                stops the run if so.
-            find_substitute: Returns the name of another record for a wait that has none.
-            before_return: Called before a wait's record is returned. It may replace its outcome.
+            settle_transaction: For a SQL step. After an interruption, it finds out whether the
+                step has committed, and stops the run if so.
+            find_substitute: For a signal wait without a record. It returns the name under which
+                code with other signals has recorded the wait, if any.
+            before_return: For a replayed wait. It checks the record, and may replace its outcome.
         """
         operation = self._opener.open(driver, name, kinds, note)
         outcome: Outcome | None = None
@@ -100,7 +101,8 @@ class OperationRunner:
         """Delay a new operation until it is known whether cancelled SQL steps have committed."""
         while self._calls.follows_cancelled_transaction(operation):
             await asyncio.sleep(POLL_SECONDS)
-            # Their cancellations count as preceding this call, so they are recorded before it.
+            # Count a SQL step that has failed meanwhile as seen by this call, so that its
+            # cancellation is recorded before this operation begins.
             operation.seen_failures = self._failures.received_count
 
     def _close(

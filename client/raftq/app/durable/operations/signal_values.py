@@ -54,11 +54,13 @@ class SignalValues:
         *,
         is_replacement: bool,
     ) -> object:
-        """Return the value of the signal that has ended a wait for `names`, or `SKIPPED`.
+        """Decode the signal that has ended a wait for `names`, or return `SKIPPED`.
+
+        Suppose that the task expects an int, and is sent "x". The wait raises `UnreadableResult`,
+        and the attempt fails. Once someone has sent 5 as well, a retry skips the "x".
 
         Args:
-            is_replacement: Whether the wait has already skipped a signal. If this one is malformed
-                too, and nothing was recorded after it, it is skipped without failing an attempt.
+            is_replacement: Whether the wait has already skipped a signal.
         """
         earlier_state = self._records.malformed_signals.get(step.name)
         if earlier_state is MalformedSignal.SKIPPED:
@@ -68,6 +70,7 @@ class SignalValues:
         except UnreadableResult as error:
             has_failed_an_attempt = earlier_state is MalformedSignal.ESCAPED
             is_last_record = step.position >= self._records.last_position
+            # After "x", "y" and 5, skip the "y" at once, unless a later record may depend on it.
             may_skip = has_failed_an_attempt or (is_replacement and is_last_record)
             if may_skip and await self._has_readable(driver, names, value_type):
                 self._record(step.name, MalformedSignal.SKIPPED, error)

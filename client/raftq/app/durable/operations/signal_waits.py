@@ -98,7 +98,10 @@ class SignalWaits:
         return signals
 
     def _generated_name(self, signals: Sequence[str]) -> str:
-        """Name a wait after its signals, as in "signal:yes|no", and number its repeats in a run."""
+        """Name a wait after its signals, as in "signal:no|yes", and number its repeats in a run.
+
+        If old code waited here for "yes" alone, the wait keeps its recorded name "signal:yes".
+        """
         listed = _abbreviated(self._attempt.secrets.text("|".join(signals)))
         name = self._calls.numbered_name(f"signal:{listed}")
         return self._added_signals.recorded_name(name, signals)
@@ -116,7 +119,8 @@ class SignalWaits:
                 lists other signals, so the record of the wait may have another name.
         """
         kinds = [StepKind.SIGNAL, StepKind.TIMEOUT]
-        if item.is_first:
+        is_run_first = item.is_first
+        if is_run_first:  # A job can end `run.first` too.
             kinds.append(StepKind.TASKS)
         find_substitute = None
         if not is_named:
@@ -124,7 +128,7 @@ class SignalWaits:
         ended = await self._waits.wait(
             driver, item, kinds, annotation, find_substitute=find_substitute
         )
-        first_name, number = ended.name, 1
+        original_name, number = ended.name, 1
         while ended.kind is StepKind.SIGNAL:
             self._added_signals.check_signal(ended, item.signals)
             value_type = signal_type(self._attempt.app.serializer, annotation)
@@ -133,8 +137,8 @@ class SignalWaits:
             )
             if value is not SKIPPED:
                 return ReceivedSignal(ended.signal, value)
-            number += 1
-            item = structs.replace(item, name=f"{_abbreviated(first_name)} ({number})")
+            number += 1  # The signal was malformed, so wait for the next one.
+            item = structs.replace(item, name=f"{_abbreviated(original_name)} ({number})")
             ended = await self._waits.wait(driver, item, kinds, annotation)
         return ended
 

@@ -54,6 +54,8 @@ def draft_spawn(name: str, work: object, make_plan: MakePlan) -> DraftedSpawn:
     drafts_of_jobs = [
         [drafts_by_id[task_id] for task_id in job._flow_ids or [job.id]] for job in jobs
     ]
+    # `planned` includes what `@app.task(…)` adds, such as a queue. `calls` omits that, so that a
+    # replay still recognizes a child whose declaration has changed.
     planned = [[draft._outline() for draft in drafts] for drafts in drafts_of_jobs]
     calls = [[draft._call_outline() for draft in drafts] for drafts in drafts_of_jobs]
     return DraftedSpawn(plan, jobs, planned, calls)

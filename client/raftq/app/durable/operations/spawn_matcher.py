@@ -33,19 +33,21 @@ class SpawnMatch(NamedTuple):
 
 
 def match_unchanged(work: Any, note: Note) -> SpawnMatch | None:
-    """Match a replayed spawn with its record, without the cost of building its tasks.
+    """Match a spawn that starts the same jobs as its record, without building their tasks.
 
-    This compares only their *outlines*: the encoded names, queues, keys and arguments.
-
-    Return None if it differs from the record, or is a single draft, which has no `_build`.
+    This is a replay's fast path. It compares only names, queues, keys and arguments, and returns
+    None if they differ or if `work` cannot be compared in this way.
     """
-    if not hasattr(work, "_build"):
+    if not hasattr(work, "_build"):  # It is a single task that has already been built.
         return None
     return old_spawns.match_with_either_keys(match=partial(_match_outlines, work, note))
 
 
 def _match_outlines(work: Any, note: Note) -> SpawnMatch | None:
-    """Return the match if every member of a group, or the one workflow, has a recorded job."""
+    """Pair each job in `work` with a recorded one that has the same outlines, or return None.
+
+    An outline is a task's encoded name, queue, keys and arguments.
+    """
     members: list[Any] = getattr(work, "_members", [work])  # Only a group has members.
     no_predecessors = Predecessors()
     try:  # Each member returns the outlines of its tasks, and the task that produces its result.
@@ -53,10 +55,11 @@ def _match_outlines(work: Any, note: Note) -> SpawnMatch | None:
             *[member._outline(no_predecessors) for member in members], strict=True
         )
     except Exception:
-        return None  # Drafting reports what is wrong with an argument.
+        return None  # The caller then builds the tasks, which reports the invalid argument.
     indexes = spawn_digests.pair_jobs(outlines, note)
     if indexes is None or not all(last_tasks):  # A nested group has no last task.
         return None
+    # A job has the result type of its last task. `Spawns` fills in the recorded ids.
     templates = {last: last._task.job(NO_ID) for last in set(last_tasks)}
     return SpawnMatch([templates[last] for last in last_tasks], indexes)
 
@@ -79,16 +82,18 @@ class SpawnMatcher:
         return old_spawns.draft_with_best_keys(
             len(note.children or ()),
             draft=partial(draft_spawn, name, work, make_plan),
-            count_matches=lambda spawn: len(self._find_jobs(spawn.planned, spawn.calls, note)),
+            count_matches=lambda spawn: len(
+                self._pair_with_recorded(spawn.planned, spawn.calls, note)
+            ),
         )
 
     def match_drafted(
         self, step: RecordedStep, spawn: DraftedSpawn, recorded_count: int, *, is_group: bool
     ) -> Sequence[int]:
-        """Return the index of each drafted job's record, and report if the jobs differ.
+        """Return the index of each drafted job in the record, and report if the jobs differ.
 
-        A task that continues despite a difference gets all recorded jobs, with the unmatched ones
-        in the remaining places in order. If [a, b, c] was recorded, [c, x, a] gives [2, 1, 0].
+        The first run spawned [a, b, c], and this one spawns [c, x, a]. If the task may continue
+        despite that, the result is [2, 1, 0]: x gets b, the recorded job that is left over.
         """
         note = notes.decode(step.note)
         if note.children is None:  # The record has no digests, so jobs are matched by position.
@@ -98,19 +103,20 @@ class SpawnMatcher:
 
         # Some have changed. Pair those that are still recognizable, for example after a move.
         count = len(note.children)
-        pairs = self._find_jobs(spawn.planned[:count], spawn.calls[:count], note)
+        pairs = self._pair_with_recorded(spawn.planned[:count], spawn.calls[:count], note)
         are_all_paired = len(pairs) == len(spawn.planned) == count
         if not are_all_paired:
+            # In an old record, the same jobs look different after a change such as a new queue.
             may_be_same = old_spawns.may_differ_only_in_declarations(note, spawn.planned, pairs)
-            self._report_other_jobs(step, has_other_members=is_group and not may_be_same)
+            self._report_changed_jobs(step, has_other_members=is_group and not may_be_same)
         unmatched = iter(sorted(set(range(count)) - set(pairs.values())))
         return [pairs[index] if index in pairs else next(unmatched) for index in range(count)]
 
-    def _report_other_jobs(self, step: RecordedStep, *, has_other_members: bool) -> None:
-        """Report that a spawn starts other jobs than the recorded ones, if that matters.
+    def _report_changed_jobs(self, step: RecordedStep, *, has_other_members: bool) -> None:
+        """Diverge because a spawn's jobs differ from its record, unless that is allowed.
 
-        It does if the code must repeat the recorded call exactly. Where it need not, for example
-        after a new `version=`, it matters only if a strict task would get the wrong results.
+        A higher `version=`, for example, allows it. Even then, a strict task must keep the members
+        of a group: if [a, b] became [a, x], x would get the result of b.
         """
         if self._records.is_checked(step):
             self._state.diverge(f"step {step.name!r} was recorded with other child tasks")
@@ -120,8 +126,13 @@ class SpawnMatcher:
                 "would get each other's results"
             )
 
-    def _find_jobs(self, planned: JobOutlines, calls: JobOutlines, note: Note) -> dict[int, int]:
-        """Map the index of each job to that of its record, even if its task has moved."""
+    def _pair_with_recorded(
+        self, planned: JobOutlines, calls: JobOutlines, note: Note
+    ) -> dict[int, int]:
+        """Return {index in this run: index in the record} for the jobs that the record has too.
+
+        A job is found even if its task has since moved to another module.
+        """
         tasks = cast(TaskOwner, self._attempt.app).tasks
         recorded_calls = moved_children.as_recorded(tasks, planned, calls, note)
         return spawn_digests.find_jobs(planned, recorded_calls, note)

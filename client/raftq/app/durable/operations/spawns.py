@@ -72,41 +72,50 @@ class Spawns:
             )
         name = self._attempt.checked_name(name)
         is_group = isinstance(work, Group)
-        spawn, match = self._draft_or_match(name, work, make_plan)
-        perform = partial(self._record, driver, spawn)
-        step = unwrap(await self._runner.run(driver, name, _KINDS, spawn.note(), perform=perform))
-
-        # The recorded ids are the real ones. A replay may list the same jobs in another order.
-        recorded_ids = self._recorded_ids(step, is_group=is_group)
-        if match is None:
-            indexes = self._matcher.match_drafted(step, spawn, len(recorded_ids), is_group=is_group)
-            match = SpawnMatch(spawn.jobs, indexes)
-        jobs = self._jobs_with_ids(
-            match.templates, [recorded_ids[index] for index in match.indexes]
-        )
-        self._children.add_spawned(name, step.value)
+        record, _ = self._cursor.match_call(name)
+        if record is None or not record.is_completed:  # The children have yet to be enqueued.
+            drafted = draft_spawn(name, work, make_plan)
+            jobs = await self._run_drafted(driver, name, drafted, is_group=is_group)
+        elif (match := match_unchanged(work, record.note)) is not None:  # The usual replay.
+            jobs = await self._replay_unchanged(driver, name, match, is_group=is_group)
+        else:  # The children may have changed, so build their tasks to compare them in detail.
+            drafted = self._matcher.draft_as_recorded(name, work, make_plan, record.note)
+            jobs = await self._run_drafted(driver, name, drafted, is_group=is_group)
         return jobs if is_group else jobs[0]
 
-    def _draft_or_match(
-        self, name: str, work: object, make_plan: MakePlan
-    ) -> tuple[DraftedSpawn, SpawnMatch | None]:
-        """Return (the tasks of a spawn, None), or (`NOT_DRAFTED`, its match with the record).
+    async def _run_drafted(
+        self, driver: StepDriver, name: str, spawn: DraftedSpawn, *, is_group: bool
+    ) -> list[Job[Any]]:
+        """Enqueue a spawn's tasks unless an earlier run has, and return jobs with the real ids."""
+        perform = partial(self._enqueue_and_record, driver, spawn)
+        step = unwrap(await self._runner.run(driver, name, _KINDS, spawn.note(), perform=perform))
+        # The recorded ids are the real ones. A replay may list the same jobs in another order.
+        recorded_ids = self._recorded_ids(step, is_group=is_group)
+        indexes = self._matcher.match_drafted(step, spawn, len(recorded_ids), is_group=is_group)
+        jobs = self._jobs_with_ids(spawn.jobs, [recorded_ids[index] for index in indexes])
+        self._children.add_spawned(name, step.value)
+        return jobs
 
-        The latter is the fast path for the replay of an unchanged spawn, which enqueues nothing.
-        """
-        record, _ = self._cursor.match_call(name)
-        if record is None or not record.is_completed:
-            return draft_spawn(name, work, make_plan), None
-        if (match := match_unchanged(work, record.note)) is not None:
-            return NOT_DRAFTED, match
-        return self._matcher.draft_as_recorded(name, work, make_plan, record.note), None
+    async def _replay_unchanged(
+        self, driver: StepDriver, name: str, match: SpawnMatch, *, is_group: bool
+    ) -> list[Job[Any]]:
+        """Return the recorded jobs of a spawn, in the order in which this run lists them."""
+        spawn = NOT_DRAFTED  # The runner replays the record, so it needs no tasks to enqueue.
+        perform = partial(self._enqueue_and_record, driver, spawn)
+        step = unwrap(await self._runner.run(driver, name, _KINDS, spawn.note(), perform=perform))
+        recorded_ids = self._recorded_ids(step, is_group=is_group)
+        job_ids = [recorded_ids[index] for index in match.indexes]
+        jobs = self._jobs_with_ids(match.templates, job_ids)
+        self._children.add_spawned(name, step.value)
+        return jobs
 
-    async def _record(
+    async def _enqueue_and_record(
         self, driver: StepDriver, spawn: DraftedSpawn, step: DurableOperation
     ) -> RecordedStep:
         """Enqueue the tasks and record their ids, in one request.
 
-        The value has a list for each job: [id] for one task, or [id, *all ids] for a workflow.
+        The value has one list for each job. It starts with the job's own id, which for a workflow
+        is followed by the ids of all its tasks.
         """
         step.is_running = True
         step.follow_ups += [(draft.queue, draft._new_task) for draft in spawn.plan.drafts]
@@ -128,9 +137,12 @@ class Spawns:
         self, templates: Sequence[Job[Any]], job_ids: Sequence[list[UUID]]
     ) -> list[Job[Any]]:
         """Return a job for each list of recorded ids, with the result type of its template."""
-        # A record may have more jobs than the changed code starts.
-        spare = templates[-1] if templates else self._attempt.app.job(NO_ID)
+        # If old code spawned three jobs and this code spawns two, all three are returned. The extra
+        # one gets the result type of the last template.
+        extra_template = templates[-1] if templates else self._attempt.app.job(NO_ID)
         return [
             template._with_id(ids[0], ids[1:])
-            for ids, template in zip(job_ids, chain(templates, repeat(spare)), strict=False)
+            for ids, template in zip(
+                job_ids, chain(templates, repeat(extra_template)), strict=False
+            )
         ]

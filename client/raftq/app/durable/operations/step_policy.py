@@ -51,8 +51,10 @@ class StepPolicy:
 
     def delay_ms(self, error: Exception, tries: int) -> int | None:
         """Return the delay after this many failed tries, or None if the step is not tried again."""
-        requested_ms, is_final = terms(error, self.retrying)  # `RetryLater` may request a delay.
-        if is_final or isinstance(error, TimeLimitExceeded) or tries >= (self.attempts_max or 1):
+        # `RetryLater` may request a delay. `fail_on` and `retry_for` may make the error final.
+        requested_ms, is_final = terms(error, self.retrying)
+        is_last_try = tries >= (self.attempts_max or 1)
+        if is_final or isinstance(error, TimeLimitExceeded) or is_last_try:
             return None
         if requested_ms is None:
             return pause_ms(self.backoff or Backoff(), tries)

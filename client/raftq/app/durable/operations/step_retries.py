@@ -50,13 +50,16 @@ class StepRetries:
     async def suspend_if_retried(
         self, driver: StepDriver, step: DurableOperation, policy: StepPolicy, error: Exception
     ) -> None:
-        """Suspend the task for the step's backoff, or return if the task receives the exception."""
+        """If a failed step gets another try, record this one and suspend the task for the backoff.
+
+        Otherwise return, so that the caller raises `error` in the task.
+        """
         if policy.attempts_max is None:
             return
         self._state.halt_if_nodes_too_old(error)
         tries = len(step.retries) + 1
         if (delay_ms := policy.delay_ms(error, tries)) is None:
-            step.note.is_final = True
+            step.note.is_final = True  # A retry of the whole task must not give it more tries.
             return
         self._state.check_may_continue()
         await self._record_try(driver, step, error, f"try {tries} of {policy.attempts_max}: ")

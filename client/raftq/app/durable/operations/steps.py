@@ -80,10 +80,11 @@ class Steps:
         self._runner: Final = runner
 
     def prepare(self, driver: StepDriver, name: str, work: Call, policy: StepPolicy) -> StepCall:
-        """Validate a call of `step` or `astep`, and find the name under which it is recorded.
+        """Validate a call of `step` or `astep`, and return what `run` needs to execute it.
 
-        The names differ after `run.options(formerly="pay").step("charge", …)`: a task that has
-        already recorded "pay" keeps that name. The idempotency key derives from "pay" in any case.
+        A step may have been renamed, as in `run.options(formerly="pay").step("charge", …)`. A task
+        that has already recorded "pay" then keeps that name, and every task derives the step's
+        idempotency key from "pay".
         """
         declared_name = self._attempt.checked_name(name)
         function, args, kwargs = work
@@ -98,7 +99,8 @@ class Steps:
         )
         self._calls.claim_key(declared_name, note.formerly or recorded_name)
         if self._attempt.is_strict and not self._cursor.has_result(recorded_name):
-            # The step may run now. This digest recognizes the same work under another name.
+            # The function may be called now. Its digest reveals if the step repeats work that
+            # other code has recorded under another name.
             note.function = step_digests.of_function(function, args, kwargs)
         if policy.formerly:
             self._cursor.on_call(policy.formerly)  # The former name must not look skipped.
@@ -156,7 +158,7 @@ class Steps:
             commit: For a SQL step only. It calls the function in a transaction, and returns the
                 value already encoded.
         """
-        began_after_limit = self._attempt.is_past_limit
+        began_after_time_limit = self._attempt.is_past_limit
         _check_may_retry(step, call.policy)
         value, error = await self._call_function(call, commit or call.driver.call, step)
         if error is not None:
@@ -165,15 +167,20 @@ class Steps:
         _reject_coroutine(call.name, value)
         stored = self._encode(call, value) if commit is None else cast(bytes, value)
         recorded = await self._recorder.record_value(call.driver, step, stored)
-        if began_after_limit:
-            # The task has handled its time limit, so a strict one is not retried if it fails now.
+        if began_after_time_limit:
+            # The task has caught its time limit and run this step, for example a refund. If a
+            # strict task fails after that, it is not retried.
             self._state.has_stepped_after_limit = True
         return recorded
 
     async def _call_function(
-        self, call: StepCall, call_function: CallFunction, step: DurableOperation
+        self, call: StepCall, invoke: CallFunction, step: DurableOperation
     ) -> tuple[object, Exception | None]:
-        """Mark a step as running, and return the value or the exception of its function."""
+        """Call a step's function under its timeout, and return (value, None) or (None, exception).
+
+        Args:
+            invoke: Makes the call, directly or inside a SQL transaction.
+        """
         self._feed.discard_step(call.name)  # Drop the items that an earlier try has emitted.
         check_for_mutation = None
         if not self._attempt.is_live:  # Testing mode detects a step that changes its arguments.
@@ -182,11 +189,11 @@ class Steps:
         step.is_running = True
         step.has_timeout = timeout_seconds is not None
         self._outbox.on_step_started(step)
-        if timeout_seconds and self._attempt.is_debugged:
+        if timeout_seconds and self._attempt.is_debugged:  # A breakpoint must not time it out.
             timeout_seconds = max(timeout_seconds, _DEBUGGED_SECONDS)
         context_token = running_step.set(step)
         try:
-            result = await call_function(call.name, call.work, timeout_seconds)
+            result = await invoke(call.name, call.work, timeout_seconds)
         finally:
             running_step.reset(context_token)
         if check_for_mutation is not None:

@@ -71,21 +71,20 @@ class Suspender:
     ) -> RecordedStep:
         """Suspend the task for `item` once no step is running, which raises `Suspended`.
 
-        This returns only if a signal that has already arrived ends the wait. Its record is then in
-        `operation.new_step`, which this call or that of a concurrent wait has set.
+        If the wait's signal has already arrived, return its record instead.
         """
         operation.wait = item
         operation.is_running = False
-        while operation.new_step is None:
+        while operation.new_step is None:  # It is set once an arrived signal has ended the wait.
             if driver.turns is not None:  # An async task must have nothing else left to do.
                 await driver.turns.wait(operation, Turn.SUSPEND)
             self._state.check_is_open()
-            if operation.new_step is not None:  # The request of another wait has ended this one.
+            if operation.new_step is not None:  # A concurrent wait has found this one's signal.
                 break
             self._check_no_step_is_running()
-            has_sent = await self._recorder.flush(driver, self._failures.held())
-            # Other operations may have begun during such a request, so the loop then starts over.
-            if not has_sent:
+            has_sent_records = await self._recorder.flush(driver, self._failures.held())
+            # Other operations may have begun while records were sent, so the loop then starts over.
+            if not has_sent_records:
                 await self._suspend_unless_signal_arrived(driver, operation, item)
         return operation.new_step
 
@@ -98,28 +97,34 @@ class Suspender:
             )
 
     async def _suspend_unless_signal_arrived(
-        self, driver: StepDriver, chosen: DurableOperation, item: WaitItem
+        self, driver: StepDriver, operation: DurableOperation, item: WaitItem
     ) -> None:
         """Raise `Suspended` or, if a signal has already arrived, resume the wait that it ends.
 
-        `chosen` has the turn to suspend the task, and `item` is its request. In an async task, the
-        signal may end the wait of another branch instead.
+        If two branches wait for "a" and "b", one of them calls this for both. So the call for "a"
+        may resume the wait for "b".
+
+        Args:
+            operation: The wait, or the step in its backoff, that makes this call.
+            item: What that operation waits for.
         """
-        waits = _open_waits(driver, chosen, item)
-        if not item.is_backoff and not self._awaited(waits):
+        waits = _open_waits(driver, operation, item)
+        are_all_in_background = not item.is_backoff and not self._foreground_waits(waits)
+        if are_all_in_background:
             self._attempt.warn("suspended_in_background", step=item.name, advice=_BACKGROUND_ADVICE)
         position = self._outbox.next_position()
         combined = self._combined_request(waits, position)
         # Only the combined request has fields for further waits and for the type of a signal.
-        needs_combined = not item.is_backoff and (len(waits) > 1 or bool(chosen.signal_type))
+        needs_combined = not item.is_backoff and (len(waits) > 1 or bool(operation.signal_type))
         if combined is not None and needs_combined:
             suspension: SuspendItem = combined
         else:
-            suspension = self._recorder.suspension_for(item, chosen.note, position)
+            suspension = self._recorder.suspension_for(item, operation.note, position)
         stop = Stop(f"the task is suspended at {suspension.name!r}", suspension)
 
         step = await self._take_arrived_signal(driver, combined, stop)
-        have_waits_changed = _open_waits(driver, chosen, item) != waits
+        # A branch may have begun or cancelled a wait during that request.
+        have_waits_changed = _open_waits(driver, operation, item) != waits
         if step is None or have_waits_changed or self._state.has_ended:
             self._state.halt(stop)  # If a signal was taken, the next run finds its record.
         self._resume(driver, waits, step)
@@ -129,8 +134,9 @@ class Suspender:
     ) -> AnyWaitItem | None:
         """Return one request for all open waits, which the earliest of their events ends.
 
-        Return None if none of them is for a signal, or if the nodes are too old for this request.
-        The task then waits for one after the other.
+        For example, one branch sleeps for a day while another waits for "stop". If no wait is for a
+        signal, or the nodes are too old, return None. The waits then happen one after the other,
+        which causes a warning if their times add up.
         """
         waits: list[OpenWait] = []
         for operation in operations:
@@ -139,8 +145,9 @@ class Suspender:
                 for wait in waits_of(operation.wait):
                     waits.append(structs.replace(wait, note=note, value_type=value_type))
         if self._attempt.combines_waits and any(wait.signals for wait in waits):
-            # `CancelRequested` is raised from the main wait, so prefer one that the task awaits.
-            main = (self._awaited(operations) or operations)[0]
+            # A graceful cancellation raises `CancelRequested` from the wait after which the request
+            # is named. Prefer one that the task awaits, because a background one would hide it.
+            main = (self._foreground_waits(operations) or operations)[0]
             return AnyWaitItem(self._attempt.token, main.name, position=position, waits=waits)
         are_all_joins = all(wait.tasks for wait in waits)  # Their tasks run concurrently anyway.
         if len(waits) > 1 and not are_all_joins:
@@ -148,21 +155,26 @@ class Suspender:
             self._attempt.warn("waits_in_sequence", steps=names, advice=_SEQUENCE_ADVICE)
         return None
 
-    def _awaited(self, waits: Sequence[DurableOperation]) -> Sequence[DurableOperation]:
-        """Omit the waits in background asyncio tasks, which nothing awaits."""
+    def _foreground_waits(self, waits: Sequence[DurableOperation]) -> Sequence[DurableOperation]:
+        """Return the waits that something awaits, unlike a listener left to `create_task`."""
         if not self._attempt.is_async:
-            return waits  # A thread may be waiting for any of their asyncio tasks.
+            return waits  # A `def` task may be blocked on any of them, which asyncio cannot show.
         return [wait for wait in waits if not wait.note.is_branch or _is_awaited(wait.task)]
 
     async def _take_arrived_signal(
         self, driver: StepDriver, request: AnyWaitItem | None, stop: Stop
     ) -> RecordedStep | None:
-        """If a wait in `request` has an unread signal, record that as its step and return it."""
+        """If a signal for `request` has already arrived, end its wait and return the new record.
+
+        Args:
+            stop: Suspends the task after all if this fails, or if the task calls another
+                operation meanwhile.
+        """
         if request is None:
             return None
         if not any(self._records.signal_arrivals(wait.signals) for wait in request.waits):
             return None
-        with self._state.stopping_if_disturbed(stop):  # For example, if the request fails.
+        with self._state.stopping_if_disturbed(stop):
             if (stored := await self._recorder.end_wait(driver, request)) is None:
                 return None
             step = await self._reader.decode_step(driver, stored)
@@ -180,12 +192,12 @@ class Suspender:
 
 
 def _open_waits(
-    driver: StepDriver, chosen: DurableOperation, item: WaitItem
+    driver: StepDriver, operation: DurableOperation, item: WaitItem
 ) -> list[DurableOperation]:
     """Return the waits for which the task can be suspended. A blocking task has at most one."""
     if driver.turns is not None:
         return driver.turns.open_waits()
-    return [] if item.is_backoff else [chosen]
+    return [] if item.is_backoff else [operation]
 
 
 def _is_awaited(task: Any) -> bool:

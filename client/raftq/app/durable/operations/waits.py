@@ -94,11 +94,12 @@ class Waits:
             Note(),
             perform=partial(self._suspend, driver, item, signal_type),
             find_substitute=find_substitute,
-            before_return=partial(self._check_record, driver, item),
+            before_return=partial(self._adapt_record, driver, item),
         )
         ended = unwrap(outcome)
         if ended.kind is StepKind.TIMEOUT or ended.kind is StepKind.TASKS:
-            self._watch_branch(driver)  # Both may raise: `WaitTimeout`, or a child's `TaskFailed`.
+            # An exception may follow: `WaitTimeout`, or a child's `TaskFailed`.
+            self._keep_exception_context(driver)
         if ended.kind is StepKind.TIMEOUT:
             raise self._error_of_timeout(driver, item, ended)
         return ended
@@ -124,13 +125,21 @@ class Waits:
         self._added_signals.annotate_new_wait(operation.note, item)
         return await self._suspender.suspend(driver, operation, item)
 
-    async def _check_record(self, driver: StepDriver, item: WaitItem, record: StepRecord) -> None:
-        """Check and update the record of a wait, which other code may have made."""
+    async def _adapt_record(self, driver: StepDriver, item: WaitItem, record: StepRecord) -> None:
+        """Adapt a wait's record to changed code, or diverge if its timeout is another wait's.
+
+        Old code waited for "a", which has just woken the task. New code waits for "a" or "b". If
+        "b" arrived first, it replaces "a" in the record.
+        """
         self._added_signals.check_timeout(item, record)
         await self._added_signals.prefer_older_signal(driver, item.signals, record)
 
-    def _watch_branch(self, driver: StepDriver) -> None:
-        """If the wait is in an asyncio task of its own, preserve the context of its exception."""
+    def _keep_exception_context(self, driver: StepDriver) -> None:
+        """If the wait is in a branch, keep the `__context__` of an exception that ends the branch.
+
+        It shows in which handler the exception was raised, and Python overwrites it if the branch
+        is awaited inside an `except` block.
+        """
         is_branch = not driver.is_blocking and not self._attempt.is_caller
         if is_branch and (task := asyncio.current_task()):
             self._contexts.watch(task)
