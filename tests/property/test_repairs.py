@@ -6,7 +6,7 @@ from tests.support.oracle.faults import NoFaults
 from tests.support.oracle.interpreter import Violation
 from tests.support.oracle.payrolls import IDIOMS, UNDOING_HANDLERS, Payroll
 
-from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.repair.dry_run import Repair
 from raftq.client import AsyncClient
 
@@ -34,9 +34,9 @@ def test_generated_payrolls_are_repaired_safely_under_faults():
 
 
 def test_the_oracle_notices_a_repair_without_its_check(monkeypatch):
-    withdraw = Outbox.withdraw
+    withdraw = RecordOutbox.withdraw
     monkeypatch.setattr(Repair, "_objection", lambda *_: None)
-    monkeypatch.setattr(Outbox, "withdraw", lambda *a, **_: withdraw(*a, has_dependents=True))
+    monkeypatch.setattr(RecordOutbox, "withdraw", lambda *a, **_: withdraw(*a, has_dependents=True))
     with pytest.raises(Violation, match="handled failure withdrawn"):
         repairs.run(Payroll("collect", "refund", seed=2), NoFaults())
 

@@ -45,13 +45,13 @@ PROGRAMS = {
     "only_the_class_of_an_exception_is_recorded": RETRY_LOOP,
     "strict_tasks_retry_a_handled_failure": Program(TRANSLATION, is_strict=True),
     "other_tasks_do_not_retry_a_handled_failure": CLEANUP,
-    "escaped_failures_are_not_forgotten": CLEANUP,
-    "the_steps_of_a_skipped_handler_stay_binding": Program(
+    "escaped_failures_are_not_withdrawn": CLEANUP,
+    "the_steps_of_a_skipped_handler_stay_required": Program(
         (Try(FAILURE, STEP, ending="RetryLater"),), is_strict=True
     ),
     "a_translated_failure_does_not_count_as_escaped": Program(TRANSLATION),
     "a_failure_in_a_handler_replaces_the_first_one": Program(
-        (Finally((Step(1),), (Step(FOREVER, "TimeoutError"),)),), is_async=True
+        (Finally(FAILURE, (Wait(("never",)),)),), is_async=True
     ),
     "cancellations_outlive_the_failure_that_caused_them": Program(
         (Try(FAILING_GROUP, STEP, ending="RetryLater"),), is_async=True, is_strict=True
@@ -67,7 +67,7 @@ PROGRAMS = {
     "new_operations_do_not_wait_for_the_replay": Program(
         (Concurrent((STEP, STEP)),), is_async=True, is_strict=True, seed=163
     ),
-    "operations_do_not_wait_for_rest": Program(
+    "operations_do_not_wait_until_idle": Program(
         (Concurrent((FAILURE, (Sleep(),))),), is_async=True, is_strict=True, seed=4
     ),
     "cancelled_operations_are_not_recorded": Program(
@@ -118,7 +118,7 @@ PROGRAMS = {
         (Sleep(), Wait()), has_early_signals=True, has_codecs=True
     ),
     "a_late_step_is_in_time_in_a_replay": EXAMPLES["soft deadline"],
-    "a_late_call_counts_only_once_it_is_recorded": EXAMPLES["soft deadline"],
+    "a_delayed_call_counts_only_once_it_is_recorded": EXAMPLES["soft deadline"],
     "asyncio_orders_tasks_by_their_addresses": EXAMPLES["order of done"],
     "operations_continue_during_a_shutdown": Program((Finally(STEP, STEP),)),
 }

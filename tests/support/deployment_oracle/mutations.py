@@ -41,7 +41,7 @@ from raftq.app.durable.code_changes.newer_code import NewerCode
 from raftq.app.durable.code_changes.patches import Patches
 from raftq.app.durable.code_changes.repeated_work import RepeatedWorkGuard
 from raftq.app.durable.operations.spawn_matcher import SpawnMatcher
-from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.records import loaded
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.records.loaded import LoadedRecords
@@ -75,14 +75,14 @@ def _declared(*releases, first=()):
     return deploy(releases, *first, changed_value("patched", Step("offer")), declares_patches=True)
 
 
-def _with_unbound_marker(outbox, name, operation, _next, original=Outbox.add_marker):
+def _with_unbound_marker(outbox, name, operation, _next, original=RecordOutbox.add_marker):
     original(outbox, name, operation, operation.name)
 
 
 @contextmanager
 def _unbound():
     """Either the stages or the marker alone would keep older code from the task."""
-    marker = patch.object(Outbox, "add_marker", _with_unbound_marker)
+    marker = patch.object(RecordOutbox, "add_marker", _with_unbound_marker)
     with marker, patch.object(journal, "missing_code", return_value=None):
         yield
 
@@ -99,7 +99,7 @@ MUTATIONS = {
         deploy(AT_ONCE, Sleep("first"), replaced("patched")),
     ),
     "a patch has no marker": Mutation(
-        _returning(Outbox, "add_marker"),
+        _returning(RecordOutbox, "add_marker"),
         # With this seed, the new step is interrupted between its effect and its record.
         replace(deploy(ROLLBACK, replaced("patched"), seed=1), fault_spacing=6),
     ),
@@ -134,7 +134,7 @@ MUTATIONS = {
         _replacing(loaded, "PatchStage", SimpleNamespace(DROPPED=None)), _declared(DROPPED, REMOVED)
     ),
     "a shutdown records no try": Mutation(
-        _returning(Outbox, "on_step_started"), EXAMPLES["shutdown in the old branch"]
+        _returning(RecordOutbox, "on_step_started"), EXAMPLES["shutdown in the old branch"]
     ),
     "a missing class ends the task": Mutation(
         _returning(MissingClasses, "stop_if_missing"), EXAMPLES["moved exception"]

@@ -31,8 +31,8 @@ from raftq.app.durable.ordering.idle_detector import IdleDetector
 from raftq.app.durable.ordering.stalls import Stalls
 from raftq.app.durable.ordering.tickets import Turn
 from raftq.app.durable.ordering.turns import Turns
-from raftq.app.durable.recording.outbox import Outbox
-from raftq.app.durable.recording.reader import RecordReader
+from raftq.app.durable.recording.outbox import RecordOutbox
+from raftq.app.durable.recording.reader import StepReader
 from raftq.app.durable.recording.recorder import StepRecorder
 from raftq.app.durable.records import spawn_digests
 from raftq.app.durable.records.cursor import ReplayCursor
@@ -97,12 +97,12 @@ def other_tasks_do_not_retry_a_handled_failure(original, *args, is_strict):
     return original(*args, is_strict=True)
 
 
-@_replacing(Outbox, "withdraw")
+@_replacing(RecordOutbox, "withdraw")
 def escaped_failures_are_not_withdrawn(_original, *_args, **_kwargs):
     pass
 
 
-@_replacing(Outbox, "withdraw")
+@_replacing(RecordOutbox, "withdraw")
 def the_steps_of_a_skipped_handler_stay_required(original, outbox, stored, has_dependents):
     original(outbox, stored, has_dependents=False)
 
@@ -189,7 +189,7 @@ def each_suspension_restarts_the_timers(original, table, _known, open_now):
     return original(table, NO_STEPS, open_now)
 
 
-@_replacing(RecordReader, "decode_step")
+@_replacing(StepReader, "decode_step")
 async def a_signal_that_has_arrived_is_not_decoded(_original, _reader, _driver, step):
     return step
 
@@ -197,7 +197,7 @@ async def a_signal_that_has_arrived_is_not_decoded(_original, _reader, _driver, 
 # ---------------------------------------------------------------- retries of a step
 
 
-@_replacing(Outbox, "add_record")
+@_replacing(RecordOutbox, "add_record")
 def tries_are_not_counted(_original, _outbox, _stored):
     pass
 

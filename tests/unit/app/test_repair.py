@@ -8,7 +8,7 @@ from tests.support.replays import Calls, Down, retry, run_out
 
 from raftq import App, Conflict, DoNotRetry, InvalidRequest, WaitTimeout, current
 from raftq.app.durable.ordering import stalls
-from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.repair import dry_run
 from raftq.protocol import limits
 
@@ -133,7 +133,7 @@ def test_a_refund_without_a_record_rejects_the_repair(testing, monkeypatch, is_c
             await calls.astep(current(), "refund")
 
     with monkeypatch.context() as patches:
-        patches.setattr(Outbox, "withdraw", lambda *_, **__: None)  # A crash stores no try.
+        patches.setattr(RecordOutbox, "withdraw", lambda *_, **__: None)  # A crash stores no try.
         job = dead(testing, transfer)
     calls.clear()
     assert "not repaired" in repair(testing, job)

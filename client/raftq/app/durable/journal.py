@@ -45,8 +45,8 @@ from raftq.app.durable.ordering import asyncio_order
 from raftq.app.durable.ordering.cancellations import DeferredCancellations
 from raftq.app.durable.ordering.stalls import Stalls
 from raftq.app.durable.ordering.turns import Turns
-from raftq.app.durable.recording.outbox import Outbox
-from raftq.app.durable.recording.reader import RecordReader
+from raftq.app.durable.recording.outbox import RecordOutbox
+from raftq.app.durable.recording.reader import StepReader
 from raftq.app.durable.recording.recorder import StepRecorder
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.records.loaded import LoadedRecords
@@ -93,8 +93,8 @@ class StepJournal:
         self._contexts: Final = ExceptionContexts()
         self.failures: Final = Failures(attempt.secrets, self._contexts)
         self.feed: Final = RunFeed(attempt, self.state)
-        self.outbox: Final = Outbox(self.failures, publish_tries=attempt.publish_tries)
-        self._reader: Final = RecordReader(attempt, self.state, codec)
+        self.outbox: Final = RecordOutbox(self.failures, publish_tries=attempt.publish_tries)
+        self._reader: Final = StepReader(attempt, self.state, codec)
         self.recorder: Final = recorder_class(
             attempt, self.state, self.failures, self.outbox, self.feed, codec, restart_advice
         )

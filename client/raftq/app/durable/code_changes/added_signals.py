@@ -10,7 +10,7 @@ from typing import Final
 
 from raftq.app.durable.code_changes.patches import Patches
 from raftq.app.durable.drivers.driver import StepDriver
-from raftq.app.durable.recording.reader import RecordReader
+from raftq.app.durable.recording.reader import StepReader
 from raftq.app.durable.recording.recorder import StepRecorder
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.records.loaded import LoadedRecords
@@ -36,7 +36,7 @@ class AddedSignals:
         records: LoadedRecords,
         cursor: ReplayCursor,
         patches: Patches,
-        reader: RecordReader,
+        reader: StepReader,
         recorder: StepRecorder,
     ) -> None:
         self._attempt: Final = attempt

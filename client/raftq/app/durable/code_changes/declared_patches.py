@@ -10,7 +10,7 @@ before the function is called, whether this code has the branches that the task 
 from typing import Final, NamedTuple, override
 
 from raftq.app.durable.code_changes.patch_answers import PatchAnswers
-from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.records.loaded import LoadedRecords
 from raftq.app.durable.records.record import StepRecord
@@ -115,7 +115,7 @@ class DeclaredPatches(PatchAnswers):
         calls: Calls,
         records: LoadedRecords,
         cursor: ReplayCursor,
-        outbox: Outbox,
+        outbox: RecordOutbox,
         state: RunState,
         stages: PatchStages,
     ) -> None:

@@ -17,7 +17,7 @@ from raftq.app.durable.failures import verdict
 from raftq.app.durable.failures.contexts import ExceptionContexts
 from raftq.app.durable.failures.exceptions.unstored import StandIn
 from raftq.app.durable.failures.received import Failures
-from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.recording.recorder import StepRecorder
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.run.attempt import DurableAttempt
@@ -43,7 +43,7 @@ class MissingClasses:
         cursor: ReplayCursor,
         failures: Failures,
         contexts: ExceptionContexts,
-        outbox: Outbox,
+        outbox: RecordOutbox,
         recorder: StepRecorder,
     ) -> None:
         self._attempt: Final = attempt

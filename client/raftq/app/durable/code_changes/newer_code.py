@@ -9,7 +9,7 @@ import time
 from typing import Final
 
 from raftq.app.durable.code_changes.patches import NEXT_TRIAL, Patches
-from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.recording.recorder import StepRecorder
 from raftq.app.durable.records import notes
 from raftq.app.durable.records.cursor import ReplayCursor
@@ -58,7 +58,7 @@ class NewerCode:
         records: LoadedRecords,
         cursor: ReplayCursor,
         patches: Patches,
-        outbox: Outbox,
+        outbox: RecordOutbox,
         recorder: StepRecorder,
     ) -> None:
         self._attempt: Final = attempt

@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from typing import Final
 
-from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.records.loaded import LoadedRecords
 from raftq.app.durable.records.record import StepRecord
@@ -22,7 +22,7 @@ class PatchAnswers(ABC):
         calls: Calls,
         records: LoadedRecords,
         cursor: ReplayCursor,
-        outbox: Outbox,
+        outbox: RecordOutbox,
     ) -> None:
         self._attempt: Final = attempt
         self._calls: Final = calls

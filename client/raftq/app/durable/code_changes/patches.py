@@ -9,7 +9,7 @@ from typing import Final
 from raftq.app.durable.code_changes.declared_patches import DeclaredPatches
 from raftq.app.durable.code_changes.patch_answers import PatchAnswers
 from raftq.app.durable.code_changes.undeclared_patches import UndeclaredPatches
-from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.records.loaded import LoadedRecords
 from raftq.app.durable.records.record import StepRecord
@@ -34,7 +34,7 @@ class Patches:
         calls: Calls,
         records: LoadedRecords,
         cursor: ReplayCursor,
-        outbox: Outbox,
+        outbox: RecordOutbox,
     ) -> None:
         self._attempt: Final = attempt
         self._state: Final = state

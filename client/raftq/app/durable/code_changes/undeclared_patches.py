@@ -10,7 +10,7 @@ last replay decides, because each may run on other code.
 from typing import Final, override
 
 from raftq.app.durable.code_changes.patch_answers import PatchAnswers
-from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.records import notes
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.records.loaded import LoadedRecords
@@ -41,7 +41,7 @@ class UndeclaredPatches(PatchAnswers):
         calls: Calls,
         records: LoadedRecords,
         cursor: ReplayCursor,
-        outbox: Outbox,
+        outbox: RecordOutbox,
     ) -> None:
         super().__init__(attempt, calls, records, cursor, outbox)
         self._uncertain: Final[list[str]] = []

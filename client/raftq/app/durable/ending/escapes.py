@@ -7,7 +7,7 @@ from raftq.app.durable.failures.causes import CauseSearch
 from raftq.app.durable.failures.contexts import ExceptionContexts
 from raftq.app.durable.failures.received import Failures, StepFailure
 from raftq.app.durable.failures.verdict import Decision, Verdict
-from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.errors import TaskFailed, WaitTimeout
 from raftq.app.errors.frozen import add_note
@@ -35,7 +35,7 @@ class Escapes:
         attempt: DurableAttempt,
         failures: Failures,
         contexts: ExceptionContexts,
-        outbox: Outbox,
+        outbox: RecordOutbox,
     ) -> None:
         self._attempt: Final = attempt
         self._failures: Final = failures

@@ -10,7 +10,7 @@ from msgspec import structs
 
 from raftq.app.durable.drivers.driver import StepDriver
 from raftq.app.durable.failures.received import Failures
-from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.durable.run.operation import DurableOperation
@@ -29,7 +29,7 @@ class Interruptions:
         state: RunState,
         cursor: ReplayCursor,
         failures: Failures,
-        outbox: Outbox,
+        outbox: RecordOutbox,
     ) -> None:
         self._attempt: Final = attempt
         self._state: Final = state

@@ -12,7 +12,7 @@ from raftq.app.durable.code_changes.repeated_work import RepeatedWorkGuard
 from raftq.app.durable.drivers.driver import StepDriver
 from raftq.app.durable.failures.received import Failures
 from raftq.app.durable.feeds.run_feed import RunFeed
-from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.recording.recorder import StepRecorder
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.repair.dry_run import Repair
@@ -38,7 +38,7 @@ class Performer:
         cursor: ReplayCursor,
         failures: Failures,
         feed: RunFeed,
-        outbox: Outbox,
+        outbox: RecordOutbox,
         recorder: StepRecorder,
         repeated_work: RepeatedWorkGuard,
         repair: Repair,

@@ -8,7 +8,7 @@ from raftq.app.durable.code_changes.patches import Patches
 from raftq.app.durable.drivers.driver import StepDriver
 from raftq.app.durable.failures import exception_records
 from raftq.app.durable.failures.received import Failures
-from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.records.record import StepRecord
 from raftq.app.durable.run.attempt import DurableAttempt
@@ -30,7 +30,7 @@ class RecordReplayer:
         state: RunState,
         cursor: ReplayCursor,
         failures: Failures,
-        outbox: Outbox,
+        outbox: RecordOutbox,
         patches: Patches,
     ) -> None:
         self._attempt: Final = attempt

@@ -10,8 +10,8 @@ from contextlib import suppress
 from typing import Final
 
 from raftq.app.durable.drivers.driver import StepDriver
-from raftq.app.durable.recording.outbox import Outbox
-from raftq.app.durable.recording.reader import RecordReader
+from raftq.app.durable.recording.outbox import RecordOutbox
+from raftq.app.durable.recording.reader import StepReader
 from raftq.app.durable.records import notes
 from raftq.app.durable.records.loaded import LoadedRecords
 from raftq.app.durable.records.notes import MalformedSignal, Note
@@ -33,8 +33,8 @@ class SignalValues:
         self,
         attempt: DurableAttempt,
         records: LoadedRecords,
-        outbox: Outbox,
-        reader: RecordReader,
+        outbox: RecordOutbox,
+        reader: StepReader,
         restart_advice: RestartAdvice,
     ) -> None:
         self._attempt: Final = attempt

@@ -12,7 +12,7 @@ from raftq.app.durable.drivers.driver import StepDriver
 from raftq.app.durable.failures.received import Failures
 from raftq.app.durable.operations.step_policy import StepPolicy
 from raftq.app.durable.operations.suspender import Suspender
-from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.recording.recorder import StepRecorder
 from raftq.app.durable.records.loaded import LoadedRecords
 from raftq.app.durable.run.attempt import DurableAttempt
@@ -35,7 +35,7 @@ class StepRetries:
         state: RunState,
         records: LoadedRecords,
         failures: Failures,
-        outbox: Outbox,
+        outbox: RecordOutbox,
         recorder: StepRecorder,
         suspender: Suspender,
     ) -> None:

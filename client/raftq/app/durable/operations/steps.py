@@ -13,7 +13,7 @@ from raftq.app.durable.mistakes import mutated_arguments
 from raftq.app.durable.operations.runner import OperationRunner, unwrap
 from raftq.app.durable.operations.step_policy import StepPolicy
 from raftq.app.durable.operations.step_retries import StepRetries
-from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.recording.recorder import StepRecorder
 from raftq.app.durable.records import step_digests
 from raftq.app.durable.records.cursor import ReplayCursor
@@ -63,7 +63,7 @@ class Steps:
         records: LoadedRecords,
         cursor: ReplayCursor,
         feed: RunFeed,
-        outbox: Outbox,
+        outbox: RecordOutbox,
         recorder: StepRecorder,
         retries: StepRetries,
         runner: OperationRunner,

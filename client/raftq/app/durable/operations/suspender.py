@@ -18,8 +18,8 @@ from msgspec import structs
 from raftq.app.durable.drivers.driver import StepDriver
 from raftq.app.durable.failures.received import Failures
 from raftq.app.durable.ordering.tickets import Turn
-from raftq.app.durable.recording.outbox import Outbox
-from raftq.app.durable.recording.reader import RecordReader
+from raftq.app.durable.recording.outbox import RecordOutbox
+from raftq.app.durable.recording.reader import StepReader
 from raftq.app.durable.recording.recorder import StepRecorder
 from raftq.app.durable.records import notes
 from raftq.app.durable.records.loaded import LoadedRecords
@@ -53,8 +53,8 @@ class Suspender:
         calls: Calls,
         records: LoadedRecords,
         failures: Failures,
-        outbox: Outbox,
-        reader: RecordReader,
+        outbox: RecordOutbox,
+        reader: StepReader,
         recorder: StepRecorder,
     ) -> None:
         self._attempt: Final = attempt

@@ -40,7 +40,7 @@ def _with_ordered_sets(wait: Callable[..., Any]) -> Callable[..., Any]:
         # Check again: an `@app.task` becomes durable with its first step, possibly during the wait.
         if (turns := _turns_of_body()) is None:
             return done, pending
-        _note_wait_for_warnings(turns, done, pending, options.get("return_when"))
+        _track_wait_for_warnings(turns, done, pending, options.get("return_when"))
         turns.raise_if_spinning(done)
         # List the arguments first, then any other futures, and keep the first occurrence of each.
         with_duplicates = turns.in_order(futures) + turns.in_order(done | pending)
@@ -52,7 +52,7 @@ def _with_ordered_sets(wait: Callable[..., Any]) -> Callable[..., Any]:
     return ordered_wait
 
 
-def _note_wait_for_warnings(
+def _track_wait_for_warnings(
     turns: Turns, done: set[Any], pending: set[Any], return_when: object
 ) -> None:
     """Note how an `asyncio.wait` has ended, so that two likely mistakes can be warned about.

@@ -19,7 +19,7 @@ class Turn(Enum):
     SUSPEND = auto()
 
 
-class Ticket(Struct, eq=False):
+class TurnTicket(Struct, eq=False):
     """The state of an operation between its call and its return."""
 
     operation: DurableOperation
@@ -50,14 +50,14 @@ class ReturnQueue:
     """
 
     def __init__(self) -> None:
-        self._heap: Final[list[tuple[tuple[int, int], int, Ticket]]] = []
+        self._heap: Final[list[tuple[tuple[int, int], int, TurnTicket]]] = []
         """Entries of (order, ticket number, ticket). The number breaks ties."""
 
-    def add(self, ticket: Ticket, order: tuple[int, int]) -> None:
+    def add(self, ticket: TurnTicket, order: tuple[int, int]) -> None:
         ticket.order = order
         heapq.heappush(self._heap, (order, ticket.number, ticket))
 
-    def first(self) -> Ticket | None:
+    def first(self) -> TurnTicket | None:
         """Return the ticket that returns next, and leave it in the queue."""
         while self._heap:
             order, _, ticket = self._heap[0]
@@ -66,7 +66,7 @@ class ReturnQueue:
             heapq.heappop(self._heap)  # It is stale: the ticket has left, or was queued again.
         return None
 
-    def in_order(self) -> list[Ticket]:
+    def in_order(self) -> list[TurnTicket]:
         """Return the tickets in order. The caller must skip any that have left the queue."""
         return [ticket for _, _, ticket in sorted(self._heap)]
 
@@ -74,7 +74,7 @@ class ReturnQueue:
         self._heap.clear()
 
 
-def first_to_suspend(tickets: Iterable[Ticket]) -> Ticket:
+def first_to_suspend(tickets: Iterable[TurnTicket]) -> TurnTicket:
     """Choose the wait that suspends the task: the longest backoff, or else the oldest wait.
 
     A backoff is the pause before a step's next try. With backoffs of 5 s and 30 s, the task is
@@ -82,7 +82,7 @@ def first_to_suspend(tickets: Iterable[Ticket]) -> Ticket:
     """
     # A postponed wait comes last, so that it does not block the handler of `CancelRequested`.
     candidates = sorted(tickets, key=lambda ticket: (ticket.is_postponed, ticket.number))
-    backoffs_ms: dict[Ticket, int] = {}
+    backoffs_ms: dict[TurnTicket, int] = {}
     for ticket in candidates:
         wait = ticket.operation.wait
         assert wait is not None

@@ -23,7 +23,7 @@ from raftq.app.durable.mistakes.sleep_races import SleepRaces
 from raftq.app.durable.ordering.cancellations import DeferredCancellations
 from raftq.app.durable.ordering.idle_detector import IdleDetector
 from raftq.app.durable.ordering.stalls import Stalls
-from raftq.app.durable.ordering.tickets import ReturnQueue, Ticket, Turn, first_to_suspend
+from raftq.app.durable.ordering.tickets import ReturnQueue, Turn, TurnTicket, first_to_suspend
 from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.durable.run.calls import Calls
 from raftq.app.durable.run.operation import DurableOperation
@@ -43,7 +43,7 @@ class Turns:
     """Schedules the async operations of one run on the running event loop.
 
     An operation calls `enter`, waits for a turn whenever it wants to begin, to return or to suspend
-    the task, and finally calls `leave`. Its `Ticket` holds its state in between.
+    the task, and finally calls `leave`. Its `TurnTicket` holds its state in between.
 
     Args:
         calls: The run's open operations, including those of other threads.
@@ -76,10 +76,10 @@ class Turns:
         """The asyncio task that runs the task's function. Any other one is a *branch*."""
 
         self._ticket_numbers: Final = count()
-        self._tickets: Final[dict[DurableOperation, Ticket]] = {}
+        self._tickets: Final[dict[DurableOperation, TurnTicket]] = {}
         self._returning: Final = ReturnQueue()
-        self._beginning: list[Ticket] = []
-        self._suspending: Final[dict[Ticket, None]] = {}
+        self._beginning: list[TurnTicket] = []
+        self._suspending: Final[dict[TurnTicket, None]] = {}
         """These three hold the tickets that are queued for each kind of turn."""
         self._first_calls: Final = WeakKeyDictionary[object, int]()
         """By branch, the number of its first call."""
@@ -126,7 +126,7 @@ class Turns:
         operation.note.delayed_until_ms = self._delayed_until_ms
         operation.note.called_after = self._highest_returned
         cancellations = task.cancelling() if task else 0
-        self._tickets[operation] = Ticket(operation, number, now, cancellations)
+        self._tickets[operation] = TurnTicket(operation, number, now, cancellations)
         self._stalls.on_call(operation)
         self._mark_active(now)
 
@@ -397,7 +397,7 @@ class Turns:
         elif self._suspending:
             self._grant_suspension()
 
-    def _stall_seconds(self, next_up: Ticket | None) -> float:
+    def _stall_seconds(self, next_up: TurnTicket | None) -> float:
         """Return how long to grant no turn, so that the task can catch up with the original run.
 
         It may have yet to make a call that once came earlier, or to cancel the next operation.
@@ -441,7 +441,7 @@ class Turns:
         del self._suspending[ticket]
         self._grant(ticket)
 
-    def _grant(self, ticket: Ticket) -> None:
+    def _grant(self, ticket: TurnTicket) -> None:
         """Wake a waiting operation, or deliver to it a deferred cancellation that is due."""
         assert ticket.granted is not None
         is_return = ticket.turn is Turn.RETURN

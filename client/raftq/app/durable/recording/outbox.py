@@ -27,10 +27,10 @@ class PendingMarker(NamedTuple):
     operation: DurableOperation
     """The first new operation after that answer."""
     passable_at: str
-    """The operation whose call lets a replay skip the marker; see `Outbox.add_marker`."""
+    """The operation whose call lets a replay skip the marker; see `RecordOutbox.add_marker`."""
 
 
-class Outbox:
+class RecordOutbox:
     """Numbers a run's new records, and queues those that are not sent at once.
 
     Args:

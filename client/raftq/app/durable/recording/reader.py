@@ -9,7 +9,7 @@ from raftq.app.durable.run.state import RunState
 from raftq.protocol.steps import RecordedStep, StepKind, StepList, UnreadSignal
 
 
-class RecordReader:
+class StepReader:
     """Reads and decodes a task's records, and stops the run if its lease or a codec fails."""
 
     def __init__(self, attempt: DurableAttempt, state: RunState, codec: StepCodec) -> None:

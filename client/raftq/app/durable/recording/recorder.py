@@ -13,7 +13,7 @@ from raftq.app.codecs.step_records import StepCodec
 from raftq.app.durable.drivers.driver import NO_CAPACITY, Request, StepDriver
 from raftq.app.durable.failures.received import Failures, StepFailure
 from raftq.app.durable.feeds.run_feed import RunFeed
-from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.records import notes
 from raftq.app.durable.records.notes import Note
 from raftq.app.durable.run.attempt import DurableAttempt
@@ -50,7 +50,7 @@ class StepRecorder:
         attempt: DurableAttempt,
         state: RunState,
         failures: Failures,
-        outbox: Outbox,
+        outbox: RecordOutbox,
         feed: RunFeed,
         codec: StepCodec,
         restart_advice: RestartAdvice,

@@ -20,7 +20,7 @@ from zlib import crc32
 from msgspec import structs
 
 from raftq.app.durable.failures.received import StepFailure
-from raftq.app.durable.recording.outbox import Outbox
+from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.records import notes
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.records.loaded import LoadedRecords
@@ -49,7 +49,7 @@ class Repair:
     or all of them are then *withdrawn* in the cluster, so that their steps run again.
     """
 
-    def __init__(self, attempt: DurableAttempt, state: RunState, outbox: Outbox) -> None:
+    def __init__(self, attempt: DurableAttempt, state: RunState, outbox: RecordOutbox) -> None:
         self._attempt: Final = attempt
         self._state: Final = state
         self._outbox: Final = outbox

@@ -1,7 +1,7 @@
 """Finds an operator's pending request for a repair, which is a signal that stays unread."""
 
 from raftq.app.durable.drivers.driver import StepDriver
-from raftq.app.durable.recording.reader import RecordReader
+from raftq.app.durable.recording.reader import StepReader
 from raftq.app.durable.records import notes
 from raftq.app.durable.records.notes import RepairProgress
 from raftq.protocol.repairs import is_request_for
@@ -9,7 +9,7 @@ from raftq.protocol.steps import REPAIR_SIGNAL, FailedStep, StepList
 
 
 async def pending_repair(
-    stored: StepList, reader: RecordReader, driver: StepDriver
+    stored: StepList, reader: StepReader, driver: StepDriver
 ) -> RepairProgress | None:
     """Return how far the repair of these records has got, or None if none is pending."""
     signals = [signal for signal in stored.signals if signal.name == REPAIR_SIGNAL]
