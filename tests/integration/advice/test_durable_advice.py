@@ -223,7 +223,9 @@ def test_retry_after_changing_the_rows_of_sql_steps(shop, tmp_path, monkeypatch,
     shop.ledger.owed.add("debit")
     job = order.enqueue()
     with monkeypatch.context() as patch:
-        patch.setattr(StepRecorder, "record_value", lambda self, *_: self._state.abandon("killed"))
+        patch.setattr(
+            StepRecorder, "record_value", lambda self, *_: self._state.raise_abandoned("killed")
+        )
         shop.testing.run_one()
     execute("UPDATE {} SET sequence = sequence + 1")
     shop.work()

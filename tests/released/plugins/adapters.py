@@ -81,7 +81,12 @@ def _add_journal_to_transaction(transactions):
     )
 
 
+def _add_abandon(state):
+    state.RunState.abandon = state.RunState.raise_abandoned
+
+
 _ADAPTERS = {
+    "raftq.app.durable.run.state": _add_abandon,
     "raftq.app.durable.sql.transactions": _add_journal_to_transaction,
     "tests.support.fork_server": _load_plugins_in_server,
     "tests.support.real_nodes.forked_nodes": _forward_keywords_to_elector,

@@ -242,7 +242,7 @@ def operations_do_not_wait_until_idle(_original, _detector):
 
 @_replacing(Interruptions, "handle")
 def cancelled_operations_are_not_recorded(original, interruptions, *args):
-    if interruptions._attempt.is_unwanted:
+    if interruptions._attempt.is_lost_or_stopping:
         original(interruptions, *args)
 
 

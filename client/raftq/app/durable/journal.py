@@ -190,25 +190,29 @@ class StepJournal:
             stages: The patches that the task's code declares.
         """
         self.attempt.begin(version, run._caller)
-        is_strict = version != 0
-        if is_strict:
-            self.state.require_nodes_since(Since.STEP_FAILURES, "@app.durable")
-            if self.attempt.is_async:
-                asyncio_order.install()
-        if run.has_steps:
-            await self._load_records(version)
-            version = self.records.version
-        may_have_emitted = run.has_steps or run._feed_position  # In an earlier run, to its feed.
-        if may_have_emitted:
-            await self.feed.load(self._callers_driver(), self.records, run._feed_position)
-            # Start afresh: a driver that was created for this reading does not know the records,
-            # and the time that the reading took must not count as the function's.
-            self._async_drivers.clear()
-            self.attempt.begin(version, run._caller)
+        if self.attempt.is_strict:
+            self._prepare_strict_task()
+        if run.has_steps or run._feed_position:
+            await self._load_earlier_runs(run, version)
         if stages:
             self.patches.declare(stages)
         if run.has_steps:
             self._check_has_needed_patches(stages)
+
+    def _prepare_strict_task(self) -> None:
+        """Check that the nodes support `@app.durable`, and make `asyncio.wait` deterministic."""
+        self.state.require_nodes_since(Since.STEP_FAILURES, "@app.durable")
+        if self.attempt.is_async:
+            asyncio_order.install()
+
+    async def _load_earlier_runs(self, run: LeasedRun, version: int) -> None:
+        """Read the task's records and its feed, and then restart the clock of this run."""
+        if run.has_steps:
+            await self._load_records(version)
+            version = self.records.version  # The records can make an `@app.task` strict.
+        await self.feed.load(self._callers_driver(), self.records, run._feed_position)
+        self._async_drivers.clear()  # They were created for the reading, without the records.
+        self.attempt.begin(version, run._caller)
 
     async def _load_records(self, version: int) -> None:
         """Read the task's records, and pass to each part what it needs of them."""
@@ -248,7 +252,7 @@ class StepJournal:
             self.state.needed_code = missing.code
             self._repair.postpone()
             self.state.keep_divergence(missing.reason)
-            self.state.end_strict_task(InvalidStep(missing.reason))
+            self.state.raise_fatal(InvalidStep(missing.reason))
 
     # ------------------------------------------------------------ drivers
 

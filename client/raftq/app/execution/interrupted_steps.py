@@ -39,4 +39,4 @@ async def record_interrupted_steps(client: AsyncClient, run: Run, timeout_second
 def _tries_of(run: Run) -> list[InterruptedStep]:
     if run._journal is None:
         return run._child_tries()
-    return run._journal.outbox.unrecorded_tries()
+    return run._journal.outbox.interrupted_steps()

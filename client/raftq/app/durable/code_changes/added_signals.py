@@ -79,13 +79,13 @@ class AddedSignals:
         return name
 
     def _has_lower_version_record(self, name: str, *, before: StepRecord) -> bool:
-        """Return whether a lower version recorded `name` earlier than the unnamed wait `before`.
+        """Return whether a lower version recorded `name` earlier than the signal wait `before`.
 
         Version 1 recorded "signal:a", and version 2 later recorded "signal:a|b". A wait for "a"
         must then take the first record, although the second would fit too.
         """
-        is_unnamed_wait = bool(_signals_in_name(before.name))
-        if not (is_unnamed_wait and self._cursor.has_record(name)):
+        has_generated_name = bool(_signals_in_name(before.name))
+        if not (has_generated_name and self._cursor.has_record(name)):
             return False
         return any(
             record.name == name and record.position < before.position

@@ -119,7 +119,7 @@ class MissingClasses:
         # The last delay ends just after the limit, which is infinite in a deployment check.
         delay_ms = 1 + int(min(usual_delay_ms, 1_000 * seconds_left))
         backoff = backoff_for_code(self._attempt.token, needed, delay_ms)
-        state.request_stop(Stop(f"the task needs the {needed}", backoff))
+        state.set_stop(Stop(f"the task needs the {needed}", backoff))
         if first_noticed is None:  # Warn only at the start of the wait.
             error = str(state.fatal or state.divergence)
             self._attempt.warn("newer_code_needed", needs=needed, error=error, advice=CLASS_ADVICE)

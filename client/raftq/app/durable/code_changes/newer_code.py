@@ -140,7 +140,7 @@ class NewerCode:
         if not self._patches.start_next_trial(has_diverged=self._state.fatal is not None):
             return False
         self._state.divergence = None
-        self._state.request_stop(NEXT_TRIAL)
+        self._state.set_stop(NEXT_TRIAL)
         return True
 
     def _try_other_branch_or_suspend(self, needed_code: str, cause: BaseException) -> None:
@@ -154,7 +154,7 @@ class NewerCode:
         if is_first_report and self._stop_for_next_trial():
             return  # Another branch may match the records, and then no newer code is needed.
         state.is_left_to_newer_code = True
-        state.request_stop(Stop(f"the task needs {needed_code}", self._wait_for(needed_code)))
+        state.set_stop(Stop(f"the task needs {needed_code}", self._wait_for(needed_code)))
         if is_first_report:  # Do not repeat the warning at every try.
             text = self._attempt.secrets.text(f"{type(cause).__qualname__}: {cause}")
             self._attempt.warn(

@@ -79,7 +79,7 @@ class Patches:
 
     def answer(self, name: str) -> bool:
         """Return the result of `run.patched(name)`: True for the new code, False for the old."""
-        self._state.check_is_open()
+        self._state.raise_if_stopped_or_closed()
         self._check_may_ask(name)
         return self._rules.answer(name)
 

@@ -62,7 +62,7 @@ class RepeatedWorkGuard:
             if not record.is_called and self._patches.is_from_other_code(record):
                 self._state.diverge(f"the task {event} without calling the failed {record.name!r}")
         if self._patches.has_missed_unfinished_steps and self._patches.start_next_trial():
-            self._state.halt(NEXT_TRIAL)
+            self._state.raise_stop(NEXT_TRIAL)
 
     def _diverge_if_renamed(self, operation: DurableOperation) -> None:
         """Diverge if a new operation would repeat a lower version's work under another name.

@@ -38,8 +38,8 @@ class DryRunEnd:
 
     async def finish(self, driver: StepDriver, error: BaseException | None) -> None:
         """Evaluate the dry run and store its result, unless something has cut it short."""
-        if self._attempt.is_unwanted:
-            self._state.abandon("the worker has stopped the attempt")
+        if self._attempt.is_lost_or_stopping:
+            self._state.raise_abandoned("the worker has stopped the attempt")
         if self._attempt.is_past_limit and self._state.stop is None:
             self._repair.reject("its replay has reached the task's timeout")
         elif is_interrupt(error) or not self._repair.is_conclusive:

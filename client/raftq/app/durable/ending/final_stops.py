@@ -40,9 +40,9 @@ class FinalStops:
         if error is None or state.fatal is not None:
             return  # The function has returned, or a fatal error replaces its exception.
         if state.has_cancel_request and _is_cancel_request(error):
-            state.request_stop(Stop("the task is cancelled", CancelledItem(self._attempt.token)))
+            state.set_stop(Stop("the task is cancelled", CancelledItem(self._attempt.token)))
         elif stop := stop_for_upgrade(error):
-            state.request_stop(stop)
+            state.set_stop(stop)
 
     def _stop_for_other_code(self, error: BaseException | None) -> None:
         """Stop the run if its replay has failed, and could succeed with other code.

@@ -45,7 +45,7 @@ class ReturnChecks:
         The remaining checks are then skipped, which is why each one tests `has_ended`.
         """
         if self._cursor.expected and not self._state.has_ended:
-            self._state.check_may_continue()
+            self._state.raise_if_stopped()
             if self._attempt.is_strict:
                 await self._wait_for_asyncio_tasks(driver)
             with suppress(InvalidStep):  # The state keeps it as the fatal error.

@@ -88,7 +88,7 @@ class RunEnd:
         finally:
             self._state.close()
             self._run.has_new_steps = self._recorder.has_new_steps
-        return self._is_stopped(error)
+        return self._resolve_outcome(error)
 
     async def _finish_open_operations(self, error: BaseException | None) -> None:
         """Reject new calls, and let running steps be recorded, such as a failed one's siblings."""
@@ -111,7 +111,7 @@ class RunEnd:
         # An abandoned run, such as one that lost its lease, sends nothing, as if it had crashed.
         # One that carries an error, such as a codec's, fails the attempt, and does send records.
         ends_like_crash = stop is not None and stop.is_abandoned and stop.error is None
-        if ends_like_crash or self._attempt.is_unwanted:
+        if ends_like_crash or self._attempt.is_lost_or_stopping:
             return
         if stop is not None or fatal is not None:  # Either replaces the function's outcome.
             self._escapes.record_fatal(fatal)
@@ -138,7 +138,7 @@ class RunEnd:
         except RaftqError as rejection:  # It must not hide the task's own error.
             self._attempt.warn("failure_not_recorded", error=str(rejection))
 
-    def _is_stopped(self, error: BaseException | None) -> bool:
+    def _resolve_outcome(self, error: BaseException | None) -> bool:
         """Return whether a stop, such as a suspension, replaces the function's result or `error`.
 
         Raises:

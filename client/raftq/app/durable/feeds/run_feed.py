@@ -131,6 +131,6 @@ class RunFeed:
             try:
                 await driver.send(buffer.flush)
             except LeaseLost as error:
-                self._state.abandon(error.message)
+                self._state.raise_abandoned(error.message)
             except RequestError as error:
-                self._state.fail_attempt(error)
+                self._state.raise_attempt_failure(error)

@@ -90,12 +90,12 @@ class Children:
         first_at_risk: ChildOutcome | None = None  # It is neither copied nor pinned.
         for job in jobs:  # A join may have a thousand, so the common case calls no helper.
             if (outcome := self._outcomes.get(job.id.bytes)) is None:
-                raise self._state.mismatch(
+                raise self._state.mismatch_error(
                     f"step {name!r} waited for other tasks than {job.id}",
                     "start them with `spawn`, which does that once",
                 )
             if error := self._codec.undecodable_children.get(outcome.id):
-                self._state.fail_attempt(error)
+                self._state.raise_attempt_failure(error)
             self.joined.add(outcome.id)
             if outcome.state is None or outcome.is_result_omitted:
                 # There is no copy, so the job reads its result from the cluster as usual.
@@ -117,7 +117,7 @@ class Children:
         """
         reason = _why_not_kept(outcome)
         if self._attempt.is_strict:
-            self._state.end_strict_task(InvalidStep(f"step {name!r} failed: {reason}"))
+            self._state.raise_fatal(InvalidStep(f"step {name!r} failed: {reason}"))
         self._attempt.warn("joined_result_not_kept", step=name, reason=reason)
 
     def _cause_of(self, job: Job[Any], outcome: ChildOutcome) -> Cause | None:

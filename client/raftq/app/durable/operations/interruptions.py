@@ -43,16 +43,20 @@ class Interruptions:
         For example, `asyncio.timeout` cancels a step, and the task catches that and continues. A
         replay must then take the same path.
         """
-        if self._attempt.is_unwanted:  # The lease is lost, or the worker is stopping the attempt.
-            self._state.request_stop(Stop("the worker has stopped the attempt", is_abandoned=True))
-        has_taken_signal = operation.wait is not None and operation.new_step is not None
-        if has_taken_signal:  # The signal is recorded, so the next run receives it.
-            self._state.request_stop(Stop("a wait was interrupted after it had taken a signal"))
+        self._stop_if_cannot_continue(operation)
         self._record_if_unfinished(operation)
         is_suspension = any(isinstance(leaf, Suspended) for leaf in leaves(error))
-        is_run_ending = self._state.has_ended or is_suspension
-        if not is_run_ending:
+        if not (self._state.has_ended or is_suspension):
+            self._prepare_next_call(operation)
             self._hold_as_failure(driver, operation, error)
+
+    def _stop_if_cannot_continue(self, operation: DurableOperation) -> None:
+        """End the run if the task must not catch the interruption and continue."""
+        if self._attempt.is_lost_or_stopping:
+            self._state.set_stop(Stop("the worker has stopped the attempt", is_abandoned=True))
+        has_taken_signal = operation.wait is not None and operation.recorded_now is not None
+        if has_taken_signal:  # The signal is recorded, so the next run receives it.
+            self._state.set_stop(Stop("a wait was interrupted after it had taken a signal"))
 
     def _record_if_unfinished(self, operation: DurableOperation) -> None:
         """Record that a step has begun, if the attempt of a strict task fails in the middle of it.
@@ -64,23 +68,30 @@ class Interruptions:
         attempt_error = self._state.fatal or (stop and stop.error)
         is_strict_step = operation.note.is_strict_step
         has_begun = operation.began_at != 0
-        is_unfinished = has_begun and operation.new_step is None
+        is_unfinished = has_begun and operation.recorded_now is None
         if attempt_error and is_strict_step and is_unfinished:
             text = f"interrupted by {type(attempt_error).__qualname__}"
             self._outbox.add_unfinished(operation, text)
+
+    def _prepare_next_call(self, operation: DurableOperation) -> None:
+        """Keep the outcome that an interrupted call did not return, in case the task calls again.
+
+        For example, a timeout cancels "pay" just after its value was recorded. If the task catches
+        that and calls "pay" again, it gets the value, and does not pay twice.
+        """
+        record = operation.record
+        has_outcome_to_replay = record is not None and not record.is_cancellation
+        if not has_outcome_to_replay:
+            self._cursor.finish_call(operation.name)
+        # Its value was recorded just before the interruption.
+        if operation.recorded_now is not None:
+            self._cursor.keep_for_next_call(operation.recorded_now)
 
     def _hold_as_failure(
         self, driver: StepDriver, operation: DurableOperation, error: BaseException
     ) -> None:
         """Keep a cancellation or a time limit as a failure to record, as the task may catch it."""
         record, note = operation.record, operation.note
-        # The task may catch the error and call the same step again. That call must get any outcome
-        # that this one was interrupted before returning.
-        has_outcome_to_replay = record is not None and not record.is_cancellation
-        if not has_outcome_to_replay:
-            self._cursor.finish_call(operation.name)
-        if operation.new_step is not None:  # Its value was recorded just before the interruption.
-            self._cursor.keep_for_next_call(operation.new_step)
         if _is_cancelled_by_task(operation, error):
             if record is not None and record.is_cancellation:
                 self._failures.add_replayed_failure(operation, record, error)

@@ -64,7 +64,7 @@ class Joins:
                 else:
                     results.append(await driver.result(job))
         except CodecError as error:
-            self._state.fail_attempt(error)
+            self._state.raise_attempt_failure(error)
         return results
 
     async def first(
@@ -96,7 +96,7 @@ class Joins:
         # A job has ended the wait, and the value of the record is its id.
         winner = next((job for job in jobs if job.id.bytes == ended.value), None)
         if winner is None:
-            raise self._state.mismatch(
+            raise self._state.mismatch_error(
                 f"step {name!r} was recorded for other tasks",
                 "start them with `spawn`, which does that once",
             )

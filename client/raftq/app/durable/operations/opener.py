@@ -58,7 +58,7 @@ class Opener:
             kinds: The kinds of record that this call can have made, such as SLEEP for a sleep.
             note: What is stored with the outcome for later replays. This method adds to it.
         """
-        self._state.check_is_open()
+        self._state.raise_if_stopped_or_closed()
         outer = self._attempt.current_step  # The step whose function makes this call, if any.
         note.version = self._attempt.version
         note.is_unordered = outer is not None or self._check_for_other_thread(driver, name)
@@ -115,7 +115,7 @@ class Opener:
         is_cancelled_wait = is_wait and step.is_cancel_request  # A cancellation ends any wait.
         if step.kind in kinds or is_cancelled_wait:
             return
-        raise self._state.mismatch(
+        raise self._state.mismatch_error(
             f"step {step.name!r} was recorded as another kind of step ({step.kind})",
             "give the new step a new name",
         )
@@ -136,7 +136,7 @@ class Opener:
         """
         await driver.wait_to_begin(operation)
         if find_substitute is not None and (substitute := find_substitute()) is not None:
-            self._state.check_is_open()
+            self._state.raise_if_stopped_or_closed()
             self._calls.claim(substitute)
             operation.record, _ = self._cursor.match_call(substitute)
             self._feed.on_replayed_call(operation)

@@ -75,7 +75,7 @@ class Performer:
         operation.ended_at = time.monotonic()
         operation.is_running = False
         if isinstance(outcome, RecordedStep):
-            operation.new_step = outcome
+            operation.recorded_now = outcome
         else:
             await self._prepare_to_raise(driver, outcome, raftq_error)
 
@@ -95,9 +95,9 @@ class Performer:
         If the function has returned normally, a step that one of its branches had already called
         still begins.
         """
-        self._state.check_may_continue()
+        self._state.raise_if_stopped()
         if self._state.has_failed:
-            self._state.check_is_open()  # This raises, because the function has ended.
+            self._state.raise_if_stopped_or_closed()  # This raises, because the function has ended.
 
     def _end_replay(self, operation: DurableOperation) -> None:
         """Switch from replaying to new work, unless the task has diverged or this is a dry run.
@@ -148,8 +148,8 @@ class Performer:
         Args:
             raftq_error: The part of `error` that is raftq's own, which is fatal for a strict task.
         """
-        self._state.check_may_continue()  # The worker's interruption may have caused the failure.
-        self._state.halt_if_nodes_too_old(error)
+        self._state.raise_if_stopped()  # The worker's interruption may have caused the failure.
+        self._state.raise_stop_if_nodes_too_old(error)
         if raftq_error is not None:
             self._state.on_raftq_error(raftq_error)
         if not driver.is_blocking:

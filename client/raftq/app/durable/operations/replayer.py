@@ -55,11 +55,11 @@ class RecordReplayer:
             before_return: Lets a wait check its record, and replace the outcome in it.
         """
         await driver.wait_to_return(operation, record.position)
-        self._state.check_may_continue()
+        self._state.raise_if_stopped()
         if record.is_cancellation:
             # An earlier run cancelled this call, for example with `asyncio.timeout`. This run has
             # not, or the `await` above would have raised, and there is no value to return.
-            self._state.check_is_open()
+            self._state.raise_if_stopped_or_closed()
             why = f"the task cancelled step {record.name!r} in an earlier run, but not this time"
             self._stop_at_unreplayable_failure(record, why)
         check_arguments(self._state, operation, record)
@@ -96,14 +96,14 @@ class RecordReplayer:
 
         A strict task diverges. Any other withdraws the failure, so its next run repeats the step.
         """
-        self._state.check_may_continue()
+        self._state.raise_if_stopped()
         if self._attempt.is_strict:
             self._state.keep_divergence(why)
-            self._state.end_strict_task(InvalidStep(why))
+            self._state.raise_fatal(InvalidStep(why))
         advice = f"{why}; the step runs again"
         self._attempt.warn("failure_not_replayed", step=record.name, advice=advice)
         self._outbox.withdraw(record.failure, has_dependents=True)
-        self._state.halt(Stop(why))
+        self._state.raise_stop(Stop(why))
 
     def _on_missing_class(self, name: str) -> None:
         """Let the task wait for code that has a recorded exception's class, if that is safe.

@@ -130,7 +130,7 @@ class Spawns:
             recorded = None
         if recorded is None or (not is_group and len(recorded) != 1):
             how = f"step {step.name!r} was recorded for other work"
-            raise self._state.mismatch(how, "give it a new name")
+            raise self._state.mismatch_error(how, "give it a new name")
         return recorded
 
     def _jobs_with_ids(

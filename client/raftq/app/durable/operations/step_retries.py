@@ -56,12 +56,12 @@ class StepRetries:
         """
         if policy.attempts_max is None:
             return
-        self._state.halt_if_nodes_too_old(error)
+        self._state.raise_stop_if_nodes_too_old(error)
         tries = len(step.retries) + 1
         if (delay_ms := policy.delay_ms(error, tries)) is None:
             step.note.is_final = True  # A retry of the whole task must not give it more tries.
             return
-        self._state.check_may_continue()
+        self._state.raise_if_stopped()
         await self._record_try(driver, step, error, f"try {tries} of {policy.attempts_max}: ")
         if self._records.has_pending_cancel:
             self._attempt.warn("cancel_not_delivered", step=step.name, advice=_CANCEL_ADVICE)

@@ -75,18 +75,19 @@ class Suspender:
         """
         operation.wait = item
         operation.is_running = False
-        while operation.new_step is None:  # It is set once an arrived signal has ended the wait.
+        # It is set once an arrived signal has ended the wait.
+        while operation.recorded_now is None:
             if driver.turns is not None:  # An async task must have nothing else left to do.
                 await driver.turns.wait(operation, Turn.SUSPEND)
-            self._state.check_is_open()
-            if operation.new_step is not None:  # A concurrent wait has found this one's signal.
+            self._state.raise_if_stopped_or_closed()
+            if operation.recorded_now is not None:  # A concurrent wait has found this one's signal.
                 break
             self._check_no_step_is_running()
             has_sent_records = await self._recorder.flush(driver, self._failures.held())
             # Other operations may have begun while records were sent, so the loop then starts over.
             if not has_sent_records:
                 await self._suspend_unless_signal_arrived(driver, operation, item)
-        return operation.new_step
+        return operation.recorded_now
 
     def _check_no_step_is_running(self) -> None:
         """Raise InvalidStep if a suspension would discard the work of a step in another thread."""
@@ -126,7 +127,7 @@ class Suspender:
         # A branch may have begun or cancelled a wait during that request.
         have_waits_changed = _open_waits(driver, operation, item) != waits
         if step is None or have_waits_changed or self._state.has_ended:
-            self._state.halt(stop)  # If a signal was taken, the next run finds its record.
+            self._state.raise_stop(stop)  # If a signal was taken, the next run finds its record.
         self._resume(driver, waits, step)
 
     def _combined_request(
@@ -186,7 +187,7 @@ class Suspender:
         """Let the wait that a signal has ended return, as if the task had been woken for it."""
         self._attempt.restart_time_limit()
         winner = next(wait for wait in waits if wait.name == step.name)
-        winner.new_step, winner.position = step, step.position
+        winner.recorded_now, winner.position = step, step.position
         if driver.turns is not None:
             driver.turns.resume_wait(winner)
 

@@ -107,7 +107,7 @@ class Waits:
     def skip(self, name: str) -> None:
         """Validate and reserve the name of a wait that has nothing to wait for."""
         self._check_may_wait()
-        self._state.check_is_open()
+        self._state.raise_if_stopped_or_closed()
         self._calls.claim(name)
 
     def _check_may_wait(self) -> None:

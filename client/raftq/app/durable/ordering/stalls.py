@@ -97,7 +97,7 @@ class Stalls:
             self._open_in_function -= 1
         self._returned_at = time.monotonic()
 
-    def seconds_before(self, returning: DurableOperation | None) -> float:
+    def seconds_to_stall(self, returning: DurableOperation | None) -> float:
         """Return how long to hold an operation back, until the task has repeated earlier calls.
 
         Those are the calls that had already returned at this point of the original run, and then

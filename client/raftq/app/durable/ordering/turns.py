@@ -139,7 +139,7 @@ class Turns:
         # Only a timer or I/O can end an operation while the coroutines are idle.
         operation.is_cancelled_by_timer = self._is_idle and not ticket.is_cancelled_by_outcome
         # A step that missed the timeout of `asyncio.wait` takes no time in a replay, and meets it.
-        has_recorded_value = operation.new_step is not None
+        has_recorded_value = operation.recorded_now is not None
         if self._has_wait_timed_out and has_recorded_value:
             self._attempt.warn("timeout_not_recorded", step=operation.name, advice=_TIMEOUT_ADVICE)
         self._mark_active(time.monotonic())
@@ -224,7 +224,7 @@ class Turns:
             return False  # Another operation is open, or a cancellation is being held back.
         # A coroutine that is about to run could still call an operation that comes first.
         is_idle = self._is_idle or self._idle_detector.check()
-        return is_idle and not self._stalls.seconds_before(returning)
+        return is_idle and not self._stalls.seconds_to_stall(returning)
 
     async def wait(self, operation: DurableOperation, turn: Turn) -> None:
         """Wait until an operation may begin, return or suspend the task, or the run has ended.
@@ -324,7 +324,7 @@ class Turns:
             return  # Cleanup code that is handling an exception may wait any number of times.
         if any(not task.cancelled() and isinstance(task.exception(), Suspended) for task in done):
             if self._has_waited_after_stop:
-                self._state.check_is_open()  # The run has ended, so this raises.
+                self._state.raise_if_stopped_or_closed()  # The run has ended, so this raises.
             self._has_waited_after_stop = True
 
     def in_order(self, work: Iterable[Any]) -> list[Any]:
@@ -406,8 +406,8 @@ class Turns:
             next_up: The ticket that returns next, or None if no operation has an outcome.
         """
         if next_up is None:
-            return self._stalls.seconds_before(None)
-        if seconds := self._stalls.seconds_before(next_up.operation):
+            return self._stalls.seconds_to_stall(None)
+        if seconds := self._stalls.seconds_to_stall(next_up.operation):
             return seconds
         record = next_up.operation.record
         cancelled_ms = None if record is None else record.note.cancelled_ms

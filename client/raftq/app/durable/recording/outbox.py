@@ -26,7 +26,7 @@ class PendingMarker(NamedTuple):
     position: int
     operation: DurableOperation
     """The first new operation after that answer."""
-    passable_at: str
+    next_step_name: str
     """The operation whose call lets a replay skip the marker; see `RecordOutbox.add_marker`."""
 
 
@@ -73,25 +73,27 @@ class RecordOutbox:
         self._periods.setdefault(stored.position, (now, now))
         self.records.append(stored)
 
-    def add_marker(self, name: str, operation: DurableOperation, passable_at: str) -> None:
+    def add_marker(self, name: str, operation: DurableOperation, next_step_name: str) -> None:
         """Queue the marker of a patch, which records that `run.patched` has returned True.
 
         Args:
             name: The step name under which the marker is stored: a prefix and the patch's name.
             operation: The first new operation after that answer. The marker is recorded before it.
-            passable_at: If `if run.patched("tax"):` is later deleted around the step "add-tax",
+            next_step_name: If `if run.patched("tax"):` is later deleted around the step "add-tax",
                 no replay asks for the marker. With "add-tax" here, calling that step counts as
                 asking. A declared patch passes a name that no operation has, so that workers of
                 0.3.0, which ignore declarations, cannot skip its marker in this way.
         """
-        self.markers[name] = PendingMarker(self.next_position(), operation, passable_at)
+        self.markers[name] = PendingMarker(self.next_position(), operation, next_step_name)
         self.marker_count += 1
 
     def replace_note(self, stored: FailedStep, note: Note) -> None:
         """Change the note of a recorded failure. A record replaces the one at its position."""
         self.records.append(structs.replace(stored, note=notes.encode(note)))
 
-    def withdraw(self, stored: FailedStep, *, has_dependents: bool, repaired_at: int = 0) -> None:
+    def withdraw(
+        self, stored: FailedStep, *, has_dependents: bool, repair_position: int = 0
+    ) -> None:
         """Queue a failure as "this step has begun, but has no outcome", so that it runs again.
 
         The new record replaces the failure in the cluster, or is added if that was never sent.
@@ -99,12 +101,12 @@ class RecordOutbox:
         Args:
             has_dependents: Whether later records may come from an `except` block for the failure,
                 such as a refund. If the step now succeeds, a replay may skip those.
-            repaired_at: If `raftq task repair` withdraws it, the last position before that repair.
+            repair_position: If a repair withdraws it, the last position before that repair.
         """
         note = self._code_note_if_new(stored) or Note()
         if has_dependents:  # The records between the failure and this position become optional.
-            note.withdrawn_at = self.next_position()
-        note.repaired_at = repaired_at
+            note.withdrawal_position = self.next_position()
+        note.repair_position = repair_position
         # An empty note is omitted, because the cluster can evict only failures without a note.
         encoded = b"" if note == Note() else notes.encode(note)
         self.records.append(
@@ -177,9 +179,9 @@ class RecordOutbox:
         """Whether a step has begun of which the cluster has no record yet."""
         return bool(self._unrecorded)
 
-    def unrecorded_tries(self) -> list[InterruptedStep]:
+    def interrupted_steps(self) -> list[InterruptedStep]:
         """Number and return the begun steps that have no record, for a stopping worker to send."""
-        return self._unrecorded.tries(self.next_position)
+        return self._unrecorded.as_interrupted(self.next_position)
 
 
 def _code_key(name: str, note: Note) -> Hashable:

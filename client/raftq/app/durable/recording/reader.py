@@ -24,7 +24,7 @@ class StepReader:
         stored = await self._state.unless_lease_is_lost(read)
         if not (stored.steps or stored.failures or stored.restarts):
             # The lease reported records, and the cluster drops them when a task finishes.
-            self._state.abandon("the task has finished since it was leased")
+            self._state.raise_abandoned("the task has finished since it was leased")
         if not (self._uses_codec or has_encoded(stored)):
             return stored
         decoding = self._codec.decode(stored, may_block=driver.is_blocking)

@@ -147,7 +147,7 @@ class StepRecorder:
             self._step_count_without_new_markers += 1
         self._restart_advice.add(reply.step)
         if self.dies_after_step:
-            self._state.abandon(f"the test killed the worker after step {step.name!r}")
+            self._state.raise_abandoned(f"the test killed the worker after step {step.name!r}")
 
         if not self._uses_codec:
             return reply.step
@@ -207,7 +207,10 @@ class StepRecorder:
     # ------------------------------------------------------------ waits
 
     def suspension_for(self, item: WaitItem, note: Note, position: int) -> SuspendItem:
-        """Return the request that suspends the task at one wait."""
+        """Return the request that suspends the task: the wait, with what its record will need.
+
+        `WaitItem` extends `SuspendItem` with these fields, which `OldNodesRecorder` must omit.
+        """
         return structs.replace(item, position=position, note=notes.encode(note))
 
     async def end_wait(self, driver: StepDriver, item: AnyWaitItem) -> RecordedStep | None:
@@ -289,7 +292,7 @@ class StepRecorder:
             called_after=source.called_after,
             delayed_until_ms=source.delayed_until_ms,
             # Where code without the patch may pass the marker.
-            passable_at=pending.passable_at,
+            next_step_name=pending.next_step_name,
         )
         marker = structs.replace(
             pending.operation,
@@ -369,9 +372,9 @@ class StepRecorder:
         try:
             return await driver.send(request)
         except LeaseLost as error:
-            self._state.abandon(error.message)
+            self._state.raise_abandoned(error.message)
         except RequestError as error:
-            self._state.halt_if_nodes_too_old(error)
+            self._state.raise_stop_if_nodes_too_old(error)
             if isinstance(error, Conflict):
                 raise  # A child's unique key is taken. That is no misuse, and may change.
             raise InvalidStep(f"{what} was not recorded: {error.message}") from None

@@ -63,7 +63,7 @@ class ReplayCursor:
             if record.name == name:
                 record.is_called = True
         for marker in self._records.patch_markers.values():
-            leads_to_this_call = marker.note.passable_at == name
+            leads_to_this_call = marker.note.next_step_name == name
             if leads_to_this_call and marker.note.version <= self._records.version:
                 self._mark_called(marker)
 

@@ -92,16 +92,17 @@ class LoadedRecords:
         them by name, and may skip or reorder them."""
 
     def _find_required_patches(self) -> dict[str, PatchStage]:
-        """Return the patches that code must declare to continue the task, with their stages.
+        """Return the patches that code must declare to continue the task.
 
         If a call was recorded after `run.patched("tax")` returned True, only code that knows "tax"
-        can replay it. A patch that was already in `dropped_patches` is not required.
+        can replay it. A patch that was already in `dropped_patches` is not required. Each name
+        is mapped to its stage, which is the keyword of `@app.durable` that listed it.
         """
         required: dict[str, PatchStage] = {}
         for record in self.calls:
             # An operator may have let older code continue despite the earlier records.
             if record.note.stages and record.position > self.released_until:
-                for name, stage in record.stages.items():
+                for name, stage in record.note.stages.items():
                     has_taken_new_branch = record.patches.get(name)
                     if has_taken_new_branch and stage is not PatchStage.DROPPED:
                         required[name] = stage
@@ -217,9 +218,11 @@ def _last_used_position(records: Iterable[StepRecord]) -> int:
     """Return the highest position in use, after which this run numbers its new records.
 
     The withdrawal of a failure can take a position without adding a record. That position is stored
-    as the failure's `withdrawn_at`.
+    as the failure's `withdrawal_position`.
     """
-    return max([max(record.position, record.note.withdrawn_at) for record in records], default=0)
+    return max(
+        [max(record.position, record.note.withdrawal_position) for record in records], default=0
+    )
 
 
 def _positions_of_withdrawn_handlers(failures: Iterable[StepRecord]) -> list[range]:
@@ -230,9 +233,9 @@ def _positions_of_withdrawn_handlers(failures: Iterable[StepRecord]) -> list[ran
     replay may never call "alert".
     """
     return [
-        range(failure.position + 1, failure.note.withdrawn_at + 1)
+        range(failure.position + 1, failure.note.withdrawal_position + 1)
         for failure in failures
-        if failure.note.withdrawn_at
+        if failure.note.withdrawal_position
     ]
 
 
@@ -267,9 +270,9 @@ def _reordered_by_repairs(
     outcome between the failure and its repair.
     """
     spans = [
-        range(failure.position, failure.note.repaired_at + 1)
+        range(failure.position, failure.note.repair_position + 1)
         for failure in failures
-        if failure.note.repaired_at
+        if failure.note.repair_position
     ]
     return {record for record in outcomes if _is_within(record, spans)} if spans else set()
 

@@ -93,7 +93,7 @@ class Note(Struct, omit_defaults=True, gc=False):
     """The patches that the code declared."""
     has_competing_wait: bool = field(default=False, name="q")
     """Whether an earlier wait for one of the same signals was open."""
-    passable_at: str = field(default="", name="w")
+    next_step_name: str = field(default="", name="w")
     """For the marker of a patch, the operation at which code without that patch may pass it."""
     is_operator_release: bool = field(default=False, name="z")
 
@@ -108,9 +108,9 @@ class Note(Struct, omit_defaults=True, gc=False):
     cancelled_after: tuple[int, int] | None = field(default=None, name="y")
     """The highest position that the task had received by then, other than cancellations, and a
     number that the cancellations of one event-loop iteration share."""
-    withdrawn_at: int = field(default=0, name="g")
+    withdrawal_position: int = field(default=0, name="g")
     """For a failure that is no longer replayed, the last position that may have depended on it."""
-    repaired_at: int = field(default=0, name="ra")
+    repair_position: int = field(default=0, name="ra")
     """For a failure that a repair has withdrawn, the last position before that repair."""
     malformed: MalformedSignal | None = field(default=None, name="m")
     repair: RepairProgress | None = field(default=None, name="rp")

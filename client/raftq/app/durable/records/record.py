@@ -127,7 +127,7 @@ def load_record(stored: RecordedStep | FailedStep) -> StepRecord:
 
 
 def _kind_of_step(note: Note) -> RecordKind:
-    if note.passable_at:  # Only the marker of a patch has this field.
+    if note.next_step_name:  # Only the marker of a patch has this field.
         return RecordKind.PATCH_MARKER
     if note.is_operator_release:
         return RecordKind.OPERATOR_RELEASE

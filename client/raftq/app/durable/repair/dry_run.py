@@ -89,14 +89,14 @@ class Repair:
 
     def _hide(self, failure: FailedStep) -> FailedStep:
         """Return a failure as it would be stored after the repair has withdrawn it."""
-        note = structs.replace(notes.decode(failure.note), repaired_at=self._last_position)
+        note = structs.replace(notes.decode(failure.note), repair_position=self._last_position)
         return structs.replace(failure, is_replayed=False, note=notes.encode(note))
 
     def require_strict_task(self) -> None:
         """Reject the repair of an `@app.task`, whose effects outside steps a dry run repeats."""
         if not self._attempt.is_strict:
             advice = "declare it with @app.durable, deploy that, and repair it again"
-            self._state.end_strict_task(InvalidStep(f"{NOT_REPAIRED}: {advice}"))
+            self._state.raise_fatal(InvalidStep(f"{NOT_REPAIRED}: {advice}"))
 
     # ------------------------------------------------------------ while the function runs
 
@@ -111,7 +111,7 @@ class Repair:
         if self._attempt.is_async:  # `Suspended` unwinds only the asyncio task that is calling.
             function: Any = self._attempt.caller
             asyncio.get_running_loop().call_later(_UNWIND_SECONDS, self._cancel, function)
-        self._state.halt(_DRY_RUN)
+        self._state.raise_stop(_DRY_RUN)
 
     def _cancel(self, function: asyncio.Task[Any]) -> None:
         """Cancel a function that `Suspended` has not reached, such as one that awaits a queue."""
@@ -159,7 +159,7 @@ class Repair:
             calls=self._call_digests(),
         )
         self._store(progress)
-        self._state.request_stop(_DRY_RUN)
+        self._state.set_stop(_DRY_RUN)
 
     def _concurrent_failures(
         self, in_branches: Sequence[StepFailure], fatal: Sequence[StepFailure]
@@ -208,16 +208,15 @@ class Repair:
             self.reject(objection, can_continue=self._progress.can_continue)
 
     def _withdraw_chosen_failures(self) -> None:
-        """Let the steps that the survey has chosen run again.
+        """Carry out the repair: withdraw the failures that the first dry run has chosen.
 
-        The check may have hidden further failures, only to find the calls that depend on them.
-        Those stay recorded.
+        The second dry run has left out these failures and possibly others, which stay recorded.
         """
         chosen_positions = set(self._progress.withdrawn)
         for failure in self._hidden:
             if failure.position in chosen_positions:
                 self._outbox.withdraw(
-                    failure, has_dependents=False, repaired_at=self._last_position
+                    failure, has_dependents=False, repair_position=self._last_position
                 )
 
     def _objection(self, records: LoadedRecords, cursor: ReplayCursor) -> str | None:

@@ -132,7 +132,7 @@ class DurableAttempt:
         return self.app._access.is_live
 
     @property
-    def is_unwanted(self) -> bool:
+    def is_lost_or_stopping(self) -> bool:
         """Whether the lease is lost, or the worker is stopping the attempt."""
         return self.control.is_lost or self.control.is_unwanted
 
@@ -145,7 +145,7 @@ class DurableAttempt:
     @property
     def is_interrupted(self) -> bool:
         """Whether the worker has a reason to interrupt the task's code."""
-        return self.is_unwanted or self.is_past_limit
+        return self.is_lost_or_stopping or self.is_past_limit
 
     @property
     def is_callers_thread(self) -> bool:

@@ -32,7 +32,7 @@ class DurableOperation(Struct, eq=False):
     """How many failures the task had received when it made the call."""
     position: int = 0
     """The position of its outcome, or 0 while it has none."""
-    new_step: RecordedStep | None = None
+    recorded_now: RecordedStep | None = None
     """The value that it has recorded in this run."""
     wait: WaitItem | None = None
     """What it suspends the task for."""

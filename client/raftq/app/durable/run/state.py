@@ -30,24 +30,10 @@ _ORDER_ADVICE: Final = (
 
 
 class RunState:
-    """Holds whether a run may continue, and why not. These methods end it:
+    """Holds whether a run may continue, and why not.
 
-    | method            | raises      | effect                                                  |
-    |-------------------|-------------|---------------------------------------------------------|
-    | `request_stop`    | nothing     | Sets `stop`, so the next operation raises `Suspended`.  |
-    | `halt`            | `Suspended` | Sets `stop`, and unwinds the caller at once.            |
-    | `abandon`         | `Suspended` | Halts, and the run records no more outcomes.            |
-    | `fail_attempt`    | `Suspended` | Abandons, and the attempt fails with the given error.   |
-    | `end_strict_task` | `fatal`     | Sets `fatal`, which ends the task even if it is caught. |
-
-    These report that a replay differs from its records. A *strict* task is an `@app.durable`.
-
-    | method            | in a strict task            | in any other task |
-    |-------------------|-----------------------------|-------------------|
-    | `keep_divergence` | only keeps the description  | the same          |
-    | `report_lost_order` | logs a warning              | the same          |
-    | `diverge`         | raises InvalidStep, fatally | logs a warning    |
-    | `mismatch`        | returns an error to raise   | the same          |
+    The methods whose names begin with `raise_` unwind the task's function. `raise_fatal` does that
+    with the fatal error, and the others with `Suspended`. `diverge` raises only in a strict task.
 
     Args:
         restart_advice: Supplies the `raftq task retry` command for the error of `diverge`.
@@ -106,41 +92,41 @@ class RunState:
 
     # ------------------------------------------------------------ checks
 
-    def check_may_continue(self) -> None:
+    def raise_if_stopped(self) -> None:
         """Raise `Suspended` if the run has stopped or failed, or the worker is ending it."""
         # `_stop_if_disturbed` is a pending suspension, which any further operation makes final.
         if (stop := self.stop or self._stop_if_disturbed) is not None:
-            self.halt(stop)
-        if self._attempt.is_unwanted:
-            self.abandon("the worker is stopping the attempt, or has lost its lease")
+            self.raise_stop(stop)
+        if self._attempt.is_lost_or_stopping:
+            self.raise_abandoned("the worker is stopping the attempt, or has lost its lease")
         if self.fatal is not None:
             # Not `fatal` itself: a loop with `except Exception` would catch that forever.
             raise Suspended(f"the attempt has failed: {self.fatal}") from None
 
-    def check_is_open(self) -> None:
-        """Like `check_may_continue`, but also raise if the task's function has ended."""
-        self.check_may_continue()
+    def raise_if_stopped_or_closed(self) -> None:
+        """Like `raise_if_stopped`, but also raise if the task's function has ended."""
+        self.raise_if_stopped()
         if self.is_closed:
             raise Suspended("the task's function has already ended")
 
     # ------------------------------------------------------------ stopping the run
 
-    def request_stop(self, stop: Stop) -> Stop:
+    def set_stop(self, stop: Stop) -> Stop:
         """Stop the run without raising. The first stop is kept, and returned."""
         self.stop = self.stop or stop
         return self.stop
 
-    def halt(self, stop: Stop) -> NoReturn:
+    def raise_stop(self, stop: Stop) -> NoReturn:
         """Stop the run, and unwind the caller with `Suspended`."""
-        raise Suspended(self.request_stop(stop).reason) from None
+        raise Suspended(self.set_stop(stop).reason) from None
 
-    def abandon(self, reason: str) -> NoReturn:
+    def raise_abandoned(self, reason: str) -> NoReturn:
         """Stop the run so that it records nothing more, as after a crash. Raise `Suspended`."""
-        self.halt(Stop(reason, is_abandoned=True))
+        self.raise_stop(Stop(reason, is_abandoned=True))
 
-    def fail_attempt(self, error: RaftqError) -> NoReturn:
+    def raise_attempt_failure(self, error: RaftqError) -> NoReturn:
         """Abandon the run, and fail the attempt with `error`. The task only sees `Suspended`."""
-        self.halt(Stop(error.message, is_abandoned=True, error=error))
+        self.raise_stop(Stop(error.message, is_abandoned=True, error=error))
 
     @contextmanager
     def stopping_if_disturbed(self, stop: Stop) -> Generator[None]:
@@ -149,13 +135,13 @@ class RunState:
         For example, a wait tries to take a signal that has already arrived. If that request raises,
         or the task calls another operation meanwhile, the task is suspended after all.
         """
-        self._stop_if_disturbed = stop  # Every operation calls `check_may_continue`.
+        self._stop_if_disturbed = stop  # Every operation calls `raise_if_stopped`.
         try:
             yield
         except RaftqError:
-            self.halt(stop)  # This raises `Suspended` in the place of the error.
+            self.raise_stop(stop)  # This raises `Suspended` in the place of the error.
         except BaseException:
-            self.request_stop(stop)
+            self.set_stop(stop)
             raise
         finally:
             self._stop_if_disturbed = None
@@ -165,14 +151,14 @@ class RunState:
         try:
             return await work
         except CodecError as error:
-            self.fail_attempt(error)
+            self.raise_attempt_failure(error)
 
     async def unless_lease_is_lost(self, read: Awaitable[T]) -> T:
         """Return the reply to a read, or abandon the run if its lease or its task is gone."""
         try:
             return await read
         except (LeaseLost, UnknownTask) as error:
-            self.abandon(error.message)
+            self.raise_abandoned(error.message)
 
     def require_nodes_since(self, version: int, feature: str) -> None:
         """Stop the run and requeue the task if the cluster's nodes are too old for a feature.
@@ -186,15 +172,15 @@ class RunState:
         if self.is_closed:
             # The function has ended, so the caller is a hook and there is no run left to stop.
             raise nodes_too_old(feature)
-        self.halt_if_nodes_too_old(nodes_too_old(feature))
+        self.raise_stop_if_nodes_too_old(nodes_too_old(feature))
 
-    def halt_if_nodes_too_old(self, error: BaseException) -> None:
+    def raise_stop_if_nodes_too_old(self, error: BaseException) -> None:
         """Stop the run and requeue the task if `error` only means that the nodes are too old.
 
         An upgrade ends such an error, so it must not be recorded. Any other error is ignored.
         """
         if stop := stop_for_upgrade(error):
-            self.halt(stop)
+            self.raise_stop(stop)
 
     # ------------------------------------------------------------ errors and divergences
 
@@ -210,7 +196,7 @@ class RunState:
             text = self._attempt.secrets.text(str(error))
             self._attempt.warn("operation_rejected", error=text, advice=_REJECTED_ADVICE)
 
-    def end_strict_task(self, error: InvalidStep) -> NoReturn:
+    def raise_fatal(self, error: InvalidStep) -> NoReturn:
         """Raise an error that ends the task even if it is caught. The first such error wins."""
         self.fatal = self.fatal or error
         raise self.fatal
@@ -219,7 +205,7 @@ class RunState:
         """Keep the first divergence, which is stored for operators to see."""
         self.divergence = self.divergence or shortened(how)
 
-    def mismatch(self, how: str, advice: str) -> InvalidStep:
+    def mismatch_error(self, how: str, advice: str) -> InvalidStep:
         """Note that a call cannot use its record at all, and return the InvalidStep to raise.
 
         For example, a sleep has the name of a recorded step. Unlike after `diverge`, even a lenient
@@ -265,5 +251,5 @@ class RunState:
                 "run.options(formerly=…), and retry the task. If you have edited the arguments, "
                 f"change them back, or retry it from a step: {self._restart_advice.text(from_step)}"
             )
-            self.end_strict_task(InvalidStep(message))
+            self.raise_fatal(InvalidStep(message))
         self._attempt.warn("replay_diverged", divergence=how)

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from raftq.app.durable.run.operation import DurableOperation
 
-_TRIES_MAX: Final = 100
+_STEPS_MAX: Final = 100
 """A large fan-out must not use up the task's limit of failures. Its latest steps are kept, because
 they show how far the run got."""
 
@@ -36,10 +36,10 @@ PublishTries: TypeAlias = Callable[[list[InterruptedStep]], None]
 class UnrecordedSteps:
     """Tracks the steps that have begun and have no record yet, for a worker that must stop.
 
-    The task's threads and the worker may share this. A *try* is what the worker records of a step.
+    The task's threads and the worker may share this.
 
     Args:
-        publish: In a child process, receives the tries whenever they change. The worker could not
+        publish: In a child process, receives the steps whenever they change. The worker could not
             ask for them later, because a C call may hold the child's GIL until it is killed.
     """
 
@@ -56,11 +56,11 @@ class UnrecordedSteps:
 
     def add(self, step: DurableOperation, note: bytes) -> None:
         self._steps[step.name] = note, step.began_at
-        self._publish_tries()
+        self._publish_steps()
 
     def remove(self, name: str) -> None:
         if self._steps.pop(name, None) is not None:
-            self._publish_tries()
+            self._publish_steps()
 
     def on_position_taken(self, position: int) -> None:
         """In a child process, renumber the published steps so that they follow `position`.
@@ -72,25 +72,25 @@ class UnrecordedSteps:
             with self._publishing:
                 self._last_position = max(self._last_position, position)
                 if self._steps:
-                    self._publish_tries()
+                    self._publish_steps()
 
-    def tries(self, next_position: Callable[[], int]) -> list[InterruptedStep]:
+    def as_interrupted(self, next_position: Callable[[], int]) -> list[InterruptedStep]:
         """Return what a stopping worker records of the latest steps that have no record yet.
 
         Args:
             next_position: Returns a free position. It is called once for each step.
         """
         steps = self._steps.copy()  # Other threads may change the original.
-        latest = list(steps.items())[-_TRIES_MAX:]
+        latest = list(steps.items())[-_STEPS_MAX:]
         return [
             InterruptedStep(name, next_position(), note, began_at)
             for name, (note, began_at) in latest
         ]
 
-    def _publish_tries(self) -> None:
+    def _publish_steps(self) -> None:
         """In a child process, pass the unrecorded steps to the worker, in case of a kill."""
         if self._publish is not None:
             with self._publishing:
-                # The positions are provisional: this run may still take them for its outcomes.
+                # Number them after the last outcome. The next outcome renumbers them.
                 free_positions = count(self._last_position + 1)
-                self._publish(self.tries(lambda: next(free_positions)))
+                self._publish(self.as_interrupted(lambda: next(free_positions)))

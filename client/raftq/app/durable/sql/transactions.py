@@ -154,7 +154,7 @@ class Transaction:
         except Exception as error:
             if self._committed is None:
                 raise
-            self._fail_attempt(error)  # For example, the task's steps have no more space.
+            self._raise_attempt_failure(error)  # For example, the task's steps have no more space.
 
     async def resolve_interruption(self, step: DurableOperation) -> None:
         """After a cancellation or a time limit, find out whether the step has committed.
@@ -165,24 +165,26 @@ class Transaction:
         """
         self._step = step
         self._has_given_up = True
-        if self._attempt.is_unwanted or self._state.stop or self._state.fatal is not None:
+        if self._attempt.is_lost_or_stopping or self._state.stop or self._state.fatal is not None:
             return  # The run is ending, so no `except` block can run another step.
         if self._attempt.is_deployment_check:
             return  # `raftq replay` must not write to the database.
         step.is_running = True  # The task must not be suspended meanwhile.
         try:
             committed = await self._fence()
-            is_recorded = step.new_step is not None
+            is_recorded = step.recorded_now is not None
             if committed is not None and not is_recorded:
                 await self._recorder.record_value(self._driver, step, committed)
         except Exception as error:
-            self._fail_attempt(error)
+            self._raise_attempt_failure(error)
         except BaseException:  # For example, a second cancellation.
             in_doubt = self._in_doubt("it was interrupted again")
-            self._state.request_stop(Stop(in_doubt.message, error=in_doubt))
+            self._state.set_stop(Stop(in_doubt.message, error=in_doubt))
             raise
         if committed is not None:
-            self._state.halt(Stop(f"step {step.name!r} had committed when it was interrupted"))
+            self._state.raise_stop(
+                Stop(f"step {step.name!r} had committed when it was interrupted")
+            )
 
     # ------------------------------------------------------------ the function
 
@@ -198,7 +200,7 @@ class Transaction:
         if error is None:
             return value, None
 
-        self._state.check_may_continue()
+        self._state.raise_if_stopped()
         value = await self._fence()
         if value is None:
             return None, error
@@ -216,7 +218,7 @@ class Transaction:
         """
         tries = 0
         while True:
-            self._state.check_may_continue()
+            self._state.raise_if_stopped()
             row, value = await self._with_retries(self._read_row_and_value)
             if value is not None:  # An earlier or a concurrent run has committed.
                 return value, None
@@ -239,7 +241,7 @@ class Transaction:
         encoded: list[bytes] = []  # `finish` adds the function's value, just before the commit.
 
         def finish(value: object) -> RowWrite:
-            if self._has_given_up or self._attempt.is_unwanted:
+            if self._has_given_up or self._attempt.is_lost_or_stopping:
                 raise RowChanged(self._step.name)  # Do not compete with the coming fence.
             encoded.append(self._checked_value(value))
             return self._replacing(row, encoded[0])
@@ -323,7 +325,7 @@ class Transaction:
         read = self._driver.send(lambda client: client.task(self._attempt.task_id))
         status = await self._state.unless_lease_is_lost(read)
         if status.token != self._attempt.token or status.state is not TaskState.LEASED:
-            self._state.abandon("the attempt has lost its lease")
+            self._state.raise_abandoned("the attempt has lost its lease")
         return status
 
     @property
@@ -391,13 +393,13 @@ class Transaction:
             try:
                 return await work()
             except (InvalidStep, CodecError) as error:  # Another try would not help.
-                self._fail_attempt(error)
+                self._raise_attempt_failure(error)
             except Exception as error:
                 tries += 1
                 if tries == _ROW_TRIES_MAX:
                     in_doubt = self._in_doubt(f"{type(error).__qualname__}: {error}")
                     in_doubt.__cause__ = error
-                    self._fail_attempt(in_doubt)
+                    self._raise_attempt_failure(in_doubt)
             await self._pause(tries)
 
     async def _pause(self, tries: int) -> None:
@@ -411,6 +413,6 @@ class Transaction:
             f"attempt checks again: {reason}"
         )
 
-    def _fail_attempt(self, error: Exception) -> NoReturn:
+    def _raise_attempt_failure(self, error: Exception) -> NoReturn:
         """Fail the attempt with an error that the task's handlers never receive."""
-        self._state.halt(Stop(f"the attempt fails at step {self._step.name!r}", error=error))
+        self._state.raise_stop(Stop(f"the attempt fails at step {self._step.name!r}", error=error))

@@ -73,9 +73,8 @@ class Origin(NamedTuple):
         If the task has used it, the callbacks stop the run, so that it cannot take another path
         than it did the first time.
         """
-        if (
-            _is_internal_access.get()
-        ):  # raftq itself has used it, while writing or reading a record.
+        # raftq itself has used it, while writing or reading a record.
+        if _is_internal_access.get():
             raise MissingClass(self.missing_class) if self.missing_class else NotStorable
         if self.missing_class:
             self.on_missing_class(self.missing_class)

@@ -335,7 +335,7 @@ def _is_left_out(name: str, value: object) -> bool:
     """Return whether an attribute must not be stored, as a credential or a cached hash."""
     if value is None or type(value) is bool:  # For example, `token=None` reveals no secret.
         return False
-    return _names_credential(name) or _CACHED_HASH.fullmatch(name) is not None
+    return _is_credential_name(name) or _CACHED_HASH.fullmatch(name) is not None
 
 
 def _without_credentials(collection: Any) -> object:
@@ -344,15 +344,16 @@ def _without_credentials(collection: Any) -> object:
     create: Callable[[Iterable[object]], object] = cast(Any, kind)
     if kind in (dict, OrderedDict):
         return create(
-            (key, _OMITTED if _names_credential(key) else item) for key, item in collection.items()
+            (key, _OMITTED if _is_credential_name(key) else item)
+            for key, item in collection.items()
         )
     # In a header such as `("Cookie", secret)`, keep the name and omit the value.
-    if kind in (list, tuple) and collection and _names_credential(collection[0]):
-        return create(item if _names_credential(item) else _OMITTED for item in collection)
+    if kind in (list, tuple) and collection and _is_credential_name(collection[0]):
+        return create(item if _is_credential_name(item) else _OMITTED for item in collection)
     return collection
 
 
-def _names_credential(name: object) -> bool:
+def _is_credential_name(name: object) -> bool:
     """Return whether a key or a header name suggests that its value is a secret."""
     text = name.decode("latin-1") if type(name) is bytes else name
     return type(text) is str and _CREDENTIAL.fullmatch(text) is not None
