@@ -111,8 +111,7 @@ class Steps:
 
         It returns an exception instead of raising it, as a coroutine cannot raise StopIteration.
         """
-        function: object
-        function, _args, _kwargs = call.work
+        function, _args, _kwargs = cast("tuple[Any, object, object]", call.work)
         if type(function) is not SqlStep:
             perform = partial(self._perform, call)
             return self._runner.run(call.driver, call.name, _KINDS, call.note, perform=perform)
