@@ -22,7 +22,7 @@ _REPLACED_ADVICE: Final = (
 
 
 class RepeatedWorkGuard:
-    """Stops changed code before it repeats recorded work, or skips a step that was begun."""
+    """Stops changed code before it repeats recorded work, or skips a step that was started."""
 
     def __init__(
         self,

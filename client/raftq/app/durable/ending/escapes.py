@@ -55,7 +55,7 @@ class Escapes:
     # ------------------------------------------------------------ the records
 
     def withdraw(self, verdict: Verdict) -> None:
-        """Queue the steps that the next attempt runs again as "begun, but without an outcome".
+        """Queue the steps that the next attempt runs again as "started, but without an outcome".
 
         These are the steps whose failures the verdict withdraws. An `@app.durable` adds the other
         steps that have no recorded outcome, such as those that a TaskGroup has cancelled.
@@ -66,7 +66,7 @@ class Escapes:
             self._record_other_unfinished_steps(verdict)
 
     def _record_other_unfinished_steps(self, verdict: Verdict) -> None:
-        """Record that steps have begun whose own failures did not end the attempt.
+        """Record that steps have started whose own failures did not end the attempt.
 
         For example, "pay" failed in a TaskGroup, which cancelled "ship". That step may have had an
         effect, so `run.patched` must not later choose a branch without it.
@@ -77,7 +77,7 @@ class Escapes:
             if _is_begun_ordered_step(failure) and failure.stored.name not in withdrawn_names:
                 latest_by_step[failure.stored.name] = failure.stored
         for stored in list(latest_by_step.values())[-_OTHER_STEPS_MAX:]:
-            # A withdrawn failure is never replayed. It only shows that its step has begun.
+            # A withdrawn failure is never replayed. It only shows that its step has started.
             self._outbox.withdraw(stored, has_dependents=False)
 
     def record_fatal(self, fatal: Exception | None) -> None:
@@ -157,7 +157,7 @@ class Escapes:
 
 
 def _is_begun_ordered_step(failure: StepFailure) -> bool:
-    """Return whether a failure is that of a step which has begun, and which no replay may skip."""
+    """Return whether a failure is that of a started step that no replay may skip."""
     return (
         failure.note.is_strict_step
         and failure.operation.began_at != 0

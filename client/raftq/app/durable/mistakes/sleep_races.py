@@ -1,6 +1,6 @@
 """Warns about a sleep that races a step. It cannot win, as its timer starts only after the steps.
 
-An open sleep beside a running step is not yet a mistake: `gather` waits for both. The warning needs
+A sleep that overlaps a step is not yet a mistake: `gather` waits for both. The warning needs
 two of these three signs, each of which also occurs alone in correct programs:
 
 - The sleep was *overdue*: its time had passed when a step ended.
@@ -30,13 +30,13 @@ _ADVICE: Final = (
 
 @dataclass(slots=True)
 class _Sleep:
-    """An async sleep that the task is awaiting, and what has happened beside it so far."""
+    """An async sleep that the task is awaiting, and what has happened during it so far."""
 
     name: str
     due_at: float
     """When it should end, by `time.time`."""
     step: str | None = None
-    """The latest step that has run beside it."""
+    """The latest step that has overlapped it."""
     has_other_wait_ended: bool = False
     """If so, it may have lost to that wait instead of a step, which is not a mistake."""
     has_other_failed: bool = False
@@ -86,7 +86,7 @@ class SleepRaces:
     def on_outcome(self, operation: DurableOperation, outcome: Outcome | None) -> None:
         """Note on each open sleep how another operation has ended, as evidence of a race.
 
-        A step that has run beside a sleep may have raced it. A failure or another wait's result is
+        A step that has overlapped a sleep may have raced it. A failure or another wait's result is
         an innocent reason to drop the sleep. `outcome` is None if the operation was interrupted.
         """
         for sleep in list(self._open.values()):

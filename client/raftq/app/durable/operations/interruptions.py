@@ -59,7 +59,7 @@ class Interruptions:
             self._state.set_stop(Stop("a wait was interrupted after it had taken a signal"))
 
     def _record_if_unfinished(self, operation: DurableOperation) -> None:
-        """Record that a step has begun, if the attempt of a strict task fails in the middle of it.
+        """Record that a step has started, if the attempt of a strict task fails during it.
 
         An interrupted "charge" may have charged the card. Without a record, a later `run.patched`
         could replace that step, and charge again.

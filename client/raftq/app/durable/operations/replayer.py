@@ -108,7 +108,7 @@ class RecordReplayer:
     def _on_missing_class(self, name: str) -> None:
         """Let the task wait for code that has a recorded exception's class, if that is safe.
 
-        The task is replayed again and again while it waits. If it has begun a step that has no
+        The task is replayed again and again while it waits. If it has started a step that has no
         record, each of those replays would repeat the step's effect.
         """
         is_too_late_to_wait = self._state.has_ended or self._outbox.has_unrecorded_steps

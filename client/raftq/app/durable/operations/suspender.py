@@ -84,7 +84,7 @@ class Suspender:
                 break
             self._check_no_step_is_running()
             has_sent_records = await self._recorder.flush(driver, self._failures.held())
-            # Other operations may have begun while records were sent, so the loop then starts over.
+            # Other operations may have started while records were sent, so the loop repeats.
             if not has_sent_records:
                 await self._suspend_unless_signal_arrived(driver, operation, item)
         return operation.recorded_now
@@ -124,7 +124,7 @@ class Suspender:
         stop = Stop(f"the task is suspended at {suspension.name!r}", suspension)
 
         step = await self._take_arrived_signal(driver, combined, stop)
-        # A branch may have begun or cancelled a wait during that request.
+        # A branch may have started or cancelled a wait during that request.
         have_waits_changed = _open_waits(driver, operation, item) != waits
         if step is None or have_waits_changed or self._state.has_ended:
             self._state.raise_stop(stop)  # If a signal was taken, the next run finds its record.

@@ -34,7 +34,7 @@ class RecordOutbox:
     """Numbers a run's new records, and queues those that are not sent at once.
 
     Args:
-        publish_tries: Passes on the steps that have begun, for a stopping worker to record.
+        publish_tries: Passes on the steps that have started, for a stopping worker to record.
     """
 
     def __init__(self, failures: Failures, *, publish_tries: PublishTries | None) -> None:
@@ -94,7 +94,7 @@ class RecordOutbox:
     def withdraw(
         self, stored: FailedStep, *, has_dependents: bool, repair_position: int = 0
     ) -> None:
-        """Queue a failure as "this step has begun, but has no outcome", so that it runs again.
+        """Queue a failure as "this step has started, but has no outcome", so that it runs again.
 
         The new record replaces the failure in the cluster, or is added if that was never sent.
 
@@ -114,7 +114,7 @@ class RecordOutbox:
         )
 
     def add_unfinished(self, step: DurableOperation, text: str) -> None:
-        """Queue the record that a step has begun, and was interrupted as `text` describes.
+        """Queue the record that a step has started, and was interrupted as `text` describes.
 
         "charge" may have had its effect, so `run.patched` must not later choose a branch without
         it. Such a record has the same form as a withdrawn failure.
@@ -160,7 +160,7 @@ class RecordOutbox:
         self._known_code.add(key)
         return note
 
-    # ------------------------------------------------------------ steps that have begun
+    # ------------------------------------------------------------ steps that have started
 
     def on_step_started(self, step: DurableOperation) -> None:
         """Remember a running step, so that the worker can record its start if it has to stop."""
@@ -176,11 +176,11 @@ class RecordOutbox:
 
     @property
     def has_unrecorded_steps(self) -> bool:
-        """Whether a step has begun of which the cluster has no record yet."""
+        """Whether a step has started of which the cluster has no record yet."""
         return bool(self._unrecorded)
 
     def interrupted_steps(self) -> list[InterruptedStep]:
-        """Number and return the begun steps that have no record, for a stopping worker to send."""
+        """Number and return the started steps without a record, for a stopping worker to send."""
         return self._unrecorded.as_interrupted(self.next_position)
 
 

@@ -376,5 +376,5 @@ class StepRecorder:
         except RequestError as error:
             self._state.raise_stop_if_nodes_too_old(error)
             if isinstance(error, Conflict):
-                raise  # A child's unique key is taken. That is no misuse, and may change.
+                raise  # A child's unique key is taken. That is not a misuse, and may change.
             raise InvalidStep(f"{what} was not recorded: {error.message}") from None

@@ -55,7 +55,7 @@ class LoadedRecords:
             for record in _of_kind(RecordKind.UNFINISHED, failures)
             if record.name not in self.by_name and not _is_within(record, withdrawn_handlers)
         ]
-        """The records of steps that have begun and still have no outcome, so they run again."""
+        """The records of steps that have started and still have no outcome, so they run again."""
         self.calls = self.outcomes + self.unfinished
         """The records of all operations that the task is known to have called."""
         self.reordered = _reordered_by_repairs(self.outcomes, failures)

@@ -77,7 +77,7 @@ class StepRecord:
 
     @property
     def is_replayed(self) -> bool:
-        """Whether a call of its name gets this record. Otherwise that call runs anew."""
+        """Whether a call of its name gets this record. Otherwise that call runs again."""
         return self.kind in _REPLAYED
 
     @property
@@ -139,7 +139,7 @@ def _kind_of_failure(failure: FailedStep, note: Note) -> RecordKind:
         if note.is_retried:
             return RecordKind.RETRY
         return RecordKind.FAILURE if note.cancelled_ms is None else RecordKind.CANCELLATION
-    # The rest are not raised in a replay. They use the format of a failure to store other facts.
+    # The rest are not raised in a replay. They use the format of a failure for other data.
     if failure.name == PATCH_PREFIX:  # The bare prefix is reserved for this kind of record.
         return RecordKind.PATCH_TRIAL
     return RecordKind.UNFINISHED if note.malformed is None else RecordKind.MALFORMED_SIGNAL

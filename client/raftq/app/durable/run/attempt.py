@@ -79,7 +79,7 @@ class DurableAttempt:
         """How long the task may wait for a worker that has the class of a recorded exception."""
         self.is_debugged: Final = run._is_debugged
         self.publish_tries: Final = run._publish_tries
-        """In a child process, passes the steps that have begun and have no record to the worker."""
+        """In a child process, passes the started steps that have no record to the worker."""
         self._time_limit_started_at = time.monotonic()
         self._logged_events: Final[set[str]] = set()
         self.begin(version=0, caller=run._caller)  # The journal's `start` sets the real version.

@@ -33,11 +33,11 @@ class Calls:
         self._key_owners: Final[dict[str, str]] = {}
         """The name of each step, by the name from which its idempotency key is derived."""
         self.has_begun_any = False
-        """Whether this run has begun a new operation."""
+        """Whether this run has started a new operation."""
         self.open: Final[dict[DurableOperation, None]] = {}
         """The operations that were called and have not returned, in the order of their calls."""
         self.last_step: RecordedStep | None = None
-        """The step that the task received last, unless another operation has begun since."""
+        """The step that the task received last, unless another operation has started since."""
         self.waits: Final[dict[str, tuple[WaitItem, Any]]] = {}
         """By name, the waits and the types of their signals, for the deployment check."""
 
@@ -109,7 +109,7 @@ class Calls:
             self._claims.pop(operation.name, None)
 
     def running_steps(self) -> list[DurableOperation]:
-        """Return the open steps and spawns that have begun."""
+        """Return the open steps and spawns that have started."""
         return [operation for operation in list(self.open) if operation.is_running]
 
     def add_transaction(self, operation: DurableOperation) -> None:

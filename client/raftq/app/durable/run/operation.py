@@ -43,7 +43,7 @@ class DurableOperation(Struct, eq=False):
     is_cancelled_by_timer: bool = False
     """If it was cancelled, whether a timer or I/O did that, rather than another outcome."""
     is_running: bool = False
-    """Whether it is a step or a spawn that has begun."""
+    """Whether it is a step or a spawn that has started."""
     has_timeout: bool = False
     began_at: float = 0.0
     ended_at: float = 0.0

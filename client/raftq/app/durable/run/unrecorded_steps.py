@@ -1,4 +1,4 @@
-"""The steps that a run has begun, and of which the cluster has no record yet.
+"""The steps that a run has started, and of which the cluster has no record yet.
 
 They may have had their effects, so a stopping worker records them as unfinished, and `run.patched`
 then keeps the task on their branch. The worker does that itself, because the task's code may be
@@ -34,7 +34,7 @@ PublishTries: TypeAlias = Callable[[list[InterruptedStep]], None]
 
 
 class UnrecordedSteps:
-    """Tracks the steps that have begun and have no record yet, for a worker that must stop.
+    """Tracks the steps that have started and have no record yet, for a worker that must stop.
 
     The task's threads and the worker may share this.
 
