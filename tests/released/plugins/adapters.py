@@ -82,10 +82,16 @@ def _add_journal_to_transaction(transactions):
 
 
 def _add_abandon(state):
-    state.RunState.abandon = state.RunState.raise_abandoned
+    state.RunState.abandon = state.RunState.abandon_run
+
+
+def _add_old_names_of_digests(notes):
+    notes.Note.arguments = property(lambda note: note.arguments_digest)
+    notes.Note.function = property(lambda note: note.function_digest)
 
 
 _ADAPTERS = {
+    "raftq.app.durable.records.notes": _add_old_names_of_digests,
     "raftq.app.durable.run.state": _add_abandon,
     "raftq.app.durable.sql.transactions": _add_journal_to_transaction,
     "tests.support.fork_server": _load_plugins_in_server,

@@ -104,7 +104,7 @@ MUTATIONS = {
         replace(deploy(ROLLBACK, replaced("patched"), seed=1), fault_spacing=6),
     ),
     "a failed try has not passed a patch": Mutation(
-        _returning(ReplayCursor, "unfinished_ahead", []),
+        _returning(ReplayCursor, "unfinished_steps_ahead", []),
         deploy(AT_ONCE, replaced("patched", "escapes")),
     ),
     "a failed try does not bind older code": Mutation(
@@ -116,7 +116,7 @@ MUTATIONS = {
         deploy(ROLLBACK, Flag("edit"), Sleep("first"), replaced("patched flag")),
     ),
     "only its if reaches a marker": Mutation(
-        _returning(ReplayCursor, "on_call"), deploy((NEW, CLEANED), replaced("patched"))
+        _returning(ReplayCursor, "mark_name_reached"), deploy((NEW, CLEANED), replaced("patched"))
     ),
     "a declared patch does not bind": Mutation(partial(_unbound), _declared(*ROLLBACK)),
     "a retired patch does not bind": Mutation(partial(_unbound), _declared(CLEANED, OLD, NEW)),
@@ -128,7 +128,7 @@ MUTATIONS = {
         _declared(NEW, CLEANED, first=[Sleep("first")]),
     ),
     "retired code misses the marker": Mutation(
-        _returning(ReplayCursor, "pass_marker"), _declared(NEW, CLEANED)
+        _returning(ReplayCursor, "mark_patch_reached"), _declared(NEW, CLEANED)
     ),
     "a dropped patch binds": Mutation(
         _replacing(loaded, "PatchStage", SimpleNamespace(DROPPED=None)), _declared(DROPPED, REMOVED)
@@ -153,7 +153,9 @@ MUTATIONS = {
     ),
     "a higher version is not binding": Mutation(
         _replacing(
-            LoadedRecords, "_is_checked", lambda records, _at, note: note.version == records.version
+            LoadedRecords,
+            "_must_match",
+            lambda records, _at, note: note.version == records.replay_version,
         ),
         deploy(ROLLBACK, replaced("version")),
     ),
@@ -182,10 +184,11 @@ MUTATIONS = {
         deploy(AT_ONCE, replaced("version"), Step("later")),
     ),
     "a wait is not widened": Mutation(
-        _returning(AddedSignals, "prefer_older_signal"), deploy(AT_ONCE, _WIDENED)
+        _returning(AddedSignals, "replace_with_earlier_signal"), deploy(AT_ONCE, _WIDENED)
     ),
     "older code takes an added signal": Mutation(
-        _returning(AddedSignals, "check_signal"), deploy((OLD, *ROLLBACK), _WIDENED)
+        _returning(AddedSignals, "diverge_if_signal_not_awaited"),
+        deploy((OLD, *ROLLBACK), _WIDENED),
     ),
     "an optional field changes a child": Mutation(
         _replacing(task, "without_defaults", lambda value, encode: encode(value)),

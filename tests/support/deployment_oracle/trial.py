@@ -195,7 +195,9 @@ class _Trial(FaultyWorker):
         if self._is_checking:
             return Run(p.NEW)
         self._begin_run()
-        self._context._journal.attempt.unread_seconds = 86_400  # Testing mode would not wait.
+        self._context._journal.attempt.class_wait_seconds_max = (
+            86_400  # Testing mode would not wait.
+        )
         *earlier, run = self.history.runs
         run.round, run.state = round_, state
         if earlier and earlier[-1].ending == "done":

@@ -135,7 +135,7 @@ def any_error_in_a_handler_ends_a_strict_task(_original, *_args):
 # ---------------------------------------------------------------- mistakes
 
 
-@_replacing(RunState, "on_raftq_error")
+@_replacing(RunState, "mark_fatal_or_warn")
 def a_strict_task_survives_an_invalid_step(_original, _state, _error):
     pass
 
@@ -205,7 +205,7 @@ def tries_are_not_counted(_original, _outbox, _stored):
 @_replacing(StepRetries, "suspend_if_retried")
 async def the_last_try_is_not_final(original, retries, driver, step, *args):
     await original(retries, driver, step, *args)
-    step.note.is_final = False
+    step.note.is_last_try = False
 
 
 # ---------------------------------------------------------------- children and keys
@@ -266,7 +266,7 @@ def asyncio_orders_tasks_by_their_addresses(_original):
     return None
 
 
-@_replacing(ReplayCursor, "finish_call")
+@_replacing(ReplayCursor, "consume_records")
 def repeated_calls_get_the_same_record(_original, _cursor, _name):
     pass
 

@@ -56,7 +56,7 @@ class Rollout:
         @declare(self.app, max_attempts=1)
         def collect():
             run = current()
-            run._journal.attempt.unread_seconds = UNREAD_SECONDS  # As on a worker.
+            run._journal.attempt.class_wait_seconds_max = UNREAD_SECONDS  # As on a worker.
             try:
                 run.step("charge", charge)
             except Exception as error:
@@ -158,7 +158,7 @@ def test_task_waits_for_an_unimported_class_only_if_its_handler_needs_it(
 
     @rollout.app.durable
     def collect():
-        current()._journal.attempt.unread_seconds = UNREAD_SECONDS
+        current()._journal.attempt.class_wait_seconds_max = UNREAD_SECONDS
         try:
             current().step("charge", charge)
         except handled[0]:

@@ -81,7 +81,8 @@ def test_a_file_has_no_secret_and_no_digest_of_one(save):
     assert b"hunter" not in content(path) and 4711 not in app._read_packed(records.call).args
     for record in (*records.steps.steps, *records.steps.failures):
         note = notes.decode(record.note)
-        assert not any([note.arguments, note.function, note.children, note.child_calls])
+        assert not any([note.arguments_digest, note.function_digest])
+        assert not any([note.children, note.child_calls])
         assert b"hunter" not in (note.exception and zlib.decompress(note.exception))
     assert app.replay(path) == []
 

@@ -216,10 +216,10 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
     def _report(self, error: RaftqError) -> None:
         """Treat an error in the body of a durable task like the error of an operation."""
         journal = None if self._run is None else self._run._journal
-        if journal is None or journal.state.is_closed or current_run.get() is not self:
+        if journal is None or journal.state.has_function_ended or current_run.get() is not self:
             return
         if not self._running_step and (journal.attempt.is_strict or journal.recorder.step_count):
-            journal.state.on_raftq_error(error)
+            journal.state.mark_fatal_or_warn(error)
 
     def _journal_for_emit(self) -> StepJournal:
         """Return the run's journal, or raise InvalidRequest if the calling code may not emit."""

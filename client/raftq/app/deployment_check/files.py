@@ -177,7 +177,7 @@ def _without_secret_details(
     omitted_at = [step.position for step in steps.steps if f"step {step.name}" in omitted_labels]
     failures = [(failure.position, notes.decode(failure.note)) for failure in steps.failures]
     omitted_at += [
-        position for position, note in failures if note.exception and not note.is_retried
+        position for position, note in failures if note.exception and not note.is_followed_by_retry
     ]
     omits_argument_or_result = any(not label.startswith("step ") for label in omitted_labels)
     if invocation.secrets or omits_argument_or_result:
@@ -189,8 +189,8 @@ def _without_secret_details(
         note = notes.decode(record.note)
         follows_secret = any(position < record.position for position in omitted_at)
         if follows_secret:  # A digest of the arguments would let a reader test guesses.
-            note.arguments = None
-            note.function = 0  # This digest includes the arguments of a partial.
+            note.arguments_digest = None
+            note.function_digest = 0  # This digest includes the arguments of a partial.
         if follows_secret or any_task_has_secrets:  # These digests cover the children's arguments.
             note.children, note.all_children, note.child_calls = None, b"", b""
         if note.exception:

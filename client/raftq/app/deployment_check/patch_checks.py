@@ -21,18 +21,18 @@ def held_patches(records: LoadedRecords, patches: Patches) -> dict[str, PatchSta
             return name in records.required_patches
         return may_need_old_branch(records, name)
 
-    return {name: stage for name, stage in patches.stages.items() if is_held(name, stage)}
+    return {name: stage for name, stage in patches.declared.items() if is_held(name, stage)}
 
 
 def findings(records: LoadedRecords, patches: Patches) -> Iterator[tuple[str, str]]:
     """Yield a kind and a text for each branch that a worker would assume without evidence."""
-    passed = [record for record in records.calls if record.is_called]
-    for name, stage in patches.stages.items():
+    passed = [record for record in records.of_all_calls if record.is_called]
+    for name, stage in patches.declared.items():
         if stage is PatchStage.DROPPED and may_need_old_branch(records, name):
             yield "patch_order", f"may have taken the old branch of the dropped patch {name!r}"
-        if name not in patches.answers and any(x.patches.get(name) is False for x in passed):
+        if name not in patches.answers and any(x.patch_answers.get(name) is False for x in passed):
             yield "patch_order", f"took the old branch of {name!r}, whose `if` is missing"
-    applied = {name for record in passed for name, answer in record.patches.items() if answer}
+    applied = {name for record in passed for name, answer in record.patch_answers.items() if answer}
     for name in sorted(applied - patches.answers.keys()):
         yield "unasked_patch", f"would pass the patch {name!r} without asking for it"
 

@@ -153,7 +153,9 @@ def _open_waits(steps: StepList, version: int) -> tuple[list[PendingWait], int]:
     # Older nodes report only `wait`, which has no position or note, so derive both.
     position = 1 + LoadedRecords(steps, version).last_position
     latest = notes.decode(steps.steps[-1].note) if steps.steps else notes.Note(version)
-    note = notes.encode(notes.Note(latest.version, is_branch=True, stages=latest.stages))
+    note = notes.encode(
+        notes.Note(latest.version, is_from_subtask=True, declared_patches=latest.declared_patches)
+    )
     return [PendingWait(wait.name, wait.signals, wait.tasks, wait.has_timeout, note)], position
 
 

@@ -268,7 +268,10 @@ class Replayer:
             await asyncio.wait([busy], timeout=seconds)
         await asyncio.wait([running], timeout=seconds if busy.done() else 0)
         if running.cancel():
-            if asyncio.current_task(self.loop) is call.context._journal.attempt.caller:
+            if (
+                asyncio.current_task(self.loop)
+                is call.context._journal.attempt.function_thread_or_task
+            ):
                 interrupt_run(cast(int, self._thread.ident), Interrupted)  # It blocks the loop.
             raise TimeoutError
         return None if running.cancelled() else running.result()
@@ -293,12 +296,12 @@ class _DryRun:
         self._calls: Final = self._journal.calls
         self._records: Final = self._journal.records
         self._cursor: Final = self._journal.cursor
-        self._attempt.observer = self._observe
+        self._attempt.deployment_observer = self._observe
         self._fate = "would die"
 
     def _observe(self, operation: DurableOperation) -> None:
         """Stop the dry run at an unrecorded operation, at the pending wait, or before effects."""
-        record, pending = operation.record, self._wait
+        record, pending = operation.loaded_record, self._wait
         if record is None:
             self._stop_at_new_operation(operation)
         called_wait, signal_type = self._calls.waits.get(operation.name, (None, None))
@@ -309,27 +312,31 @@ class _DryRun:
                 self._stop_at_wait(pending, called_wait, record.step)
         # Unlike `@app.durable`, an ordinary task may have effects outside of its steps.
         if not self._attempt.is_strict and record.order >= self._records.outcomes[-1].order:
-            self._state.raise_abandoned("the code after the last record may have effects")
+            self._state.abandon_run("the code after the last record may have effects")
 
     def _stop_at_new_operation(self, operation: DurableOperation) -> NoReturn:
         """End the run, and report if the operation takes the place of a step that has failed."""
         self._check_new_operations()
-        if self._attempt.is_strict and not any(step.is_called for step in self._records.unfinished):
-            failures = self._cursor.unfinished_ahead()  # Failed steps that were due to run again.
+        if self._attempt.is_strict and not any(
+            step.is_called for step in self._records.unfinished_steps
+        ):
+            failures = (
+                self._cursor.unfinished_steps_ahead()
+            )  # Failed steps that were due to run again.
             if failures:
                 text = f"would run {operation.name!r} in place of the failed {failures[0].name!r}"
                 self._report.add("replaces_try", text)
-        self._state.raise_abandoned("the replay has reached a new operation")
+        self._state.abandon_run("the replay has reached a new operation")
 
     def _stop_at_wait(self, pending: PendingWait, called: WaitItem, ending: RecordedStep) -> None:
         """Compare the called wait with the pending one and its made-up ending, and end the run."""
         if ending.kind is StepKind.SIGNAL:
-            self._journal.added_signals.check_signal(ending, called.signals)
+            self._journal.added_signals.diverge_if_signal_not_awaited(ending, called.signals)
         self._compare_waits(pending, called)
         self._fate = "may die"  # Not "would die": it may call the skipped records after its wait.
         check_nothing_skipped(self._state, self._cursor, f"reached its wait {pending.name!r}")
         self._check_new_operations()
-        self._state.raise_abandoned("the replay has reached the task's wait")
+        self._state.abandon_run("the replay has reached the task's wait")
 
     def _check_new_operations(self) -> None:
         """Check the unrecorded calls of all branches now, because the run stops at the first.
@@ -338,9 +345,9 @@ class _DryRun:
         call is at a point that the task has already passed with a lower version of the code.
         """
         for operation in list(self._calls.open):
-            if operation.record is None and not operation.note.is_unordered:
+            if operation.loaded_record is None and not operation.note.is_nested_or_threaded:
                 self._journal.repeated_work.check_new_operation(operation)
-                if operation.note.is_late:
+                if operation.note.is_inserted:
                     self._report.add("late", f"would run {operation.name!r} late")
 
     def _compare_waits(self, pending: PendingWait, item: WaitItem) -> None:
@@ -376,7 +383,7 @@ class _DryRun:
         """Report how the run ended, and whether each `run.patched` returned True in all runs."""
         patches, report, ending = self._journal.patches, self._report, self._call.ending
         wait_name = (ending.wait_name if isinstance(ending, RunStopped) else None) or ""
-        error = self._state.fatal or self._call.error
+        error = self._state.fatal_error or self._call.error
         for name, answer in patches.answers.items():
             report.patches[name] = answer and report.patches.get(name, True)
         report.held_patches |= patch_checks.held_patches(self._records, patches)
@@ -384,7 +391,7 @@ class _DryRun:
             request = self._sandbox.unanswered or "from another thread"
             report.add("unchecked", f"would need the cluster outside of a step ({request})")
         elif wait_name.startswith(NEEDS_PREFIX + CLASS_PREFIX):
-            text = f"would wait for class {self._state.missing_class}, and die without it"
+            text = f"would wait for class {self._state.missing_class_name}, and die without it"
             report.add("needs_code", text, CLASS_ADVICE)
         elif wait_name.startswith(NEEDS_PREFIX):
             report.add("needs_code", f"would wait for {wait_name.removeprefix(NEEDS_PREFIX)}")
@@ -397,7 +404,7 @@ class _DryRun:
         elif not report.has_problem:
             # At the function's return or at its pending wait, every uncalled record is skipped.
             has_returned = ending is None or bool(self._wait)
-            for name in self._cursor.skipped_lower_versions(has_returned=has_returned):
+            for name in self._cursor.skipped_older_code_names(has_returned=has_returned):
                 report.add("skips", f"would skip the recorded {name!r}")
         if not report.has_problem:
             for kind, text in patch_checks.findings(self._records, patches):
@@ -408,9 +415,9 @@ class _DryRun:
         shown, message = headline(error)
         text = f"{type(shown).__name__}: {self._attempt.secrets.text(message)}".removesuffix(": ")
         is_unreadable = any(isinstance(leaf, UnreadableResult) for leaf in leaves(error))
-        skipped = self._cursor.skipped_lower_versions(has_returned=True)
-        is_early = self._wait or self._cursor.expected or skipped
-        if self._state.fatal or self._state.stop or is_unreadable or is_early:
+        skipped = self._cursor.skipped_older_code_names(has_returned=True)
+        is_early = self._wait or self._cursor.uncalled_required or skipped
+        if self._state.fatal_error or self._state.stop or is_unreadable or is_early:
             self._report.add("fails", f"would fail with {text}")
         else:
             self._report.add("raises", f"would pass all records, and then raise {text}")

@@ -83,7 +83,7 @@ class StepJournal:
         """Create the parts that hold the state of the run. They have no records until `start`."""
         restart_advice = RestartAdvice(attempt.task_id)
         codec = StepCodec(attempt.app._codecs, attempt.task_id.bytes)
-        recorder_class = StepRecorder if attempt.keeps_failures else OldNodesRecorder
+        recorder_class = StepRecorder if attempt.nodes_store_failures else OldNodesRecorder
 
         self.attempt: Final = attempt
         self.state: Final = RunState(attempt, restart_advice)
@@ -93,7 +93,9 @@ class StepJournal:
         self._contexts: Final = ExceptionContexts()
         self.failures: Final = Failures(attempt.secrets, self._contexts)
         self.feed: Final = RunFeed(attempt, self.state)
-        self.outbox: Final = RecordOutbox(self.failures, publish_tries=attempt.publish_tries)
+        self.outbox: Final = RecordOutbox(
+            self.failures, send_started_steps=attempt.send_started_steps
+        )
         self._reader: Final = StepReader(attempt, self.state, codec)
         self.recorder: Final = recorder_class(
             attempt, self.state, self.failures, self.outbox, self.feed, codec, restart_advice
@@ -189,7 +191,7 @@ class StepJournal:
             version: The `version=` of an `@app.durable`, or 0 for an `@app.task`.
             stages: The patches that the task's code declares.
         """
-        self.attempt.begin(version, run._caller)
+        self.attempt.start_clock(version, run._caller)
         if self.attempt.is_strict:
             self._prepare_strict_task()
         if run.has_steps or run._feed_position:
@@ -209,10 +211,10 @@ class StepJournal:
         """Read the task's records and its feed, and then restart the clock of this run."""
         if run.has_steps:
             await self._load_records(version)
-            version = self.records.version  # The records can make an `@app.task` strict.
+            version = self.records.replay_version  # The records can make an `@app.task` strict.
         await self.feed.load(self._callers_driver(), self.records, run._feed_position)
         self._async_drivers.clear()  # They were created for the reading, without the records.
-        self.attempt.begin(version, run._caller)
+        self.attempt.start_clock(version, run._caller)
 
     async def _load_records(self, version: int) -> None:
         """Read the task's records, and pass to each part what it needs of them."""
@@ -224,7 +226,7 @@ class StepJournal:
         self.records.load(stored, version)
         self.cursor.rewind()
         self.patches.reset()
-        self.outbox.continue_after(self.records)
+        self.outbox.load(self.records)
         self.failures.load(stored.failures)
         self.children.load(stored.children)
 
@@ -238,7 +240,7 @@ class StepJournal:
         if progress is None:
             return stored
         self._repair.start(progress, stored)
-        self.feed.is_muted = True
+        self.feed.is_dry_run = True
         # This comes after `start`, so that `end` handles the rejection as the end of a dry run.
         self._repair.require_strict_task()
         return self._repair.records_to_replay()
@@ -249,9 +251,9 @@ class StepJournal:
         `end` then suspends the task until a worker with suitable code runs it.
         """
         if missing := missing_code(self.records, stages):
-            self.state.needed_code = missing.code
+            self.state.needed_code_description = missing.code
             self._repair.postpone()
-            self.state.keep_divergence(missing.reason)
+            self.state.keep_first_divergence(missing.reason)
             self.state.raise_fatal(InvalidStep(missing.reason))
 
     # ------------------------------------------------------------ drivers
@@ -328,7 +330,9 @@ class StepJournal:
     def release(self) -> None:
         """Drop the references to the task's frames, once its outcome has been formatted."""
         stop_error = self.state.stop.error if self.state.stop else None
-        drop_tracebacks([self.state.fatal, stop_error, *self._signal_values.errors.values()])
+        drop_tracebacks(
+            [self.state.fatal_error, stop_error, *self._signal_values.errors_by_wait_name.values()]
+        )
         self.failures.release()
         self.attempt.context = None
         self._repair.release()

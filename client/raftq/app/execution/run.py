@@ -15,7 +15,7 @@ from msgspec import structs
 
 from raftq._aliases import released_names
 from raftq.app.durable.journal import StepJournal
-from raftq.app.durable.run.unrecorded_steps import InterruptedStep, PublishTries
+from raftq.app.durable.run.unrecorded_steps import InterruptedStep, SendStartedSteps
 from raftq.app.errors import (
     RetryLater,
     RunFailed,
@@ -149,7 +149,7 @@ class Run:
     """How long a durable task may wait for a missing class. Testing mode has no other workers."""
     _is_debugged: bool = field(default=False, init=False, repr=False)
     """Whether a debugger may pause the attempt, so that its steps have no timeouts."""
-    _publish_tries: PublishTries | None = field(default=None, repr=False)
+    _publish_tries: SendStartedSteps | None = field(default=None, repr=False)
     """In a child process, shares the steps that have begun and have no record with the worker."""
     _child_tries: Callable[[], list[InterruptedStep]] = field(
         default=list[InterruptedStep], repr=False

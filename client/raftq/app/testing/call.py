@@ -439,7 +439,7 @@ def calls_of(attempts: Sequence[InlineAttempt], new_call: NewCall) -> Iterator[I
             continue
         call = new_call([attempt.run], attempt.invocation)
         if attempt.dies_after_step:
-            call.context._journal.recorder.dies_after_step = True
+            call.context._journal.recorder.simulates_crash_after_step = True
         yield call
         attempt.end(call.result, call.error, call.ending)
     for batch in batches.values():

@@ -57,8 +57,10 @@ class AddedSignals:
         is "signal:a|b", and this returns "signal:a". Only the records that the replay may call next
         can match, so a wait keeps its place in a race.
         """
-        is_in_main_function = self._attempt.is_caller  # Not in an asyncio task that it started.
-        for record in self._cursor.due_records(is_branch=not is_in_main_function):
+        is_in_main_function = (
+            self._attempt.is_in_task_function
+        )  # Not in an asyncio task that it started.
+        for record in self._cursor.due_records(is_from_subtask=not is_in_main_function):
             if record.name == name or self._has_lower_version_record(name, before=record):
                 return name  # The wait was recorded under its own name.
             if not record.is_completed:
@@ -68,14 +70,14 @@ class AddedSignals:
                     # Two waits for one signal were open, and the second timed out. This call may be
                     # the first. (A signal would be unambiguous, because it goes to the first.)
                     continue
-                if not self._cursor.has_record(name):
+                if not self._cursor.has_record_to_replay(name):
                     # Use the name up, so that a repeat of this wait is "#2" in old and new code.
-                    self._calls.claim(name)
+                    self._calls.reserve_name(name)
                 return record.name
             if is_in_main_function and _has_more_signals(record.step, signals):
                 # The due wait has received a signal that this code lacks. Diverge now, because a
                 # record of `name` may be a later wait's.
-                self.check_signal(record.step, signals)
+                self.diverge_if_signal_not_awaited(record.step, signals)
         return name
 
     def _has_lower_version_record(self, name: str, *, before: StepRecord) -> bool:
@@ -85,11 +87,11 @@ class AddedSignals:
         must then take the first record, although the second would fit too.
         """
         has_generated_name = bool(_signals_in_name(before.name))
-        if not (has_generated_name and self._cursor.has_record(name)):
+        if not (has_generated_name and self._cursor.has_record_to_replay(name)):
             return False
         return any(
             record.name == name and record.position < before.position
-            for record in self._records.of_lower_versions
+            for record in self._records.from_older_code
         )
 
     def find_substitute(self, signals: Sequence[str]) -> str | None:
@@ -99,12 +101,14 @@ class AddedSignals:
         wait received "a" or timed out, this one uses its record. After "b", the replay diverges.
         """
         results = self._cursor.unreceived_results()
-        unclaimed = [step for step in results if not self._calls.is_claimed(step.name)]
+        unclaimed = [step for step in results if not self._calls.is_reserved(step.name)]
         for step in sorted(unclaimed, key=lambda step: step.position):
             if _can_end(step, signals):
                 return step.name
             if _has_more_signals(step, signals):
-                self.check_signal(step, signals)  # Diverges if it has a signal like "b" above.
+                self.diverge_if_signal_not_awaited(
+                    step, signals
+                )  # Diverges if it has a signal like "b" above.
         return None
 
     def annotate_new_wait(self, note: Note, item: WaitItem) -> None:
@@ -121,15 +125,17 @@ class AddedSignals:
 
     # ------------------------------------------------------------ checking the outcome
 
-    def check_signal(self, step: RecordedStep, signals: Sequence[str]) -> None:
+    def diverge_if_signal_not_awaited(self, step: RecordedStep, signals: Sequence[str]) -> None:
         """End a strict task if, for example, it waits for "a" and the record has the signal "b"."""
         if step.signal in signals or not self._attempt.is_strict:
             return
-        if self._records.is_checked(step):
+        if self._records.must_match(step):
             self._state.unknown_signal = step.signal
-            self._state.diverge(f"step {step.name!r} has received the other signal {step.signal!r}")
+            self._state.raise_or_warn_divergence(
+                f"step {step.name!r} has received the other signal {step.signal!r}"
+            )
 
-    def check_timeout(self, item: WaitItem, record: StepRecord) -> None:
+    def diverge_if_timeout_of_other_wait(self, item: WaitItem, record: StepRecord) -> None:
         """Diverge if a wait would replay the timeout of a different wait with the same name.
 
         Other code waited a day for "a" under the name "reply", and timed out. That record does not
@@ -142,9 +148,11 @@ class AddedSignals:
         recorded_signals = set(record.note.signals or ())
         had_other_signals = bool(recorded_signals) and recorded_signals.isdisjoint(item.signals)
         if (cannot_expire or had_other_signals) and self._patches.is_from_other_code(record):
-            self._state.diverge(f"step {record.name!r} has the timeout of another wait")
+            self._state.raise_or_warn_divergence(
+                f"step {record.name!r} has the timeout of another wait"
+            )
 
-    async def prefer_older_signal(
+    async def replace_with_earlier_signal(
         self, driver: StepDriver, signals: Sequence[str], record: StepRecord
     ) -> None:
         """Replace the outcome in `record` if a signal that this code has added arrived before it.
@@ -158,8 +166,10 @@ class AddedSignals:
             return
         added = _added_signals(record, signals)
         has_added_signal_arrived = bool(self._records.signal_arrivals(added))
-        if has_added_signal_arrived and self._attempt.combines_waits:  # Older nodes cannot do this.
-            step = await self._recorder.widen_wait(driver, record.name, added)
+        if (
+            has_added_signal_arrived and self._attempt.nodes_combine_waits
+        ):  # Older nodes cannot do this.
+            step = await self._recorder.rerecord_with_earliest_signal(driver, record.name, added)
             record.stored = await self._reader.decode_step(driver, step)
 
 

@@ -53,8 +53,8 @@ def _missing_new_branch(records: LoadedRecords, stages: PatchStages) -> MissingC
 
 def _missing_old_branch(records: LoadedRecords, stages: PatchStages) -> MissingCode | None:
     """Find a retired or dropped patch whose old branch the task needs."""
-    release_position = records.released_until  # Where an operator let any code continue, or -1.
-    if all(record.position < release_position for record in records.calls):
+    release_position = records.override_position  # Where an operator let any code continue, or -1.
+    if all(record.position < release_position for record in records.of_all_calls):
         return None  # The task has no records, or none since the operator's release.
     for name, stage in stages.items():
         if stage is PatchStage.ACTIVE:
@@ -72,15 +72,19 @@ def recorded_answer(records: LoadedRecords, name: str) -> bool | None:
 
     None means that no record shows a call of `run.patched` for this patch.
     """
-    if (latest := records.latest_patch_answer(name)) is None:
+    if (latest := records.last_record_with_answer(name)) is None:
         return None
-    release_position = records.released_until  # Where an operator let older code continue, or -1.
+    release_position = (
+        records.override_position
+    )  # Where an operator let older code continue, or -1.
     is_answer_before_release = latest.position < release_position
     if is_answer_before_release:
         older_code_records = _made_without_patch(records, name)
         if any(record.position > release_position for record in older_code_records):
             return False  # Code without the patch did continue, and it has only the old branch.
-    return latest.patches.get(name, True)  # If `latest` lists no answer, it is the record of True.
+    return latest.patch_answers.get(
+        name, True
+    )  # If `latest` lists no answer, it is the record of True.
 
 
 def may_need_old_branch(records: LoadedRecords, name: str) -> bool:
@@ -94,11 +98,13 @@ def may_need_old_branch(records: LoadedRecords, name: str) -> bool:
 def _made_without_patch(records: LoadedRecords, name: str) -> list[StepRecord]:
     """Return the records of code that did not declare a patch."""
     # Only the first unfinished record of a step has a note, so compare those by name.
-    tried_with_patch = {record.name for record in records.unfinished if name in record.stages}
+    tried_with_patch = {
+        record.name for record in records.unfinished_steps if name in record.declared_patches
+    }
     return [
         record
-        for record in records.calls
-        if name not in record.stages and record.name not in tried_with_patch
+        for record in records.of_all_calls
+        if name not in record.declared_patches and record.name not in tried_with_patch
     ]
 
 
@@ -121,11 +127,11 @@ class DeclaredPatches(PatchAnswers):
     ) -> None:
         super().__init__(attempt, calls, records, cursor, outbox)
         self._state: Final = state
-        self.stages = dict(stages)
+        self.declared = dict(stages)
         for name, stage in stages.items():
             if self._is_true_from_the_start(name, stage):
                 self.answers[name] = True
-                cursor.pass_marker(name)
+                cursor.mark_patch_reached(name)
         # Retired code does not call `run.patched`, but the task still needs a marker: the record
         # that keeps older code from continuing it.
         retired = [name for name, stage in stages.items() if stage is PatchStage.RETIRED]
@@ -142,18 +148,18 @@ class DeclaredPatches(PatchAnswers):
             return True
         # This code has the `if`. After a rollback, code without it may have run the task before.
         was_retired = any(
-            record.stages.get(name, PatchStage.ACTIVE) >= PatchStage.RETIRED
-            for record in self._records.calls
+            record.declared_patches.get(name, PatchStage.ACTIVE) >= PatchStage.RETIRED
+            for record in self._records.of_all_calls
         )
         return was_retired and recorded_answer(self._records, name) is True
 
     @override
     def answer(self, name: str) -> bool:
         """Return the recorded answer, or else decide one, and keep it for the rest of the run."""
-        if name not in self.stages:
+        if name not in self.declared:
             raise InvalidStep(
                 f"a task that declares patches must declare all of them, so add {name!r} to "
-                f"@app.durable(patches=[…]) and retry the task{did_you_mean(name, self.stages)}"
+                f"@app.durable(patches=[…]) and retry the task{did_you_mean(name, self.declared)}"
             )
         if name not in self.answers:
             self.answers[name] = self._decide_answer(name)
@@ -161,7 +167,7 @@ class DeclaredPatches(PatchAnswers):
 
     def _decide_answer(self, name: str) -> bool:
         """Return the recorded answer, or else True unless an earlier run has passed this point."""
-        self._cursor.pass_marker(name)
+        self._cursor.mark_patch_reached(name)
         if (recorded := recorded_answer(self._records, name)) is not None:
             return recorded
         takes_new_branch = self._choose_new_answer_or_diverge(name)
@@ -180,12 +186,16 @@ class DeclaredPatches(PatchAnswers):
             return not self._has_earlier_run_passed()
         # All earlier runs declared the patch. If one got further, its code lacked the `if`. Only
         # the function's own calls show that, because the asyncio tasks that it starts overlap.
-        has_got_further = any(not record.note.is_branch for record in self._cursor.expected)
-        if has_got_further and self._attempt.is_caller:
-            self._state.needed_code = (
+        has_got_further = any(
+            not record.note.is_from_subtask for record in self._cursor.uncalled_required
+        )
+        if has_got_further and self._attempt.is_in_task_function:
+            self._state.needed_code_description = (
                 f"code that declares patch {name!r} without asking for it here"
             )
-            self._state.diverge(f"an earlier run declared {name!r}, but did not ask at this point")
+            self._state.raise_or_warn_divergence(
+                f"an earlier run declared {name!r}, but did not ask at this point"
+            )
         return True
 
     @override
@@ -193,8 +203,11 @@ class DeclaredPatches(PatchAnswers):
         """Add the answers and stages to an operation's note, and put markers before a new one."""
         # A replayed operation needs these too, because its cancellation can be a new record.
         operation.note.patches = dict(self.answers) or None
-        operation.note.stages = self.stages
-        is_new, is_inside_step = operation.record is None, operation.outer is not None
+        operation.note.declared_patches = self.declared
+        is_new, is_inside_step = (
+            operation.loaded_record is None,
+            operation.enclosing_step is not None,
+        )
         if is_new and not is_inside_step:
             while self._unmarked:
                 marker = PATCH_PREFIX + self._unmarked.pop(0)
@@ -214,7 +227,8 @@ class DeclaredPatches(PatchAnswers):
             if answer and name in markers and markers[name].position < record.position
         ]
         code_lacked_a_patch = any(
-            name not in record.patches and name not in record.stages for name in taken_before_record
+            name not in record.patch_answers and name not in record.declared_patches
+            for name in taken_before_record
         )
         code_was_strict = record.note.version > 0  # An `@app.task` records version 0.
         return code_lacked_a_patch and code_was_strict

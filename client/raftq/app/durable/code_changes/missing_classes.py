@@ -55,7 +55,7 @@ class MissingClasses:
         self._recorder: Final = recorder
 
     def detect_unimported_class(self, error: BaseException | None) -> None:
-        """Set `missing_class` if a replay may have failed because a module is not imported.
+        """Set `missing_class_name` if a replay may have failed because a module is not imported.
 
         A step raised `billing.Declined`, and this worker has not imported `billing`, so the replay
         raises a substitute with the same bases. That usually suffices. But if the class has moved,
@@ -64,19 +64,19 @@ class MissingClasses:
         Args:
             error: What the task's function has raised, if anything.
         """
-        if self._state.missing_class:
+        if self._state.missing_class_name:
             return  # One is known already.
-        if not self._cursor.expected:
+        if not self._cursor.uncalled_required:
             return  # The replay has repeated all required calls, so the substitutes have sufficed.
         if self._outbox.has_unrecorded_steps:
             return  # While the task waited for the class, each replay would run them again.
         if self._would_end_task(error):
             errors = [failure.error for failure in self._failures.received]
-            self._state.missing_class = next(_unimported_classes(errors), "")
+            self._state.missing_class_name = next(_unimported_classes(errors), "")
 
     def _would_end_task(self, error: BaseException | None) -> bool:
         """Return whether the task would be dead, after a divergence or after its own error."""
-        if self._state.fatal is not None and self._state.divergence is not None:
+        if self._state.fatal_error is not None and self._state.divergence is not None:
             return True
         if error is None:
             return False
@@ -86,7 +86,7 @@ class MissingClasses:
     def missing_since(self) -> datetime | None:
         """Return when the task began to wait for a missing class, or None if it has not yet."""
         has_made_progress = self._recorder.has_new_steps  # That ends any earlier wait.
-        if not self._state.missing_class or has_made_progress:
+        if not self._state.missing_class_name or has_made_progress:
             return None
         # The run that began the wait has put the time into the divergence message that it stored.
         match = _SINCE.match(self._recorder.earlier_divergence)
@@ -98,30 +98,30 @@ class MissingClasses:
         Once the task has waited for too long, this does nothing, and the run's failure stands.
         """
         state = self._state
-        if not state.missing_class or state.stop is not None:
+        if not state.missing_class_name or state.stop is not None:
             return
         now = time.time()
         first_noticed = self.missing_since()
         since = first_noticed or datetime.fromtimestamp(int(now), UTC)
         waited_seconds = max(now - since.timestamp(), 0)
-        wait_limit_seconds = self._attempt.unread_seconds
+        wait_limit_seconds = self._attempt.class_wait_seconds_max
         seconds_left = wait_limit_seconds - waited_seconds
         if seconds_left <= 0:
             return
 
-        needed = CLASS_PREFIX + state.missing_class
+        needed = CLASS_PREFIX + state.missing_class_name
         # Later runs read the start of the wait from this message.
         state.divergence = shortened(
             f"{_SINCE_PREFIX}{since.isoformat()}, a recorded exception needs the {needed}"
         )
-        state.is_left_to_newer_code = True
+        state.is_waiting_for_other_code = True
         usual_delay_ms = retry_delay_ms(int(1_000 * waited_seconds))
         # The last delay ends just after the limit, which is infinite in a deployment check.
         delay_ms = 1 + int(min(usual_delay_ms, 1_000 * seconds_left))
         backoff = backoff_for_code(self._attempt.token, needed, delay_ms)
-        state.set_stop(Stop(f"the task needs the {needed}", backoff))
+        state.stop_unless_stopped(Stop(f"the task needs the {needed}", backoff))
         if first_noticed is None:  # Warn only at the start of the wait.
-            error = str(state.fatal or state.divergence)
+            error = str(state.fatal_error or state.divergence)
             self._attempt.warn("newer_code_needed", needs=needed, error=error, advice=CLASS_ADVICE)
 
 

@@ -78,21 +78,21 @@ class NewerCode:
         Args:
             error: What the task's function has raised, if anything.
         """
-        cause = self._state.fatal or error
+        cause = self._state.fatal_error or error
         if cause is None or not self._has_failed_in_replay(cause):
             return
-        if needed_code := self._state.needed_code or self._find_needed_code():
+        if needed_code := self._state.needed_code_description or self._find_needed_code():
             self._try_other_branch_or_suspend(needed_code, cause)
         else:
             self._stop_for_next_trial()
 
     def _has_failed_in_replay(self, error: BaseException) -> bool:
         """Return whether the run failed while it replayed records, and not in a new operation."""
-        if self._state.divergence is not None or self._cursor.expected:
+        if self._state.divergence is not None or self._cursor.uncalled_required:
             return True  # It has diverged, or has ended before it called all required records.
-        if self._calls.has_begun_any:
+        if self._calls.has_begun_new_operation:
             return False  # It has got past the records.
-        if isinstance(self._state.fatal, UnreadableResult):
+        if isinstance(self._state.fatal_error, UnreadableResult):
             return True  # It could not decode a recorded value.
         # All records were called, but the last may be a signal that only newer code can decode.
         is_unreadable = any(isinstance(leaf, UnreadableResult) for leaf in leaves(error))
@@ -102,7 +102,7 @@ class NewerCode:
         """Name the version, patch or signal that the records have and this code lacks, if any."""
         if (version := self._records.newest_version()) > self._attempt.version:
             return f"version {version}"
-        for record in reversed(self._records.calls):
+        for record in reversed(self._records.of_all_calls):
             if self._can_reveal_missing_patch(record) and (patch := self._unasked_patch(record)):
                 return patch
         signal = self._state.unknown_signal
@@ -115,32 +115,35 @@ class NewerCode:
         before later records, so those prove nothing. After a fatal error, such as a divergence,
         any record counts, unless the replay does not check it.
         """
-        is_next = record is next(iter(self._cursor.expected), None)
+        is_next = record is next(iter(self._cursor.uncalled_required), None)
         is_reached = record.is_called or is_next
-        has_fatal_error = self._state.fatal is not None
-        return (is_reached or has_fatal_error) and self._records.is_checked(record.stored)
+        has_fatal_error = self._state.fatal_error is not None
+        return (is_reached or has_fatal_error) and self._records.must_match(record.stored)
 
     def _unasked_patch(self, record: StepRecord) -> str | None:
         """Describe a patch that a record's run had passed, and for which this run has no answer.
 
         The result names the code that the task needs, for operators. The latest such patch wins.
         """
-        for name, answer in reversed(record.patches.items()):
-            if name in self._patches.answers or record.stages.get(name) is PatchStage.DROPPED:
+        for name, answer in reversed(record.patch_answers.items()):
+            if (
+                name in self._patches.answers
+                or record.declared_patches.get(name) is PatchStage.DROPPED
+            ):
                 continue
             if not answer:
                 return f"the old branch of patch {name!r}"
-            if name in self._patches.stages:  # This code declares it, but has not asked for it.
+            if name in self._patches.declared:  # This code declares it, but has not asked for it.
                 return f"patch {name!r} in retired_patches, or code that reaches its `if`"
             return f"patch {name!r}"
         return None
 
     def _stop_for_next_trial(self) -> bool:
         """Requeue the task to try another branch of a patch. Return False if none is left."""
-        if not self._patches.start_next_trial(has_diverged=self._state.fatal is not None):
+        if not self._patches.start_next_trial(has_diverged=self._state.fatal_error is not None):
             return False
         self._state.divergence = None
-        self._state.set_stop(NEXT_TRIAL)
+        self._state.stop_unless_stopped(NEXT_TRIAL)
         return True
 
     def _try_other_branch_or_suspend(self, needed_code: str, cause: BaseException) -> None:
@@ -150,11 +153,13 @@ class NewerCode:
         reason = state.divergence or f"the replay raised {type(cause).__qualname__}"
         state.divergence = shortened(TEMPORARY_DIVERGENCE_PREFIX + reason)
         # Nothing is unsent if an earlier run has failed in the same way, and has stored this text.
-        is_first_report = self._recorder.has_unsent
+        is_first_report = self._recorder.has_unsent_records
         if is_first_report and self._stop_for_next_trial():
             return  # Another branch may match the records, and then no newer code is needed.
-        state.is_left_to_newer_code = True
-        state.set_stop(Stop(f"the task needs {needed_code}", self._wait_for(needed_code)))
+        state.is_waiting_for_other_code = True
+        state.stop_unless_stopped(
+            Stop(f"the task needs {needed_code}", self._wait_for(needed_code))
+        )
         if is_first_report:  # Do not repeat the warning at every try.
             text = self._attempt.secrets.text(f"{type(cause).__qualname__}: {cause}")
             self._attempt.warn(
@@ -169,13 +174,13 @@ class NewerCode:
         ends at once, and whose record turns off the replay's checks of all earlier records.
         """
         token, position = self._attempt.token, self._outbox.next_position()
-        last_record_at_ms = max(record.stored.at_ms for record in self._records.calls)
+        last_record_at_ms = max(record.stored.at_ms for record in self._records.of_all_calls)
         # Ignore a release from before the latest record, because newer code has continued since.
         releases_at_ms = self._records.signal_arrivals([RELEASE_SIGNAL])
         is_released = any(at_ms >= last_record_at_ms for at_ms in releases_at_ms)
         if is_released:
             name = f"{RELEASE_SIGNAL}:{position}"
-            note = notes.encode(Note(is_operator_release=True))
+            note = notes.encode(Note(is_operator_override=True))
             return WaitItem(token, name, signals=[RELEASE_SIGNAL], position=position, note=note)
         waited_ms = int(time.time() * 1_000) - last_record_at_ms
         return backoff_for_code(token, needed_code, retry_delay_ms(waited_ms))

@@ -33,14 +33,14 @@ class PatchAnswers(ABC):
         """The patches that became True, and whose markers the next new operation must record."""
         self.answers: Final[dict[str, bool]] = {}
         """What `run.patched` has returned in this run, by the name of the patch."""
-        self.stages: dict[str, PatchStage] = {}
+        self.declared: dict[str, PatchStage] = {}
         """The patches that this code declares."""
-        self.undecidable = ""
+        self.undecidable_patch_name = ""
         """A patch that a lower version without it may have passed on either branch, or ""."""
 
     def _has_earlier_run_passed(self) -> bool:
         """Return whether an earlier run got past the point that the task's code has reached."""
-        return self._cursor.is_behind_earlier_run(has_open_operations=bool(self._calls.open))
+        return self._cursor.did_earlier_run_get_further(has_open_operations=bool(self._calls.open))
 
     @abstractmethod
     def answer(self, name: str) -> bool:

@@ -68,18 +68,18 @@ class Patches:
         return self._rules.answers
 
     @property
-    def stages(self) -> dict[str, PatchStage]:
+    def declared(self) -> dict[str, PatchStage]:
         """The patches that this code declares."""
-        return self._rules.stages
+        return self._rules.declared
 
     @property
-    def undecidable(self) -> str:
+    def undecidable_patch_name(self) -> str:
         """A patch that a lower version without it may have passed on either branch, or ""."""
-        return self._rules.undecidable
+        return self._rules.undecidable_patch_name
 
     def answer(self, name: str) -> bool:
         """Return the result of `run.patched(name)`: True for the new code, False for the old."""
-        self._state.raise_if_stopped_or_closed()
+        self._state.raise_if_ending()
         self._check_may_ask(name)
         return self._rules.answer(name)
 
@@ -121,8 +121,8 @@ class Patches:
         """
         return any(
             self.answers.get(name) != answer
-            for name, answer in record.patches.items()
-            if record.stages.get(name) is not PatchStage.DROPPED
+            for name, answer in record.patch_answers.items()
+            if record.declared_patches.get(name) is not PatchStage.DROPPED
         )
 
     @property
@@ -143,6 +143,6 @@ class Patches:
             has_diverged: False if the replay has only raised an exception. That continues the
                 trials, but does not start them.
         """
-        if self._state.needed_code or not isinstance(self._rules, UndeclaredPatches):
+        if self._state.needed_code_description or not isinstance(self._rules, UndeclaredPatches):
             return False
         return self._rules.start_next_trial(has_diverged=has_diverged)

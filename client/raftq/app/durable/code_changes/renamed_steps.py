@@ -17,16 +17,16 @@ def recorded_names(
         name: The step's name in this code.
         formerly: The former name that this code declares for it, or "".
     """
-    if not (formerly or records.renamed_steps):
+    if not (formerly or records.new_name_by_original_name):
         return name, ""
     # After a rollback, for example, this code calls "pay", which was recorded as "charge".
     original_name = formerly or name
-    name_in_other_code = records.renamed_steps.get(original_name, "")
+    name_in_other_code = records.new_name_by_original_name.get(original_name, "")
     for alias in (name, formerly, name_in_other_code):
         if record := cursor.next_record(alias) or _unfinished_record(records, alias):
-            return alias, record.note.formerly
+            return alias, record.note.original_name
     return name, formerly
 
 
 def _unfinished_record(records: LoadedRecords, name: str) -> StepRecord | None:
-    return next((record for record in records.unfinished if record.name == name), None)
+    return next((record for record in records.unfinished_steps if record.name == name), None)

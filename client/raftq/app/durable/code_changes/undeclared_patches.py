@@ -58,8 +58,8 @@ class UndeclaredPatches(PatchAnswers):
     def _current_trial(self) -> dict[str, bool] | None:
         """Return the stored trial, unless the task has recorded an outcome since."""
         trial = self._records.patch_trial
-        # A trial's `called_after` is the position of the latest outcome when it was stored.
-        if trial is None or trial.note.called_after != self._last_outcome:
+        # A trial's `called_after_position` is the position of the latest outcome when it was stored.
+        if trial is None or trial.note.called_after_position != self._last_outcome:
             return None
         return trial.note.patches
 
@@ -89,17 +89,19 @@ class UndeclaredPatches(PatchAnswers):
         This also notes whether that answer may be wrong, because code without the patch has
         continued the task.
         """
-        latest = self._records.latest_patch_answer(name)
-        self._cursor.pass_marker(name)
-        release_position = self._records.released_until  # An operator's release to older code.
+        latest = self._records.last_record_with_answer(name)
+        self._cursor.mark_patch_reached(name)
+        release_position = self._records.override_position  # An operator's release to older code.
         if latest and latest.position < release_position < self._last_outcome:
             return False  # After that answer came a release, and then the steps of older code.
-        if lower_versions := self._cursor.lower_versions_ahead():
+        if lower_versions := self._cursor.older_code_records_ahead():
             self._flag_if_undecidable(name, latest, lower_versions)
         else:
             self._flag_if_uncertain(name, latest)
         if latest is not None:
-            return latest.patches.get(name, True)  # If it lists no answer, it is a record of True.
+            return latest.patch_answers.get(
+                name, True
+            )  # If it lists no answer, it is a record of True.
         if self._has_earlier_run_passed():
             return False  # An earlier run passed this point without the patch.
         self._unmarked.append(name)  # The next new operation records its marker.
@@ -113,8 +115,11 @@ class UndeclaredPatches(PatchAnswers):
         may be older than the patch, or newer, so it may have taken either branch.
         """
         answered_at = latest_answer.position if latest_answer else 0
-        unfinished = self._cursor.unfinished_ahead()
-        if any(record.position > answered_at for record in (*self._cursor.expected, *unfinished)):
+        unfinished = self._cursor.unfinished_steps_ahead()
+        if any(
+            record.position > answered_at
+            for record in (*self._cursor.uncalled_required, *unfinished)
+        ):
             self._uncertain.append(name)
             if unfinished and latest_answer is None:
                 self._unfinished_after.append(unfinished)  # The right branch calls one of these.
@@ -128,20 +133,20 @@ class UndeclaredPatches(PatchAnswers):
         answers cannot help: a replay does not check that version's records, so the wrong answer
         would run its steps instead of diverging.
         """
-        if latest_answer is None or not latest_answer.patches.get(name, True):
+        if latest_answer is None or not latest_answer.patch_answers.get(name, True):
             return
         later = [record for record in lower_versions if record.position > latest_answer.position]
         # Only the function's own calls count, and not those of the asyncio tasks that it started.
-        has_lower_version_continued = any(not record.note.is_branch for record in later)
+        has_lower_version_continued = any(not record.note.is_from_subtask for record in later)
         if has_lower_version_continued:
-            self.undecidable = name
+            self.undecidable_patch_name = name
 
     @override
     def annotate(self, operation: DurableOperation) -> None:
         """Add the answers to the note of a new operation, and put any markers before it."""
         if not self.answers:
             return
-        if operation.record or operation.outer:
+        if operation.loaded_record or operation.enclosing_step:
             return  # It is replayed, or it was called inside a step.
         operation.note.patches = dict(self.answers)
         while self._unmarked:
@@ -198,6 +203,6 @@ class UndeclaredPatches(PatchAnswers):
         """
         earlier = self._records.patch_trial
         position = earlier.position if earlier else self._outbox.next_position()
-        note = notes.encode(Note(called_after=self._last_outcome, patches=answers))
+        note = notes.encode(Note(called_after_position=self._last_outcome, patches=answers))
         trial = FailedStep(PATCH_PREFIX, position, _TRIAL_TEXT, is_replayed=False, note=note)
         self._outbox.add_record(trial)

@@ -39,13 +39,13 @@ class DryRunEnd:
     async def finish(self, driver: StepDriver, error: BaseException | None) -> None:
         """Evaluate the dry run and store its result, unless something has cut it short."""
         if self._attempt.is_lost_or_stopping:
-            self._state.raise_abandoned("the worker has stopped the attempt")
-        if self._attempt.is_past_limit and self._state.stop is None:
+            self._state.abandon_run("the worker has stopped the attempt")
+        if self._attempt.is_past_time_limit and self._state.stop is None:
             self._repair.reject("its replay has reached the task's timeout")
         elif is_interrupt(error) or not self._repair.is_conclusive:
             # It was cut short. If the run is stopped, for example to wait for newer code, the next
             # run repeats the dry run. Otherwise the repair is dropped.
-            self._final_stops.request_if_needed(error)
+            self._final_stops.stop_unless_task_is_at_fault(error)
             if self._state.stop is None:
                 self._repair.close_request()
         else:
@@ -63,7 +63,9 @@ class DryRunEnd:
         self._state.lost_order = None  # A changed order is harmless, because no step has run.
         if self._repair.is_survey:
             # The candidates are the recorded failures that ended the task or an asyncio task of it.
-            ended_task = [] if error is None else self._escapes.verdict_of(error).staying()
-            self._repair.finish_survey(ended_task, self._escapes.in_branches())
+            ended_task = (
+                [] if error is None else self._escapes.verdict_of(error).failures_kept_recorded()
+            )
+            self._repair.finish_survey(ended_task, self._escapes.recorded_failures_of_subtasks())
         else:
             self._repair.finish_check(self._records, self._cursor)

@@ -47,10 +47,10 @@ class Escapes:
         received, is_strict = self._failures.received, self._attempt.is_strict
         return verdicts.decide(error, received, self._contexts, is_strict=is_strict)
 
-    def in_branches(self) -> list[StepFailure]:
+    def recorded_failures_of_subtasks(self) -> list[StepFailure]:
         """Return the recorded failures that have ended one of the run's asyncio tasks."""
         search = CauseSearch(self._failures.received, self._contexts)
-        return search.recorded_causes_of_failed_branches()
+        return search.recorded_causes_of_failed_subtasks()
 
     # ------------------------------------------------------------ the records
 
@@ -94,7 +94,7 @@ class Escapes:
         Suppose that "pay" failed, and the task ran "refund" and raised. The warning is for a retry
         that runs "pay" again despite the refund, and the note for a "pay" that stays failed.
         """
-        if name := verdict.first_step(Decision.RETRY_HANDLED_STEP):
+        if name := verdict.first_step_name(Decision.RERUN_STEP_WITH_WARNING):
             self._attempt.warn("handled_failure_retried", step=name, advice=_RETRY_ADVICE)
         if reason := self._why_step_is_not_retried(verdict):
             text = (
@@ -107,10 +107,10 @@ class Escapes:
     def _why_step_is_not_retried(self, verdict: Verdict) -> str | None:
         """Return a sentence about a failed step that no retry runs again, if there is one."""
         # "pay" failed, and the `except` block ran "refund" and, for example, raised it again.
-        if name := verdict.first_step(Decision.END_TASK):
+        if name := verdict.first_step_name(Decision.END_TASK):
             return f"The task is not retried, because other steps followed the failure of {name!r}."
         # The same, but the `except` block raised an unrelated error.
-        if name := verdict.first_step(Decision.RETRY_HANDLER):
+        if name := verdict.first_step_name(Decision.RERUN_ONLY_HANDLER):
             return (
                 f"A retry repeats the handler of step {name!r}, but not the step. To end the task "
                 "at once, raise the handler's error `from` the step's."
@@ -118,7 +118,11 @@ class Escapes:
         # `gather(…, return_exceptions=True)` collected the failure of "pay", and the task raised
         # its own error. A failure is recorded only if another step follows, and is then replayed.
         is_own_error = not verdict.decisions  # No step's failure has led to it.
-        if is_own_error and self._attempt.is_strict and (recorded := self.in_branches()):
+        if (
+            is_own_error
+            and self._attempt.is_strict
+            and (recorded := self.recorded_failures_of_subtasks())
+        ):
             name = recorded[0].stored.name
             return (
                 f"A retry does not repeat the failed step {name!r}, because other steps followed "
@@ -151,7 +155,7 @@ class Escapes:
         """
         failed_without_record = {failure.operation for failure in self._failures.held()}
         for failure in self._failures.received:
-            if failure.is_recorded and failure.operation.outer in failed_without_record:
+            if failure.is_recorded and failure.operation.enclosing_step in failed_without_record:
                 return failure.stored.name
         return None
 
@@ -161,7 +165,7 @@ def _is_begun_ordered_step(failure: StepFailure) -> bool:
     return (
         failure.note.is_strict_step
         and failure.operation.began_at != 0
-        and not failure.note.is_unordered
+        and not failure.note.is_nested_or_threaded
     )
 
 

@@ -27,7 +27,7 @@ class FinalStops:
         self._missing_classes: Final = missing_classes
         self._newer_code: Final = newer_code
 
-    def request_if_needed(self, error: BaseException | None) -> None:
+    def stop_unless_task_is_at_fault(self, error: BaseException | None) -> None:
         """Stop the run instead of failing it, if the task itself is not at fault.
 
         Its replay may need other code, it may have let `CancelRequested` propagate, or it may have
@@ -37,12 +37,14 @@ class FinalStops:
         has_ended_by_itself = state.stop is None and not is_interrupt(error)
         if self._attempt.is_strict and has_ended_by_itself:
             self._stop_for_other_code(error)
-        if error is None or state.fatal is not None:
+        if error is None or state.fatal_error is not None:
             return  # The function has returned, or a fatal error replaces its exception.
         if state.has_cancel_request and _is_cancel_request(error):
-            state.set_stop(Stop("the task is cancelled", CancelledItem(self._attempt.token)))
+            state.stop_unless_stopped(
+                Stop("the task is cancelled", CancelledItem(self._attempt.token))
+            )
         elif stop := stop_for_upgrade(error):
-            state.set_stop(stop)
+            state.stop_unless_stopped(stop)
 
     def _stop_for_other_code(self, error: BaseException | None) -> None:
         """Stop the run if its replay has failed, and could succeed with other code.

@@ -42,18 +42,18 @@ class ReturnChecks:
         """Check that the function has repeated the calls and the feed items of earlier runs.
 
         A failed check stores its stop or its fatal error in `RunState`, where `RunEnd` finds it.
-        The remaining checks are then skipped, which is why each one tests `has_ended`.
+        The remaining checks are then skipped, which is why each one tests `is_ending`.
         """
-        if self._cursor.expected and not self._state.has_ended:
+        if self._cursor.uncalled_required and not self._state.is_ending:
             self._state.raise_if_stopped()
             if self._attempt.is_strict:
                 await self._wait_for_asyncio_tasks(driver)
             with suppress(InvalidStep):  # The state keeps it as the fatal error.
                 check_nothing_skipped(self._state, self._cursor, "returned")
-        if self._records.unfinished and not self._state.has_ended:
+        if self._records.unfinished_steps and not self._state.is_ending:
             with suppress(InvalidStep, Suspended):  # The state keeps both.
                 self._repeated_work.check_unfinished_steps("returned")
-        if self._feed.writer is not None and not self._state.has_ended:
+        if self._feed.writer is not None and not self._state.is_ending:
             self._feed.end_replay(self._calls.open)
 
     async def _wait_for_asyncio_tasks(self, driver: StepDriver) -> None:
@@ -66,10 +66,16 @@ class ReturnChecks:
         if driver.turns is None:  # The task is not async.
             return
         placeholder = DurableOperation(
-            "", Note(), self._attempt.token, outer=None, record=None, retries=[], seen_failures=0
+            "",
+            Note(),
+            self._attempt.token,
+            enclosing_step=None,
+            loaded_record=None,
+            failed_tries=[],
+            failure_count_at_call=0,
         )
-        driver.turns.enter(placeholder)
+        driver.turns.on_called(placeholder)
         try:
             await driver.wait_to_begin(placeholder)
         finally:
-            driver.turns.leave(placeholder)
+            driver.turns.on_ended(placeholder)

@@ -63,4 +63,4 @@ def start_round_if_requested(
     # An argument that is passed on unchanged keeps the stored fields that this code does not know.
     payload = keep_unknown_fields(invocation, CallArguments(result.args, result.kwargs), payload)
     item = AgainItem(run.token, payload, in_parts(run.follow_ups))
-    state.set_stop(Stop("the task starts a new round", item))
+    state.stop_unless_stopped(Stop("the task starts a new round", item))

@@ -77,7 +77,7 @@ class RunEnd:
                 if error is None:
                     await self._return_checks.check(self._driver)
                 await self._finish_open_operations(error)
-                self._final_stops.request_if_needed(error)
+                self._final_stops.stop_unless_task_is_at_fault(error)
             else:
                 # A dry run skips that check: a missing call is a result, which `finish` evaluates.
                 await self._finish_open_operations(error)
@@ -86,13 +86,13 @@ class RunEnd:
         except Suspended:
             pass  # The lease was lost meanwhile, and the state has that stop.
         finally:
-            self._state.close()
+            self._state.mark_function_ended()
             self._run.has_new_steps = self._recorder.has_new_steps
         return self._resolve_outcome(error)
 
     async def _finish_open_operations(self, error: BaseException | None) -> None:
         """Reject new calls, and let running steps be recorded, such as a failed one's siblings."""
-        self._state.close(has_failed=error is not None)
+        self._state.mark_function_ended(has_failed=error is not None)
         if self._driver.turns is None:  # Only an async task waits for concurrent operations.
             return
         self._driver.turns.release_all()  # Wake the operations that wait for their turn.
@@ -106,7 +106,7 @@ class RunEnd:
 
     async def _record_ending(self, error: BaseException | None) -> None:
         """Send what the next run must know: withdrawn failures, and any other unsent records."""
-        stop, fatal = self._state.stop, self._state.fatal
+        stop, fatal = self._state.stop, self._state.fatal_error
         self._repeated_work.warn_if_replaced(has_returned=error is None and stop is None)
         # An abandoned run, such as one that lost its lease, sends nothing, as if it had crashed.
         # One that carries an error, such as a codec's, fails the attempt, and does send records.
@@ -118,8 +118,8 @@ class RunEnd:
             await self._send_records(escaped_wait_name=None)
         elif error is not None:  # The attempt fails with the function's own exception.
             self._apply_verdict(error)
-            self._signal_values.advise_and_mark_escaped(self._calls.last_step)
-            await self._send_records(escaped_wait(self._calls.last_step, error))
+            self._signal_values.advise_and_mark_escaped(self._calls.last_received_step)
+            await self._send_records(escaped_wait(self._calls.last_received_step, error))
 
     def _apply_verdict(self, error: BaseException) -> None:
         """Decide whether the task is retried after its error, and which steps then run again."""
@@ -145,7 +145,7 @@ class RunEnd:
             Exception: An error replaces them instead: that of the stop, such as a CodecError, or
                 a fatal one that the function has caught, such as a divergence.
         """
-        stop, fatal = self._state.stop, self._state.fatal
+        stop, fatal = self._state.stop, self._state.fatal_error
         if stop is not None:
             if is_interrupt(error):  # A stop never hides a time limit, for example.
                 return False
@@ -159,12 +159,12 @@ class RunEnd:
 
     def _warn_if_swallowed(self, stop: Stop, error: BaseException | None) -> None:
         """Warn if the function caught `Suspended`, and then returned or raised something else."""
-        if self._state.is_left_to_newer_code:
+        if self._state.is_waiting_for_other_code:
             return  # This stop was requested after the function ended, so nothing swallowed it.
         has_propagated = error is not None and all(
             isinstance(leaf, Suspended) for leaf in leaves(error)
         )
-        is_swallowed = self._state.has_unwound_caller and not has_propagated
+        is_swallowed = self._state.was_suspended_raised_in_function and not has_propagated
         if isinstance(stop.suspension, SuspendItem) and is_swallowed:
             self._attempt.warn(
                 "suspension_swallowed",

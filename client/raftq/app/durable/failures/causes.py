@@ -64,7 +64,7 @@ class CauseSearch:
                 self._follow(leaves(handled), trail)
         return trail.causes
 
-    def recorded_causes_of_failed_branches(self) -> list[StepFailure]:
+    def recorded_causes_of_failed_subtasks(self) -> list[StepFailure]:
         """Return the recorded failures that have ended an asyncio task, directly or indirectly."""
         causes: list[StepFailure] = []
         for thrown in self._thrown:
@@ -147,14 +147,16 @@ def _index_by_error(received: Sequence[StepFailure]) -> dict[int, list[StepFailu
         errors_and_groups = chain.from_iterable(paths(failure.error))
         for error_id in set(map(id, errors_and_groups)):
             earlier = index.get(error_id, [])
-            is_from_inner_step = bool(earlier) and earlier[-1].operation.outer is failure.operation
+            is_from_inner_step = (
+                bool(earlier) and earlier[-1].operation.enclosing_step is failure.operation
+            )
             index[error_id] = [*earlier, failure] if is_from_inner_step else [failure]
     return index
 
 
 def _is_uncaught_cancellation(failure: StepFailure) -> bool:
     """Return whether a failure is a cancellation that its asyncio task has not caught."""
-    task = failure.task
+    task = failure.asyncio_task
     return failure.is_cancellation and task is not None and task.cancelled()
 
 

@@ -37,7 +37,7 @@ class ExceptionContexts:
         """Add the cancellation of an operation, with the frames that are awaiting the operation."""
         self.thrown.append(Thrown(error, None, calling_frames()))
 
-    def watch(self, task: asyncio.Task[Any]) -> None:
+    def save_exception_when_done(self, task: asyncio.Task[Any]) -> None:
         """Add the exception of an asyncio task to `thrown`, if it ends with one."""
         if task in self._watched:
             return

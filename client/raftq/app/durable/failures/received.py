@@ -46,12 +46,12 @@ class StepFailure:
     """Whether every replay raises it. Until then, a crash lets the step run again."""
     number: int = 0
     """How many failures the task had received before this one."""
-    task: asyncio.Task[Any] | None = None
+    asyncio_task: asyncio.Task[Any] | None = None
     """The asyncio task that received it."""
 
     @property
     def is_cancellation(self) -> bool:
-        return self.note.cancelled_ms is not None
+        return self.note.cancelled_after_ms is not None
 
 
 class Failures:
@@ -74,7 +74,7 @@ class Failures:
         self._held: list[StepFailure] = []
         self.received: Final[list[StepFailure]] = []
         """The held and the recorded failures, in the order in which the task received them."""
-        self.received_count = 0
+        self.next_failure_number = 0
         """The number of the next failure. Unlike `received`, it also counts dropped failures."""
         self._latest: Final = deque[BaseException](maxlen=_LATEST_MAX)
         """For `release`. They include retried and dropped failures, which `received` lacks."""
@@ -99,7 +99,7 @@ class Failures:
                 # that polls one step can then continue, and loses only its count of calls.
                 of_same_step = [held for held in self._held if held.stored.name == operation.name]
                 self._drop(of_same_step[-1:])
-            stored = self.describe(operation, operation.position, error, note)
+            stored = self.register_failure(operation, operation.position, error, note)
             failure = StepFailure(operation, error, stored, note, is_recorded=False)
             self._add_received(failure)
             self._held.append(failure)
@@ -115,16 +115,16 @@ class Failures:
     def _add_received(self, failure: StepFailure) -> None:
         """Number a failure, and keep what is needed to trace a later exception back to it."""
         operation = failure.operation
-        failure.number, failure.task = self.received_count, operation.task
+        failure.number, failure.asyncio_task = self.next_failure_number, operation.asyncio_task
         self.received.append(failure)
-        self.received_count += 1
+        self.next_failure_number += 1
         if failure.is_cancellation:
             self._contexts.add_cancellation(failure.error)
         # The exception may end an asyncio task that the function has started, as with `gather`.
-        if operation.task is not None and operation.note.is_branch:
-            self._contexts.watch(operation.task)
+        if operation.asyncio_task is not None and operation.note.is_from_subtask:
+            self._contexts.save_exception_when_done(operation.asyncio_task)
 
-    def describe(
+    def register_failure(
         self,
         operation: DurableOperation,
         position: int,
@@ -150,7 +150,7 @@ class Failures:
                     f"step {operation.name!r} failed, and a task can record "
                     f"{limits.STEP_FAILURES_MAX} failures: continue with run.again"
                 ) from error
-            is_cancellation = note.cancelled_ms is not None
+            is_cancellation = note.cancelled_after_ms is not None
             if is_cancellation:
                 text = _CANCELLED
             else:
@@ -183,17 +183,17 @@ class Failures:
         includes that failure.
         """
         # The steps around the operation, innermost first, and then None for the task's body.
-        enclosing_steps = [operation.outer]
+        enclosing_steps = [operation.enclosing_step]
         while (step := enclosing_steps[-1]) is not None:
-            enclosing_steps.append(step.outer)
+            enclosing_steps.append(step.enclosing_step)
         received_before_call = [
-            failure for failure in self.held() if failure.number < operation.seen_failures
+            failure for failure in self.held() if failure.number < operation.failure_count_at_call
         ]
         # A failure inside a concurrent step is not visible to this operation.
         return [
             failure
             for failure in received_before_call
-            if failure.operation.outer in enclosing_steps
+            if failure.operation.enclosing_step in enclosing_steps
         ]
 
     def on_recorded(self, failures: Sequence[StepFailure]) -> None:
@@ -207,7 +207,9 @@ class Failures:
         """Drop the held failures inside a step that has ended. Its own outcome replaces them."""
         if self._held:
             with self._lock:
-                self._drop([failure for failure in self._held if failure.operation.outer is outer])
+                self._drop(
+                    [failure for failure in self._held if failure.operation.enclosing_step is outer]
+                )
 
     def _drop(self, failures: Sequence[StepFailure]) -> None:
         """Remove held failures, as if the task had never received them."""
@@ -222,7 +224,7 @@ class Failures:
         """Drop the references to the frames and asyncio tasks of a run that has ended."""
         drop_tracebacks([*self._latest, *(failure.error for failure in self.received)])
         for failure in self.received:
-            failure.task = None
+            failure.asyncio_task = None
         self._contexts.clear()
 
 

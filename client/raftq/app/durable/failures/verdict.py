@@ -23,19 +23,19 @@ from raftq.protocol.steps import FailedStep
 class Decision(Enum):
     """What happens after a step's failure has escaped."""
 
-    RETRY_STEP = auto()
+    RERUN_STEP = auto()
     """The step runs again, because no operation has acted on its failure."""
-    WITHDRAW = auto()
+    RERUN_STEP_UNCONDITIONALLY = auto()
     """The step runs again, because of `RetryLater`, or because another such step made it fail."""
-    RETRY_HANDLED_STEP = auto()
+    RERUN_STEP_WITH_WARNING = auto()
     """The step runs again, with a warning, although a lenient task has acted on its failure."""
-    RETRY_HANDLER = auto()
+    RERUN_ONLY_HANDLER = auto()
     """The failure stays, and the retry repeats its handler, which raised an unrelated exception."""
     END_TASK = auto()
     """The failure stays, and the task is dead, because a retry would only raise it again."""
 
 
-_STAYING: Final = (Decision.RETRY_HANDLER, Decision.END_TASK)
+_STAYING: Final = (Decision.RERUN_ONLY_HANDLER, Decision.END_TASK)
 
 
 @dataclass(slots=True)
@@ -49,23 +49,23 @@ class Verdict:
     def is_final(self) -> bool:
         """Whether the task is dead, by a decision or because a step has used up its own tries."""
         # These steps would run again, unless they have reached `run.options(max_attempts=…)`.
-        to_retry = self._failures_with(Decision.RETRY_STEP)
-        has_used_up_tries = any(failure.note.is_final for failure in to_retry)
+        to_retry = self._failures_with(Decision.RERUN_STEP)
+        has_used_up_tries = any(failure.note.is_last_try for failure in to_retry)
         return has_used_up_tries or bool(self._failures_with(Decision.END_TASK))
 
     def _failures_with(self, *wanted: Decision) -> list[StepFailure]:
         return [failure for failure, decision in self.decisions if decision in wanted]
 
-    def first_step(self, decision: Decision) -> str | None:
+    def first_step_name(self, decision: Decision) -> str | None:
         """Return the name of the first step with a decision, if there is one."""
         failures = self._failures_with(decision)
         return failures[0].stored.name if failures else None
 
-    def staying(self) -> list[StepFailure]:
+    def failures_kept_recorded(self) -> list[StepFailure]:
         """Return the failures that have escaped, and that the next attempt raises again."""
         return self._failures_with(*_STAYING)
 
-    def repeated(self) -> list[StepFailure]:
+    def failures_to_rerun(self) -> list[StepFailure]:
         """Return the failures whose steps run again in the next attempt, in order."""
         failures = {failure for failure, decision in self.decisions if decision not in _STAYING}
         return sorted(failures, key=lambda failure: failure.number)
@@ -76,8 +76,8 @@ class Verdict:
         `has_dependents` is true if a later operation, such as a refund, may have acted on the
         failure.
         """
-        for failure in self.repeated():
-            for retry in failure.operation.retries:
+        for failure in self.failures_to_rerun():
+            for retry in failure.operation.failed_tries:
                 yield retry.failure, False  # An earlier try, whose failure the task never saw.
             # A failure that is only held is included too, unless it is a mere cancellation.
             if failure.is_recorded or not failure.is_cancellation:
@@ -105,10 +105,10 @@ def decide(
         for failure in search.causes_of(raised, *groups):
             verdict.decisions.append((failure, _decision_for(failure, raised, is_strict)))
     # If a step runs again, the failures that followed from its failure must not be replayed.
-    repeated = verdict.repeated()
+    repeated = verdict.failures_to_rerun()
     for failure in _with_consequences(repeated, received):
         if failure not in repeated:
-            verdict.decisions.append((failure, Decision.WITHDRAW))
+            verdict.decisions.append((failure, Decision.RERUN_STEP_UNCONDITIONALLY))
     return verdict
 
 
@@ -117,17 +117,17 @@ def _decision_for(failure: StepFailure, raised: BaseException, is_strict: bool) 
     # `raised` is either the step's own exception, or one that a handler of it has raised.
     is_from_handler = raised not in leaves(failure.error)
     if is_from_handler and isinstance(raised, RetryLater):
-        return Decision.WITHDRAW
+        return Decision.RERUN_STEP_UNCONDITIONALLY
     if not failure.is_recorded:  # No later operation has acted on the failure.
-        return Decision.RETRY_STEP
+        return Decision.RERUN_STEP
     if is_strict:  # An `@app.durable` may have run a refund since, so the step must stay failed.
         # `raise` or `raise … from error` gives up. An unrelated error, as in the refund, does not.
         has_given_up = isinstance(raised, DoNotRetry) or _is_raised_from(raised, failure)
-        return Decision.END_TASK if has_given_up else Decision.RETRY_HANDLER
+        return Decision.END_TASK if has_given_up else Decision.RERUN_ONLY_HANDLER
     # An `@app.task` runs the step again, unless its tries are used up or its handler gives up.
-    if failure.note.is_final or (is_from_handler and isinstance(raised, DoNotRetry)):
+    if failure.note.is_last_try or (is_from_handler and isinstance(raised, DoNotRetry)):
         return Decision.END_TASK
-    return Decision.RETRY_HANDLED_STEP
+    return Decision.RERUN_STEP_WITH_WARNING
 
 
 def _is_raised_from(raised: BaseException, failure: StepFailure) -> bool:

@@ -38,7 +38,7 @@ _forked_tokens: Final[set[int]] = set()
 class Emitter:
     """Implements `emit` and `aemit`: validates and buffers an item, and slows a fast caller down.
 
-    The rate limit protects a real cluster, so it does not apply in testing mode (`is_live`).
+    The rate limit protects a real cluster, so it does not apply in testing mode (`is_on_real_cluster`).
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class Emitter:
         if must_wait:
             if writer.buffer.size_bytes > UNCONFIRMED_BYTES_MAX:
                 run_blocking(self._feed.flush(driver))
-            if self._attempt.is_live:  # Sleep until the rate limit allows more items.
+            if self._attempt.is_on_real_cluster:  # Sleep until the rate limit allows more items.
                 _sleep_interruptibly(writer.paced_until - time.monotonic())
 
     async def aemit(self, name: str, value: object, *, driver: Callable[[], StepDriver]) -> None:
@@ -74,7 +74,7 @@ class Emitter:
         if must_wait:
             if writer.buffer.size_bytes > UNCONFIRMED_BYTES_MAX:
                 await self._feed.flush(driver())
-            if self._attempt.is_live:
+            if self._attempt.is_on_real_cluster:
                 await asyncio.sleep(writer.paced_until - time.monotonic())
 
     def _raise_if_far_ahead(self, writer: FeedWriter, name: str) -> None:
@@ -83,7 +83,7 @@ class Emitter:
         A blocking `emit` on an event loop cannot be slowed down, so only this bounds its backlog.
         """
         bytes_over_rate = (writer.paced_until - time.monotonic()) * limits.FEED_BYTES_PER_SECOND_MAX
-        is_too_fast = bytes_over_rate > UNPACED_BYTES_MAX and self._attempt.is_live
+        is_too_fast = bytes_over_rate > UNPACED_BYTES_MAX and self._attempt.is_on_real_cluster
         if is_too_fast or writer.buffer.size_bytes > UNPACED_BYTES_MAX:
             raise RateLimited(
                 f"the item {name!r} was not emitted, because the task is {UNPACED_BYTES_MAX} bytes "
@@ -108,9 +108,11 @@ class Emitter:
 
         if (step := self._emitting_step()) is not None:
             self._check_may_emit_in(step)  # A replayed step does not run, so this item is new.
-        elif self._state.stop is not None or self._state.fatal is not None:
+        elif self._state.stop is not None or self._state.fatal_error is not None:
             return False  # The run is stopping, and a `finally` block, for example, has emitted.
-        elif self._state.is_closed and not self._attempt.is_caller:  # A hook may still emit.
+        elif (
+            self._state.has_function_ended and not self._attempt.is_in_task_function
+        ):  # A hook may still emit.
             raise NotRunning("the task's function has ended, so code that outlives it cannot emit")
         elif self._feed.is_replaying:
             writer.keep_replayed(name, stored)  # An earlier run has probably sent it.
@@ -161,7 +163,7 @@ class Emitter:
         Those items must belong to the step, so that they stay in the feed when a replay skips it.
         """
         running = self._calls.running_steps()
-        enclosing_steps = [step.outer for step in running]
+        enclosing_steps = [step.enclosing_step for step in running]
         innermost = [step for step in running if step not in enclosing_steps]
         if len(innermost) > 1:
             raise InvalidStep(

@@ -37,13 +37,13 @@ class RunFeed:
         """The number of the latest call of an operation; see `Note.call_number`."""
         self._last_recorded_call: StepRecord | None = None
         """The record whose operation was called last, until this run has called it too."""
-        self.is_muted = False
+        self.is_dry_run = False
         """Whether this is a repair's dry run, which leaves the feed as it is."""
 
     @property
     def is_replaying(self) -> bool:
         """Whether the items that the task emits outside of steps are already in its feed."""
-        return self._last_recorded_call is not None or self.is_muted
+        return self._last_recorded_call is not None or self.is_dry_run
 
     async def load(self, driver: StepDriver, records: LoadedRecords, end_position: int) -> None:
         """Continue the feed of earlier runs, and discard the items that this run emits again.
@@ -60,9 +60,9 @@ class RunFeed:
         if not end_position:  # The feed is empty.
             return
         read = driver.send(lambda client: client.feed_head(self._attempt.task_id, ""))
-        head = await self._state.unless_lease_is_lost(read)
+        head = await self._state.abandon_if_lease_is_lost(read)
         self.writer = FeedWriter(self._attempt, end_position, head.latest_bytes, head.notes)
-        if not self.is_muted:
+        if not self.is_dry_run:
             self.writer.discard_unrecorded_steps(records.finished_names())
             self.writer.discard_after_call(self.call_number)
 
@@ -75,7 +75,7 @@ class RunFeed:
             )
         return self.writer
 
-    def on_call(self, operation: DurableOperation) -> None:
+    def number_call(self, operation: DurableOperation) -> None:
         """Number a call that the task has made outside of steps, or handle it as a replayed one."""
         is_past_recorded_calls = self._last_recorded_call is None
         if is_past_recorded_calls:
@@ -90,11 +90,11 @@ class RunFeed:
         If the task emits an item and then calls a recorded step, the earlier run sent that item
         before it wrote the record. The copy that this run has kept back is therefore dropped.
         """
-        has_records = operation.record or operation.retries
+        has_records = operation.loaded_record or operation.failed_tries
         if self.writer is not None and has_records:
             self.writer.drop_replayed()
         last = self._last_recorded_call
-        is_last_recorded_call = last is operation.record or last in operation.retries
+        is_last_recorded_call = last is operation.loaded_record or last in operation.failed_tries
         if is_last_recorded_call:
             self._last_recorded_call = None  # All later items are new.
 
@@ -108,9 +108,9 @@ class RunFeed:
         number_before_new_calls = self.call_number
         # New operations that were called during the replay have no call number yet.
         for operation in list(open_operations):
-            is_new_in_body = operation.record is None and operation.outer is None
+            is_new_in_body = operation.loaded_record is None and operation.enclosing_step is None
             if is_new_in_body and not operation.note.call_number:
-                self.on_call(operation)
+                self.number_call(operation)
         if self.writer is not None:
             self.writer.add_replayed(number_before_new_calls)
 
@@ -131,6 +131,6 @@ class RunFeed:
             try:
                 await driver.send(buffer.flush)
             except LeaseLost as error:
-                self._state.raise_abandoned(error.message)
+                self._state.abandon_run(error.message)
             except RequestError as error:
-                self._state.raise_attempt_failure(error)
+                self._state.stop_and_fail_attempt(error)

@@ -146,8 +146,8 @@ class FeedWriter:
         if step is None:
             return _Section(str(call_number), self.buffer.position + 1)
         outermost = step  # Once that step has a record, the steps inside it never run again.
-        while outermost.outer is not None:
-            outermost = outermost.outer
+        while outermost.enclosing_step is not None:
+            outermost = outermost.enclosing_step
         return _Section(f"{_digest(outermost.name)}:{step.name}", self.buffer.position + 1)
 
     # ------------------------------------------------------------ replays

@@ -57,8 +57,8 @@ class DroppedSignals:
         if self._attempt.number > 1:  # A crash leaves no record, but it counts as an attempt.
             return True
         # The step is running now, so a record or a failure with its name is from an earlier try.
-        called_names = [record.name for record in self._records.calls]
+        called_names = [record.name for record in self._records.of_all_calls]
         called_names += [failure.stored.name for failure in self._failures.received]
         if step.name in called_names:
             return True
-        return step.outer is not None and self._may_have_run_before(step.outer)
+        return step.enclosing_step is not None and self._may_have_run_before(step.enclosing_step)

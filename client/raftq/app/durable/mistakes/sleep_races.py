@@ -81,7 +81,12 @@ class SleepRaces:
     def _is_run_ending_early(self) -> bool:
         """Return whether the run is stopped or failed, which ends a sleep without any mistake."""
         state = self._state
-        return bool(state.stop or state.fatal or state.has_failed or self._attempt.is_interrupted)
+        return bool(
+            state.stop
+            or state.fatal_error
+            or state.has_function_raised
+            or self._attempt.is_interrupted
+        )
 
     def on_outcome(self, operation: DurableOperation, outcome: Outcome | None) -> None:
         """Note on each open sleep how another operation has ended, as evidence of a race.

@@ -36,15 +36,17 @@ class Boundary:
         if error is None:
             return
         if isinstance(error, RaftqError) and not self._is_outcome(error):
-            self._state.on_raftq_error(error)
-        if self._state.has_ended:  # The error, usually `Suspended`, is unwinding the task's code.
+            self._state.mark_fatal_or_warn(error)
+        if self._state.is_ending:  # The error, usually `Suspended`, is unwinding the task's code.
             self._on_unwinding()
 
     def _on_unwinding(self) -> None:
         """Prepare for an exception that unwinds the task's function, or one of its branches."""
         task = asyncio.current_task() if running_loop() else None
-        if task is None or task is self._attempt.caller:
-            self._state.has_unwound_caller = True  # The worker warns if the function swallows it.
+        if task is None or task is self._attempt.function_thread_or_task:
+            self._state.was_suspended_raised_in_function = (
+                True  # The worker warns if the function swallows it.
+            )
         else:  # Nothing may await this branch any more, which asyncio would log as an error.
             task.add_done_callback(_retrieve_exception)
 
@@ -56,7 +58,7 @@ class Boundary:
         """
         return (
             isinstance(error, WaitTimeout | TaskFailed | InvalidArguments)
-            or error in self._signals.errors.values()
+            or error in self._signals.errors_by_wait_name.values()
             or any(failure.error is error for failure in reversed(self._failures.received))
         )
 

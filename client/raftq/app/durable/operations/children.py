@@ -95,7 +95,7 @@ class Children:
                     "start them with `spawn`, which does that once",
                 )
             if error := self._codec.undecodable_children.get(outcome.id):
-                self._state.raise_attempt_failure(error)
+                self._state.stop_and_fail_attempt(error)
             self.joined.add(outcome.id)
             if outcome.state is None or outcome.is_result_omitted:
                 # There is no copy, so the job reads its result from the cluster as usual.

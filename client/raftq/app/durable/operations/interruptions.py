@@ -46,17 +46,21 @@ class Interruptions:
         self._stop_if_cannot_continue(operation)
         self._record_if_unfinished(operation)
         is_suspension = any(isinstance(leaf, Suspended) for leaf in leaves(error))
-        if not (self._state.has_ended or is_suspension):
+        if not (self._state.is_ending or is_suspension):
             self._prepare_next_call(operation)
             self._hold_as_failure(driver, operation, error)
 
     def _stop_if_cannot_continue(self, operation: DurableOperation) -> None:
         """End the run if the task must not catch the interruption and continue."""
         if self._attempt.is_lost_or_stopping:
-            self._state.set_stop(Stop("the worker has stopped the attempt", is_abandoned=True))
-        has_taken_signal = operation.wait is not None and operation.recorded_now is not None
+            self._state.stop_unless_stopped(
+                Stop("the worker has stopped the attempt", is_abandoned=True)
+            )
+        has_taken_signal = operation.wait is not None and operation.new_record is not None
         if has_taken_signal:  # The signal is recorded, so the next run receives it.
-            self._state.set_stop(Stop("a wait was interrupted after it had taken a signal"))
+            self._state.stop_unless_stopped(
+                Stop("a wait was interrupted after it had taken a signal")
+            )
 
     def _record_if_unfinished(self, operation: DurableOperation) -> None:
         """Record that a step has started, if the attempt of a strict task fails during it.
@@ -65,10 +69,10 @@ class Interruptions:
         could replace that step, and charge again.
         """
         stop = self._state.stop
-        attempt_error = self._state.fatal or (stop and stop.error)
+        attempt_error = self._state.fatal_error or (stop and stop.error)
         is_strict_step = operation.note.is_strict_step
         has_begun = operation.began_at != 0
-        is_unfinished = has_begun and operation.recorded_now is None
+        is_unfinished = has_begun and operation.new_record is None
         if attempt_error and is_strict_step and is_unfinished:
             text = f"interrupted by {type(attempt_error).__qualname__}"
             self._outbox.add_unfinished(operation, text)
@@ -79,19 +83,19 @@ class Interruptions:
         For example, a timeout cancels "pay" just after its value was recorded. If the task catches
         that and calls "pay" again, it gets the value, and does not pay twice.
         """
-        record = operation.record
+        record = operation.loaded_record
         has_outcome_to_replay = record is not None and not record.is_cancellation
         if not has_outcome_to_replay:
-            self._cursor.finish_call(operation.name)
+            self._cursor.consume_records(operation.name)
         # Its value was recorded just before the interruption.
-        if operation.recorded_now is not None:
-            self._cursor.keep_for_next_call(operation.recorded_now)
+        if operation.new_record is not None:
+            self._cursor.keep_for_next_call(operation.new_record)
 
     def _hold_as_failure(
         self, driver: StepDriver, operation: DurableOperation, error: BaseException
     ) -> None:
         """Keep a cancellation or a time limit as a failure to record, as the task may catch it."""
-        record, note = operation.record, operation.note
+        record, note = operation.loaded_record, operation.note
         if _is_cancelled_by_task(operation, error):
             if record is not None and record.is_cancellation:
                 self._failures.add_replayed_failure(operation, record, error)
@@ -99,8 +103,8 @@ class Interruptions:
             assert driver.turns is not None
             note = structs.replace(  # A replay needs to know when to expect the cancellation.
                 note,
-                cancelled_ms=self._attempt.elapsed_ms,
-                cancelled_after=driver.turns.cancelled_after,
+                cancelled_after_ms=self._attempt.elapsed_ms,
+                cancellation_point=driver.turns.cancellation_point,
             )
         operation.position = self._outbox.next_position()
         self._failures.hold(operation, error, note)
@@ -110,4 +114,4 @@ def _is_cancelled_by_task(operation: DurableOperation, error: BaseException) -> 
     """Return whether the task's own code has cancelled the asyncio task of an operation."""
     if not isinstance(error, asyncio.CancelledError) or isinstance(error, TimeLimitExceeded):
         return False
-    return operation.task is not None and operation.task.cancelling() > 0
+    return operation.asyncio_task is not None and operation.asyncio_task.cancelling() > 0

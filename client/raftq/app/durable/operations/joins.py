@@ -47,7 +47,7 @@ class Joins:
         unjoined = [task_id for task_id in task_ids if task_id not in self._children.joined]
         item = WaitItem(self._attempt.token, name, *expiry(timeout), tasks=unjoined)
         # A recorded wait is replayed even with nothing left to join, or it would look skipped.
-        if unjoined or self._cursor.has_record(name):
+        if unjoined or self._cursor.has_record_to_replay(name):
             await self._waits.wait(driver, item, (StepKind.TASKS, StepKind.TIMEOUT))
         else:  # Earlier waits of this run have already read every outcome.
             self._waits.skip(name)
@@ -64,7 +64,7 @@ class Joins:
                 else:
                     results.append(await driver.result(job))
         except CodecError as error:
-            self._state.raise_attempt_failure(error)
+            self._state.stop_and_fail_attempt(error)
         return results
 
     async def first(

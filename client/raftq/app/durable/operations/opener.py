@@ -58,30 +58,36 @@ class Opener:
             kinds: The kinds of record that this call can have made, such as SLEEP for a sleep.
             note: What is stored with the outcome for later replays. This method adds to it.
         """
-        self._state.raise_if_stopped_or_closed()
+        self._state.raise_if_ending()
         outer = self._attempt.current_step  # The step whose function makes this call, if any.
         note.version = self._attempt.version
-        note.is_unordered = outer is not None or self._check_for_other_thread(driver, name)
+        note.is_nested_or_threaded = outer is not None or self._check_for_other_thread(driver, name)
         record, retries = self._cursor.match_call(name)
         operation = DurableOperation(
-            name, note, self._attempt.token, outer, record, retries, self._failures.received_count
+            name,
+            note,
+            self._attempt.token,
+            outer,
+            record,
+            retries,
+            self._failures.next_failure_number,
         )
         self._patches.annotate(operation)
         if record is None:
-            if self._records.of_lower_versions and outer is None:
+            if self._records.from_older_code and outer is None:
                 # Code with a lower `version=` may have done this work under another name. Keep its
                 # records that the replay has not reached, for `RepeatedWorkGuard` to compare.
-                operation.lower_versions_ahead = self._cursor.lower_versions_ahead()
+                operation.older_code_records_ahead = self._cursor.older_code_records_ahead()
             self._check_step_limit(name)
         elif record.is_completed:
             self._check_kind(record.step, kinds)
 
         # Register the call with every part that tracks calls.
-        self._calls.claim(name, operation)
+        self._calls.reserve_name(name, operation)
         if outer is None:
-            self._feed.on_call(operation)
+            self._feed.number_call(operation)
         if driver.turns is not None:
-            driver.turns.enter(operation)
+            driver.turns.on_called(operation)
         if self._repair.is_dry_run:
             self._repair.on_call(operation)
         return operation
@@ -92,7 +98,7 @@ class Opener:
         Raises:
             InvalidStep: It is, and the task is an `@app.durable`, which does not allow it.
         """
-        if not driver.is_blocking or self._attempt.is_callers_thread:
+        if not driver.is_blocking or self._attempt.is_in_function_thread:
             return False
         if self._attempt.is_strict:
             raise InvalidStep(
@@ -136,11 +142,15 @@ class Opener:
         """
         await driver.wait_to_begin(operation)
         if find_substitute is not None and (substitute := find_substitute()) is not None:
-            self._state.raise_if_stopped_or_closed()
-            self._calls.claim(substitute)
-            operation.record, _ = self._cursor.match_call(substitute)
+            self._state.raise_if_ending()
+            self._calls.reserve_name(substitute)
+            operation.loaded_record, _ = self._cursor.match_call(substitute)
             self._feed.on_replayed_call(operation)
-        elif driver.turns is not None and self._records.of_lower_versions and self._cursor.expected:
+        elif (
+            driver.turns is not None
+            and self._records.from_older_code
+            and self._cursor.uncalled_required
+        ):
             # A concurrent wait may just have found a substitute among a lower version's records.
             # Let its branch replay the calls that follow, or their records would look skipped.
             await driver.turns.wait(operation, Turn.BEGIN)

@@ -67,7 +67,7 @@ class Performer:
         await self._recorder.require_step_support(driver)
         self._check_may_begin()
         self._end_replay(operation)
-        if operation.seen_failures or self._recorder.has_unsent:
+        if operation.failure_count_at_call or self._recorder.has_unsent_records:
             await self._record_seen_failures(driver, operation)
 
         self._calls.begin(operation)
@@ -75,7 +75,7 @@ class Performer:
         operation.ended_at = time.monotonic()
         operation.is_running = False
         if isinstance(outcome, RecordedStep):
-            operation.recorded_now = outcome
+            operation.new_record = outcome
         else:
             await self._prepare_to_raise(driver, outcome, raftq_error)
 
@@ -86,7 +86,7 @@ class Performer:
             # Keep it in memory. It is recorded for replays once the task calls another operation.
             self._failures.hold(operation, outcome, operation.note)
         self._cursor.on_received(operation.position, operation.note)
-        self._cursor.finish_call(operation.name)
+        self._cursor.consume_records(operation.name)
         return outcome
 
     def _check_may_begin(self) -> None:
@@ -96,8 +96,8 @@ class Performer:
         still begins.
         """
         self._state.raise_if_stopped()
-        if self._state.has_failed:
-            self._state.raise_if_stopped_or_closed()  # This raises, because the function has ended.
+        if self._state.has_function_raised:
+            self._state.raise_if_ending()  # This raises, because the function has ended.
 
     def _end_replay(self, operation: DurableOperation) -> None:
         """Switch from replaying to new work, unless the task has diverged or this is a dry run.
@@ -107,12 +107,16 @@ class Performer:
         """
         if self._repair.is_dry_run:
             self._end_dry_run(operation)
-        if not operation.note.is_unordered:  # A nested or threaded call may come at any point.
+        if (
+            not operation.note.is_nested_or_threaded
+        ):  # A nested or threaded call may come at any point.
             self._check_nothing_skipped(operation)
             self._repeated_work.check_new_operation(operation)
-        if self._attempt.observer is not None:  # `raftq replay` is checking a deployment.
-            self._attempt.observer(operation)
-        if self._feed.is_replaying and operation.outer is None:
+        if (
+            self._attempt.deployment_observer is not None
+        ):  # `raftq replay` is checking a deployment.
+            self._attempt.deployment_observer(operation)
+        if self._feed.is_replaying and operation.enclosing_step is None:
             self._feed.end_replay(self._calls.open)
 
     def _end_dry_run(self, operation: DurableOperation) -> NoReturn:
@@ -124,7 +128,7 @@ class Performer:
         self._repair.halt(self._calls.open)
 
     def _check_nothing_skipped(self, operation: DurableOperation) -> None:
-        if self._cursor.expected:
+        if self._cursor.uncalled_required:
             event = f"reached the new step {operation.name!r}"
             check_nothing_skipped(self._state, self._cursor, event)
 
@@ -149,9 +153,9 @@ class Performer:
             raftq_error: The part of `error` that is raftq's own, which is fatal for a strict task.
         """
         self._state.raise_if_stopped()  # The worker's interruption may have caused the failure.
-        self._state.raise_stop_if_nodes_too_old(error)
+        self._state.requeue_if_nodes_too_old(error)
         if raftq_error is not None:
-            self._state.on_raftq_error(raftq_error)
+            self._state.mark_fatal_or_warn(raftq_error)
         if not driver.is_blocking:
             # asyncio may have resumed this coroutine with `throw`, during which a raised error gets
             # the wrong `__context__`. After a sleep it uses `send`; see `failures/tracebacks.py`.

@@ -59,12 +59,14 @@ class RecordReplayer:
         if record.is_cancellation:
             # An earlier run cancelled this call, for example with `asyncio.timeout`. This run has
             # not, or the `await` above would have raised, and there is no value to return.
-            self._state.raise_if_stopped_or_closed()
+            self._state.raise_if_ending()
             why = f"the task cancelled step {record.name!r} in an earlier run, but not this time"
             self._stop_at_unreplayable_failure(record, why)
         check_arguments(self._state, operation, record)
-        if self._attempt.observer is not None:  # `raftq replay` is checking a deployment.
-            self._attempt.observer(operation)
+        if (
+            self._attempt.deployment_observer is not None
+        ):  # `raftq replay` is checking a deployment.
+            self._attempt.deployment_observer(operation)
         if before_return is not None:
             await before_return(record)
         self._advance_cursor(record)
@@ -87,9 +89,9 @@ class RecordReplayer:
         if (later := self._cursor.receive(record)) is not None:
             how = f"{later.name!r} returned before {record.name!r}"
             if self._patches.is_from_other_code(record):
-                self._state.diverge(how)
+                self._state.raise_or_warn_divergence(how)
             self._state.report_lost_order(how)
-        self._cursor.finish_call(record.name)
+        self._cursor.consume_records(record.name)
 
     def _stop_at_unreplayable_failure(self, record: StepRecord, why: str) -> NoReturn:
         """End the run, because a recorded failure cannot be raised as it was the first time.
@@ -98,12 +100,12 @@ class RecordReplayer:
         """
         self._state.raise_if_stopped()
         if self._attempt.is_strict:
-            self._state.keep_divergence(why)
+            self._state.keep_first_divergence(why)
             self._state.raise_fatal(InvalidStep(why))
         advice = f"{why}; the step runs again"
         self._attempt.warn("failure_not_replayed", step=record.name, advice=advice)
         self._outbox.withdraw(record.failure, has_dependents=True)
-        self._state.raise_stop(Stop(why))
+        self._state.stop_and_unwind(Stop(why))
 
     def _on_missing_class(self, name: str) -> None:
         """Let the task wait for code that has a recorded exception's class, if that is safe.
@@ -111,16 +113,16 @@ class RecordReplayer:
         The task is replayed again and again while it waits. If it has started a step that has no
         record, each of those replays would repeat the step's effect.
         """
-        is_too_late_to_wait = self._state.has_ended or self._outbox.has_unrecorded_steps
+        is_too_late_to_wait = self._state.is_ending or self._outbox.has_unrecorded_steps
         if not is_too_late_to_wait:
-            self._state.missing_class = name
+            self._state.missing_class_name = name
 
     def _on_unstored_attribute(self, record: StepRecord, attribute: str) -> NoReturn:
         """End the run, because the task reads an attribute that a replayed exception lacks.
 
         For example, a handler reads `error.response`, which could not be stored in the record.
         """
-        if self._state.is_closed:  # The function has ended, so there is no run to stop.
+        if self._state.has_function_ended:  # The function has ended, so there is no run to stop.
             raise AttributeError(f"the attribute {attribute!r} was not recorded with the exception")
         self._stop_at_unreplayable_failure(
             record,

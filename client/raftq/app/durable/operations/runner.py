@@ -75,14 +75,14 @@ class OperationRunner:
         operation = self._opener.open(driver, name, kinds, note)
         outcome: Outcome | None = None
         try:
-            if operation.record is None:
+            if operation.loaded_record is None:
                 if settle_transaction is not None:
                     operation.settle_transaction = settle_transaction
                     self._calls.add_transaction(operation)
                 await self._wait_for_cancelled_transactions(operation)
                 await self._opener.wait_for_replay(driver, operation, find_substitute)
             # Check again, because `wait_for_replay` may have found a substitute record.
-            if (record := operation.record) is None:
+            if (record := operation.loaded_record) is None:
                 outcome = await self._performer.perform(driver, operation, perform)
             else:
                 outcome = await self._replayer.replay(driver, operation, record, before_return)
@@ -103,7 +103,7 @@ class OperationRunner:
             await asyncio.sleep(POLL_SECONDS)
             # Count a SQL step that has failed meanwhile as seen by this call, so that its
             # cancellation is recorded before this operation begins.
-            operation.seen_failures = self._failures.received_count
+            operation.failure_count_at_call = self._failures.next_failure_number
 
     def _close(
         self, driver: StepDriver, operation: DurableOperation, outcome: Outcome | None
@@ -113,8 +113,10 @@ class OperationRunner:
         self._sleep_races.on_outcome(operation, outcome)
         operation.settle_transaction = None  # Its transaction refers to the operation.
         if driver.turns is not None:
-            driver.turns.leave(operation)
-            operation.task = None  # Its exception or its context would refer to the operation.
+            driver.turns.on_ended(operation)
+            operation.asyncio_task = (
+                None  # Its exception or its context would refer to the operation.
+            )
 
 
 def unwrap(outcome: T | BaseException) -> T:

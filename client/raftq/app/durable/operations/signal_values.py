@@ -14,7 +14,7 @@ from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.recording.reader import StepReader
 from raftq.app.durable.records import notes
 from raftq.app.durable.records.loaded import LoadedRecords
-from raftq.app.durable.records.notes import MalformedSignal, Note
+from raftq.app.durable.records.notes import MalformedSignalState, Note
 from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.durable.run.restart_advice import RestartAdvice
 from raftq.app.durable.run.texts import shortened
@@ -42,7 +42,7 @@ class SignalValues:
         self._outbox: Final = outbox
         self._reader: Final = reader
         self._restart_advice: Final = restart_advice
-        self.errors: Final[dict[str, UnreadableResult]] = {}
+        self.errors_by_wait_name: Final[dict[str, UnreadableResult]] = {}
         """By wait, the errors that malformed signals have raised in this run."""
 
     async def value_of(
@@ -63,20 +63,20 @@ class SignalValues:
             is_replacement: Whether the wait has already skipped a signal.
         """
         earlier_state = self._records.malformed_signals.get(step.name)
-        if earlier_state is MalformedSignal.SKIPPED:
+        if earlier_state is MalformedSignalState.SKIPPED:
             return SKIPPED
         try:
             return value_type.decode(step.value, "signal", step.signal)
         except UnreadableResult as error:
-            has_failed_an_attempt = earlier_state is MalformedSignal.ESCAPED
+            has_failed_an_attempt = earlier_state is MalformedSignalState.FAILED_ATTEMPT
             is_last_record = step.position >= self._records.last_position
             # After "x", "y" and 5, skip the "y" at once, unless a later record may depend on it.
             may_skip = has_failed_an_attempt or (is_replacement and is_last_record)
             if may_skip and await self._has_readable(driver, names, value_type):
-                self._record(step.name, MalformedSignal.SKIPPED, error)
+                self._record(step.name, MalformedSignalState.SKIPPED, error)
                 self._attempt.warn("malformed_signal_skipped", step=step.name)
                 return SKIPPED
-            self.errors[step.name] = error
+            self.errors_by_wait_name[step.name] = error
             raise
 
     async def _has_readable(
@@ -97,18 +97,18 @@ class SignalValues:
         If its wait was the task's last operation, also mark the signal as escaped, so that a retry
         may skip it. Otherwise later steps may depend on the error, so an operator must decide.
         """
-        for name, error in self.errors.items():
+        for name, error in self.errors_by_wait_name.items():
             if last_step is not None and last_step.name == name:
-                self._record(name, MalformedSignal.ESCAPED, error)
+                self._record(name, MalformedSignalState.FAILED_ATTEMPT, error)
                 error.add_note("Send a correct signal, and retry the task if it is dead.")
             else:
                 command = self._restart_advice.text(name)
                 error.add_note(f"Send a correct signal, and retry from its wait: {command}.")
 
-    def _record(self, name: str, state: MalformedSignal, error: UnreadableResult) -> None:
+    def _record(self, name: str, state: MalformedSignalState, error: UnreadableResult) -> None:
         """Store for later runs what has become of the malformed signal of a wait."""
-        prefix = "skipped: " if state is MalformedSignal.SKIPPED else ""
+        prefix = "skipped: " if state is MalformedSignalState.SKIPPED else ""
         text = shortened(prefix + self._attempt.secrets.text(error.message))
-        note = notes.encode(Note(malformed=state))
+        note = notes.encode(Note(malformed_signal_state=state))
         position = self._outbox.next_position()
         self._outbox.add_record(FailedStep(name, position, text, is_replayed=False, note=note))

@@ -130,7 +130,7 @@ class SignalWaits:
         )
         original_name, number = ended.name, 1
         while ended.kind is StepKind.SIGNAL:
-            self._added_signals.check_signal(ended, item.signals)
+            self._added_signals.diverge_if_signal_not_awaited(ended, item.signals)
             value_type = signal_type(self._attempt.app.serializer, annotation)
             value = await self._values.value_of(
                 driver, ended, item.signals, value_type, is_replacement=number > 1

@@ -21,18 +21,18 @@ class DraftedSpawn(NamedTuple):
 
     plan: DraftBatch[Any]
     jobs: list[Job[Any]]
-    planned: JobOutlines
+    jobs_with_defaults: JobOutlines
     """For each job, the exact name, queue, keys and arguments of its tasks."""
-    calls: JobOutlines
+    jobs_as_written: JobOutlines
     """The same without what the tasks' declarations add, such as a queue or a default."""
 
     def note(self) -> Note:
         """Return a note with the digests by which a replay recognizes these jobs."""
         return Note(
-            children=[spawn_digests.of_job(outlines) for outlines in self.planned],
-            all_children=spawn_digests.of_outlines(self.planned),
-            child_calls=spawn_digests.of_calls(self.calls),
-            child_tasks=moved_children.full_names(self.calls),
+            children=[spawn_digests.of_job(outlines) for outlines in self.jobs_with_defaults],
+            all_children=spawn_digests.of_outlines(self.jobs_with_defaults),
+            child_calls=spawn_digests.of_calls(self.jobs_as_written),
+            child_tasks=moved_children.full_names(self.jobs_as_written),
         )
 
 

@@ -83,7 +83,7 @@ class SpawnMatcher:
             len(note.children or ()),
             draft=partial(draft_spawn, name, work, make_plan),
             count_matches=lambda spawn: len(
-                self._pair_with_recorded(spawn.planned, spawn.calls, note)
+                self._pair_with_recorded(spawn.jobs_with_defaults, spawn.jobs_as_written, note)
             ),
         )
 
@@ -98,16 +98,20 @@ class SpawnMatcher:
         note = notes.decode(step.note)
         if note.children is None:  # The record has no digests, so jobs are matched by position.
             return range(recorded_count)
-        if (indexes := spawn_digests.pair_jobs(spawn.planned, note)) is not None:
+        if (indexes := spawn_digests.pair_jobs(spawn.jobs_with_defaults, note)) is not None:
             return indexes  # The jobs are unchanged, apart from their order.
 
         # Some have changed. Pair those that are still recognizable, for example after a move.
         count = len(note.children)
-        pairs = self._pair_with_recorded(spawn.planned[:count], spawn.calls[:count], note)
-        are_all_paired = len(pairs) == len(spawn.planned) == count
+        pairs = self._pair_with_recorded(
+            spawn.jobs_with_defaults[:count], spawn.jobs_as_written[:count], note
+        )
+        are_all_paired = len(pairs) == len(spawn.jobs_with_defaults) == count
         if not are_all_paired:
             # In an old record, the same jobs look different after a change such as a new queue.
-            may_be_same = old_spawns.may_differ_only_in_declarations(note, spawn.planned, pairs)
+            may_be_same = old_spawns.may_differ_only_in_declarations(
+                note, spawn.jobs_with_defaults, pairs
+            )
             self._report_changed_jobs(step, has_other_members=is_group and not may_be_same)
         unmatched = iter(sorted(set(range(count)) - set(pairs.values())))
         return [pairs[index] if index in pairs else next(unmatched) for index in range(count)]
@@ -118,10 +122,12 @@ class SpawnMatcher:
         A higher `version=`, for example, allows it. Even then, a strict task must keep the members
         of a group: if [a, b] became [a, x], x would get the result of b.
         """
-        if self._records.is_checked(step):
-            self._state.diverge(f"step {step.name!r} was recorded with other child tasks")
+        if self._records.must_match(step):
+            self._state.raise_or_warn_divergence(
+                f"step {step.name!r} was recorded with other child tasks"
+            )
         elif has_other_members and self._attempt.is_strict:
-            self._state.diverge(
+            self._state.raise_or_warn_divergence(
                 f"step {step.name!r} was recorded for a group with other members, so children "
                 "would get each other's results"
             )

@@ -56,10 +56,10 @@ class StepRetries:
         """
         if policy.attempts_max is None:
             return
-        self._state.raise_stop_if_nodes_too_old(error)
-        tries = len(step.retries) + 1
+        self._state.requeue_if_nodes_too_old(error)
+        tries = len(step.failed_tries) + 1
         if (delay_ms := policy.delay_ms(error, tries)) is None:
-            step.note.is_final = True  # A retry of the whole task must not give it more tries.
+            step.note.is_last_try = True  # A retry of the whole task must not give it more tries.
             return
         self._state.raise_if_stopped()
         await self._record_try(driver, step, error, f"try {tries} of {policy.attempts_max}: ")
@@ -77,7 +77,9 @@ class StepRetries:
             prefix: Precedes the error's text, as in "try 2 of 5: ".
         """
         self._failures.drop_inner(step)
-        note = structs.replace(step.note, is_retried=True)
+        note = structs.replace(step.note, is_followed_by_retry=True)
         position = self._outbox.next_position()
-        self._outbox.add_record(self._failures.describe(step, position, error, note, prefix))
+        self._outbox.add_record(
+            self._failures.register_failure(step, position, error, note, prefix)
+        )
         await self._recorder.flush(driver, self._failures.held_before(step))

@@ -93,17 +93,19 @@ class Steps:
         if policy.attempts_max is not None:
             self._state.require_nodes_since(Since.STEP_FAILURES, "a step with max_attempts")
 
-        note = Note(arguments=step_digests.of_arguments(args, kwargs))
-        recorded_name, note.formerly = renamed_steps.recorded_names(
+        note = Note(arguments_digest=step_digests.of_arguments(args, kwargs))
+        recorded_name, note.original_name = renamed_steps.recorded_names(
             self._records, self._cursor, declared_name, policy.formerly
         )
-        self._calls.claim_key(declared_name, note.formerly or recorded_name)
-        if self._attempt.is_strict and not self._cursor.has_result(recorded_name):
+        self._calls.reserve_idempotency_key(declared_name, note.original_name or recorded_name)
+        if self._attempt.is_strict and not self._cursor.has_result_to_replay(recorded_name):
             # The function may be called now. Its digest reveals if the step repeats work that
             # other code has recorded under another name.
-            note.function = step_digests.of_function(function, args, kwargs)
+            note.function_digest = step_digests.of_function(function, args, kwargs)
         if policy.formerly:
-            self._cursor.on_call(policy.formerly)  # The former name must not look skipped.
+            self._cursor.mark_name_reached(
+                policy.formerly
+            )  # The former name must not look skipped.
         return StepCall(driver, recorded_name, note, work, policy, value_type)
 
     def run(self, call: StepCall) -> Coroutine[Any, Any, Outcome]:
@@ -145,7 +147,7 @@ class Steps:
 
     def idempotency_key(self, step: DurableOperation) -> str:
         """Return a UUID that is the same whenever a step runs, until the task is restarted."""
-        original_name = step.note.formerly or step.name
+        original_name = step.note.original_name or step.name
         return str(uuid5(self._attempt.task_id, f"{self._records.restarts}:{original_name}"))
 
     async def _perform(
@@ -157,7 +159,7 @@ class Steps:
             commit: For a SQL step only. It calls the function in a transaction, and returns the
                 value already encoded.
         """
-        began_after_time_limit = self._attempt.is_past_limit
+        began_after_time_limit = self._attempt.is_past_time_limit
         _check_may_retry(step, call.policy)
         value, error = await self._call_function(call, commit or call.driver.call, step)
         if error is not None:
@@ -182,7 +184,9 @@ class Steps:
         """
         self._feed.discard_step(call.name)  # Drop the items that an earlier try has emitted.
         check_for_mutation = None
-        if not self._attempt.is_live:  # Testing mode detects a step that changes its arguments.
+        if (
+            not self._attempt.is_on_real_cluster
+        ):  # Testing mode detects a step that changes its arguments.
             check_for_mutation = mutated_arguments.watch(self._attempt, call.name, call.work)
         timeout_seconds = call.policy.timeout_seconds
         step.is_running = True
@@ -221,7 +225,7 @@ def _check_is_function(name: str, function: object) -> None:
 
 def _check_may_retry(step: DurableOperation, policy: StepPolicy) -> None:
     """Raise InvalidStep if a step has retries in a place where the task cannot be suspended."""
-    if step.note.is_unordered and (policy.attempts_max or 1) > 1:
+    if step.note.is_nested_or_threaded and (policy.attempts_max or 1) > 1:
         raise InvalidStep(
             f"step {step.name!r} cannot have retries, because a task cannot wait for a backoff "
             "inside another step or in another thread"

@@ -76,18 +76,18 @@ class Suspender:
         operation.wait = item
         operation.is_running = False
         # It is set once an arrived signal has ended the wait.
-        while operation.recorded_now is None:
+        while operation.new_record is None:
             if driver.turns is not None:  # An async task must have nothing else left to do.
                 await driver.turns.wait(operation, Turn.SUSPEND)
-            self._state.raise_if_stopped_or_closed()
-            if operation.recorded_now is not None:  # A concurrent wait has found this one's signal.
+            self._state.raise_if_ending()
+            if operation.new_record is not None:  # A concurrent wait has found this one's signal.
                 break
             self._check_no_step_is_running()
             has_sent_records = await self._recorder.flush(driver, self._failures.held())
             # Other operations may have started while records were sent, so the loop repeats.
             if not has_sent_records:
                 await self._suspend_unless_signal_arrived(driver, operation, item)
-        return operation.recorded_now
+        return operation.new_record
 
     def _check_no_step_is_running(self) -> None:
         """Raise InvalidStep if a suspension would discard the work of a step in another thread."""
@@ -126,8 +126,10 @@ class Suspender:
         step = await self._take_arrived_signal(driver, combined, stop)
         # A branch may have started or cancelled a wait during that request.
         have_waits_changed = _open_waits(driver, operation, item) != waits
-        if step is None or have_waits_changed or self._state.has_ended:
-            self._state.raise_stop(stop)  # If a signal was taken, the next run finds its record.
+        if step is None or have_waits_changed or self._state.is_ending:
+            self._state.stop_and_unwind(
+                stop
+            )  # If a signal was taken, the next run finds its record.
         self._resume(driver, waits, step)
 
     def _combined_request(
@@ -145,7 +147,7 @@ class Suspender:
                 note, value_type = notes.encode(operation.note), operation.signal_type
                 for wait in waits_of(operation.wait):
                     waits.append(structs.replace(wait, note=note, value_type=value_type))
-        if self._attempt.combines_waits and any(wait.signals for wait in waits):
+        if self._attempt.nodes_combine_waits and any(wait.signals for wait in waits):
             # A graceful cancellation raises `CancelRequested` from the wait after which the request
             # is named. Prefer one that the task awaits, because a background one would hide it.
             main = (self._foreground_waits(operations) or operations)[0]
@@ -160,7 +162,11 @@ class Suspender:
         """Return the waits that something awaits, unlike a listener left to `create_task`."""
         if not self._attempt.is_async:
             return waits  # A `def` task may be blocked on any of them, which asyncio cannot show.
-        return [wait for wait in waits if not wait.note.is_branch or _is_awaited(wait.task)]
+        return [
+            wait
+            for wait in waits
+            if not wait.note.is_from_subtask or _is_awaited(wait.asyncio_task)
+        ]
 
     async def _take_arrived_signal(
         self, driver: StepDriver, request: AnyWaitItem | None, stop: Stop
@@ -175,8 +181,10 @@ class Suspender:
             return None
         if not any(self._records.signal_arrivals(wait.signals) for wait in request.waits):
             return None
-        with self._state.stopping_if_disturbed(stop):
-            if (stored := await self._recorder.end_wait(driver, request)) is None:
+        with self._state.suspend_on_error_or_new_call(stop):
+            if (
+                stored := await self._recorder.end_wait_without_suspending(driver, request)
+            ) is None:
                 return None
             step = await self._reader.decode_step(driver, stored)
         return step if step.kind is StepKind.SIGNAL else None
@@ -187,7 +195,7 @@ class Suspender:
         """Let the wait that a signal has ended return, as if the task had been woken for it."""
         self._attempt.restart_time_limit()
         winner = next(wait for wait in waits if wait.name == step.name)
-        winner.recorded_now, winner.position = step, step.position
+        winner.new_record, winner.position = step, step.position
         if driver.turns is not None:
             driver.turns.resume_wait(winner)
 

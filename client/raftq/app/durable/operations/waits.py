@@ -65,7 +65,7 @@ class Waits:
             raise InvalidStep(f"the sleep {name!r} needs a duration or a datetime, but got None")
         item = WaitItem(self._attempt.token, self._attempt.checked_name(name), *expiry(duration))
         # Watch a new async sleep, to warn if the task mistakes it for a timer in a race.
-        may_race = not driver.is_blocking and not self._cursor.has_record(item.name)
+        may_race = not driver.is_blocking and not self._cursor.has_record_to_replay(item.name)
         with self._sleep_races.watching(item) if may_race else nullcontext():
             await self.wait(driver, item, (StepKind.SLEEP,))
 
@@ -107,8 +107,8 @@ class Waits:
     def skip(self, name: str) -> None:
         """Validate and reserve the name of a wait that has nothing to wait for."""
         self._check_may_wait()
-        self._state.raise_if_stopped_or_closed()
-        self._calls.claim(name)
+        self._state.raise_if_ending()
+        self._calls.reserve_name(name)
 
     def _check_may_wait(self) -> None:
         if (step := self._attempt.current_step) is not None:
@@ -131,8 +131,8 @@ class Waits:
         Old code waited for "a", which has just woken the task. New code waits for "a" or "b". If
         "b" arrived first, it replaces "a" in the record.
         """
-        self._added_signals.check_timeout(item, record)
-        await self._added_signals.prefer_older_signal(driver, item.signals, record)
+        self._added_signals.diverge_if_timeout_of_other_wait(item, record)
+        await self._added_signals.replace_with_earlier_signal(driver, item.signals, record)
 
     def _keep_exception_context(self, driver: StepDriver) -> None:
         """If the wait is in a branch, keep the `__context__` of an exception that ends the branch.
@@ -140,9 +140,9 @@ class Waits:
         It shows in which handler the exception was raised, and Python overwrites it if the branch
         is awaited inside an `except` block.
         """
-        is_branch = not driver.is_blocking and not self._attempt.is_caller
-        if is_branch and (task := asyncio.current_task()):
-            self._contexts.watch(task)
+        is_from_subtask = not driver.is_blocking and not self._attempt.is_in_task_function
+        if is_from_subtask and (task := asyncio.current_task()):
+            self._contexts.save_exception_when_done(task)
 
     def _error_of_timeout(
         self, driver: StepDriver, item: WaitItem, ended: RecordedStep
@@ -153,7 +153,7 @@ class Waits:
         self._state.has_cancel_request = True
         if driver.turns is not None:
             # `gather` leaves the other branches running, and they must not block the handler.
-            driver.turns.postpone_open_waits()
+            driver.turns.on_cancel_request()
         return CancelRequested(f"the task was cancelled at step {item.name!r}")
 
 

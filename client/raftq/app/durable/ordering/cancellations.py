@@ -24,13 +24,13 @@ class DeferredCancellations:
         self._attempt: Final = attempt
         self._state: Final = state
         self._last_position_received: Final = max(
-            [record.note.called_after for record in records.outcomes], default=0
+            [record.note.called_after_position for record in records.outcomes], default=0
         )
         """An earlier run is known to have received the outcomes up to this position."""
         self.tasks: Final[set[asyncio.Task[Any] | None]] = set()
         """The asyncio tasks whose cancellation is deferred."""
         self.replayed_now: tuple[int, int] | None = None
-        """The `Note.cancelled_after` of a cancellation that this loop iteration has replayed.
+        """The `Note.cancellation_point` of a cancellation that this loop iteration has replayed.
         Cancellations that originally came in the same iteration have the same value."""
 
     def is_early(
@@ -51,7 +51,7 @@ class DeferredCancellations:
             next_record: The record that is due to return next, if any.
             is_stalled: Whether the replay itself is delaying the operations.
         """
-        record = operation.record
+        record = operation.loaded_record
         is_from_worker = isinstance(error, TimeLimitExceeded) or self._attempt.is_interrupted
         if record is None or is_from_worker:
             return False  # A new operation has no original, and the worker must not be delayed.
@@ -68,10 +68,10 @@ class DeferredCancellations:
         For example, step a returned, and then a timeout cancelled step b. If that timeout expires
         in the replay while a has yet to return, it overtakes a.
         """
-        if self._state.has_ended:
+        if self._state.is_ending:
             return False
         has_just_replayed_another = self.replayed_now is not None
-        if has_just_replayed_another and self.replayed_now != cancellation.note.cancelled_after:
+        if has_just_replayed_another and self.replayed_now != cancellation.note.cancellation_point:
             # Two timeouts that once expired apart now coincide, as replayed steps take no time.
             # The task must handle the first one before it receives this one.
             return True
@@ -85,7 +85,7 @@ class DeferredCancellations:
         The cancellation passes over operations with a recorded value or failure, which replay that.
         It reaches the first one that is new, or that the original run cancelled too.
         """
-        task, record = operation.task, operation.record
+        task, record = operation.asyncio_task, operation.loaded_record
         # `cancelling` is 0 again if the cancellation was withdrawn, as `asyncio.timeout` does.
         is_deferred = task is not None and task in self.tasks and task.cancelling() > 0
         return is_deferred and (record is None or record.is_cancellation)

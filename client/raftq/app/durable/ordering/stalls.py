@@ -24,7 +24,7 @@ _LENIENT_SECONDS: Final = 0.25
 class _AwaitedCall(NamedTuple):
     """A call that the original run made after a timer or I/O."""
 
-    called_after: int
+    called_after_position: int
     """The highest position that the task had received by then."""
     call: DelayedCall
     record: StepRecord | None
@@ -50,9 +50,9 @@ class Stalls:
         self._is_strict: Final = is_strict
         self._awaited_records: Final = [
             record
-            for record in reversed(cursor.expected)
+            for record in reversed(cursor.uncalled_required)
             # Waiting would not restore the order that a repair has changed, except behind a timer.
-            if record not in records.reordered or record.note.delayed_until_ms
+            if record not in records.reordered_by_repairs or record.note.woken_after_ms
         ]
         """The records for whose calls the replay may still stall, with the next one last."""
         self._awaited_calls: Final = _delayed_calls(self._awaited_records)
@@ -70,10 +70,12 @@ class Stalls:
         """Track an operation that the task has just called, until `on_return`."""
         if self._awaited_calls:  # This replay may be waiting for a call of this name.
             self._called_names.add(operation.name)
-        if not operation.note.is_branch:
+        if not operation.note.is_from_subtask:
             self._open_in_function += 1
-        follows_timer_or_io = operation.note.delayed_until_ms
-        if follows_timer_or_io and not operation.note.is_unordered:  # Later replays wait for it.
+        follows_timer_or_io = operation.note.woken_after_ms
+        if (
+            follows_timer_or_io and not operation.note.is_nested_or_threaded
+        ):  # Later replays wait for it.
             self._open_delayed[operation] = None
 
     def annotate_new_outcome(self, operation: DurableOperation) -> None:
@@ -84,16 +86,16 @@ class Stalls:
         wait for the call of b before it returns a.
         """
         latest = next(reversed(self._open_delayed), None)
-        if latest is not None and latest.note.delayed_until_ms > operation.note.delayed_until_ms:
-            operation.note.delayed_call = _call_of(latest)
+        if latest is not None and latest.note.woken_after_ms > operation.note.woken_after_ms:
+            operation.note.other_open_call = _call_of(latest)
 
     def on_return(self, operation: DurableOperation) -> None:
         """Stop tracking a call that has ended."""
         # Once the run has ended, keep the call: it may get no record of its own, so the steps that
         # are still running must mention it in their notes (`annotate_new_outcome`).
-        if not self._state.has_ended:
+        if not self._state.is_ending:
             self._open_delayed.pop(operation, None)
-        if not operation.note.is_branch:
+        if not operation.note.is_from_subtask:
             self._open_in_function -= 1
         self._returned_at = time.monotonic()
 
@@ -108,7 +110,11 @@ class Stalls:
         """
         if seconds := self._seconds_for_earlier_records(returning):
             return seconds
-        if returning is None or returning.record is None or returning.record.is_cancellation:
+        if (
+            returning is None
+            or returning.loaded_record is None
+            or returning.loaded_record.is_cancellation
+        ):
             return 0.0  # A new outcome has no recorded order, and `Turns` times cancellations.
         return self._seconds_for_delayed_calls(returning)
 
@@ -122,7 +128,7 @@ class Stalls:
         awaited = self._awaited_records
         while awaited and (returning is None or awaited[-1].order < returning.order):
             record = awaited[-1]  # The list is reversed, so this is the earliest.
-            is_uncalled = record in self._cursor.expected
+            is_uncalled = record in self._cursor.uncalled_required
             if is_uncalled and (seconds := self._seconds_left(_call_of(record))):
                 return seconds
             awaited.pop()  # It was called, or it is overdue, which is later reported as skipped.
@@ -135,9 +141,9 @@ class Stalls:
         replayed a takes no time, so it must wait for the call of b to keep that order.
         """
         awaited = self._awaited_calls
-        while awaited and awaited[-1].called_after < returning.position:
+        while awaited and awaited[-1].called_after_position < returning.position:
             call = awaited[-1].call  # The list is reversed, so this is the earliest.
-            are_both_in_function = not (call.is_branch or returning.note.is_branch)
+            are_both_in_function = not (call.is_from_subtask or returning.note.is_from_subtask)
             if self._is_called(awaited[-1]) or are_both_in_function:
                 awaited.pop()  # It was made, or there is no race, which takes two asyncio tasks.
             elif seconds := self._seconds_left(call):
@@ -152,7 +158,7 @@ class Stalls:
         """Return whether this run has repeated a delayed call."""
         if awaited.record is None:
             return awaited.call.name in self._called_names
-        return awaited.record not in self._cursor.expected
+        return awaited.record not in self._cursor.uncalled_required
 
     def seconds_for_cancellation(self, expected_at: float) -> float:
         """Return how much longer the task may take to repeat a cancellation.
@@ -170,9 +176,9 @@ class Stalls:
         If the original run made the call after a timer, 2 s into the run, that timer took at most 2
         s. The replay allows those 2 s and a grace period, counted from the latest return.
         """
-        if not call.is_branch and self._open_in_function:
+        if not call.is_from_subtask and self._open_in_function:
             return 0.0  # The function cannot make this call while it awaits another operation.
-        seconds = call.delayed_until_ms / 1_000  # This is 0 unless the call was delayed.
+        seconds = call.woken_after_ms / 1_000  # This is 0 unless the call was delayed.
         if self._is_strict:
             seconds += OVERDUE_SECONDS
         elif seconds:  # A lenient task may skip calls, so it waits only briefly for a delayed one.
@@ -184,15 +190,15 @@ def _delayed_calls(records: list[StepRecord]) -> list[_AwaitedCall]:
     """Return the calls that followed a timer or I/O in earlier runs, with the earliest one last."""
     calls: list[_AwaitedCall] = []
     for record in records:
-        if record.note.delayed_until_ms:  # The record's own call was delayed.
-            calls.append(_AwaitedCall(record.note.called_after, _call_of(record), record))
-        if record.note.delayed_call is not None:
+        if record.note.woken_after_ms:  # The record's own call was delayed.
+            calls.append(_AwaitedCall(record.note.called_after_position, _call_of(record), record))
+        if record.note.other_open_call is not None:
             # The note mentions another call, which was open when this operation ended. Its exact
             # place is unknown, so put it just before this outcome.
-            calls.append(_AwaitedCall(record.position - 1, record.note.delayed_call, None))
-    return sorted(calls, key=lambda awaited: -awaited.called_after)
+            calls.append(_AwaitedCall(record.position - 1, record.note.other_open_call, None))
+    return sorted(calls, key=lambda awaited: -awaited.called_after_position)
 
 
 def _call_of(source: StepRecord | DurableOperation) -> DelayedCall:
     """Return the name, the delay and the origin of the call behind a record or an operation."""
-    return DelayedCall(source.name, source.note.delayed_until_ms, source.note.is_branch)
+    return DelayedCall(source.name, source.note.woken_after_ms, source.note.is_from_subtask)

@@ -36,7 +36,7 @@ class TurnTicket(Struct, eq=False):
     """The operation awaits this future for its turn."""
     order: tuple[int, int] | None = None
     """Its place in the `ReturnQueue`, or None if it is not in it."""
-    is_postponed: bool = False
+    predates_cancel_request: bool = False
     """Whether it is a wait that was already open when the task received `CancelRequested`."""
 
     def is_waiting_for(self, turn: Turn) -> bool:
@@ -81,7 +81,7 @@ def first_to_suspend(tickets: Iterable[TurnTicket]) -> TurnTicket:
     suspended for 30 s, after which both steps may try again.
     """
     # A postponed wait comes last, so that it does not block the handler of `CancelRequested`.
-    candidates = sorted(tickets, key=lambda ticket: (ticket.is_postponed, ticket.number))
+    candidates = sorted(tickets, key=lambda ticket: (ticket.predates_cancel_request, ticket.number))
     backoffs_ms: dict[TurnTicket, int] = {}
     for ticket in candidates:
         wait = ticket.operation.wait

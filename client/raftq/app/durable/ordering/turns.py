@@ -72,7 +72,7 @@ class Turns:
         self._sleep_races: Final = sleep_races
         self._loop: Final = asyncio.get_running_loop()
         self._idle_detector: Final = IdleDetector(self._loop, attempt.control)
-        self._function_task: Final = attempt.caller
+        self._function_task: Final = attempt.function_thread_or_task
         """The asyncio task that runs the task's function. Any other one is a *branch*."""
 
         self._ticket_numbers: Final = count()
@@ -99,38 +99,38 @@ class Turns:
         self._active_at = time.monotonic()
         """The time of the latest call or return."""
         has_started_late = attempt.elapsed_ms > _PROMPT_SECONDS * 1_000
-        self._delayed_until_ms = attempt.elapsed_ms if has_started_late else 0
-        """The `Note.delayed_until_ms` of the calls that are made before the next return."""
+        self._woken_after_ms = attempt.elapsed_ms if has_started_late else 0
+        """The `Note.woken_after_ms` of the calls that are made before the next return."""
         self._callback: asyncio.Handle | None = None
         """The scheduled call of `_advance`."""
 
     # ------------------------------------------------------------ calls and returns
 
-    def enter(self, operation: DurableOperation) -> None:
+    def on_called(self, operation: DurableOperation) -> None:
         """Start tracking an operation that the task has just called.
 
         Its note, which is stored with its record, gets what a replay needs to repeat the order:
         which asyncio task made the call, after which outcome, and whether after a timer or I/O.
         """
         now = time.monotonic()
-        task = operation.task = asyncio.current_task(self._loop)
+        task = operation.asyncio_task = asyncio.current_task(self._loop)
         number = next(self._ticket_numbers)
         if task is not self._function_task:
-            operation.note.is_branch = True
+            operation.note.is_from_subtask = True
             self._first_calls.setdefault(task or self, number)  # None cannot be a weak key.
         # If all coroutines were waiting, only a timer or I/O can have woken the caller. A gap in
         # time reveals a blocking one, such as `time.sleep`.
         follows_timer_or_io = self._is_idle or now - self._active_at > _PROMPT_SECONDS
         if follows_timer_or_io:
-            self._delayed_until_ms = max(self._attempt.elapsed_ms, 1)  # 0 would mean no delay.
-        operation.note.delayed_until_ms = self._delayed_until_ms
-        operation.note.called_after = self._highest_returned
+            self._woken_after_ms = max(self._attempt.elapsed_ms, 1)  # 0 would mean no delay.
+        operation.note.woken_after_ms = self._woken_after_ms
+        operation.note.called_after_position = self._highest_returned
         cancellations = task.cancelling() if task else 0
         self._tickets[operation] = TurnTicket(operation, number, now, cancellations)
         self._stalls.on_call(operation)
         self._mark_active(now)
 
-    def leave(self, operation: DurableOperation) -> None:
+    def on_ended(self, operation: DurableOperation) -> None:
         """Remove the ticket of an operation that returns or raises, and continue with the rest."""
         ticket = self._tickets.pop(operation)
         ticket.turn = ticket.order = None  # The queues now skip any entries that it has left.
@@ -139,11 +139,11 @@ class Turns:
         # Only a timer or I/O can end an operation while the coroutines are idle.
         operation.is_cancelled_by_timer = self._is_idle and not ticket.is_cancelled_by_outcome
         # A step that missed the timeout of `asyncio.wait` takes no time in a replay, and meets it.
-        has_recorded_value = operation.recorded_now is not None
+        has_recorded_value = operation.new_record is not None
         if self._has_wait_timed_out and has_recorded_value:
             self._attempt.warn("timeout_not_recorded", step=operation.name, advice=_TIMEOUT_ADVICE)
         self._mark_active(time.monotonic())
-        self._delayed_until_ms = 0
+        self._woken_after_ms = 0
         if self._tickets and not self._loop.is_closed():
             self._deliver_simultaneous_cancellations(operation)
             self._schedule()
@@ -161,35 +161,37 @@ class Turns:
         """If `ended` has replayed a cancellation, deliver those that originally came with it.
 
         For example, one timeout cancels all steps of a `gather` in the same event-loop iteration.
-        Their records then have the same `cancelled_after`, which is None in any other record.
+        Their records then have the same `cancellation_point`, which is None in any other record.
         """
-        cancelled_after = ended.record.note.cancelled_after if ended.record else None
+        cancelled_after = (
+            ended.loaded_record.note.cancellation_point if ended.loaded_record else None
+        )
         self._deferred.replayed_now = cancelled_after
         if cancelled_after is None or not self._deferred.tasks:
             return  # `ended` has replayed no cancellation, or no other one is being held back.
         for ticket in self._returning.in_order():
-            record = ticket.operation.record
-            if record is None or record.note.cancelled_after != cancelled_after:
+            record = ticket.operation.loaded_record
+            if record is None or record.note.cancellation_point != cancelled_after:
                 continue
             if ticket.is_waiting_for(Turn.RETURN) and self._deferred.is_due(ticket.operation):
                 self._grant(ticket)
 
     @property
-    def cancelled_after(self) -> tuple[int, int]:
+    def cancellation_point(self) -> tuple[int, int]:
         """When an operation is cancelled now: after which position, and in which loop iteration.
 
-        Its record stores this as `Note.cancelled_after`, so that a replay can repeat the order.
+        Its record stores this as `Note.cancellation_point`, so that a replay can repeat the order.
         """
         return self._highest_returned, self._iterations
 
     # ------------------------------------------------------------ waiting for a turn
 
-    def line_up(self, operation: DurableOperation) -> None:
+    def queue_for_return(self, operation: DurableOperation) -> None:
         """Queue an operation to return in its order, so that no later outcome overtakes it."""
         ticket = self._tickets[operation]
         if ticket.order == operation.order:
             return  # It is already queued there.
-        if operation.record is None:
+        if operation.loaded_record is None:
             self._stalls.annotate_new_outcome(operation)
         self._returning.add(ticket, operation.order)
 
@@ -203,7 +205,7 @@ class Turns:
 
     def try_return(self, operation: DurableOperation) -> bool:
         """Let an operation return at once if possible. After False, it must call `wait`."""
-        if operation.record is not None and operation.record.is_cancellation:
+        if operation.loaded_record is not None and operation.loaded_record.is_cancellation:
             return False  # The original run cancelled it, so it waits for the replay to do so too.
         if not self._may_continue_at_once(returning=operation):
             return False
@@ -235,7 +237,7 @@ class Turns:
         ticket = self._tickets[operation]
         ticket.turn = turn
         if turn is Turn.RETURN:
-            self.line_up(operation)
+            self.queue_for_return(operation)
         elif turn is Turn.BEGIN:
             self._beginning.append(ticket)
         else:
@@ -249,14 +251,14 @@ class Turns:
                 if not self._is_cancelled_early(operation, error):
                     raise
                 # Keep waiting. `_grant` delivers the cancellation when it is due.
-                self._deferred.tasks.add(operation.task)
+                self._deferred.tasks.add(operation.asyncio_task)
 
     def _is_cancelled_early(
         self, operation: DurableOperation, error: asyncio.CancelledError
     ) -> bool:
         """Return whether a cancellation has come earlier than in the original run."""
         first = self._returning.first()
-        next_record = None if first is None else first.operation.record
+        next_record = None if first is None else first.operation.loaded_record
         return self._deferred.is_early(operation, error, next_record, is_stalled=self._is_stalled)
 
     def release_all(self) -> None:
@@ -279,25 +281,25 @@ class Turns:
             for operation, ticket in self._tickets.items()
             if operation.wait is not None and not operation.wait.is_backoff
         ]
-        preferred = [ticket for ticket in waiting if not ticket.is_postponed]
+        preferred = [ticket for ticket in waiting if not ticket.predates_cancel_request]
         return [ticket.operation for ticket in preferred or waiting]
 
     def resume_wait(self, operation: DurableOperation) -> None:
         """Queue the outcome of a wait whose signal had already arrived, and wake its coroutine."""
-        self.line_up(operation)
+        self.queue_for_return(operation)
         ticket = self._tickets[operation]
         if ticket.is_waiting_for(Turn.SUSPEND):  # Otherwise it is already awake.
             del self._suspending[ticket]
             self._grant(ticket)
 
-    def postpone_open_waits(self) -> None:
+    def on_cancel_request(self) -> None:
         """Give the waits that are open now a lower priority than any that are called later.
 
         When one wait in a `gather` raises `CancelRequested`, the others stay open. If the handler
         then sleeps, the task must be suspended for that sleep, and not for the leftover waits.
         """
         for ticket in self._tickets.values():
-            ticket.is_postponed = True
+            ticket.predates_cancel_request = True
 
     # ------------------------------------------------------------ for `asyncio_order.py`
 
@@ -320,11 +322,11 @@ class Turns:
         `done` tasks, so a loop that restarts them would never end. The first such wait may return,
         so that the function can cancel its asyncio tasks. The second one raises.
         """
-        if not self._state.has_ended or sys.exception() is not None:
+        if not self._state.is_ending or sys.exception() is not None:
             return  # Cleanup code that is handling an exception may wait any number of times.
         if any(not task.cancelled() and isinstance(task.exception(), Suspended) for task in done):
             if self._has_waited_after_stop:
-                self._state.raise_if_stopped_or_closed()  # The run has ended, so this raises.
+                self._state.raise_if_ending()  # The run has ended, so this raises.
             self._has_waited_after_stop = True
 
     def in_order(self, work: Iterable[Any]) -> list[Any]:
@@ -358,7 +360,7 @@ class Turns:
         self._cancel_callback()
         self._iterations += 1
         self._deferred.replayed_now = None
-        if self._state.has_ended:
+        if self._state.is_ending:
             self.release_all()
         elif self._update_is_idle():
             self._grant_next_turn()
@@ -380,7 +382,7 @@ class Turns:
         cleanup takes a while, it ends in an idle run, and `leave` would attribute that to a timer.
         """
         for ticket in self._tickets.values():
-            if (task := ticket.operation.task) and task.cancelling() > ticket.cancellations:
+            if (task := ticket.operation.asyncio_task) and task.cancelling() > ticket.cancellations:
                 ticket.is_cancelled_by_outcome = True  # It was cancelled since its call.
 
     def _grant_next_turn(self) -> None:
@@ -409,8 +411,8 @@ class Turns:
             return self._stalls.seconds_to_stall(None)
         if seconds := self._stalls.seconds_to_stall(next_up.operation):
             return seconds
-        record = next_up.operation.record
-        cancelled_ms = None if record is None else record.note.cancelled_ms
+        record = next_up.operation.loaded_record
+        cancelled_ms = None if record is None else record.note.cancelled_after_ms
         if cancelled_ms is None or self._deferred.is_due(next_up.operation):
             return 0.0  # No cancellation is recorded, or the task has already repeated it.
         # The original run cancelled this operation, so wait for the task to do that again.
@@ -454,7 +456,7 @@ class Turns:
             position, _ = ticket.operation.order
             self._highest_returned = max(self._highest_returned, position)
         if self._deferred.is_due(ticket.operation):
-            self._deferred.tasks.remove(ticket.operation.task)
+            self._deferred.tasks.remove(ticket.operation.asyncio_task)
             ticket.granted.cancel()
         else:
             ticket.granted.set_result(None)

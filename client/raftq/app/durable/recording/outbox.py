@@ -16,7 +16,11 @@ from raftq.app.durable.records import notes
 from raftq.app.durable.records.loaded import LoadedRecords
 from raftq.app.durable.records.notes import Note
 from raftq.app.durable.run.operation import DurableOperation
-from raftq.app.durable.run.unrecorded_steps import InterruptedStep, PublishTries, UnrecordedSteps
+from raftq.app.durable.run.unrecorded_steps import (
+    InterruptedStep,
+    SendStartedSteps,
+    UnrecordedSteps,
+)
 from raftq.protocol.steps import FailedStep
 
 
@@ -26,7 +30,7 @@ class PendingMarker(NamedTuple):
     position: int
     operation: DurableOperation
     """The first new operation after that answer."""
-    next_step_name: str
+    implied_by_step: str
     """The operation whose call lets a replay skip the marker; see `RecordOutbox.add_marker`."""
 
 
@@ -34,13 +38,13 @@ class RecordOutbox:
     """Numbers a run's new records, and queues those that are not sent at once.
 
     Args:
-        publish_tries: Passes on the steps that have started, for a stopping worker to record.
+        send_started_steps: Passes on the steps that have started, for a stopping worker to record.
     """
 
-    def __init__(self, failures: Failures, *, publish_tries: PublishTries | None) -> None:
+    def __init__(self, failures: Failures, *, send_started_steps: SendStartedSteps | None) -> None:
         self._periods: Final = failures.periods
         self._positions = count(1)
-        self._unrecorded: Final = UnrecordedSteps(publish=publish_tries)
+        self._unrecorded: Final = UnrecordedSteps(publish=send_started_steps)
         self._has_recorded_markers = False
         self._known_code: set[Hashable] = set()
         """Identifies each unfinished step together with the code that has already recorded it."""
@@ -51,12 +55,14 @@ class RecordOutbox:
         self.marker_count = 0
         """How many markers this run has added. Each counts towards the task's limit of steps."""
 
-    def continue_after(self, records: LoadedRecords) -> None:
+    def load(self, records: LoadedRecords) -> None:
         """Number the new records after those of earlier runs."""
         self._positions = count(records.last_position + 1)
         self._unrecorded.on_position_taken(records.last_position)
         self._has_recorded_markers = bool(records.patch_markers)
-        self._known_code = {_code_key(record.name, record.note) for record in records.unfinished}
+        self._known_code = {
+            _code_key(record.name, record.note) for record in records.unfinished_steps
+        }
 
     def next_position(self) -> int:
         """Take the next free position in the order of the task's outcomes."""
@@ -73,18 +79,18 @@ class RecordOutbox:
         self._periods.setdefault(stored.position, (now, now))
         self.records.append(stored)
 
-    def add_marker(self, name: str, operation: DurableOperation, next_step_name: str) -> None:
+    def add_marker(self, name: str, operation: DurableOperation, implied_by_step: str) -> None:
         """Queue the marker of a patch, which records that `run.patched` has returned True.
 
         Args:
             name: The step name under which the marker is stored: a prefix and the patch's name.
             operation: The first new operation after that answer. The marker is recorded before it.
-            next_step_name: If `if run.patched("tax"):` is later deleted around the step "add-tax",
+            implied_by_step: If `if run.patched("tax"):` is later deleted around the step "add-tax",
                 no replay asks for the marker. With "add-tax" here, calling that step counts as
                 asking. A declared patch passes a name that no operation has, so that workers of
                 0.3.0, which ignore declarations, cannot skip its marker in this way.
         """
-        self.markers[name] = PendingMarker(self.next_position(), operation, next_step_name)
+        self.markers[name] = PendingMarker(self.next_position(), operation, implied_by_step)
         self.marker_count += 1
 
     def replace_note(self, stored: FailedStep, note: Note) -> None:
@@ -105,7 +111,7 @@ class RecordOutbox:
         """
         note = self._code_note_if_new(stored) or Note()
         if has_dependents:  # The records between the failure and this position become optional.
-            note.withdrawal_position = self.next_position()
+            note.last_dependent_position = self.next_position()
         note.repair_position = repair_position
         # An empty note is omitted, because the cluster can evict only failures without a note.
         encoded = b"" if note == Note() else notes.encode(note)
@@ -136,16 +142,16 @@ class RecordOutbox:
         Return None for code that was never changed. A failure needs no note then, which lets the
         cluster evict it.
         """
-        has_patches = self._has_recorded_markers or call.patches or call.stages
-        is_changed_code = has_patches or call.version > 1 or call.formerly
+        has_patches = self._has_recorded_markers or call.patches or call.declared_patches
+        is_changed_code = has_patches or call.version > 1 or call.original_name
         if not is_changed_code:
             return None
         return Note(
             version=call.version,
-            is_unordered=call.is_unordered,
-            formerly=call.formerly,
+            is_nested_or_threaded=call.is_nested_or_threaded,
+            original_name=call.original_name,
             patches=call.patches,
-            stages=call.stages,
+            declared_patches=call.declared_patches,
         )
 
     def _code_note_if_new(self, stored: FailedStep) -> Note | None:
@@ -164,7 +170,9 @@ class RecordOutbox:
 
     def on_step_started(self, step: DurableOperation) -> None:
         """Remember a running step, so that the worker can record its start if it has to stop."""
-        may_be_skipped_by_replay = step.note.is_unordered  # For example, inside another step.
+        may_be_skipped_by_replay = (
+            step.note.is_nested_or_threaded
+        )  # For example, inside another step.
         if not may_be_skipped_by_replay:
             note = self._code_note(step.note)
             self._unrecorded.add(step, b"" if note is None else notes.encode(note))
@@ -186,4 +194,9 @@ class RecordOutbox:
 
 def _code_key(name: str, note: Note) -> Hashable:
     """Identify a step together with the version and the patches of the code that called it."""
-    return name, note.version, tuple(note.patches or ()), frozenset((note.stages or {}).items())
+    return (
+        name,
+        note.version,
+        tuple(note.patches or ()),
+        frozenset((note.declared_patches or {}).items()),
+    )

@@ -21,19 +21,19 @@ class StepReader:
     async def read_records(self, driver: StepDriver) -> StepList:
         """Return the decoded records of earlier runs."""
         read = driver.send(lambda client: client.steps(self._task_id))
-        stored = await self._state.unless_lease_is_lost(read)
+        stored = await self._state.abandon_if_lease_is_lost(read)
         if not (stored.steps or stored.failures or stored.restarts):
             # The lease reported records, and the cluster drops them when a task finishes.
-            self._state.raise_abandoned("the task has finished since it was leased")
+            self._state.abandon_run("the task has finished since it was leased")
         if not (self._uses_codec or has_encoded(stored)):
             return stored
         decoding = self._codec.decode(stored, may_block=driver.is_blocking)
-        return await self._state.unless_codecs_fail(decoding)
+        return await self._state.fail_attempt_on_codec_error(decoding)
 
     async def read_last_failure_ms(self, driver: StepDriver) -> int:
         """Return when the task's latest failed attempt ended, or 0."""
         read = driver.send(lambda client: client.task(self._task_id))
-        status = await self._state.unless_lease_is_lost(read)
+        status = await self._state.abandon_if_lease_is_lost(read)
         failed = [attempt for attempt in status.history if attempt.end == "failed"]
         return failed[-1].ended_at_ms if failed else 0
 
@@ -43,7 +43,7 @@ class StepReader:
         Even an App without codecs must do this, because the signal's sender may have used some.
         """
         decoding = self._codec.decode_step(step, may_block=driver.is_blocking)
-        return await self._state.unless_codecs_fail(decoding)
+        return await self._state.fail_attempt_on_codec_error(decoding)
 
     async def decode_signal(self, driver: StepDriver, signal: UnreadSignal) -> bytes:
         """Return the decoded value of a signal that no wait has received."""

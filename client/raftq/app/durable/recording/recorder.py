@@ -70,7 +70,7 @@ class StepRecorder:
         """How the replay of an earlier run differed from the records, as that run has stored it."""
         self.has_new_steps = False
         """Whether this run has recorded a step."""
-        self.dies_after_step = False
+        self.simulates_crash_after_step = False
         """For a test, simulates a worker that dies as soon as it has recorded a step."""
 
     def load(self, stored: StepList) -> None:
@@ -85,7 +85,7 @@ class StepRecorder:
         return self._step_count_without_new_markers + self._outbox.marker_count
 
     @property
-    def has_unsent(self) -> bool:
+    def has_unsent_records(self) -> bool:
         """Whether `flush` has something to send, apart from held failures."""
         has_records = bool(self._outbox.records or self._outbox.markers)
         return has_records or self._changed_divergence() is not None
@@ -134,25 +134,25 @@ class StepRecorder:
         encoded, follow_ups = value, step.follow_ups
         if self._uses_codec:  # For example, encryption.
             encoding = self._codec.encode(step.name, value, follow_ups, may_block=may_block)
-            encoded, follow_ups = await self._state.unless_codecs_fail(encoding)
+            encoded, follow_ups = await self._state.fail_attempt_on_codec_error(encoding)
 
         # A replay will not call this step's function, so failures inside it need no record.
         self._failures.drop_inner(step)
         step.position = self._outbox.next_position()
         if driver.turns is not None:  # Concurrent steps return in the order of their positions.
-            driver.turns.line_up(step)
+            driver.turns.queue_for_return(step)
         children = in_parts(follow_ups) if follow_ups else ()
         reply = await self._checkpoint(driver, step, ended_at, encoded, children)
         if reply.is_new:
             self._step_count_without_new_markers += 1
         self._restart_advice.add(reply.step)
-        if self.dies_after_step:
-            self._state.raise_abandoned(f"the test killed the worker after step {step.name!r}")
+        if self.simulates_crash_after_step:
+            self._state.abandon_run(f"the test killed the worker after step {step.name!r}")
 
         if not self._uses_codec:
             return reply.step
         decoding = self._codec.decode_reply(reply.step, encoded, value, may_block=may_block)
-        return await self._state.unless_codecs_fail(decoding)
+        return await self._state.fail_attempt_on_codec_error(decoding)
 
     async def _checkpoint(
         self,
@@ -201,7 +201,7 @@ class StepRecorder:
         The failures are the unrecorded ones that the task had caught before it called the step.
         `OldNodesRecorder` overrides this method to store none of the three.
         """
-        held = self._failures.held_before(step) if step.seen_failures else []
+        held = self._failures.held_before(step) if step.failure_count_at_call else []
         return held, step.position, notes.encode(step.note)
 
     # ------------------------------------------------------------ waits
@@ -213,7 +213,9 @@ class StepRecorder:
         """
         return structs.replace(item, position=position, note=notes.encode(note))
 
-    async def end_wait(self, driver: StepDriver, item: AnyWaitItem) -> RecordedStep | None:
+    async def end_wait_without_suspending(
+        self, driver: StepDriver, item: AnyWaitItem
+    ) -> RecordedStep | None:
         """Ask the cluster to end a wait under the current lease, which saves a replay.
 
         Return the recorded outcome, not yet decoded, or None if the task must be suspended instead.
@@ -225,7 +227,7 @@ class StepRecorder:
             except NO_CAPACITY:
                 return None  # A suspension needs no capacity, and frees the task's slot.
 
-        if self.dies_after_step or self._attempt.is_past_limit:
+        if self.simulates_crash_after_step or self._attempt.is_past_time_limit:
             return None  # The run must not continue past a simulated crash or its time limit.
         step = await self._send(driver, f"step {item.name!r}", request)
         if step is not None:
@@ -234,7 +236,9 @@ class StepRecorder:
             self._restart_advice.add(step)
         return step
 
-    async def widen_wait(self, driver: StepDriver, name: str, signals: list[str]) -> RecordedStep:
+    async def rerecord_with_earliest_signal(
+        self, driver: StepDriver, name: str, signals: list[str]
+    ) -> RecordedStep:
         """End the recorded wait `name` again as if it had also accepted `signals`, and return it.
 
         For example, "approve" ended the wait, and new code also accepts "reject". If a "reject"
@@ -266,12 +270,14 @@ class StepRecorder:
         if not needs_request:
             return had_markers
         await self._send_failures(driver, held, escaped_wait, divergence)
-        return self._attempt.keeps_failures  # Nothing is sent to nodes that are too old for it.
+        return (
+            self._attempt.nodes_store_failures
+        )  # Nothing is sent to nodes that are too old for it.
 
     @property
     def _has_run_failed(self) -> bool:
         """Whether the run has failed, and so must not bind the task to a patch's new branch."""
-        return bool(self._state.has_failed or self._state.fatal)
+        return bool(self._state.has_function_raised or self._state.fatal_error)
 
     async def _record_marker(self, driver: StepDriver, name: str) -> None:
         """Record that `run.patched` has returned True, as a step `name` without a value.
@@ -286,13 +292,13 @@ class StepRecorder:
             # Which code made the call.
             version=source.version,
             patches=source.patches,
-            stages=source.stages,
+            declared_patches=source.declared_patches,
             # From where and when, which a replay needs to order concurrent operations.
-            is_branch=source.is_branch,
-            called_after=source.called_after,
-            delayed_until_ms=source.delayed_until_ms,
+            is_from_subtask=source.is_from_subtask,
+            called_after_position=source.called_after_position,
+            woken_after_ms=source.woken_after_ms,
             # Where code without the patch may pass the marker.
-            next_step_name=pending.next_step_name,
+            implied_by_step=pending.implied_by_step,
         )
         marker = structs.replace(
             pending.operation,
@@ -353,7 +359,9 @@ class StepRecorder:
 
     def _durations(self, periods: dict[int, tuple[float, float]]) -> list[StepDuration]:
         """Convert periods to (position, duration_ms, ended_ms_ago), which needs no common clock."""
-        if not self._attempt.keeps_feeds:  # Nodes that are too old for feeds lack durations too.
+        if (
+            not self._attempt.nodes_store_feeds
+        ):  # Nodes that are too old for feeds lack durations too.
             return []
         now = time.monotonic()
         return [
@@ -372,9 +380,9 @@ class StepRecorder:
         try:
             return await driver.send(request)
         except LeaseLost as error:
-            self._state.raise_abandoned(error.message)
+            self._state.abandon_run(error.message)
         except RequestError as error:
-            self._state.raise_stop_if_nodes_too_old(error)
+            self._state.requeue_if_nodes_too_old(error)
             if isinstance(error, Conflict):
                 raise  # A child's unique key is taken. That is not a misuse, and may change.
             raise InvalidStep(f"{what} was not recorded: {error.message}") from None

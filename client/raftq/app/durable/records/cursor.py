@@ -30,9 +30,11 @@ class ReplayCursor:
         """By the version that recorded it, the highest position that this run has received."""
         self._furthest_required: StepRecord | None = None
         """Of the required records that this run has received, the one with the highest position."""
-        self.expected = {record: None for record in records.outcomes if record.is_required}
+        self.uncalled_required = {record: None for record in records.outcomes if record.is_required}
         """The required records that this run has not called yet, in order."""
-        self.late_names = [record.name for record in records.outcomes if record.note.is_late]
+        self.inserted_step_names = [
+            record.name for record in records.outcomes if record.note.is_inserted
+        ]
         """The operations that were inserted at a point that a lower version had passed."""
 
     # ------------------------------------------------------------ moving the cursor
@@ -44,37 +46,37 @@ class ReplayCursor:
             The outcome, or None if the call is new, and the step's own retries that preceded it.
         """
         retries: list[StepRecord] = []
-        self.on_call(name)
+        self.mark_name_reached(name)
         for record in self._unreceived.get(name, ()):
             self._mark_called(record)
-            if record.kind is not RecordKind.RETRY:
+            if record.kind is not RecordKind.FAILED_TRY:
                 return record, retries
             retries.append(record)
         return None, retries
 
-    def on_call(self, name: str) -> None:
+    def mark_name_reached(self, name: str) -> None:
         """Mark the records as called that a call of `name` passes, other than its outcomes.
 
         - The records of that step's unfinished runs, for example after a worker was stopped.
         - The markers of patches that lead to that step. If `if run.patched("tax"):` has been
           deleted above the step "add-tax", calling the step still counts as passing the marker.
         """
-        for record in self._records.unfinished:
+        for record in self._records.unfinished_steps:
             if record.name == name:
                 record.is_called = True
         for marker in self._records.patch_markers.values():
-            leads_to_this_call = marker.note.next_step_name == name
-            if leads_to_this_call and marker.note.version <= self._records.version:
+            leads_to_this_call = marker.note.implied_by_step == name
+            if leads_to_this_call and marker.note.version <= self._records.replay_version:
                 self._mark_called(marker)
 
-    def pass_marker(self, patch: str) -> None:
+    def mark_patch_reached(self, patch: str) -> None:
         """Mark the marker of a patch as called, if the task has one."""
         if marker := self._records.patch_markers.get(patch):
             self._mark_called(marker)
 
     def _mark_called(self, record: StepRecord) -> None:
         record.is_called = True
-        self.expected.pop(record, None)
+        self.uncalled_required.pop(record, None)
 
     def on_received(self, position: int, note: Note) -> None:
         """Advance the cursor to the position of an outcome that the task has received.
@@ -82,7 +84,7 @@ class ReplayCursor:
         A late step does not advance it. If version 1 recorded "a" at 1 and "b" at 2, and version 2
         inserts "x" between them, "x" gets position 3 although "b" still lies ahead.
         """
-        if not note.is_late and position > self._received_by_version.get(note.version, 0):
+        if not note.is_inserted and position > self._received_by_version.get(note.version, 0):
             self._received_by_version[note.version] = position
 
     def receive(self, record: StepRecord) -> StepRecord | None:
@@ -104,11 +106,11 @@ class ReplayCursor:
         self._furthest_required = record
         return None
 
-    def finish_call(self, name: str) -> None:
+    def consume_records(self, name: str) -> None:
         """Drop the records that `match_call` returned, so that the next call gets the next ones."""
         records = self._unreceived.get(name)
         while records:  # Drop the step's own retries, and the one outcome after them.
-            if records.popleft().kind is not RecordKind.RETRY:
+            if records.popleft().kind is not RecordKind.FAILED_TRY:
                 return
 
     def keep_for_next_call(self, step: RecordedStep) -> None:
@@ -121,14 +123,14 @@ class ReplayCursor:
         record.is_optional = True
         self._unreceived.setdefault(step.name, deque()).append(record)
 
-    def take_expected_names(self) -> list[str]:
+    def take_uncalled_required_names(self) -> list[str]:
         """Return the names of the required records that this run has not called, only once.
 
         They are no longer expected afterwards, so a task that continues is not reported for them
         again.
         """
-        names = list(dict.fromkeys([record.name for record in list(self.expected)]))
-        self.expected.clear()
+        names = list(dict.fromkeys([record.name for record in list(self.uncalled_required)]))
+        self.uncalled_required.clear()
         return names
 
     # ------------------------------------------------------------ the records of one name
@@ -138,11 +140,11 @@ class ReplayCursor:
         records = self._unreceived.get(name)
         return records[0] if records else None
 
-    def has_record(self, name: str) -> bool:
+    def has_record_to_replay(self, name: str) -> bool:
         """Return whether a name has a record that this run has not received."""
         return bool(self._unreceived.get(name))
 
-    def has_result(self, name: str) -> bool:
+    def has_result_to_replay(self, name: str) -> bool:
         """Return whether a recorded result of this name is still to be received."""
         records = self._unreceived.get(name)
         # A name's failures come first, so only its last record can be a result.
@@ -164,26 +166,30 @@ class ReplayCursor:
         received = self._received_by_version.get(record.note.version, 0)
         return not record.is_called and record.position >= received
 
-    def lower_versions_ahead(self) -> list[StepRecord]:
+    def older_code_records_ahead(self) -> list[StepRecord]:
         """Return the outcomes of lower versions that this run has not got to yet."""
-        return [record for record in self._records.of_lower_versions if self.is_ahead(record)]
+        return [record for record in self._records.from_older_code if self.is_ahead(record)]
 
-    def unfinished_ahead(self) -> list[StepRecord]:
+    def unfinished_steps_ahead(self) -> list[StepRecord]:
         """Return the records of unfinished steps that this run has not got to yet."""
-        return self._uncalled_ahead(self._records.unfinished)
+        return self._uncalled_ahead(self._records.unfinished_steps)
 
     def _uncalled_ahead(self, records: list[StepRecord]) -> list[StepRecord]:
         """Return the uncalled records that follow every outcome that this run has received."""
         received = self._highest_received
         return [record for record in records if not record.is_called and record.position > received]
 
-    def is_behind_earlier_run(self, *, has_open_operations: bool) -> bool:
+    def did_earlier_run_get_further(self, *, has_open_operations: bool) -> bool:
         """Return whether an earlier run got further than this run has so far.
 
         Args:
             has_open_operations: Whether this run has called an operation that has not ended yet.
         """
-        if self.expected or self.unfinished_ahead() or self.lower_versions_ahead():
+        if (
+            self.uncalled_required
+            or self.unfinished_steps_ahead()
+            or self.older_code_records_ahead()
+        ):
             return True
         # What remains are records that a replay may skip, such as a step inside another step. They
         # prove nothing while an operation is open, because they may belong to it or its handler.
@@ -191,7 +197,7 @@ class ReplayCursor:
             return False
         return bool(self._uncalled_ahead(self._records.outcomes))
 
-    def due_records(self, *, is_branch: bool) -> Iterator[StepRecord]:
+    def due_records(self, *, is_from_subtask: bool) -> Iterator[StepRecord]:
         """Yield the required records whose calls a strict task could be repeating right now.
 
         If "ship" was originally called after "pay" had returned, it is due once this run has
@@ -199,18 +205,21 @@ class ReplayCursor:
         one.
 
         Args:
-            is_branch: True for the calls of asyncio tasks that the function has started, and False
+            is_from_subtask: True for the calls of asyncio tasks that the function has started, and False
                 for those of the function itself.
         """
-        if not self._records.version:
+        if not self._records.replay_version:
             return  # The task is not strict.
         received = self._highest_received
-        for record in self.expected:
-            if record.kind is RecordKind.PATCH_MARKER or record.note.is_branch != is_branch:
+        for record in self.uncalled_required:
+            if (
+                record.kind is RecordKind.PATCH_MARKER
+                or record.note.is_from_subtask != is_from_subtask
+            ):
                 continue
-            if record.note.called_after <= received:
+            if record.note.called_after_position <= received:
                 yield record
-            if not is_branch:
+            if not is_from_subtask:
                 return  # The function makes one call at a time, so only its first can be due.
 
     def unreceived_results(self) -> Iterator[RecordedStep]:
@@ -222,12 +231,12 @@ class ReplayCursor:
             if records and records[0].is_completed and not records[0].is_optional:
                 yield records[0].step
 
-    def skipped_lower_versions(self, *, has_returned: bool) -> list[str]:
+    def skipped_older_code_names(self, *, has_returned: bool) -> list[str]:
         """Return the names of the outcomes that a lower version recorded and this run skipped.
 
         Args:
             has_returned: Whether the task's function has returned. If so, every uncalled record was
                 skipped. Until then, one that is still ahead may yet be called.
         """
-        uncalled = [record for record in self._records.of_lower_versions if not record.is_called]
+        uncalled = [record for record in self._records.from_older_code if not record.is_called]
         return [record.name for record in uncalled if has_returned or not self.is_ahead(record)]

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from raftq.app.durable.records import notes
-from raftq.app.durable.records.notes import MalformedSignal, Note
+from raftq.app.durable.records.notes import MalformedSignalState, Note
 from raftq.app.durable.records.record import RecordKind, StepRecord, load_record
 from raftq.app.tasks.patch_stages import PatchStage
 from raftq.protocol.steps import PATCH_PREFIX, FailedStep, RecordedStep, StepList
@@ -46,25 +46,25 @@ class LoadedRecords:
             _mark_optional(records, withdrawn_handlers)
 
         self.outcomes = sorted(
-            [record for record in replayed if record.kind is not RecordKind.OPERATOR_RELEASE],
+            [record for record in replayed if record.kind is not RecordKind.OPERATOR_OVERRIDE],
             key=lambda record: record.order,
         )
         """The records that a replay returns, in the order in which the task received them."""
-        self.unfinished = [
+        self.unfinished_steps = [
             record
             for record in _of_kind(RecordKind.UNFINISHED, failures)
             if record.name not in self.by_name and not _is_within(record, withdrawn_handlers)
         ]
         """The records of steps that have started and still have no outcome, so they run again."""
-        self.calls = self.outcomes + self.unfinished
+        self.of_all_calls = self.outcomes + self.unfinished_steps
         """The records of all operations that the task is known to have called."""
-        self.reordered = _reordered_by_repairs(self.outcomes, failures)
+        self.reordered_by_repairs = _reordered_by_repairs(self.outcomes, failures)
         """The outcomes whose calls a repair may have put into another order."""
         self.malformed_signals = _malformed_signals(failures, self.last_position)
         """By wait, what has become of its signal, if that could not be decoded."""
 
-        releases = _of_kind(RecordKind.OPERATOR_RELEASE, completed)
-        self.released_until = max([record.position for record in releases], default=-1)
+        releases = _of_kind(RecordKind.OPERATOR_OVERRIDE, completed)
+        self.override_position = max([record.position for record in releases], default=-1)
         """The position at which an operator last let older code continue the task, or -1. No
         earlier record is checked."""
         self.patch_markers = {
@@ -76,18 +76,18 @@ class LoadedRecords:
         """The record with the answers of `run.patched` to try after a failed replay, if any."""
         self.required_patches = self._find_required_patches()
         """The patches that code must declare to continue the task, with their recorded stages."""
-        self.renamed_steps = {
-            record.note.formerly: record.name
-            for record in self.unfinished + self.outcomes
-            if record.note.formerly
+        self.new_name_by_original_name = {
+            record.note.original_name: record.name
+            for record in self.unfinished_steps + self.outcomes
+            if record.note.original_name
         }
         """Maps the former name of a step to the name under which it is recorded."""
 
-        self.version = self._effective_version(declared_version)
+        self.replay_version = self._effective_version(declared_version)
         """The version with which this run replays. It is 0 unless the task is strict."""
-        for record in self.calls:
+        for record in self.of_all_calls:
             record.is_required = self._is_required(record)
-        self.of_lower_versions = list(filter(self._is_of_lower_version, self.outcomes))
+        self.from_older_code = list(filter(self._is_of_lower_version, self.outcomes))
         """The outcomes that would be required if this version had recorded them. A replay finds
         them by name, and may skip or reorder them."""
 
@@ -99,11 +99,11 @@ class LoadedRecords:
         is mapped to its stage, which is the keyword of `@app.durable` that listed it.
         """
         required: dict[str, PatchStage] = {}
-        for record in self.calls:
+        for record in self.of_all_calls:
             # An operator may have let older code continue despite the earlier records.
-            if record.note.stages and record.position > self.released_until:
-                for name, stage in record.note.stages.items():
-                    has_taken_new_branch = record.patches.get(name)
+            if record.note.declared_patches and record.position > self.override_position:
+                for name, stage in record.note.declared_patches.items():
+                    has_taken_new_branch = record.patch_answers.get(name)
                     if has_taken_new_branch and stage is not PatchStage.DROPPED:
                         required[name] = stage
         return required
@@ -122,8 +122,8 @@ class LoadedRecords:
     def _is_required(self, record: StepRecord) -> bool:
         """Return whether every correct replay repeats the call that made a record."""
         # The records of older workers have no positions, which reads as 0.
-        has_order = record.position > 0 and not record.note.is_unordered
-        is_checked = self._is_checked(record.position, record.note)
+        has_order = record.position > 0 and not record.note.is_nested_or_threaded
+        is_checked = self._must_match(record.position, record.note)
         return has_order and is_checked and not record.is_optional
 
     def _is_of_lower_version(self, record: StepRecord) -> bool:
@@ -132,43 +132,49 @@ class LoadedRecords:
         That is a record of a lower version, or one from before an operator let this code continue.
         Patch markers do not count, and neither do records that any replay may skip.
         """
-        is_lenient = self.version == 0
-        if is_lenient or self._is_checked(record.position, record.note):
+        is_lenient = self.replay_version == 0
+        if is_lenient or self._must_match(record.position, record.note):
             return False
         is_marker = record.kind is RecordKind.PATCH_MARKER
-        is_always_skippable = record.is_optional or record.note.is_unordered
+        is_always_skippable = record.is_optional or record.note.is_nested_or_threaded
         return not (is_marker or is_always_skippable)
 
-    def is_checked(self, stored: RecordedStep | FailedStep) -> bool:
+    def must_match(self, stored: RecordedStep | FailedStep) -> bool:
         """Return whether the replay diverges if a call differs from this record of it.
 
         For example, version 2 checks its own records, but not those of version 1.
         """
-        return self._is_checked(stored.position, notes.decode(stored.note))
+        return self._must_match(stored.position, notes.decode(stored.note))
 
-    def _is_checked(self, position: int, note: Note) -> bool:
+    def _must_match(self, position: int, note: Note) -> bool:
         """Return whether the replay diverges if a call differs from the record with this note.
 
         For example, version 2 checks the records of versions 2 and 3, but not those of version 1.
         """
-        if position <= self.released_until:
+        if position <= self.override_position:
             return False  # An operator has let this code continue despite the record.
-        if self.version == 0:  # An `@app.task` ignores what `@app.durable` has recorded.
+        if self.replay_version == 0:  # An `@app.task` ignores what `@app.durable` has recorded.
             return note.version == 0
-        return note.version >= self.version
+        return note.version >= self.replay_version
 
     def newest_version(self) -> int:
         """Return the highest version of the code that has recorded a call, or 0.
 
         If an operator has let older code continue the task, only the calls since then count.
         """
-        recent = [record for record in self.calls if record.position > self.released_until]
+        recent = [
+            record for record in self.of_all_calls if record.position > self.override_position
+        ]
         return max([record.note.version for record in recent], default=0)
 
-    def latest_patch_answer(self, patch: str) -> StepRecord | None:
+    def last_record_with_answer(self, patch: str) -> StepRecord | None:
         """Return the last record that shows what `run.patched` has answered for a patch."""
         marker = self.patch_markers.get(patch)
-        answered = [record for record in self.calls if patch in record.patches or record is marker]
+        answered = [
+            record
+            for record in self.of_all_calls
+            if patch in record.patch_answers or record is marker
+        ]
         return max(answered, key=lambda record: record.position, default=None)
 
     def signal_arrivals(self, names: Sequence[str]) -> list[int]:
@@ -181,7 +187,7 @@ class LoadedRecords:
             record.name
             for records in self.by_name.values()
             for record in records
-            if record.kind is not RecordKind.RETRY
+            if record.kind is not RecordKind.FAILED_TRY
         }
 
     def last_called(self) -> StepRecord | None:
@@ -193,7 +199,9 @@ class LoadedRecords:
         numbered = [
             record
             for record in self.outcomes
-            if record.note.call_number and not record.is_optional and record not in self.reordered
+            if record.note.call_number
+            and not record.is_optional
+            and record not in self.reordered_by_repairs
         ]
         return max(numbered, key=lambda record: record.note.call_number, default=None)
 
@@ -218,10 +226,10 @@ def _last_used_position(records: Iterable[StepRecord]) -> int:
     """Return the highest position in use, after which this run numbers its new records.
 
     The withdrawal of a failure can take a position without adding a record. That position is stored
-    as the failure's `withdrawal_position`.
+    as the failure's `last_dependent_position`.
     """
     return max(
-        [max(record.position, record.note.withdrawal_position) for record in records], default=0
+        [max(record.position, record.note.last_dependent_position) for record in records], default=0
     )
 
 
@@ -233,9 +241,9 @@ def _positions_of_withdrawn_handlers(failures: Iterable[StepRecord]) -> list[ran
     replay may never call "alert".
     """
     return [
-        range(failure.position + 1, failure.note.withdrawal_position + 1)
+        range(failure.position + 1, failure.note.last_dependent_position + 1)
         for failure in failures
-        if failure.note.withdrawal_position
+        if failure.note.last_dependent_position
     ]
 
 
@@ -279,19 +287,19 @@ def _reordered_by_repairs(
 
 def _malformed_signals(
     failures: Iterable[StepRecord], last_position: int
-) -> dict[str, MalformedSignal]:
+) -> dict[str, MalformedSignalState]:
     """Return, by wait, whether its undecodable signal was skipped or has just failed an attempt.
 
     A retry may skip a signal that has failed an attempt, and take a corrected one. That is safe
     only while nothing else has been recorded. If a later run caught the error and ran "reject",
     every replay must raise the error again, so the wait is left out.
     """
-    states: dict[str, MalformedSignal] = {}
+    states: dict[str, MalformedSignalState] = {}
     for record in _of_kind(RecordKind.MALFORMED_SIGNAL, failures):
-        state = record.note.malformed
+        state = record.note.malformed_signal_state
         if state is None:
             continue
         is_last_record = record.position == last_position
-        if state is MalformedSignal.SKIPPED or is_last_record:
+        if state is MalformedSignalState.SKIPPED or is_last_record:
             states[record.name] = state
     return states

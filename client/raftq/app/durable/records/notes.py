@@ -9,10 +9,10 @@ from msgspec import Struct, field
 from raftq.app.tasks.patch_stages import PatchStage
 
 
-class MalformedSignal(Enum):
+class MalformedSignalState(Enum):
     """What has become of a signal whose value did not match the type that its wait expects."""
 
-    ESCAPED = 1
+    FAILED_ATTEMPT = 1
     """Its error has failed an attempt."""
     SKIPPED = 2
     """The wait has taken a later signal instead."""
@@ -22,8 +22,8 @@ class DelayedCall(Struct, array_like=True, gc=False):
     """A call that the task made only after a timer or I/O, with the fields of its note."""
 
     name: str
-    delayed_until_ms: int
-    is_branch: bool
+    woken_after_ms: int
+    is_from_subtask: bool
 
 
 class RepairProgress(Struct, array_like=True, gc=False):
@@ -51,7 +51,7 @@ class Note(Struct, omit_defaults=True, gc=False):
     # What was called.
     version: int = field(default=0, name="v")
     """The version of a strict task, or 0 for any other task."""
-    arguments: bytes | None = field(default=None, name="a")
+    arguments_digest: bytes | None = field(default=None, name="a")
     """The digest of the step's arguments, if they are checked."""
     children: list[bytes] | None = field(default=None, name="c")
     """For a spawn, the digest of each job."""
@@ -63,57 +63,66 @@ class Note(Struct, omit_defaults=True, gc=False):
     """For a spawn, the modules and names of its tasks, with which a moved one is recognized."""
 
     # When and from where it was called.
-    is_unordered: bool = field(default=False, name="l")
+    is_nested_or_threaded: bool = field(default=False, name="l")
     """Whether a replay may skip or reorder the operation, because it was called inside another
     step or from another thread."""
-    is_branch: bool = field(default=False, name="b")
+    is_from_subtask: bool = field(default=False, name="b")
     """Whether it was called by another asyncio task than the one that runs the task's function."""
-    called_after: int = field(default=0, name="p")
+    called_after_position: int = field(default=0, name="p")
     """The highest position that the task had received when it made the call."""
-    delayed_until_ms: int = field(default=0, name="t")
+    woken_after_ms: int = field(default=0, name="t")
     """If a timer or I/O outside of steps preceded the call, how long the run had lasted by then."""
-    delayed_call: DelayedCall | None = field(default=None, name="h")
+    other_open_call: DelayedCall | None = field(default=None, name="h")
     """The latest delayed call that preceded this outcome, and had no outcome of its own yet."""
     call_number: int = field(default=0, name="n")
     """The number of the call among the task's operations, which relates it to the feed. It is 0
     inside another step, and if the call preceded that of an earlier record."""
 
     # What other versions of the task's code need.
-    function: int = field(default=0, name="u")
+    function_digest: int = field(default=0, name="u")
     """For a step of a strict task, the digest of its function and of what that captures."""
-    formerly: str = field(default="", name="o")
+    original_name: str = field(default="", name="o")
     """The step's first name, from which its idempotency key is derived."""
     signals: list[str] | None = field(default=None, name="s")
     """The signals of a wait that can have any, unless its name lists them."""
-    is_late: bool = field(default=False, name="d")
+    is_inserted: bool = field(default=False, name="d")
     """Whether a lower version had already passed the point at which it began."""
     patches: dict[str, bool] | None = field(default=None, name="i")
     """The answers that `run.patched` had given when the operation was called."""
-    stages: dict[str, PatchStage] | None = field(default=None, name="P")
+    declared_patches: dict[str, PatchStage] | None = field(default=None, name="P")
     """The patches that the code declared."""
     has_competing_wait: bool = field(default=False, name="q")
     """Whether an earlier wait for one of the same signals was open."""
-    next_step_name: str = field(default="", name="w")
+    implied_by_step: str = field(default="", name="w")
     """For the marker of a patch, the operation at which code without that patch may pass it."""
-    is_operator_release: bool = field(default=False, name="z")
+    is_operator_override: bool = field(default=False, name="z")
 
     # How it failed.
     exception: bytes = field(default=b"", name="e")
-    is_retried: bool = field(default=False, name="r")
+    is_followed_by_retry: bool = field(default=False, name="r")
     """Whether the step was tried again by its own options, so that the task never saw this."""
-    is_final: bool = field(default=False, name="f")
+    is_last_try: bool = field(default=False, name="f")
     """Whether the step's own tries are used up."""
-    cancelled_ms: int | None = field(default=None, name="x")
+    cancelled_after_ms: int | None = field(default=None, name="x")
     """If the task cancelled the operation, how long the run had lasted by then."""
-    cancelled_after: tuple[int, int] | None = field(default=None, name="y")
+    cancellation_point: tuple[int, int] | None = field(default=None, name="y")
     """The highest position that the task had received by then, other than cancellations, and a
     number that the cancellations of one event-loop iteration share."""
-    withdrawal_position: int = field(default=0, name="g")
+    last_dependent_position: int = field(default=0, name="g")
     """For a failure that is no longer replayed, the last position that may have depended on it."""
     repair_position: int = field(default=0, name="ra")
     """For a failure that a repair has withdrawn, the last position before that repair."""
-    malformed: MalformedSignal | None = field(default=None, name="m")
+    malformed_signal_state: MalformedSignalState | None = field(default=None, name="m")
     repair: RepairProgress | None = field(default=None, name="rp")
+
+    @property
+    def is_cancellation(self) -> bool:
+        return self.cancelled_after_ms is not None
+
+    @property
+    def follows_timer_or_io(self) -> bool:
+        """Whether the task made the call only after a timer or I/O outside of steps."""
+        return self.woken_after_ms != 0
 
     @property
     def is_spawn(self) -> bool:
@@ -123,7 +132,7 @@ class Note(Struct, omit_defaults=True, gc=False):
     @property
     def is_strict_step(self) -> bool:
         """Whether it belongs to a step of a strict task. Only those have a digest of a function."""
-        return self.function != 0
+        return self.function_digest != 0
 
 
 encode: Final = msgspec.msgpack.Encoder().encode

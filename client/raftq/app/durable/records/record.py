@@ -22,7 +22,7 @@ class RecordKind(Enum):
     """The value of a step, the children of a spawn, or the event that ended a wait."""
     PATCH_MARKER = auto()
     """`run.patched` returned True."""
-    OPERATOR_RELEASE = auto()
+    OPERATOR_OVERRIDE = auto()
     """An operator let older code continue the task, so no earlier record is checked any more."""
 
     # It stores these as failures that are replayed.
@@ -30,7 +30,7 @@ class RecordKind(Enum):
     """The operation raised an exception, which every replay raises again."""
     CANCELLATION = auto()
     """The task cancelled the operation, for example with `asyncio.timeout`."""
-    RETRY = auto()
+    FAILED_TRY = auto()
     """One try of a step with `max_attempts` failed. It is counted, but the task never saw it."""
 
     # It stores these as failures that are not replayed.
@@ -43,8 +43,8 @@ class RecordKind(Enum):
     """The answers of `run.patched` to try next; see `code_changes/undeclared_patches.py`."""
 
 
-_COMPLETED: Final = (RecordKind.RESULT, RecordKind.PATCH_MARKER, RecordKind.OPERATOR_RELEASE)
-_REPLAYED: Final = (*_COMPLETED, RecordKind.FAILURE, RecordKind.CANCELLATION, RecordKind.RETRY)
+_COMPLETED: Final = (RecordKind.RESULT, RecordKind.PATCH_MARKER, RecordKind.OPERATOR_OVERRIDE)
+_REPLAYED: Final = (*_COMPLETED, RecordKind.FAILURE, RecordKind.CANCELLATION, RecordKind.FAILED_TRY)
 
 
 @dataclass(slots=True, eq=False)
@@ -102,20 +102,24 @@ class StepRecord:
         If one has position 5, but the task had only received position 2 by then, its key is (2, 5).
         It sorts between (2, 0) and (3, 0).
         """
-        if self.note.cancelled_after is None:
+        if self.note.cancellation_point is None:
             return self.position, 0
-        received_position, _iteration = self.note.cancelled_after
+        received_position, _iteration = self.note.cancellation_point
         return received_position, self.position
 
     @property
-    def patches(self) -> dict[str, bool]:
+    def patch_answers(self) -> dict[str, bool]:
         """The answers that `run.patched` had given before the call."""
         return self.note.patches or {}
 
     @property
-    def stages(self) -> dict[str, PatchStage]:
+    def declared_patches(self) -> dict[str, PatchStage]:
         """The patches that the code which made the record declared."""
-        return self.note.stages or {}
+        return self.note.declared_patches or {}
+
+    def declares_patch(self, patch: str) -> bool:
+        """Return whether the code that made this record listed a patch in `@app.durable`."""
+        return patch in self.declared_patches
 
 
 def load_record(stored: RecordedStep | FailedStep) -> StepRecord:
@@ -127,19 +131,23 @@ def load_record(stored: RecordedStep | FailedStep) -> StepRecord:
 
 
 def _kind_of_step(note: Note) -> RecordKind:
-    if note.next_step_name:  # Only the marker of a patch has this field.
+    if note.implied_by_step:  # Only the marker of a patch has this field.
         return RecordKind.PATCH_MARKER
-    if note.is_operator_release:
-        return RecordKind.OPERATOR_RELEASE
+    if note.is_operator_override:
+        return RecordKind.OPERATOR_OVERRIDE
     return RecordKind.RESULT
 
 
 def _kind_of_failure(failure: FailedStep, note: Note) -> RecordKind:
     if failure.is_replayed:
-        if note.is_retried:
-            return RecordKind.RETRY
-        return RecordKind.FAILURE if note.cancelled_ms is None else RecordKind.CANCELLATION
+        if note.is_followed_by_retry:
+            return RecordKind.FAILED_TRY
+        return RecordKind.FAILURE if note.cancelled_after_ms is None else RecordKind.CANCELLATION
     # The rest are not raised in a replay. They use the format of a failure for other data.
     if failure.name == PATCH_PREFIX:  # The bare prefix is reserved for this kind of record.
         return RecordKind.PATCH_TRIAL
-    return RecordKind.UNFINISHED if note.malformed is None else RecordKind.MALFORMED_SIGNAL
+    return (
+        RecordKind.UNFINISHED
+        if note.malformed_signal_state is None
+        else RecordKind.MALFORMED_SIGNAL
+    )

@@ -103,19 +103,19 @@ class Repair:
     def on_call(self, operation: DurableOperation) -> None:
         """Remember an operation as the latest call of its name and of its asyncio task."""
         self._last_call_of_name[operation.name] = operation
-        self._last_call_of_branch[operation.task] = operation
+        self._last_call_of_branch[operation.asyncio_task] = operation
 
     def halt(self, open_operations: Iterable[DurableOperation]) -> NoReturn:
         """End the dry run, because no record is left to return, and a new operation would begin."""
-        self._new_at_end = {call.name for call in open_operations if call.record is None}
+        self._new_at_end = {call.name for call in open_operations if call.loaded_record is None}
         if self._attempt.is_async:  # `Suspended` unwinds only the asyncio task that is calling.
-            function: Any = self._attempt.caller
+            function: Any = self._attempt.function_thread_or_task
             asyncio.get_running_loop().call_later(_UNWIND_SECONDS, self._cancel, function)
-        self._state.raise_stop(_DRY_RUN)
+        self._state.stop_and_unwind(_DRY_RUN)
 
     def _cancel(self, function: asyncio.Task[Any]) -> None:
         """Cancel a function that `Suspended` has not reached, such as one that awaits a queue."""
-        if not self._state.is_closed and function.cancel():
+        if not self._state.has_function_ended and function.cancel():
             self._cancelled_function = function
 
     def without_own_cancellation(self, error: BaseException | None) -> BaseException | None:
@@ -131,7 +131,7 @@ class Repair:
     def is_conclusive(self) -> bool:
         """Whether the dry run has ended as planned. Otherwise it ends like any other run."""
         # A fatal error in the check is a result: the task diverges without the hidden failures.
-        is_survey_broken = self.is_survey and self._state.fatal is not None
+        is_survey_broken = self.is_survey and self._state.fatal_error is not None
         return self._state.stop in (None, _DRY_RUN) and not is_survey_broken
 
     def finish_survey(
@@ -159,7 +159,7 @@ class Repair:
             calls=self._call_digests(),
         )
         self._store(progress)
-        self._state.set_stop(_DRY_RUN)
+        self._state.stop_unless_stopped(_DRY_RUN)
 
     def _concurrent_failures(
         self, in_branches: Sequence[StepFailure], fatal: Sequence[StepFailure]
@@ -176,14 +176,17 @@ class Repair:
         concurrent: list[StepFailure] = []
         for failure in dict.fromkeys(in_branches):  # Without duplicates, in order.
             is_candidate = self._may_withdraw(failure) and failure not in fatal
-            if is_candidate and failure.operation is self._last_call_of_branch[failure.task]:
+            if (
+                is_candidate
+                and failure.operation is self._last_call_of_branch[failure.asyncio_task]
+            ):
                 concurrent.append(failure)
         return concurrent
 
     def _may_withdraw(self, failure: StepFailure) -> bool:
         """Return whether a failure is replayed, and the task has not called its step again."""
         call = failure.operation
-        return call.record is not None and call is self._last_call_of_name[call.name]
+        return call.loaded_record is not None and call is self._last_call_of_name[call.name]
 
     def _call_digests(self) -> list[int]:
         """Return the digests of the names that this dry run has called."""
@@ -200,7 +203,7 @@ class Repair:
         objection = self._objection(records, cursor)
         # This run has replayed altered records, so its fatal error or divergence is no fault of the
         # task. Neither may be stored, or end the task.
-        self._state.fatal = None
+        self._state.fatal_error = None
         self._state.divergence = None
         if objection is None:
             self._withdraw_chosen_failures()
@@ -228,7 +231,7 @@ class Repair:
         cause = f"the failure of {listed_names(hidden_names)}"
         later_calls = [
             record
-            for record in records.calls
+            for record in records.of_all_calls
             if record.position > self._hidden[0].position and record.name not in hidden_names
         ]
         # A recorded call, such as a refund, is missing.
@@ -245,7 +248,7 @@ class Repair:
 
         # The dry run should have replayed all records, and stopped just before the hidden steps.
         has_reached_hidden_steps = self._new_at_end.issuperset(hidden_names)
-        if cursor.expected or not has_reached_hidden_steps:
+        if cursor.uncalled_required or not has_reached_hidden_steps:
             how = f" ({self._state.divergence})" if self._state.divergence else ""
             return f"it has acted on {cause}, and may have undone work{how}"
 
@@ -269,7 +272,7 @@ class Repair:
         if can_continue:
             advice = f"`raftq task retry {task_id}` continues it with its unfinished steps"
         self._state.stop = None  # The stop of a dry run would requeue the task.
-        self._state.fatal = InvalidStep(f"{NOT_REPAIRED}: {reason}. {advice}")
+        self._state.fatal_error = InvalidStep(f"{NOT_REPAIRED}: {reason}. {advice}")
         self.close_request()
 
     def close_request(self) -> None:
@@ -307,9 +310,11 @@ def _choose_failures(
     """
     decisive = fatal or concurrent[-1:]  # Without a fatal failure, the last other one stands in.
     # When "ship" was called, measured as the position of the last outcome received by then.
-    fatal_called_at = min([failure.note.called_after for failure in decisive], default=0)
+    fatal_called_at = min([failure.note.called_after_position for failure in decisive], default=0)
     hidden = [failure for failure in concurrent if failure.stored.position > fatal_called_at]
-    withdrawn = [failure for failure in concurrent if failure.note.called_after >= fatal_called_at]
+    withdrawn = [
+        failure for failure in concurrent if failure.note.called_after_position >= fatal_called_at
+    ]
     return fatal + hidden, fatal + withdrawn
 
 
@@ -318,10 +323,10 @@ def _positions_with_retries(failures: Sequence[StepFailure]) -> list[int]:
 
     Withdrawing those tries too lets a step with `max_attempts` start again from its first try.
     """
-    retries = [record.position for failure in failures for record in failure.operation.retries]
+    retries = [record.position for failure in failures for record in failure.operation.failed_tries]
     return retries + [failure.stored.position for failure in failures]
 
 
 def _is_missing(record: StepRecord) -> bool:
     """Return whether the check has not repeated a call that no replay may skip."""
-    return not (record.is_called or record.is_optional or record.note.is_unordered)
+    return not (record.is_called or record.is_optional or record.note.is_nested_or_threaded)

@@ -11,7 +11,7 @@ from typing import Final, Protocol
 from uuid import UUID
 
 from raftq.app.durable.run.operation import DurableOperation, running_step
-from raftq.app.durable.run.unrecorded_steps import PublishTries
+from raftq.app.durable.run.unrecorded_steps import SendStartedSteps
 from raftq.app.errors import InvalidStep
 from raftq.app.jobs.run_control import RunControl, Running
 from raftq.app.serialization.secrets import SecretMask
@@ -42,7 +42,7 @@ class LeasedRun(Protocol):
     _unread_seconds: float
     _is_debugged: bool
     _is_final: bool
-    _publish_tries: PublishTries | None
+    _publish_tries: SendStartedSteps | None
 
 
 class DurableAttempt:
@@ -65,26 +65,28 @@ class DurableAttempt:
         self.secrets: Final = secrets
         self.context: Running | None = None
         """Receives the notices of lost data from any thread, until the attempt has ended."""
-        self.observer: Callable[[DurableOperation], None] | None = None
+        self.deployment_observer: Callable[[DurableOperation], None] | None = None
         """In a deployment check, is called before an operation begins or returns its record."""
         self.task_id: Final = UUID(bytes=run.task_id)
         self.token: Final = run.token
         """The fencing token of the lease."""
         self.number: Final = run.attempt
-        self.keeps_failures: Final = run._keeps_failures
-        self.keeps_feeds: Final = run._keeps_feeds
-        self.combines_waits: Final = run._combines_waits
+        self.nodes_store_failures: Final = run._keeps_failures
+        self.nodes_store_feeds: Final = run._keeps_feeds
+        self.nodes_combine_waits: Final = run._combines_waits
         """These three are False on nodes that are too old for the feature."""
-        self.unread_seconds = run._unread_seconds
+        self.class_wait_seconds_max = run._unread_seconds
         """How long the task may wait for a worker that has the class of a recorded exception."""
         self.is_debugged: Final = run._is_debugged
-        self.publish_tries: Final = run._publish_tries
+        self.send_started_steps: Final = run._publish_tries
         """In a child process, passes the started steps that have no record to the worker."""
         self._time_limit_started_at = time.monotonic()
         self._logged_events: Final[set[str]] = set()
-        self.begin(version=0, caller=run._caller)  # The journal's `start` sets the real version.
+        self.start_clock(
+            version=0, caller=run._caller
+        )  # The journal's `start` sets the real version.
 
-    def begin(self, version: int, caller: object) -> None:
+    def start_clock(self, version: int, caller: object) -> None:
         """Note that the task's function is about to be called, and restart `elapsed_ms`.
 
         Args:
@@ -92,7 +94,7 @@ class DurableAttempt:
             caller: The id of the thread that calls it or, for an `async def`, the asyncio task.
         """
         self.version = version
-        self.caller = caller
+        self.function_thread_or_task = caller
         self._started_at = time.monotonic()
 
     def restart_time_limit(self) -> None:
@@ -112,9 +114,9 @@ class DurableAttempt:
 
         It is inferred from the newest feature that the lease reports as available.
         """
-        if self.keeps_feeds:
+        if self.nodes_store_feeds:
             return Since.FEEDS
-        return Since.STEP_FAILURES if self.keeps_failures else 0
+        return Since.STEP_FAILURES if self.nodes_store_failures else 0
 
     @property
     def is_strict(self) -> bool:
@@ -124,10 +126,10 @@ class DurableAttempt:
     @property
     def is_deployment_check(self) -> bool:
         """Whether `raftq replay` runs the task on a copy of its records, and not a worker."""
-        return self.observer is not None
+        return self.deployment_observer is not None
 
     @property
-    def is_live(self) -> bool:
+    def is_on_real_cluster(self) -> bool:
         """Whether the task runs on a real cluster, and not in testing mode."""
         return self.app._access.is_live
 
@@ -137,7 +139,7 @@ class DurableAttempt:
         return self.control.is_lost or self.control.is_unwanted
 
     @property
-    def is_past_limit(self) -> bool:
+    def is_past_time_limit(self) -> bool:
         """Whether the attempt's time limit has passed."""
         deadline = self.control.deadline
         return deadline is not None and deadline <= time.monotonic()
@@ -145,24 +147,24 @@ class DurableAttempt:
     @property
     def is_interrupted(self) -> bool:
         """Whether the worker has a reason to interrupt the task's code."""
-        return self.is_lost_or_stopping or self.is_past_limit
+        return self.is_lost_or_stopping or self.is_past_time_limit
 
     @property
-    def is_callers_thread(self) -> bool:
+    def is_in_function_thread(self) -> bool:
         """Whether this is the thread of a `def` task."""
-        return self.caller == threading.get_ident()
+        return self.function_thread_or_task == threading.get_ident()
 
     @property
-    def is_caller(self) -> bool:
+    def is_in_task_function(self) -> bool:
         """Whether this is the thread or the asyncio task that calls the task's function."""
         if running_loop() is None:
-            return self.is_callers_thread
-        return asyncio.current_task() is self.caller
+            return self.is_in_function_thread
+        return asyncio.current_task() is self.function_thread_or_task
 
     @property
     def is_async(self) -> bool:
         """Whether the task's function is an `async def`."""
-        return isinstance(self.caller, asyncio.Task)
+        return isinstance(self.function_thread_or_task, asyncio.Task)
 
     @property
     def elapsed_ms(self) -> int:

@@ -32,16 +32,16 @@ class Calls:
         """The open async SQL steps, with the count of their task's cancellations at the call."""
         self._key_owners: Final[dict[str, str]] = {}
         """The name of each step, by the name from which its idempotency key is derived."""
-        self.has_begun_any = False
+        self.has_begun_new_operation = False
         """Whether this run has started a new operation."""
         self.open: Final[dict[DurableOperation, None]] = {}
         """The operations that were called and have not returned, in the order of their calls."""
-        self.last_step: RecordedStep | None = None
+        self.last_received_step: RecordedStep | None = None
         """The step that the task received last, unless another operation has started since."""
         self.waits: Final[dict[str, tuple[WaitItem, Any]]] = {}
         """By name, the waits and the types of their signals, for the deployment check."""
 
-    def claim(self, name: str, operation: DurableOperation | None = None) -> None:
+    def reserve_name(self, name: str, operation: DurableOperation | None = None) -> None:
         """Reserve a name, or raise InvalidStep if it is in use.
 
         Args:
@@ -59,7 +59,7 @@ class Calls:
         if operation is not None:
             self.open[operation] = None
 
-    def claim_key(self, name: str, original_name: str) -> None:
+    def reserve_idempotency_key(self, name: str, original_name: str) -> None:
         """Reserve a step's idempotency key, or raise InvalidStep if another step has it.
 
         If "pay" was renamed to "bill" with `formerly="pay"`, it keeps the key of "pay". Another
@@ -75,7 +75,7 @@ class Calls:
                 f"of {original_name!r}; a former name belongs to one step, and cannot be used again"
             )
 
-    def is_claimed(self, name: str) -> bool:
+    def is_reserved(self, name: str) -> bool:
         return name in self._claims
 
     def numbered_name(self, stem: str) -> str:
@@ -91,8 +91,8 @@ class Calls:
 
     def begin(self, operation: DurableOperation) -> None:
         """Note that a new operation starts to do its work."""
-        self.last_step = None
-        self.has_begun_any = True
+        self.last_received_step = None
+        self.has_begun_new_operation = True
         operation.began_at = time.monotonic()
 
     def close(self, operation: DurableOperation, outcome: Outcome | None) -> None:
@@ -104,7 +104,7 @@ class Calls:
         self._transactions.pop(operation, None)
         if isinstance(outcome, RecordedStep):
             self._claims[operation.name] = None  # Still claimed, but no longer open.
-            self.last_step = outcome
+            self.last_received_step = outcome
         else:
             self._claims.pop(operation.name, None)
 
@@ -117,8 +117,8 @@ class Calls:
 
         It has been cancelled once its asyncio task has more cancellation requests than it has now.
         """
-        if operation.task is not None:
-            self._transactions[operation] = operation.task.cancelling()
+        if operation.asyncio_task is not None:
+            self._transactions[operation] = operation.asyncio_task.cancelling()
 
     def follows_cancelled_transaction(self, operation: DurableOperation) -> bool:
         """Return whether an operation must wait for a cancelled SQL step that may have committed.
@@ -127,12 +127,13 @@ class Calls:
         has ended, while the SQL step "debit" is still finding out whether it has committed. The
         handler's "refund" must not begin before that is known.
         """
-        if not self._transactions or operation.task is None:
+        if not self._transactions or operation.asyncio_task is None:
             return False
         return any(
-            other.task is not None and other.task.cancelling() > cancellations_at_call
+            other.asyncio_task is not None
+            and other.asyncio_task.cancelling() > cancellations_at_call
             for other, cancellations_at_call in list(self._transactions.items())
-            if other is not operation and other is not operation.outer
+            if other is not operation and other is not operation.enclosing_step
         )
 
 

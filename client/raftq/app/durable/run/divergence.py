@@ -12,11 +12,14 @@ def check_arguments(state: RunState, operation: DurableOperation, record: StepRe
 
     That raises InvalidStep in an `@app.durable`, and logs a warning in any other task.
     """
-    given, recorded = operation.note.arguments, record.note.arguments  # These are digests.
+    given, recorded = (
+        operation.note.arguments_digest,
+        record.note.arguments_digest,
+    )  # These are digests.
     are_comparable = given is not None and recorded is not None
     if are_comparable and given != recorded and record.is_required:
         how = f"step {operation.name!r} was recorded with other arguments"
-        state.diverge(how, from_step=record.name)
+        state.raise_or_warn_divergence(how, from_step=record.name)
 
 
 def check_nothing_skipped(state: RunState, cursor: ReplayCursor, event: str) -> None:
@@ -27,5 +30,7 @@ def check_nothing_skipped(state: RunState, cursor: ReplayCursor, event: str) -> 
     Args:
         event: What the task did instead, which completes "the task … without calling".
     """
-    if names := cursor.take_expected_names():
-        state.diverge(f"the task {event} without calling the recorded {listed_names(names)}")
+    if names := cursor.take_uncalled_required_names():
+        state.raise_or_warn_divergence(
+            f"the task {event} without calling the recorded {listed_names(names)}"
+        )

@@ -22,23 +22,23 @@ class DurableOperation(Struct, eq=False):
     """What is stored with its record, for later replays."""
     token: int
     """The fencing token of the run that called it, comparable within one task or Raft group."""
-    outer: DurableOperation | None
+    enclosing_step: DurableOperation | None
     """The step whose function called it."""
-    record: StepRecord | None
+    loaded_record: StepRecord | None
     """Its recorded outcome, or None if it is new."""
-    retries: list[StepRecord]
+    failed_tries: list[StepRecord]
     """The failed tries that its own `max_attempts` has used up in earlier runs."""
-    seen_failures: int
+    failure_count_at_call: int
     """How many failures the task had received when it made the call."""
     position: int = 0
     """The position of its outcome, or 0 while it has none."""
-    recorded_now: RecordedStep | None = None
+    new_record: RecordedStep | None = None
     """The value that it has recorded in this run."""
     wait: WaitItem | None = None
     """What it suspends the task for."""
     signal_type: str = ""
     """A description of the value that the wait expects."""
-    task: asyncio.Task[Any] | None = None
+    asyncio_task: asyncio.Task[Any] | None = None
     """The asyncio task that awaits it, or None for a blocking call."""
     is_cancelled_by_timer: bool = False
     """If it was cancelled, whether a timer or I/O did that, rather than another outcome."""
@@ -50,12 +50,27 @@ class DurableOperation(Struct, eq=False):
     """When a new operation ran, by `time.monotonic`. Each is 0 until it is known."""
     follow_ups: list[tuple[str, NewTask]] = []
     """The tasks to enqueue when it is recorded."""
-    lower_versions_ahead: Sequence[StepRecord] = ()
+    older_code_records_ahead: Sequence[StepRecord] = ()
     """For a new operation, the records of lower versions that lay ahead when it was called."""
     sent_signals: dict[object, int] = {}
     """Counts the signals that this call of its function has sent, for their idempotency keys."""
     settle_transaction: SettleTransaction | None = None
     """For a new SQL step, finds out whether it has committed, if it is interrupted."""
+
+    @property
+    def is_new(self) -> bool:
+        """Whether no earlier run has recorded its outcome, so that it must really run."""
+        return self.loaded_record is None
+
+    @property
+    def is_nested(self) -> bool:
+        """Whether it was called by the function of another step."""
+        return self.enclosing_step is not None
+
+    @property
+    def has_started(self) -> bool:
+        """Whether it has started to do its work in this run, which a replayed one never does."""
+        return self.began_at != 0
 
     @property
     def order(self) -> tuple[int, int]:
@@ -64,7 +79,7 @@ class DurableOperation(Struct, eq=False):
         It is (position, 0), except that a replayed cancellation sorts directly after the outcome
         that the task had received before it.
         """
-        return (self.position, 0) if self.record is None else self.record.order
+        return (self.position, 0) if self.loaded_record is None else self.loaded_record.order
 
 
 Outcome: TypeAlias = RecordedStep | BaseException

@@ -30,7 +30,7 @@ class InterruptedStep(NamedTuple):
     """By `time.monotonic`, which the processes of a host share."""
 
 
-PublishTries: TypeAlias = Callable[[list[InterruptedStep]], None]
+SendStartedSteps: TypeAlias = Callable[[list[InterruptedStep]], None]
 
 
 class UnrecordedSteps:
@@ -43,7 +43,7 @@ class UnrecordedSteps:
             ask for them later, because a C call may hold the child's GIL until it is killed.
     """
 
-    def __init__(self, *, publish: PublishTries | None) -> None:
+    def __init__(self, *, publish: SendStartedSteps | None) -> None:
         self._publish: Final = publish
         self._publishing: Final = threading.RLock()
         self._steps: Final[dict[str, tuple[bytes, float]]] = {}

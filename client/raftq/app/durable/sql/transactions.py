@@ -165,24 +165,28 @@ class Transaction:
         """
         self._step = step
         self._has_given_up = True
-        if self._attempt.is_lost_or_stopping or self._state.stop or self._state.fatal is not None:
+        if (
+            self._attempt.is_lost_or_stopping
+            or self._state.stop
+            or self._state.fatal_error is not None
+        ):
             return  # The run is ending, so no `except` block can run another step.
         if self._attempt.is_deployment_check:
             return  # `raftq replay` must not write to the database.
         step.is_running = True  # The task must not be suspended meanwhile.
         try:
             committed = await self._fence()
-            is_recorded = step.recorded_now is not None
+            is_recorded = step.new_record is not None
             if committed is not None and not is_recorded:
                 await self._recorder.record_value(self._driver, step, committed)
         except Exception as error:
             self._raise_attempt_failure(error)
         except BaseException:  # For example, a second cancellation.
             in_doubt = self._in_doubt("it was interrupted again")
-            self._state.set_stop(Stop(in_doubt.message, error=in_doubt))
+            self._state.stop_unless_stopped(Stop(in_doubt.message, error=in_doubt))
             raise
         if committed is not None:
-            self._state.raise_stop(
+            self._state.stop_and_unwind(
                 Stop(f"step {step.name!r} had committed when it was interrupted")
             )
 
@@ -323,9 +327,9 @@ class Transaction:
         restored twice, a newer lease can have a smaller token than an older one.
         """
         read = self._driver.send(lambda client: client.task(self._attempt.task_id))
-        status = await self._state.unless_lease_is_lost(read)
+        status = await self._state.abandon_if_lease_is_lost(read)
         if status.token != self._attempt.token or status.state is not TaskState.LEASED:
-            self._state.raise_abandoned("the attempt has lost its lease")
+            self._state.abandon_run("the attempt has lost its lease")
         return status
 
     @property
@@ -361,7 +365,7 @@ class Transaction:
     @property
     def _arguments(self) -> str:
         """This call as "VERSION:DIGEST" for `StepRow.arguments`, or "" if it has no digest."""
-        digest = self._step.note.arguments
+        digest = self._step.note.arguments_digest
         return "" if digest is None else f"{self._attempt.version}:{digest.hex()}"
 
     def _check_arguments(self, row: StepRow) -> None:
@@ -370,9 +374,11 @@ class Transaction:
         current_version = self._arguments.split(":")[0]
         # Another version of the task may pass other arguments. So may a call that a replay need
         # not repeat, such as one inside another step.
-        may_differ = committed_version != current_version or self._step.note.is_unordered
+        may_differ = committed_version != current_version or self._step.note.is_nested_or_threaded
         if not may_differ and row.arguments != self._arguments:
-            self._state.diverge(f"step {row.step!r} has committed with other arguments")
+            self._state.raise_or_warn_divergence(
+                f"step {row.step!r} has committed with other arguments"
+            )
 
     async def _query(self, method: Callable[..., object], argument: object) -> Any:
         """Call a method of the database, which may be blocking or async, and return its result."""
@@ -415,4 +421,6 @@ class Transaction:
 
     def _raise_attempt_failure(self, error: Exception) -> NoReturn:
         """Fail the attempt with an error that the task's handlers never receive."""
-        self._state.raise_stop(Stop(f"the attempt fails at step {self._step.name!r}", error=error))
+        self._state.stop_and_unwind(
+            Stop(f"the attempt fails at step {self._step.name!r}", error=error)
+        )

@@ -55,7 +55,7 @@ class Origin(NamedTuple):
     on_unstored: OnUnstored
     """Called with `path` when code uses a value that is missing. It raises."""
     on_missing_class: Callable[[str], None]
-    """Called before that with `missing_class`, if there is one."""
+    """Called before that with `missing_class_name`, if there is one."""
     missing_class: str = ""
     """The class without which the value cannot be rebuilt, although it was recorded."""
 
