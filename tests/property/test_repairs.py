@@ -7,7 +7,7 @@ from tests.support.oracle.interpreter import Violation
 from tests.support.oracle.payrolls import IDIOMS, UNDOING_HANDLERS, Payroll
 
 from raftq.app.durable.recording.outbox import RecordOutbox
-from raftq.app.durable.repair.dry_run import Repair
+from raftq.app.durable.repair.dependent_calls import DependentCalls
 from raftq.client import AsyncClient
 
 OUTCOMES = {
@@ -35,7 +35,7 @@ def test_generated_payrolls_are_repaired_safely_under_faults():
 
 def test_the_oracle_notices_a_repair_without_its_check(monkeypatch):
     withdraw = RecordOutbox.withdraw
-    monkeypatch.setattr(Repair, "_objection", lambda *_: None)
+    monkeypatch.setattr(DependentCalls, "reason_to_reject_repair", lambda *_: None)
     monkeypatch.setattr(RecordOutbox, "withdraw", lambda *a, **_: withdraw(*a, has_dependents=True))
     with pytest.raises(Violation, match="handled failure withdrawn"):
         repairs.run(Payroll("collect", "refund", seed=2), NoFaults())

@@ -51,7 +51,7 @@ from raftq.app.durable.recording.recorder import StepRecorder
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.records.loaded import LoadedRecords
 from raftq.app.durable.repair.dry_run import Repair
-from raftq.app.durable.repair.request import pending_repair
+from raftq.app.durable.repair.request import RepairRequest, pending_repair
 from raftq.app.durable.run.attempt import DurableAttempt, LeasedRun
 from raftq.app.durable.run.calls import Calls
 from raftq.app.durable.run.restart_advice import RestartAdvice
@@ -103,7 +103,7 @@ class StepJournal:
         self.patches: Final = Patches(
             attempt, self.state, self.calls, self.records, self.cursor, self.outbox
         )
-        self._repair: Final = Repair(attempt, self.state, self.outbox)
+        self._repair: Final = Repair(attempt, self.state)
         self.children: Final = Children(attempt, self.state, codec)
         self._signal_values: Final = SignalValues(
             attempt, self.records, self.outbox, self._reader, restart_advice
@@ -199,7 +199,7 @@ class StepJournal:
         if stages:
             self.patches.declare(stages)
         if run.has_steps:
-            self._check_has_needed_patches(stages)
+            self._raise_if_code_lacks_needed_patch(stages)
 
     def _prepare_strict_task(self) -> None:
         """Check that the nodes support `@app.durable`, and make `asyncio.wait` deterministic."""
@@ -207,18 +207,21 @@ class StepJournal:
         if self.attempt.is_async:
             asyncio_order.install()
 
-    async def _load_earlier_runs(self, run: LeasedRun, version: int) -> None:
+    async def _load_earlier_runs(self, run: LeasedRun, declared_version: int) -> None:
         """Read the task's records and its feed, and then restart the clock of this run."""
+        version = declared_version
         if run.has_steps:
-            await self._load_records(version)
-            version = self.records.replay_version  # The records can make an `@app.task` strict.
-        await self.feed.load(self._callers_driver(), self.records, run._feed_position)
-        self._async_drivers.clear()  # They were created for the reading, without the records.
+            await self._load_records(declared_version)
+            # After a rollback to an `@app.task`, the records of `@app.durable` keep it strict.
+            version = self.records.replay_version
+        await self.feed.load(self._function_driver(), self.records, run._feed_position)
+        # An async driver plans the replay when it is created, which was before the records existed.
+        self._async_drivers.clear()
         self.attempt.start_clock(version, run._caller)
 
     async def _load_records(self, version: int) -> None:
         """Read the task's records, and pass to each part what it needs of them."""
-        stored = await self._reader.read_records(self._callers_driver())
+        stored = await self._reader.read_records(self._function_driver())
         self.recorder.load(stored)
         # `raftq task repair` sends its request as a signal, which `raftq replay` must not act on.
         if stored.signals and not self.attempt.is_deployment_check:
@@ -236,23 +239,23 @@ class StepJournal:
         Raises:
             InvalidStep: A repair is pending, but the task is not an `@app.durable`.
         """
-        progress = await pending_repair(stored, self._reader, self._callers_driver())
+        progress = await pending_repair(stored, self._reader, self._function_driver())
         if progress is None:
             return stored
-        self._repair.start(progress, stored)
+        request = RepairRequest(progress, stored, self.attempt.version, self.outbox)
         self.feed.is_dry_run = True
-        # This comes after `start`, so that `end` handles the rejection as the end of a dry run.
-        self._repair.require_strict_task()
-        return self._repair.records_to_replay()
+        self._repair.start(request)
+        return request.records_with_failures_hidden()
 
-    def _check_has_needed_patches(self, stages: PatchStages) -> None:
-        """Raise InvalidStep if the records need a branch of a patch that this code lacks.
+    def _raise_if_code_lacks_needed_patch(self, stages: PatchStages) -> None:
+        """Keep the task's function from being called if it lacks a branch that the task has taken.
 
-        `end` then suspends the task until a worker with suitable code runs it.
+        The task does not die: because the needed code is named here, `end` replaces the error with
+        a suspension, until a worker with that code runs the task.
         """
         if missing := missing_code(self.records, stages):
             self.state.needed_code_description = missing.code
-            self._repair.postpone()
+            self._repair.postpone_if_pending()  # This code could not check a repair either.
             self.state.keep_first_divergence(missing.reason)
             self.state.raise_fatal(InvalidStep(missing.reason))
 
@@ -274,8 +277,8 @@ class StepJournal:
         deferred = DeferredCancellations(attempt, state, self.records)
         return Turns(attempt, state, self.calls, self.failures, stalls, deferred, self._sleep_races)
 
-    def _callers_driver(self) -> StepDriver:
-        """Return the driver that suits the task's own function."""
+    def _function_driver(self) -> StepDriver:
+        """Return the driver that suits the task's function: async for an `async def`."""
         return self.async_driver() if self.attempt.is_async else self.blocking_driver
 
     # ------------------------------------------------------------ the end of a run
@@ -293,7 +296,7 @@ class StepJournal:
             Exception: The error that stopped the run, such as a codec's failure. Or else an error
                 of raftq's own that a strict task has received, even if it has caught it.
         """
-        if self._repair.is_dry_run:  # A cancellation by the dry run is no failure of the task.
+        if self._repair.is_dry_run:
             error = self._repair.without_own_cancellation(error)
         return await self._new_run_end(run).end(error)
 
@@ -314,7 +317,7 @@ class StepJournal:
             )
         return RunEnd(
             run,
-            self._callers_driver(),
+            self._function_driver(),
             attempt,
             state,
             calls,

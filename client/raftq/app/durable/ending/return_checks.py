@@ -39,24 +39,32 @@ class ReturnChecks:
         self._repeated_work: Final = repeated_work
 
     async def check(self, driver: StepDriver) -> None:
-        """Check that the function has repeated the calls and the feed items of earlier runs.
+        """Check that a function that has returned has made all the calls of earlier runs.
 
-        A failed check stores its stop or its fatal error in `RunState`, where `RunEnd` finds it.
-        The remaining checks are then skipped, which is why each one tests `is_ending`.
+        A failed check ends the run with a stop or a fatal error, and the later ones are skipped.
         """
         if self._cursor.uncalled_required and not self._state.is_ending:
-            self._state.raise_if_stopped()
-            if self._attempt.is_strict:
-                await self._wait_for_asyncio_tasks(driver)
-            with suppress(InvalidStep):  # The state keeps it as the fatal error.
-                check_nothing_skipped(self._state, self._cursor, "returned")
+            await self._diverge_if_records_were_skipped(driver)
         if self._records.unfinished_steps and not self._state.is_ending:
-            with suppress(InvalidStep, Suspended):  # The state keeps both.
-                self._repeated_work.check_unfinished_steps("returned")
+            self._end_run_if_unfinished_steps_were_skipped()
         if self._feed.writer is not None and not self._state.is_ending:
-            self._feed.end_replay(self._calls.open)
+            self._feed.end_replay(self._calls.open)  # Items since the last recorded call are new.
 
-    async def _wait_for_asyncio_tasks(self, driver: StepDriver) -> None:
+    async def _diverge_if_records_were_skipped(self, driver: StepDriver) -> None:
+        """Report the recorded calls that are still missing once the subtasks have replayed."""
+        self._state.raise_if_stopped()  # The worker may have interrupted the replay.
+        if self._attempt.is_strict:
+            await self._wait_for_subtasks_to_replay(driver)
+        with suppress(InvalidStep):  # It is stored as the run's fatal error, and raised later.
+            check_nothing_skipped(self._state, self._cursor, "returned")
+
+    def _end_run_if_unfinished_steps_were_skipped(self) -> None:
+        """End the run if it has left out a step that an earlier run started."""
+        # The run's state keeps the fatal error or the stop, which takes effect later.
+        with suppress(InvalidStep, Suspended):
+            self._repeated_work.check_unfinished_steps("returned")
+
+    async def _wait_for_subtasks_to_replay(self, driver: StepDriver) -> None:
         """Let asyncio tasks that outlive the function finish their replay.
 
         After `create_task(notify())` and `return`, the recorded step in `notify` may not have been

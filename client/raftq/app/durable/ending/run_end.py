@@ -10,7 +10,7 @@ from typing import Final
 from raftq.app.durable.code_changes.repeated_work import RepeatedWorkGuard
 from raftq.app.durable.drivers.driver import StepDriver
 from raftq.app.durable.ending.dry_run_end import DryRunEnd
-from raftq.app.durable.ending.escapes import Escapes, escaped_wait
+from raftq.app.durable.ending.escapes import Escapes, name_of_escaped_wait
 from raftq.app.durable.ending.final_stops import FinalStops, is_interrupt
 from raftq.app.durable.ending.return_checks import ReturnChecks
 from raftq.app.durable.operations.signal_values import SignalValues
@@ -72,23 +72,31 @@ class RunEnd:
         """
         try:
             if self._dry_run is None:
-                # This check comes before new calls are rejected, because asyncio tasks that outlive
-                # the function may still have to repeat their recorded calls.
-                if error is None:
-                    await self._return_checks.check(self._driver)
-                await self._finish_open_operations(error)
-                self._final_stops.stop_unless_task_is_at_fault(error)
+                await self._finish_real_run(error)
             else:
-                # A dry run skips that check: a missing call is a result, which `finish` evaluates.
                 await self._finish_open_operations(error)
                 await self._dry_run.finish(self._driver, error)
+            has_returned = error is None and self._state.stop is None
+            self._repeated_work.warn_if_replaced(has_returned=has_returned)
             await self._record_ending(error)
         except Suspended:
-            pass  # The lease was lost meanwhile, and the state has that stop.
+            pass  # The run was stopped meanwhile, for example by a lost lease.
         finally:
             self._state.mark_function_ended()
             self._run.has_new_steps = self._recorder.has_new_steps
-        return self._resolve_outcome(error)
+        if (stop := self._state.stop) is not None:
+            return self._apply_stop_unless_interrupted(stop, error)
+        self._raise_fatal_error_if_caught(error)
+        return False
+
+    async def _finish_real_run(self, error: BaseException | None) -> None:
+        """Check the replay, wait for running steps, and decide whether a stop replaces `error`."""
+        # The check comes first, because subtasks that outlive the function may still have to repeat
+        # their recorded calls, and `_finish_open_operations` rejects all further calls.
+        if error is None:
+            await self._return_checks.check(self._driver)
+        await self._finish_open_operations(error)
+        self._final_stops.stop_unless_task_is_at_fault(error)
 
     async def _finish_open_operations(self, error: BaseException | None) -> None:
         """Reject new calls, and let running steps be recorded, such as a failed one's siblings."""
@@ -105,21 +113,31 @@ class RunEnd:
             await asyncio.sleep(POLL_SECONDS)
 
     async def _record_ending(self, error: BaseException | None) -> None:
-        """Send what the next run must know: withdrawn failures, and any other unsent records."""
-        stop, fatal = self._state.stop, self._state.fatal_error
-        self._repeated_work.warn_if_replaced(has_returned=error is None and stop is None)
-        # An abandoned run, such as one that lost its lease, sends nothing, as if it had crashed.
-        # One that carries an error, such as a codec's, fails the attempt, and does send records.
-        ends_like_crash = stop is not None and stop.is_abandoned and stop.error is None
-        if ends_like_crash or self._attempt.is_lost_or_stopping:
+        """Send what the next run of the task must know. A task that has succeeded has no next."""
+        if self._ends_like_crash():
             return
-        if stop is not None or fatal is not None:  # Either replaces the function's outcome.
-            self._escapes.record_fatal(fatal)
+        stop, fatal_error = self._state.stop, self._state.fatal_error
+        if fatal_error is not None:
+            self._escapes.record_step_that_raised(fatal_error)
+        if stop is not None or fatal_error is not None:  # The function's own outcome is ignored.
             await self._send_records(escaped_wait_name=None)
-        elif error is not None:  # The attempt fails with the function's own exception.
-            self._apply_verdict(error)
-            self._signal_values.advise_and_mark_escaped(self._calls.last_received_step)
-            await self._send_records(escaped_wait(self._calls.last_received_step, error))
+        elif error is not None:
+            await self._record_failed_attempt(error)
+
+    def _ends_like_crash(self) -> bool:
+        """Return whether the run must send nothing more, for example after losing its lease."""
+        if self._attempt.is_lost_or_stopping:
+            return True
+        stop = self._state.stop
+        # With an error, such as a codec's, even an abandoned run fails its attempt as usual.
+        return stop is not None and stop.is_abandoned and stop.error is None
+
+    async def _record_failed_attempt(self, error: BaseException) -> None:
+        """Send which steps and waits a retry repeats, after the task's function has raised."""
+        last_step = self._calls.last_received_step
+        self._apply_verdict(error)
+        self._signal_values.advise_and_mark_escaped(last_step)
+        await self._send_records(name_of_escaped_wait(last_step, error))
 
     def _apply_verdict(self, error: BaseException) -> None:
         """Decide whether the task is retried after its error, and which steps then run again."""
@@ -128,8 +146,9 @@ class RunEnd:
         # retried: the retry would continue the work that it has just undone.
         has_handled_time_limit = self._attempt.is_strict and self._state.has_stepped_after_limit
         self._run._is_final = verdict.is_final or has_handled_time_limit
-        self._escapes.explain(verdict, error)
-        self._escapes.withdraw(verdict)
+        self._escapes.warn_if_handled_step_runs_again(verdict)
+        self._escapes.explain_if_step_stays_failed(verdict, error)
+        self._escapes.withdraw_failures(verdict)
 
     async def _send_records(self, escaped_wait_name: str | None) -> None:
         """Send the outbox and the wait whose error has escaped. Only warn if that is rejected."""
@@ -138,37 +157,44 @@ class RunEnd:
         except RaftqError as rejection:  # It must not hide the task's own error.
             self._attempt.warn("failure_not_recorded", error=str(rejection))
 
-    def _resolve_outcome(self, error: BaseException | None) -> bool:
+    def _apply_stop_unless_interrupted(self, stop: Stop, error: BaseException | None) -> bool:
         """Return whether a stop, such as a suspension, replaces the function's result or `error`.
 
         Raises:
-            Exception: An error replaces them instead: that of the stop, such as a CodecError, or
-                a fatal one that the function has caught, such as a divergence.
+            Exception: The error with which the stop fails the attempt, such as a CodecError.
         """
-        stop, fatal = self._state.stop, self._state.fatal_error
-        if stop is not None:
-            if is_interrupt(error):  # A stop never hides a time limit, for example.
-                return False
-            if stop.error is not None:
-                raise stop.error
-            self._warn_if_swallowed(stop, error)
-            return True
-        if fatal is not None and fatal is not error:  # The function did not let it propagate.
-            raise fatal from fatal.__cause__
-        return False
+        if is_interrupt(error):  # A stop must not hide a time limit, for example.
+            return False
+        if stop.error is not None:
+            raise stop.error
+        if isinstance(stop.suspension, SuspendItem) and self._has_swallowed_suspended(error):
+            self._warn_of_swallowed_suspension(stop.suspension.name, error)
+        return True
 
-    def _warn_if_swallowed(self, stop: Stop, error: BaseException | None) -> None:
-        """Warn if the function caught `Suspended`, and then returned or raised something else."""
+    def _raise_fatal_error_if_caught(self, error: BaseException | None) -> None:
+        """Fail the attempt with its fatal error, such as a divergence, if the function caught it.
+
+        Args:
+            error: What the function has ended with instead, or None if it has returned.
+        """
+        fatal_error = self._state.fatal_error
+        if fatal_error is not None and fatal_error is not error:
+            # `from` keeps its cause, and leaves `error` out of the traceback.
+            raise fatal_error from fatal_error.__cause__
+
+    def _has_swallowed_suspended(self, error: BaseException | None) -> bool:
+        """Return whether the function caught `Suspended`, and returned or raised something else."""
         if self._state.is_waiting_for_other_code:
-            return  # This stop was requested after the function ended, so nothing swallowed it.
+            return False  # That suspension is decided only after the function has ended.
         has_propagated = error is not None and all(
             isinstance(leaf, Suspended) for leaf in leaves(error)
         )
-        is_swallowed = self._state.was_suspended_raised_in_function and not has_propagated
-        if isinstance(stop.suspension, SuspendItem) and is_swallowed:
-            self._attempt.warn(
-                "suspension_swallowed",
-                step=stop.suspension.name,
-                ended_with="a result" if error is None else type(error).__qualname__,
-                advice="let raftq.Suspended propagate; the task is suspended anyway",
-            )
+        return self._state.was_suspended_raised_in_function and not has_propagated
+
+    def _warn_of_swallowed_suspension(self, wait_name: str, error: BaseException | None) -> None:
+        self._attempt.warn(
+            "suspension_swallowed",
+            step=wait_name,
+            ended_with="a result" if error is None else type(error).__qualname__,
+            advice="let raftq.Suspended propagate; the task is suspended anyway",
+        )
