@@ -54,40 +54,52 @@ class MissingClasses:
         self._outbox: Final = outbox
         self._recorder: Final = recorder
 
-    def detect_unimported_class(self, error: BaseException | None) -> None:
-        """Set `missing_class_name` if a replay may have failed because a module is not imported.
+    def remember_unimported_class_if_at_fault(self, error: BaseException | None) -> None:
+        """Remember an unimported exception class to wait for, if the task may die for lack of it.
 
         A step raised `billing.Declined`, and this worker has not imported `billing`, so the replay
-        raises a substitute with the same bases. That usually suffices. But if the class has moved,
-        `except Declined` misses the substitute, and the task would die.
+        raised a stand-in with the same bases. That usually suffices, but `except Declined` misses
+        the stand-in if this code imports the class from another module.
 
         Args:
             error: What the task's function has raised, if anything.
         """
         if self._state.missing_class_name:
-            return  # One is known already.
-        if not self._cursor.uncalled_required:
-            return  # The replay has repeated all required calls, so the substitutes have sufficed.
-        if self._outbox.has_unrecorded_steps:
-            return  # While the task waited for the class, each replay would run them again.
-        if self._would_end_task(error):
-            errors = [failure.error for failure in self._failures.received]
-            self._state.missing_class_name = next(_unimported_classes(errors), "")
+            return  # The replay has already found a class to wait for.
+        if self._can_waiting_help() and self._would_end_strict_task(error):
+            step_errors = [failure.error for failure in self._failures.received]
+            self._state.missing_class_name = next(_unimported_class_names(step_errors), "")
 
-    def _would_end_task(self, error: BaseException | None) -> bool:
-        """Return whether the task would be dead, after a divergence or after its own error."""
-        if self._state.fatal_error is not None and self._state.divergence is not None:
+    def _can_waiting_help(self) -> bool:
+        """Return whether it is useful and safe to replay the task until a worker has a class."""
+        has_required_calls_left = bool(self._cursor.uncalled_required)
+        if not has_required_calls_left:
+            return False  # The replay was complete, so no missing class has misled it.
+        # Each of those replays would repeat the effect of a step that has started without a record.
+        return not self._outbox.has_unrecorded_steps
+
+    def _would_end_strict_task(self, error: BaseException | None) -> bool:
+        """Return whether an `@app.durable` would be dead after this run, instead of retried."""
+        state = self._state
+        has_fatal_divergence = state.fatal_error is not None and state.divergence is not None
+        if has_fatal_divergence:
             return True
         if error is None:
             return False
-        received = self._failures.received
-        return verdict.decide(error, received, self._contexts, is_strict=True).is_final
+        step_failures = self._failures.received
+        return verdict.decide(error, step_failures, self._contexts, is_strict=True).is_final
 
-    def missing_since(self) -> datetime | None:
-        """Return when the task began to wait for a missing class, or None if it has not yet."""
-        has_made_progress = self._recorder.has_new_steps  # That ends any earlier wait.
-        if not self._state.missing_class_name or has_made_progress:
+    @property
+    def is_continuing_earlier_wait(self) -> bool:
+        """Whether this run lacks a class, and an earlier run has already begun to wait for one."""
+        return self._earlier_wait_start() is not None
+
+    def _earlier_wait_start(self) -> datetime | None:
+        """Return when an earlier run began the wait for a class, or None if no wait continues."""
+        if not self._state.missing_class_name:
             return None
+        if self._recorder.has_new_steps:
+            return None  # The task has made progress, which ends any earlier wait.
         # The run that began the wait has put the time into the divergence message that it stored.
         match = _SINCE.match(self._recorder.earlier_divergence)
         return datetime.fromisoformat(match[1]) if match else None
@@ -97,44 +109,61 @@ class MissingClasses:
 
         Once the task has waited for too long, this does nothing, and the run's failure stands.
         """
-        state = self._state
-        if not state.missing_class_name or state.stop is not None:
+        if not self._state.missing_class_name or self._state.stop is not None:
             return
         now = time.time()
-        first_noticed = self.missing_since()
-        since = first_noticed or datetime.fromtimestamp(int(now), UTC)
-        waited_seconds = max(now - since.timestamp(), 0)
-        wait_limit_seconds = self._attempt.class_wait_seconds_max
-        seconds_left = wait_limit_seconds - waited_seconds
-        if seconds_left <= 0:
+        earlier_wait_start = self._earlier_wait_start()
+        wait_start = earlier_wait_start or datetime.fromtimestamp(int(now), UTC)
+        waited_seconds = max(now - wait_start.timestamp(), 0)
+        if waited_seconds >= self._attempt.class_wait_seconds_max:
             return
+        needed_class = CLASS_PREFIX + self._state.missing_class_name
+        self._store_wait_start(needed_class, wait_start)
+        self._suspend_for(needed_class, self._next_delay_ms(waited_seconds))
+        if earlier_wait_start is None:  # Warn only once for each wait.
+            self._warn_class_is_needed(needed_class)
 
-        needed = CLASS_PREFIX + state.missing_class_name
-        # Later runs read the start of the wait from this message.
-        state.divergence = shortened(
-            f"{_SINCE_PREFIX}{since.isoformat()}, a recorded exception needs the {needed}"
+    def _store_wait_start(self, needed_class: str, wait_start: datetime) -> None:
+        """Put the start of the wait into the divergence message, from which later runs parse it."""
+        self._state.divergence = shortened(
+            f"{_SINCE_PREFIX}{wait_start.isoformat()}, "
+            f"a recorded exception needs the {needed_class}"
         )
-        state.is_waiting_for_other_code = True
+
+    def _next_delay_ms(self, waited_seconds: float) -> int:
+        """Return the delay before the next replay. The last one ends just after the time limit."""
         usual_delay_ms = retry_delay_ms(int(1_000 * waited_seconds))
-        # The last delay ends just after the limit, which is infinite in a deployment check.
-        delay_ms = 1 + int(min(usual_delay_ms, 1_000 * seconds_left))
-        backoff = backoff_for_code(self._attempt.token, needed, delay_ms)
-        state.stop_unless_stopped(Stop(f"the task needs the {needed}", backoff))
-        if first_noticed is None:  # Warn only at the start of the wait.
-            error = str(state.fatal_error or state.divergence)
-            self._attempt.warn("newer_code_needed", needs=needed, error=error, advice=CLASS_ADVICE)
+        seconds_left = self._attempt.class_wait_seconds_max - waited_seconds
+        # `min` comes before `int`, because the limit is infinite in a deployment check.
+        return 1 + int(min(usual_delay_ms, 1_000 * seconds_left))
+
+    def _suspend_for(self, needed_class: str, delay_ms: int) -> None:
+        """Suspend the task for a delay, after which a worker that has the class may take it."""
+        self._state.is_waiting_for_other_code = True
+        backoff = backoff_for_code(self._attempt.token, needed_class, delay_ms)
+        self._state.stop_unless_stopped(Stop(f"the task needs the {needed_class}", backoff))
+
+    def _warn_class_is_needed(self, needed_class: str) -> None:
+        text = str(self._state.fatal_error or self._state.divergence)
+        self._attempt.warn("newer_code_needed", needs=needed_class, error=text, advice=CLASS_ADVICE)
 
 
-def _unimported_classes(errors: Iterable[BaseException]) -> Iterator[str]:
+def _unimported_class_names(errors: Iterable[BaseException]) -> Iterator[str]:
     """Yield the class names of replayed exceptions and causes whose modules are not imported."""
+    for error in _with_members_and_causes(errors):
+        error_class = type(error)
+        # A `StandIn` replaces a recorded class, and has its name and its module.
+        if issubclass(error_class, StandIn) and error_class.__module__ not in sys.modules:
+            yield f"{error_class.__module__}.{error_class.__qualname__}"
+
+
+def _with_members_and_causes(errors: Iterable[BaseException]) -> Iterator[BaseException]:
+    """Yield exceptions and their chains of causes, with each group replaced by its members."""
     pending = list(errors)
-    visited_ids: set[int] = set()
+    followed_ids: set[int] = set()  # A chain of causes may be a cycle.
     while pending:
         for error in leaves(pending.pop()):  # The members of a group, or the exception itself.
-            kind = type(error)
-            # A `StandIn` is a substitute that has the name and the module of a recorded class.
-            if issubclass(kind, StandIn) and kind.__module__ not in sys.modules:
-                yield f"{kind.__module__}.{kind.__qualname__}"
-            if error.__cause__ is not None and id(error) not in visited_ids:
-                visited_ids.add(id(error))
+            yield error
+            if error.__cause__ is not None and id(error) not in followed_ids:
+                followed_ids.add(id(error))
                 pending.append(error.__cause__)

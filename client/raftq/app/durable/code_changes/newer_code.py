@@ -1,14 +1,14 @@
 """Leaves a strict task to another worker if this one cannot replay what newer code has recorded.
 
 The task is suspended in a backoff that names the code which it needs, and any worker then tries
-again. An operator can *release* the task, so that older code continues it anyway.
+again. With an *operator override*, older code continues it anyway.
 """
 
 import random
 import time
 from typing import Final
 
-from raftq.app.durable.code_changes.patches import NEXT_TRIAL, Patches
+from raftq.app.durable.code_changes.patches import NEXT_TRIAL, Patches, binding_answers
 from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.recording.recorder import StepRecorder
 from raftq.app.durable.records import notes
@@ -23,7 +23,6 @@ from raftq.app.durable.run.stops import Stop
 from raftq.app.durable.run.texts import shortened
 from raftq.app.errors import UnreadableResult
 from raftq.app.errors.groups import leaves
-from raftq.app.tasks.patch_stages import PatchStage
 from raftq.protocol.commands import WaitItem
 from raftq.protocol.steps import NEEDS_PREFIX, RELEASE_SIGNAL, TEMPORARY_DIVERGENCE_PREFIX
 
@@ -71,9 +70,9 @@ class NewerCode:
         self._recorder: Final = recorder
 
     def stop_if_replay_failed(self, error: BaseException | None) -> None:
-        """After a failed replay, wait for newer code or try a patch's other branch.
+        """If the replay has failed, stop the run so that other code or another branch can try.
 
-        If neither can help, no stop is requested, and the failure stands.
+        If neither can help, the run is not stopped, and its failure stands.
 
         Args:
             error: What the task's function has raised, if anything.
@@ -81,106 +80,144 @@ class NewerCode:
         cause = self._state.fatal_error or error
         if cause is None or not self._has_failed_in_replay(cause):
             return
-        if needed_code := self._state.needed_code_description or self._find_needed_code():
-            self._try_other_branch_or_suspend(needed_code, cause)
+        if needed_code := self._state.needed_code_description or self._describe_needed_code():
+            self._requeue_for_trial_or_suspend(needed_code, cause)
         else:
-            self._stop_for_next_trial()
+            self._requeue_for_trial_if_any()  # No code is missing, but a guess may have been wrong.
 
     def _has_failed_in_replay(self, error: BaseException) -> bool:
         """Return whether the run failed while it replayed records, and not in a new operation."""
-        if self._state.divergence is not None or self._cursor.uncalled_required:
-            return True  # It has diverged, or has ended before it called all required records.
+        has_diverged = self._state.divergence is not None
+        has_required_calls_left = bool(self._cursor.uncalled_required)
+        if has_diverged or has_required_calls_left:
+            return True
         if self._calls.has_begun_new_operation:
             return False  # It has got past the records.
-        if isinstance(self._state.fatal_error, UnreadableResult):
-            return True  # It could not decode a recorded value.
-        # All records were called, but the last may be a signal that only newer code can decode.
-        is_unreadable = any(isinstance(leaf, UnreadableResult) for leaf in leaves(error))
-        return is_unreadable and self._records.newest_version() > self._attempt.version
+        return self._has_failed_to_decode_record(error)
 
-    def _find_needed_code(self) -> str | None:
-        """Name the version, patch or signal that the records have and this code lacks, if any."""
+    def _has_failed_to_decode_record(self, error: BaseException) -> bool:
+        """Return whether the run has failed at a recorded value that newer code may decode."""
+        is_step_value_unreadable = isinstance(self._state.fatal_error, UnreadableResult)
+        if is_step_value_unreadable:
+            return True
+        # An unreadable signal is not fatal, and may simply be malformed. Only the records of a
+        # higher version suggest that newer code can decode it.
+        is_signal_unreadable = any(isinstance(leaf, UnreadableResult) for leaf in leaves(error))
+        return is_signal_unreadable and self._records.newest_version() > self._attempt.version
+
+    # ------------------------------------------------------------ which code the task needs
+
+    def _describe_needed_code(self) -> str | None:
+        """Describe the version, patch or signal that the records have and this code lacks."""
         if (version := self._records.newest_version()) > self._attempt.version:
             return f"version {version}"
-        for record in reversed(self._records.of_all_calls):
-            if self._can_reveal_missing_patch(record) and (patch := self._unasked_patch(record)):
-                return patch
-        signal = self._state.unknown_signal
-        return f"signal {signal!r}" if signal else None
-
-    def _can_reveal_missing_patch(self, record: StepRecord) -> bool:
-        """Return whether a patch that `record` has, and this run has not, counts as missing.
-
-        If the task's own exception ended the run early, it never reached the `run.patched` calls
-        before later records, so those prove nothing. After a fatal error, such as a divergence,
-        any record counts, unless the replay does not check it.
-        """
-        is_next = record is next(iter(self._cursor.uncalled_required), None)
-        is_reached = record.is_called or is_next
-        has_fatal_error = self._state.fatal_error is not None
-        return (is_reached or has_fatal_error) and self._records.must_match(record.stored)
-
-    def _unasked_patch(self, record: StepRecord) -> str | None:
-        """Describe a patch that a record's run had passed, and for which this run has no answer.
-
-        The result names the code that the task needs, for operators. The latest such patch wins.
-        """
-        for name, answer in reversed(record.patch_answers.items()):
-            if (
-                name in self._patches.answers
-                or record.declared_patches.get(name) is PatchStage.DROPPED
-            ):
-                continue
-            if not answer:
-                return f"the old branch of patch {name!r}"
-            if name in self._patches.declared:  # This code declares it, but has not asked for it.
-                return f"patch {name!r} in retired_patches, or code that reaches its `if`"
-            return f"patch {name!r}"
+        if patch_description := self._describe_newest_missing_patch():
+            return patch_description
+        if signal := self._state.unknown_signal:
+            return f"signal {signal!r}"
         return None
 
-    def _stop_for_next_trial(self) -> bool:
-        """Requeue the task to try another branch of a patch. Return False if none is left."""
-        if not self._patches.start_next_trial(has_diverged=self._state.fatal_error is not None):
+    def _describe_newest_missing_patch(self) -> str | None:
+        """Describe the newest patch that an earlier run has answered, and that this run has not."""
+        newest_records_first = reversed(self._records.of_all_calls)
+        for record in filter(self._should_know_patches_of, newest_records_first):
+            for patch, took_new_branch in reversed(binding_answers(record).items()):
+                if patch not in self._patches.answers:
+                    return self._describe_branch(patch, is_new_branch=took_new_branch)
+        return None
+
+    def _should_know_patches_of(self, record: StepRecord) -> bool:
+        """Return whether this run should have asked for the patches that a record lists."""
+        has_ended_by_own_error = self._state.fatal_error is None
+        if has_ended_by_own_error and not self._has_reached(record):
+            return False  # The code may have those `run.patched` calls after the line that raised.
+        return self._records.must_match(record.stored)  # Older code may have had other patches.
+
+    def _has_reached(self, record: StepRecord) -> bool:
+        """Return whether this run has repeated a record's call, or had to repeat it next."""
+        next_required_record = next(iter(self._cursor.uncalled_required), None)
+        return record.is_called or record is next_required_record
+
+    def _describe_branch(self, patch: str, *, is_new_branch: bool) -> str:
+        """Describe, for operators, the code that has a branch which this run has not taken."""
+        if not is_new_branch:
+            return f"the old branch of patch {patch!r}"
+        if patch in self._patches.declared:  # This code declares it, but has not asked for it.
+            return f"patch {patch!r} in retired_patches, or code that reaches its `if`"
+        return f"patch {patch!r}"
+
+    # ------------------------------------------------------------ stopping the run
+
+    def _requeue_for_trial_if_any(self) -> bool:
+        """Requeue the task to try other results of `run.patched`, and return whether it did.
+
+        Only a fatal error, such as a divergence, begins the trials, but any failure continues them.
+        """
+        if self._state.fatal_error is None and not self._patches.is_in_trial:
             return False
-        self._state.divergence = None
+        if not self._patches.start_next_trial():
+            return False
+        self._state.divergence = None  # Do not report to operators what the trial may resolve.
         self._state.stop_unless_stopped(NEXT_TRIAL)
         return True
 
-    def _try_other_branch_or_suspend(self, needed_code: str, cause: BaseException) -> None:
-        """Try another branch of a patch if one is left, or else suspend the task for newer code."""
-        state = self._state
-        # Operators see this text. It is stored unencrypted, so it omits the error's message.
-        reason = state.divergence or f"the replay raised {type(cause).__qualname__}"
-        state.divergence = shortened(TEMPORARY_DIVERGENCE_PREFIX + reason)
-        # Nothing is unsent if an earlier run has failed in the same way, and has stored this text.
-        is_first_report = self._recorder.has_unsent_records
-        if is_first_report and self._stop_for_next_trial():
-            return  # Another branch may match the records, and then no newer code is needed.
-        state.is_waiting_for_other_code = True
-        state.stop_unless_stopped(
-            Stop(f"the task needs {needed_code}", self._wait_for(needed_code))
-        )
-        if is_first_report:  # Do not repeat the warning at every try.
-            text = self._attempt.secrets.text(f"{type(cause).__qualname__}: {cause}")
-            self._attempt.warn(
-                "newer_code_needed", needs=needed_code, error=text, advice=_NEWER_ADVICE
-            )
+    def _requeue_for_trial_or_suspend(self, needed_code: str, cause: BaseException) -> None:
+        """Suspend the task for newer code, unless other results of `run.patched` may avoid that."""
+        self._state.divergence = self._temporary_divergence(cause)
+        # That text counts as unsent, unless an earlier run has failed alike and stored the same.
+        is_repeated_failure = not self._recorder.has_unsent_records
+        if is_repeated_failure:
+            self._suspend_for(needed_code)  # That run has ended the trials, and logged the warning.
+            return
+        is_requeued = self._requeue_for_trial_if_any()
+        if not is_requeued:
+            self._suspend_for(needed_code)
+            self._warn_code_is_needed(needed_code, cause)
+
+    def _temporary_divergence(self, cause: BaseException) -> str:
+        """Return the text that shows operators why the replay failed, until a replay succeeds."""
+        # The text is stored unencrypted, so it omits the error's message.
+        reason = self._state.divergence or f"the replay raised {type(cause).__qualname__}"
+        return shortened(TEMPORARY_DIVERGENCE_PREFIX + reason)
+
+    def _suspend_for(self, needed_code: str) -> None:
+        """Suspend the task, so that a worker that has the needed code can take it."""
+        self._state.is_waiting_for_other_code = True
+        wait = self._wait_for(needed_code)
+        self._state.stop_unless_stopped(Stop(f"the task needs {needed_code}", wait))
+
+    def _warn_code_is_needed(self, needed_code: str, cause: BaseException) -> None:
+        text = self._attempt.secrets.text(f"{type(cause).__qualname__}: {cause}")
+        self._attempt.warn("newer_code_needed", needs=needed_code, error=text, advice=_NEWER_ADVICE)
 
     def _wait_for(self, needed_code: str) -> WaitItem:
         """Return the wait with which to suspend a task that needs newer code.
 
-        Usually that is a backoff, after which any worker tries again. But an operator may have sent
-        the *release* signal, to let older code continue. Then it is a wait for that signal, which
-        ends at once, and whose record turns off the replay's checks of all earlier records.
+        That is a backoff, after which any worker tries again, unless an operator has asked that
+        older code continue the task.
         """
-        token, position = self._attempt.token, self._outbox.next_position()
+        position = self._outbox.next_position()
         last_record_at_ms = max(record.stored.at_ms for record in self._records.of_all_calls)
-        # Ignore a release from before the latest record, because newer code has continued since.
-        releases_at_ms = self._records.signal_arrivals([RELEASE_SIGNAL])
-        is_released = any(at_ms >= last_record_at_ms for at_ms in releases_at_ms)
-        if is_released:
-            name = f"{RELEASE_SIGNAL}:{position}"
-            note = notes.encode(Note(is_operator_override=True))
-            return WaitItem(token, name, signals=[RELEASE_SIGNAL], position=position, note=note)
+        # An override from before the last record is obsolete: newer code has continued since.
+        if self._has_override_signal_since(last_record_at_ms):
+            return self._wait_that_records_override(position)
         waited_ms = int(time.time() * 1_000) - last_record_at_ms
-        return backoff_for_code(token, needed_code, retry_delay_ms(waited_ms))
+        return backoff_for_code(self._attempt.token, needed_code, retry_delay_ms(waited_ms))
+
+    def _has_override_signal_since(self, since_ms: int) -> bool:
+        """Return whether an operator has asked, since a timestamp, that older code continue."""
+        arrivals_at_ms = self._records.signal_arrivals([RELEASE_SIGNAL])
+        return any(at_ms >= since_ms for at_ms in arrivals_at_ms)
+
+    def _wait_that_records_override(self, position: int) -> WaitItem:
+        """Return a wait for the signal of an operator override, which has already arrived.
+
+        The wait ends at once, and its record turns off the replay's checks of all earlier records.
+        """
+        return WaitItem(
+            self._attempt.token,
+            f"{RELEASE_SIGNAL}:{position}",
+            signals=[RELEASE_SIGNAL],
+            position=position,
+            note=notes.encode(Note(is_operator_override=True)),
+        )

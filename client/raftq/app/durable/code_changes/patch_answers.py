@@ -1,7 +1,8 @@
 """What the rules for declared and for undeclared patches have in common."""
 
 from abc import ABC, abstractmethod
-from typing import Final
+from collections.abc import Iterable
+from typing import Final, NamedTuple
 
 from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.records.cursor import ReplayCursor
@@ -11,6 +12,34 @@ from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.durable.run.calls import Calls
 from raftq.app.durable.run.operation import DurableOperation
 from raftq.app.tasks.patch_stages import PatchStage
+from raftq.protocol.steps import PATCH_PREFIX
+
+
+class RecordedAnswer(NamedTuple):
+    """What `run.patched` has returned in an earlier run."""
+
+    took_new_branch: bool
+    position: int
+    """The position of the last record that shows this answer."""
+
+
+def last_recorded_answer(records: LoadedRecords, patch: str) -> RecordedAnswer | None:
+    """Return what `run.patched` has last returned for a patch, or None if no record shows it."""
+    record = records.last_record_with_answer(patch)
+    if record is None:
+        return None
+    if patch in record.patch_answers:
+        return RecordedAnswer(took_new_branch=record.patch_answers[patch], position=record.position)
+    # The record is the patch's marker, which is only stored when `run.patched` returns True.
+    return RecordedAnswer(took_new_branch=True, position=record.position)
+
+
+def has_call_of_task_function(records: Iterable[StepRecord]) -> bool:
+    """Return whether the task's function itself, and not a subtask, made one of the records.
+
+    Only such a record shows how far the function has got, because subtasks overlap with it.
+    """
+    return any(not record.note.is_from_subtask for record in records)
 
 
 class PatchAnswers(ABC):
@@ -29,27 +58,37 @@ class PatchAnswers(ABC):
         self._records: Final = records
         self._cursor: Final = cursor
         self._outbox: Final = outbox
-        self._unmarked: Final[list[str]] = []
+        self._patches_awaiting_marker: Final[list[str]] = []
         """The patches that became True, and whose markers the next new operation must record."""
         self.answers: Final[dict[str, bool]] = {}
         """What `run.patched` has returned in this run, by the name of the patch."""
         self.declared: dict[str, PatchStage] = {}
         """The patches that this code declares."""
         self.undecidable_patch_name = ""
-        """A patch that a lower version without it may have passed on either branch, or ""."""
+        """A patch of which older code without it may have taken either branch, or ""."""
 
-    def _has_earlier_run_passed(self) -> bool:
+    def _did_earlier_run_get_further(self) -> bool:
         """Return whether an earlier run got past the point that the task's code has reached."""
         return self._cursor.did_earlier_run_get_further(has_open_operations=bool(self._calls.open))
 
+    def _queue_markers_before(self, operation: DurableOperation, *, implied_by_step: str) -> None:
+        """Queue a marker for each patch that has become True, to be sent before a new operation.
+
+        Args:
+            implied_by_step: A replay that calls this step may omit the `run.patched` call.
+        """
+        while self._patches_awaiting_marker:
+            marker_name = PATCH_PREFIX + self._patches_awaiting_marker.pop(0)
+            self._outbox.add_marker(marker_name, operation, implied_by_step)
+
     @abstractmethod
-    def answer(self, name: str) -> bool:
-        """Return the answer for a valid call of `run.patched`."""
+    def answer(self, patch: str) -> bool:
+        """Return the result of a valid call of `run.patched`."""
 
     @abstractmethod
     def may_be_from_other_branch(self, record: StepRecord) -> bool:
         """Return whether code without a patch may have made a record on the other branch."""
 
     @abstractmethod
-    def annotate(self, operation: DurableOperation) -> None:
-        """Add the answers to the note of an operation, and put any markers before a new one."""
+    def record_answers_with(self, operation: DurableOperation) -> None:
+        """Put the results of `run.patched` into an operation's note, and queue any new markers."""

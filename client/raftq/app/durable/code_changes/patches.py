@@ -74,17 +74,17 @@ class Patches:
 
     @property
     def undecidable_patch_name(self) -> str:
-        """A patch that a lower version without it may have passed on either branch, or ""."""
+        """A patch of which older code without it may have taken either branch, or ""."""
         return self._rules.undecidable_patch_name
 
     def answer(self, name: str) -> bool:
         """Return the result of `run.patched(name)`: True for the new code, False for the old."""
         self._state.raise_if_ending()
-        self._check_may_ask(name)
+        self._raise_if_call_is_invalid(name)
         return self._rules.answer(name)
 
-    def _check_may_ask(self, name: str) -> None:
-        """Raise InvalidStep for an invalid name, an `@app.task`, or a call inside a step."""
+    def _raise_if_call_is_invalid(self, name: str) -> None:
+        """Reject `run.patched` with an invalid name, in an `@app.task`, or inside a step."""
         if len(self._attempt.checked_name(name, "patch")) > NAME_CHARACTERS_MAX:
             raise InvalidStep(f"the patch name {name!r} exceeds {NAME_CHARACTERS_MAX} characters")
         if not self._attempt.is_strict:
@@ -99,8 +99,8 @@ class Patches:
             )
 
     def annotate(self, operation: DurableOperation) -> None:
-        """Store the answers so far in an operation's note, and queue a record of each new True."""
-        self._rules.annotate(operation)
+        """Put the results of `run.patched` into an operation's note, and queue any new markers."""
+        self._rules.record_answers_with(operation)
 
     def is_from_other_code(self, record: StepRecord) -> bool:
         """Return whether a record that the replay must repeat may come from different code.
@@ -114,35 +114,48 @@ class Patches:
         )
 
     def _has_other_answers(self, record: StepRecord) -> bool:
-        """Return whether `run.patched` answered differently in the run that made a record.
+        """Return whether a record has a result of `run.patched` that this run does not share.
 
-        A patch that this run has not asked for differs too. One that the record's code had in
-        `dropped_patches` is ignored, because code without it is assumed to have its new branch.
+        This run may have got the opposite result, or may not have asked for that patch.
         """
         return any(
-            self.answers.get(name) != answer
-            for name, answer in record.patch_answers.items()
-            if record.declared_patches.get(name) is not PatchStage.DROPPED
+            self.answers.get(patch) != answer for patch, answer in binding_answers(record).items()
         )
+
+    # ------------------------------------------------------------ trials of undeclared patches
 
     @property
     def has_missed_unfinished_steps(self) -> bool:
-        """Whether a patch's branch has skipped the steps that an earlier run left unfinished.
+        """Whether a guessed branch has skipped unfinished steps, which the other branch may call.
 
-        The other branch may call them. Only undeclared patches can try it.
+        Only the branches of undeclared patches are guessed.
         """
         rules = self._rules
-        return isinstance(rules, UndeclaredPatches) and rules.has_missed_unfinished_steps
+        return isinstance(rules, UndeclaredPatches) and rules.should_try_other_branch
 
-    def start_next_trial(self, *, has_diverged: bool = True) -> bool:
-        """After a failed replay, choose other answers to try, and return whether there are any.
+    @property
+    def is_in_trial(self) -> bool:
+        """Whether an earlier replay has failed, and has chosen answers for this run to try."""
+        rules = self._rules
+        return isinstance(rules, UndeclaredPatches) and rules.is_in_trial
 
-        Only undeclared patches have such trials; see `undeclared_patches.py`.
+    def start_next_trial(self) -> bool:
+        """Store other results of `run.patched` for the next replay, and return whether it did."""
+        if not isinstance(self._rules, UndeclaredPatches):
+            return False  # The answers of declared patches are known, and not guessed.
+        lacks_declared_patch = bool(self._state.needed_code_description)
+        if lacks_declared_patch:
+            return False  # The task needs other code, whatever this code answers.
+        return self._rules.advance_trials()
 
-        Args:
-            has_diverged: False if the replay has only raised an exception. That continues the
-                trials, but does not start them.
-        """
-        if self._state.needed_code_description or not isinstance(self._rules, UndeclaredPatches):
-            return False
-        return self._rules.start_next_trial(has_diverged=has_diverged)
+
+def binding_answers(record: StepRecord) -> dict[str, bool]:
+    """Return the results of `run.patched` in a record that the code of a replay must share.
+
+    That omits the patches that were in `dropped_patches`, which later code may delete entirely.
+    """
+    return {
+        patch: answer
+        for patch, answer in record.patch_answers.items()
+        if record.declared_patches.get(patch) is not PatchStage.DROPPED
+    }

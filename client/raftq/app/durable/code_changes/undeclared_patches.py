@@ -1,15 +1,20 @@
 """The patches of a task that does not declare them, whose branches are found by trials.
 
-Code that lacks a patch is either older than it, or so new that the `if` has been deleted. A patch
-is *uncertain* if such code may have passed it, because only a replay of that code's records shows
-which branch it has taken. If the replay diverges, the task is requeued with a *trial* of other
-answers, until one combination reproduces the records. An empty trial means that none does. That
-last replay decides, because each may run on other code.
+Code that lacks a patch is either older than it, or so new that the `if` has been deleted. If such
+code may have passed the patch, its answer is a *guess*, because only a replay of that code's
+records shows which branch it has taken. If the replay diverges, the task is requeued for a *trial*
+with some guesses inverted, until one combination reproduces the records. If none does, a last trial
+uses the original guesses again. That replay decides, because each may run on other code.
 """
 
 from typing import Final, override
 
-from raftq.app.durable.code_changes.patch_answers import PatchAnswers
+from raftq.app.durable.code_changes.patch_answers import (
+    PatchAnswers,
+    RecordedAnswer,
+    has_call_of_task_function,
+    last_recorded_answer,
+)
 from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.records import notes
 from raftq.app.durable.records.cursor import ReplayCursor
@@ -23,16 +28,16 @@ from raftq.app.errors import InvalidStep
 from raftq.app.tasks.patch_stages import NOTE_BYTES_MAX
 from raftq.protocol.steps import PATCH_PREFIX, FailedStep
 
-_UNCERTAIN_MAX: Final = 6
-"""A trial changes one of this many latest patches, which bounds the number of replays."""
+_INVERTED_GUESSES_MAX: Final = 6
+"""Trials invert only this many of the latest guesses, which bounds the number of replays."""
 _TRIAL_TEXT: Final = "the records did not match one branch of a patch, so the other was replayed"
 
 
 class UndeclaredPatches(PatchAnswers):
     """Answers `run.patched` from the records, and tries other answers if the replay diverges.
 
-    A *trial* is a replay with some answers inverted. Only *uncertain* patches are inverted: those
-    that code without the patch may have passed, on a branch that no record states.
+    A *trial* is a replay with some answers inverted. Only *guesses* are inverted: the answers of
+    patches that code without them may have passed, on a branch that no record states.
     """
 
     def __init__(
@@ -44,114 +49,116 @@ class UndeclaredPatches(PatchAnswers):
         outbox: RecordOutbox,
     ) -> None:
         super().__init__(attempt, calls, records, cursor, outbox)
-        self._uncertain: Final[list[str]] = []
-        """The uncertain patches that this run has asked for, in order."""
-        self._unfinished_after: Final[list[list[StepRecord]]] = []
-        """For each one without a recorded answer, the unfinished steps that lay ahead of it. The
+        self._guessed_patches: Final[list[str]] = []
+        """The patches whose answers this run has guessed, in order."""
+        self._unfinished_steps_per_guess: Final[list[list[StepRecord]]] = []
+        """For each guess without a recorded answer, the unfinished steps that lay ahead of it. The
         right branch calls one of them."""
-        self._last_outcome: Final = max([record.position for record in records.outcomes], default=0)
-        self._trial: Final = self._current_trial()
-        """The answers to invert in this run. None means that no trial is in progress."""
-        self._is_last_trial: Final = self._trial == {}
-        """Whether all inversions have failed, so that this run uses the original answers again."""
+        self._last_outcome_position: Final = max(
+            [record.position for record in records.outcomes], default=0
+        )
+        trial_answers = self._stored_trial_answers()
+        self.is_in_trial: Final = trial_answers is not None
+        """Whether an earlier replay has failed, and has chosen answers for this run to try."""
+        self._inverted_answers: Final = trial_answers or {}
+        """By patch, the answers that replace the guesses in this run."""
+        self._is_last_trial: Final = self.is_in_trial and not self._inverted_answers
+        """Whether all inversions have failed, so that this run uses the original guesses again."""
 
-    def _current_trial(self) -> dict[str, bool] | None:
-        """Return the stored trial, unless the task has recorded an outcome since."""
-        trial = self._records.patch_trial
-        # A trial's `called_after_position` is the position of the latest outcome when it was stored.
-        if trial is None or trial.note.called_after_position != self._last_outcome:
+    def _stored_trial_answers(self) -> dict[str, bool] | None:
+        """Return the answers that a failed replay has stored for this run to try, if any."""
+        record = self._records.patch_trial
+        if record is None:
             return None
-        return trial.note.patches
+        last_outcome_position_when_stored = record.note.called_after_position
+        if last_outcome_position_when_stored != self._last_outcome_position:
+            return None  # The task has made progress since, so those trials have finished.
+        return record.note.patches
+
+    # ------------------------------------------------------------ answering
 
     @override
-    def answer(self, name: str) -> bool:
-        """Return the answer of the trial, or else the one that the records suggest."""
-        name = self._attempt.secrets.text(name)  # The name is stored, so mask any secrets in it.
-        if name not in self.answers:
-            self._check_fits_into_note(name)
-            answer = self._suggested_answer(name)
-            if self._trial and name in self._uncertain:
-                answer = self._trial.get(name, answer)
-            self.answers[name] = answer
-        return self.answers[name]
+    def answer(self, patch: str) -> bool:
+        """Return the result of `run.patched`, which the first call decides for the whole run."""
+        patch = self._attempt.secrets.text(patch)  # The name is stored, so mask any secrets in it.
+        if patch not in self.answers:
+            self._raise_if_note_has_no_space_for(patch)
+            self.answers[patch] = self._enter_patch(patch)
+        return self.answers[patch]
 
-    def _check_fits_into_note(self, name: str) -> None:
+    def _raise_if_note_has_no_space_for(self, patch: str) -> None:
         """Raise InvalidStep if one more answer would make the notes of records too large."""
-        if len(notes.encode({**self.answers, name: True})) > NOTE_BYTES_MAX:
+        if len(notes.encode({**self.answers, patch: True})) > NOTE_BYTES_MAX:
             raise InvalidStep(
                 f"the names of the task's patches exceed {NOTE_BYTES_MAX} bytes; delete "
                 "old patches, and use one name for all iterations of a loop"
             )
 
-    def _suggested_answer(self, name: str) -> bool:
-        """Return the latest recorded answer, or else True if no earlier run got this far.
-
-        This also notes whether that answer may be wrong, because code without the patch has
-        continued the task.
-        """
-        latest = self._records.last_record_with_answer(name)
-        self._cursor.mark_patch_reached(name)
-        release_position = self._records.override_position  # An operator's release to older code.
-        if latest and latest.position < release_position < self._last_outcome:
-            return False  # After that answer came a release, and then the steps of older code.
-        if lower_versions := self._cursor.older_code_records_ahead():
-            self._flag_if_undecidable(name, latest, lower_versions)
+    def _enter_patch(self, patch: str) -> bool:
+        """Handle a run's first `run.patched` for a patch, and return True for the new branch."""
+        recorded = last_recorded_answer(self._records, patch)
+        self._cursor.mark_patch_reached(patch)
+        if recorded is not None and self._has_operator_overridden(recorded):
+            return False  # The task has moved to older code, which has only the old branch.
+        self._remember_if_branch_is_in_doubt(patch, recorded)
+        if recorded is None:
+            answer = self._take_new_branch_unless_passed(patch)
         else:
-            self._flag_if_uncertain(name, latest)
-        if latest is not None:
-            return latest.patch_answers.get(
-                name, True
-            )  # If it lists no answer, it is a record of True.
-        if self._has_earlier_run_passed():
-            return False  # An earlier run passed this point without the patch.
-        self._unmarked.append(name)  # The next new operation records its marker.
+            answer = recorded.took_new_branch
+        if patch in self._guessed_patches:  # A trial may replace a guess with its opposite.
+            return self._inverted_answers.get(patch, answer)
+        return answer
+
+    def _has_operator_overridden(self, answer: RecordedAnswer) -> bool:
+        """Return whether an operator let older code continue after an answer, and that code did."""
+        override_position = self._records.override_position
+        is_override_after_answer = override_position > answer.position
+        has_outcome_after_override = self._last_outcome_position > override_position
+        return is_override_after_answer and has_outcome_after_override
+
+    def _take_new_branch_unless_passed(self, patch: str) -> bool:
+        """Choose the branch of a patch without a recorded answer, and return True for the new."""
+        if self._did_earlier_run_get_further():
+            return False  # That run has passed this point without the patch.
+        self._patches_awaiting_marker.append(patch)
         return True
 
-    def _flag_if_uncertain(self, name: str, latest_answer: StepRecord | None) -> None:
-        """Allow a retry with the other answer if code without the patch may have passed it.
+    def _remember_if_branch_is_in_doubt(self, patch: str, recorded: RecordedAnswer | None) -> None:
+        """Remember a patch if code without its `if` may have passed it, on an unknown branch."""
+        older_code_records = self._cursor.older_code_records_ahead()
+        if not older_code_records:
+            self._remember_if_guessed(patch, recorded)
+        elif recorded is not None and _did_older_code_take_over(recorded, older_code_records):
+            # A trial cannot find the branch. A replay does not check the records of older code, so
+            # the wrong answer would run its steps instead of diverging.
+            self.undecidable_patch_name = patch
 
-        Code that asks for a patch stores the answer in every later record. So a record that lies
-        ahead, and is newer than the latest answer, may come from code without the `if`. That code
-        may be older than the patch, or newer, so it may have taken either branch.
+    def _remember_if_guessed(self, patch: str, recorded: RecordedAnswer | None) -> None:
+        """Let trials invert a patch's answer if a record that is still to be replayed lacks it.
+
+        Code that calls `run.patched` stores the answer in every later record. A later record
+        without it may come from code before the patch, or from code that has deleted the `if`.
         """
-        answered_at = latest_answer.position if latest_answer else 0
-        unfinished = self._cursor.unfinished_steps_ahead()
-        if any(
-            record.position > answered_at
-            for record in (*self._cursor.uncalled_required, *unfinished)
-        ):
-            self._uncertain.append(name)
-            if unfinished and latest_answer is None:
-                self._unfinished_after.append(unfinished)  # The right branch calls one of these.
-
-    def _flag_if_undecidable(
-        self, name: str, latest_answer: StepRecord | None, lower_versions: list[StepRecord]
-    ) -> None:
-        """Set `undecidable` if it is impossible to find out which branch a lower version took.
-
-        The patch was True, and then a lower version without it continued the task. Trying both
-        answers cannot help: a replay does not check that version's records, so the wrong answer
-        would run its steps instead of diverging.
-        """
-        if latest_answer is None or not latest_answer.patch_answers.get(name, True):
-            return
-        later = [record for record in lower_versions if record.position > latest_answer.position]
-        # Only the function's own calls count, and not those of the asyncio tasks that it started.
-        has_lower_version_continued = any(not record.note.is_from_subtask for record in later)
-        if has_lower_version_continued:
-            self.undecidable_patch_name = name
+        last_answer_position = 0 if recorded is None else recorded.position
+        unfinished_steps = self._cursor.unfinished_steps_ahead()
+        records_to_replay = (*self._cursor.uncalled_required, *unfinished_steps)
+        if any(record.position > last_answer_position for record in records_to_replay):
+            self._guessed_patches.append(patch)
+            if recorded is None and unfinished_steps:
+                # No answer shows the branch, but the right one calls one of these steps again.
+                self._unfinished_steps_per_guess.append(unfinished_steps)
 
     @override
-    def annotate(self, operation: DurableOperation) -> None:
-        """Add the answers to the note of a new operation, and put any markers before it."""
+    def record_answers_with(self, operation: DurableOperation) -> None:
+        """Put the results of `run.patched` into a new operation's note, and queue new markers."""
         if not self.answers:
-            return
-        if operation.loaded_record or operation.enclosing_step:
-            return  # It is replayed, or it was called inside a step.
-        operation.note.patches = dict(self.answers)
-        while self._unmarked:
-            marker = PATCH_PREFIX + self._unmarked.pop(0)
-            self._outbox.add_marker(marker, operation, operation.name)
+            return  # The task has not called `run.patched`.
+        if operation.is_new and not operation.is_nested:  # A replay may skip a nested operation.
+            operation.note.patches = dict(self.answers)
+            # Later code may delete the `if`. Its call of this operation then stands for the patch.
+            self._queue_markers_before(operation, implied_by_step=operation.name)
+
+    # ------------------------------------------------------------ trials
 
     @override
     def may_be_from_other_branch(self, record: StepRecord) -> bool:
@@ -159,50 +166,75 @@ class UndeclaredPatches(PatchAnswers):
 
         While that is so, any record may come from the other branch, so `record` is not examined.
         """
-        return bool(self._uncertain) and not self._is_last_trial
+        return self._has_guessed and not self._is_last_trial
 
     @property
-    def has_missed_unfinished_steps(self) -> bool:
-        """Whether a patch's branch has called none of the unfinished steps that lay ahead of it.
+    def _has_guessed(self) -> bool:
+        """Whether a result of `run.patched` in this run is a guess, which may be wrong."""
+        return bool(self._guessed_patches)
 
-        That suggests the wrong branch. In the last trial, no other one is left to try.
+    @property
+    def should_try_other_branch(self) -> bool:
+        """Whether a guessed branch seems wrong, because it skips what an earlier run has started.
+
+        For example, an earlier run left "charge" unfinished, and this branch has not called it.
         """
-        return not self._is_last_trial and any(
-            all(not step.is_called for step in steps) for steps in self._unfinished_after
-        )
-
-    def start_next_trial(self, *, has_diverged: bool) -> bool:
-        """After a failed replay, record the answers to try next, and return whether to replay."""
         if self._is_last_trial:
-            self._record_trial(None)  # No answers match. Reset, so that newer code tries again.
+            return False  # All other branches have been tried.
+        return any(_is_none_called(steps) for steps in self._unfinished_steps_per_guess)
+
+    def advance_trials(self) -> bool:
+        """Store the answers for the next replay to try, or return False if there are none."""
+        if self._is_last_trial:
+            # No answers match the records. Clear the trial, so that newer code starts afresh.
+            self._store_trial(inverted_answers=None)
             return False
-        if not self._uncertain:
+        if not self._has_guessed:
             return False  # There is no answer to invert.
-        if not (has_diverged or self._trial):
-            return False  # Only a divergence starts the trials, but any failure continues them.
-        self._record_trial(self._next_trial())
+        self._store_trial(inverted_answers=self._next_inverted_answers())
         return True
 
-    def _next_trial(self) -> dict[str, bool]:
-        """Return the next combination of inverted answers, or {} if all have been tried.
+    def _next_inverted_answers(self) -> dict[str, bool]:
+        """Return the next combination of inverted guesses, or {} if all have been tried.
 
-        It counts in binary: for the uncertain patches a and b, it inverts b, then a, then both.
+        It counts in binary: for the guessed patches a and b, it inverts b, then a, then both.
         """
-        inverted = self._trial or {}
-        for name in reversed(self._uncertain[-_UNCERTAIN_MAX:]):
-            if name not in inverted:  # Invert this one, keep the earlier ones, and reset the later.
-                earlier = self._uncertain[: self._uncertain.index(name)]
-                kept = {other: inverted[other] for other in earlier if other in inverted}
-                return kept | {name: not self.answers[name]}
+        invertible_patches = self._guessed_patches[-_INVERTED_GUESSES_MAX:]
+        for patch in reversed(invertible_patches):
+            if patch not in self._inverted_answers:
+                # Keep the earlier patches as they are, invert this one, and reset the later ones.
+                return self._inverted_answers_before(patch) | {patch: not self.answers[patch]}
         return {}
 
-    def _record_trial(self, answers: dict[str, bool] | None) -> None:
+    def _inverted_answers_before(self, patch: str) -> dict[str, bool]:
+        """Return this trial's inverted answers for the patches that were guessed before `patch`."""
+        earlier_patches = self._guessed_patches[: self._guessed_patches.index(patch)]
+        inverted = self._inverted_answers
+        return {earlier: inverted[earlier] for earlier in earlier_patches if earlier in inverted}
+
+    def _store_trial(self, *, inverted_answers: dict[str, bool] | None) -> None:
         """Store the answers for the next run to try, or None to end the trials.
 
-        They are stored as a failure, because that is the only kind of record that can be replaced.
+        The record replaces that of the previous trial. It has the form of a failure that no replay
+        raises, because the cluster lets only a failure be replaced.
         """
-        earlier = self._records.patch_trial
-        position = earlier.position if earlier else self._outbox.next_position()
-        note = notes.encode(Note(called_after_position=self._last_outcome, patches=answers))
-        trial = FailedStep(PATCH_PREFIX, position, _TRIAL_TEXT, is_replayed=False, note=note)
-        self._outbox.add_record(trial)
+        previous = self._records.patch_trial
+        position = previous.position if previous else self._outbox.next_position()
+        note = Note(called_after_position=self._last_outcome_position, patches=inverted_answers)
+        self._outbox.add_record(
+            FailedStep(
+                PATCH_PREFIX, position, _TRIAL_TEXT, is_replayed=False, note=notes.encode(note)
+            )
+        )
+
+
+def _did_older_code_take_over(answer: RecordedAnswer, older_code_records: list[StepRecord]) -> bool:
+    """Return whether older code has continued the task's function after it took a new branch."""
+    return answer.took_new_branch and has_call_of_task_function(
+        record for record in older_code_records if record.position > answer.position
+    )
+
+
+def _is_none_called(records: list[StepRecord]) -> bool:
+    """Return whether this run has repeated none of the calls that made the records."""
+    return not any(record.is_called for record in records)

@@ -33,31 +33,31 @@ class FinalStops:
         Its replay may need other code, it may have let `CancelRequested` propagate, or it may have
         used a feature for which the nodes are too old.
         """
-        state = self._state
-        has_ended_by_itself = state.stop is None and not is_interrupt(error)
-        if self._attempt.is_strict and has_ended_by_itself:
-            self._stop_for_other_code(error)
-        if error is None or state.fatal_error is not None:
+        is_stopped_or_interrupted = self._state.stop is not None or is_interrupt(error)
+        if self._attempt.is_strict and not is_stopped_or_interrupted:
+            self._stop_if_other_code_may_help(error)
+        if error is None or self._state.fatal_error is not None:
             return  # The function has returned, or a fatal error replaces its exception.
-        if state.has_cancel_request and _is_cancel_request(error):
-            state.stop_unless_stopped(
-                Stop("the task is cancelled", CancelledItem(self._attempt.token))
-            )
-        elif stop := stop_for_upgrade(error):
-            state.stop_unless_stopped(stop)
+        if stop := self._cancellation_or_upgrade_stop(error):
+            self._state.stop_unless_stopped(stop)
 
-    def _stop_for_other_code(self, error: BaseException | None) -> None:
+    def _stop_if_other_code_may_help(self, error: BaseException | None) -> None:
         """Stop the run if its replay has failed, and could succeed with other code.
 
-        That may be a newer release, the other branch of a patch, or a worker that has the class of
-        a recorded exception.
+        Newer code or another branch of a patch comes first, because the first stop is kept. The
+        last resort is to wait for a worker that has the class of a recorded exception.
         """
-        self._missing_classes.detect_unimported_class(error)
-        # If an earlier run already waited for a class, it has found that no patch helps.
-        was_waiting_for_class = self._missing_classes.missing_since() is not None
-        if not was_waiting_for_class:
+        self._missing_classes.remember_unimported_class_if_at_fault(error)
+        # An earlier run that came to the last resort has already ruled out the first two.
+        if not self._missing_classes.is_continuing_earlier_wait:
             self._newer_code.stop_if_replay_failed(error)
         self._missing_classes.stop_if_missing()
+
+    def _cancellation_or_upgrade_stop(self, error: BaseException) -> Stop | None:
+        """Return the stop for an error that means "cancelled" or "the nodes are too old"."""
+        if self._state.has_cancel_request and _is_cancel_request(error):
+            return Stop("the task is cancelled", CancelledItem(self._attempt.token))
+        return stop_for_upgrade(error)
 
 
 def _is_cancel_request(error: BaseException) -> bool:
