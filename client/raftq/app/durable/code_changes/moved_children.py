@@ -1,6 +1,6 @@
 """Matches the recorded calls of child tasks whose functions have moved to another module.
 
-The digests in `Note.child_calls` cover each task's *full name*, such as "shop.tasks.ship", and
+The digests of jobs as written cover each task's *full name*, such as "shop.tasks.ship", and
 released workers depend on that. A task has moved if its recorded full name no longer exists and it
 is the only task with the short name, which is also how a worker finds it for a waiting call.
 """
@@ -10,10 +10,9 @@ from collections.abc import Iterable, Mapping
 from itertools import chain
 from typing import Any, Final, TypeAlias
 
-from raftq.app.durable.compat.old_spawns import guess_moves
+from raftq.app.durable.compat.old_spawns import guess_renamings
 from raftq.app.durable.records import spawn_digests
-from raftq.app.durable.records.notes import Note
-from raftq.app.durable.records.spawn_digests import JobOutlines
+from raftq.app.durable.records.spawn_digests import JobOutlines, RecordedJobs, TaskName
 from raftq.app.tasks.task import Task
 
 _Tasks: TypeAlias = Mapping[str, Task[..., Any]]
@@ -21,48 +20,52 @@ _NAMES_BYTES_MAX: Final = 1_000
 """The digests of the largest group leave 4 kB of a note free."""
 
 
-def full_names(calls: JobOutlines) -> list[str] | None:
-    """Return the full names of a spawn's tasks for `Note.child_tasks`, or None if too large."""
-    names = sorted(set(spawn_digests.task_names(chain(*calls))))
+def full_names(jobs_as_written: JobOutlines) -> list[str] | None:
+    """Return the full names of a spawn's tasks, or None if they would not fit into its note."""
+    names = sorted(set(spawn_digests.task_names(chain(*jobs_as_written))))
     return names if len(" ".join(names).encode()) <= _NAMES_BYTES_MAX else None
 
 
-def as_recorded(tasks: _Tasks, planned: JobOutlines, calls: JobOutlines, note: Note) -> JobOutlines:
-    """Return `calls` with each moved task under the full name that it was recorded with.
+def undo_moves(
+    app_tasks: _Tasks,
+    recorded: RecordedJobs,
+    *,
+    jobs_with_short_names: JobOutlines,
+    jobs_with_full_names: JobOutlines,
+) -> JobOutlines:
+    """Return `jobs_with_full_names`, with each moved task under the name that it was recorded with.
 
-    Old code spawned "shop.tasks.ship", which has since moved to "mail.tasks.ship". The recorded
-    digests cover the old name, so the call can match only under that one.
+    An earlier run spawned "shop.ship", which has since moved to "mail.ship". The recorded digests
+    cover the former name, so the job can match only under that one.
 
     Args:
-        tasks: The App's tasks, by their short names.
-        planned: The spawn's children under their short names, such as "ship".
-        calls: The same children under their current full names, such as "mail.tasks.ship".
-        note: The note of the recorded spawn.
+        jobs_with_short_names: The same jobs, with task names such as "ship".
     """
-    current_names = spawn_digests.task_names(chain(*calls))
-    short_names = spawn_digests.task_names(chain(*planned))
-    search = _MoveSearch(tasks, dict(zip(current_names, short_names, strict=True)))
-    moves = [move for move in search.possible_moves(note.child_tasks) if move]
-    if not (moves and note.child_calls):
-        return calls
-    return spawn_digests.with_recorded_names(calls, moves, note)
+    current_full_names = spawn_digests.task_names(chain(*jobs_with_full_names))
+    short_names = spawn_digests.task_names(chain(*jobs_with_short_names))
+    search = _MoveSearch(app_tasks, dict(zip(current_full_names, short_names, strict=True)))
+    renamings = search.possible_renamings(recorded.full_task_names)
+    # Only the digests of the jobs as written cover full names, so a move affects no others.
+    if renamings and recorded.has_digests_as_written:
+        return spawn_digests.with_recorded_names(jobs_with_full_names, renamings, recorded)
+    return jobs_with_full_names
 
 
 class _MoveSearch:
     """Finds the former full names of one spawn's children.
 
     Args:
-        tasks: The App's tasks, by their short names.
-        children: Maps the current full name of each child to its short name.
+        app_tasks: The App's tasks by their short names, or by their full names if they share one.
+        spawned_names: Maps the current full name of each child to its short name.
     """
 
-    def __init__(self, tasks: _Tasks, children: dict[str, str]) -> None:
-        self._tasks: Final = tasks
-        self._children: Final = children
-        self._declared: Final = {_full_name(task) for task in tasks.values()}
+    def __init__(self, app_tasks: _Tasks, spawned_names: dict[str, str]) -> None:
+        self._app_tasks: Final = app_tasks
+        self._full_names_in_app: Final = {_full_name(task) for task in app_tasks.values()}
+        self._spawned_names: Final = spawned_names
 
-    def possible_moves(self, recorded_names: list[str] | None) -> Iterable[dict[str, str]]:
-        """Return candidate maps from current full names to former ones, for the caller to try.
+    def possible_renamings(self, recorded_names: list[str] | None) -> list[dict[str, str]]:
+        """Return candidate maps from current full names to former ones. None of them is empty.
 
         If "ship" has moved from `shop` to `mail`, the right one is {"mail.ship": "shop.ship"}.
 
@@ -70,61 +73,64 @@ class _MoveSearch:
             recorded_names: The full names that the children had when the spawn was recorded. It is
                 None if an older worker made the record, or if the names did not fit into it.
         """
-        movable = self._movable_children()
+        children = self._children_that_may_have_moved()
+        renamings: Iterable[dict[str, str]]
         if recorded_names is not None:
-            return [self._find_former_names(movable, recorded_names)]
-        # Without the recorded names, any module that has a task may be the former one.
-        task_modules = {str(task._home) for task in self._tasks.values()}
-        return guess_moves(movable, task_modules, is_gone=self._is_gone)
+            renamings = [self._find_former_names(children, recorded_names)]
+        else:  # Any module that has a task may be the former one.
+            task_modules = {str(task._home) for task in self._app_tasks.values()}
+            renamings = guess_renamings(children, task_modules, task_exists=self._task_exists)
+        return [renaming for renaming in renamings if len(renaming) > 0]
 
-    def _movable_children(self) -> list[tuple[str, str]]:
-        """Return the current module and the short name of each child that may have moved."""
-        movable: list[tuple[str, str]] = []
-        for full_name, short_name in self._children.items():
-            if self._may_have_moved(full_name, short_name):
-                module = full_name.removesuffix(f".{short_name}")
-                movable.append((module, short_name))
-        return movable
+    def _children_that_may_have_moved(self) -> list[TaskName]:
+        """Return the children with a unique short name, because only that identifies a move."""
+        return [
+            TaskName(module=full_name.removesuffix(f".{short_name}"), short_name=short_name)
+            for full_name, short_name in self._spawned_names.items()
+            if self._has_unique_short_name(full_name, short_name)
+        ]
+
+    def _has_unique_short_name(self, full_name: str, short_name: str) -> bool:
+        """Return whether a task such as "mail.ship" is the only one in its App named "ship"."""
+        is_in_other_app = full_name not in self._full_names_in_app
+        if is_in_other_app:
+            return True  # The names of that App's tasks are unknown, so assume that it is unique.
+        # The App lists a task under its short name only if that name identifies it.
+        identified_task = self._app_tasks.get(short_name)
+        if identified_task is None:
+            return False
+        return full_name == f"{identified_task._module}.{short_name}"
 
     def _find_former_names(
-        self, children: list[tuple[str, str]], recorded_names: list[str]
+        self, children: list[TaskName], recorded_names: list[str]
     ) -> dict[str, str]:
         """Map each child to a recorded task that had its short name and no longer exists."""
-        former_names: dict[str, str] = {}
-        for module, short_name in children:
-            suffix = f".{short_name}"
+        former_by_current_name: dict[str, str] = {}
+        for child in children:
+            suffix = f".{child.short_name}"
             for recorded_name in recorded_names:
                 if not recorded_name.endswith(suffix):
                     continue
                 former_module = recorded_name.removesuffix(suffix)
-                if self._is_gone(former_module, short_name):
-                    former_names[module + suffix] = recorded_name
-        return former_names
+                if not self._task_exists(TaskName(former_module, child.short_name)):
+                    former_by_current_name[child.full_name] = recorded_name
+        return former_by_current_name
 
-    def _may_have_moved(self, full_name: str, short_name: str) -> bool:
-        """Return whether a child may be the task that another module had under its short name.
-
-        "mail.ship" may be the former "shop.ship", unless the App has a second task named "ship".
-        """
-        is_in_other_app = full_name not in self._declared
-        if is_in_other_app:
-            return True  # The names of that App's tasks are unknown, so assume that it is unique.
-        # Tasks that share a short name are listed as "module.name", so a lookup of "ship" finds
-        # this child only if the name identifies it.
+    def _task_exists(self, name: TaskName) -> bool:
+        """Return whether this App or another one has a task with this module and short name."""
         return (
-            short_name in self._tasks
-            and full_name == f"{self._tasks[short_name]._module}.{short_name}"
+            name.full_name in self._full_names_in_app
+            or name.full_name in self._spawned_names  # This run is spawning it, so it exists.
+            or _is_defined_in_imported_module(name)
         )
 
-    def _is_gone(self, module: str, name: str) -> bool:
-        """Return whether the task `module.name` no longer exists, and so may have moved."""
-        full_name = f"{module}.{name}"
-        if full_name in self._declared or full_name in self._children:
-            return False
-        # It may still exist in another App, so look for it in its module, if that is imported.
-        member = getattr(sys.modules.get(module), "__dict__", {}).get(name)
-        is_in_other_app = isinstance(member, Task) and member._module == module
-        return not is_in_other_app
+
+def _is_defined_in_imported_module(name: TaskName) -> bool:
+    """Return whether a module is already imported and defines this task, for whichever App."""
+    module_globals = getattr(sys.modules.get(name.module), "__dict__", {})
+    task = module_globals.get(name.short_name)
+    # A task with another `_module` is only imported there, for example after it has moved.
+    return isinstance(task, Task) and task._module == name.module
 
 
 def _full_name(task: Task[..., Any]) -> str:

@@ -1,20 +1,19 @@
 """Matches a spawn with the record of an older worker, whose digests are different or fewer."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import product
 from typing import TypeVar
 
 from raftq.app.durable.records import spawn_digests
-from raftq.app.durable.records.notes import Note
-from raftq.app.durable.records.spawn_digests import JobOutlines
+from raftq.app.durable.records.spawn_digests import JobOutlines, JobPairs, RecordedJobs, TaskName
 from raftq.app.errors import InvalidArguments
 from raftq.app.tasks.keys import unaligned_keys
 
 T = TypeVar("T")
 
 
-def match_with_either_keys(*, match: Callable[[], T | None]) -> T | None:
+def match_with_current_or_old_keys(match: Callable[[], T | None]) -> T | None:
     """Call `match` with today's task keys and, if it finds nothing, with those of raftq 0.3.0.
 
     A spawn's digests cover the keys of its children. Inside `unaligned_keys()`, a key function
@@ -58,7 +57,7 @@ def draft_with_best_keys(
 
 
 def may_differ_only_in_declarations(
-    note: Note, planned: JobOutlines, pairs: Mapping[int, int]
+    recorded: RecordedJobs, jobs_with_defaults: JobOutlines, pairs: JobPairs
 ) -> bool:
     """Return whether a changed declaration, such as a new queue, can explain the unpaired jobs.
 
@@ -67,36 +66,33 @@ def may_differ_only_in_declarations(
     or `bill` has another index, the group itself has changed.
 
     Args:
-        note: The note of the recorded spawn.
-        planned: The jobs that this run would spawn.
-        pairs: Maps the index of each planned job that has a match to that of the recorded job.
+        pairs: Maps the index of each job that still matches to its index in the record.
     """
-    ignores_declarations = bool(note.child_calls)  # Newer records match despite such changes.
-    if ignores_declarations or len(planned) != len(note.children or ()):
+    if recorded.has_digests_as_written:  # Those digests would have matched despite such a change.
         return False
-    names = [spawn_digests.task_names(outlines) for outlines in planned]
-    changed_tasks = {name for index, name in enumerate(names) if index not in pairs}
-    unchanged_tasks = {names[index] for index in pairs}
+    if len(jobs_with_defaults) != recorded.count:
+        return False
+    names_by_job = [spawn_digests.task_names(job) for job in jobs_with_defaults]
+    paired_names = {names_by_job[index] for index in pairs}
+    unpaired_names = {names for index, names in enumerate(names_by_job) if index not in pairs}
     has_same_order = all(index == recorded_index for index, recorded_index in pairs.items())
-    return has_same_order and changed_tasks.isdisjoint(unchanged_tasks)
+    return has_same_order and unpaired_names.isdisjoint(paired_names)
 
 
-def guess_moves(
-    children: Sequence[tuple[str, str]], modules: set[str], *, is_gone: Callable[[str, str], bool]
+def guess_renamings(
+    children: Sequence[TaskName], task_modules: set[str], *, task_exists: Callable[[TaskName], bool]
 ) -> Iterator[dict[str, str]]:
-    """Yield the possible former names of children, for a record without `Note.child_tasks`.
+    """Yield guesses at the former names of child tasks, for a record that does not list them.
 
-    Each guess assumes that the children in one module have come from one other module.
-
-    Args:
-        children: The current module and the short name of each child task.
-        modules: The modules that still have a task.
-        is_gone: Returns whether no task has a module and a short name any more.
+    Each guess assumes that the children in one module have come from one of `task_modules`. It maps
+    current full names to former ones, such as {"mail.ship": "shop.ship"}.
     """
-    current_modules = {module for module, _ in children}
-    for current, former in product(sorted(current_modules), sorted(modules)):
-        yield {
-            f"{current}.{name}": f"{former}.{name}"
-            for module, name in children
-            if module == current and is_gone(former, name)
-        }
+    current_modules = {child.module for child in children}
+    for current_module, former_module in product(sorted(current_modules), sorted(task_modules)):
+        former_by_current_name: dict[str, str] = {}
+        for child in children:
+            former_name = TaskName(former_module, child.short_name)
+            # A task that still exists under the former name has not moved.
+            if child.module == current_module and not task_exists(former_name):
+                former_by_current_name[child.full_name] = former_name.full_name
+        yield former_by_current_name

@@ -15,7 +15,7 @@ from raftq.protocol import limits
 from raftq.protocol.fields import TaskState
 from raftq.protocol.replies import Cause, TaskStatus
 from raftq.protocol.steps import ChildOutcome
-from raftq.protocol.wire.encoded import PREFIX
+from raftq.protocol.wire.encoded import PREFIX as CODEC_PREFIX
 
 _DONE: Final = TaskState.DONE
 decode_ids: Final = msgspec.msgpack.Decoder(list[list[UUID]]).decode
@@ -40,26 +40,32 @@ class Children:
         self._state: Final = state
         self._outcomes: dict[bytes, ChildOutcome] = {}
         self._codec: Final = codec
-        self._spawned: Final[set[UUID]] = set()
+        self._spawned_ids: Final[set[UUID]] = set()
         """The ids of the children that `spawn` has returned in this run."""
-        self._undecoded_ids: Final[dict[str, bytes]] = {}
-        """By spawn, the ids that `has_spawned` has not yet added to `_spawned`."""
-        self.joined: Final[set[bytes]] = set()
+        self._encoded_ids_by_spawn: Final[dict[str, bytes]] = {}
+        """The ids that `has_spawned` has not yet added to `_spawned_ids`."""
+        self.joined_ids: Final[set[bytes]] = set()
         """The ids of the tasks whose outcomes a wait of this run has read."""
 
     def load(self, outcomes: Sequence[ChildOutcome]) -> None:
         self._outcomes = {outcome.id: outcome for outcome in outcomes}
 
-    def add_spawned(self, name: str, ids: bytes) -> None:
-        """Keep the ids of a spawn's children encoded, which spares the garbage collector."""
-        self._undecoded_ids[name] = ids
+    def add_spawned(self, spawn_name: str, encoded_ids: bytes) -> None:
+        """Remember a spawn's children. Their ids stay encoded, to spare the garbage collector."""
+        self._encoded_ids_by_spawn[spawn_name] = encoded_ids
 
     def has_spawned(self, task_id: UUID) -> bool:
-        """Return whether this run spawned a task. Few runs ask, so ids are decoded only here."""
-        for name, ids in list(self._undecoded_ids.items()):
-            self._spawned.update(*decode_ids(ids))
-            self._undecoded_ids.pop(name, None)  # This is last, so that no thread misses the ids.
-        return task_id in self._spawned
+        """Return whether this run has spawned a task."""
+        self._decode_spawned_ids()  # Few runs ask, so the ids are decoded only now.
+        return task_id in self._spawned_ids
+
+    def _decode_spawned_ids(self) -> None:
+        """Move the ids that are still encoded into `_spawned_ids`."""
+        for spawn_name, encoded_ids in list(self._encoded_ids_by_spawn.items()):
+            ids_by_job = decode_ids(encoded_ids)
+            self._spawned_ids.update(*ids_by_job)
+            # Remove them only now, so that another thread always finds them in one of the two.
+            self._encoded_ids_by_spawn.pop(spawn_name, None)
 
     def awaited_ids(self, name: str, jobs: Sequence[Job[Any]]) -> list[bytes]:
         """Validate the jobs that the wait `name` was given, and return their distinct ids.
@@ -89,27 +95,34 @@ class Children:
         """
         first_at_risk: ChildOutcome | None = None  # It is neither copied nor pinned.
         for job in jobs:  # A join may have a thousand, so the common case calls no helper.
-            if (outcome := self._outcomes.get(job.id.bytes)) is None:
-                raise self._state.mismatch_error(
-                    f"step {name!r} waited for other tasks than {job.id}",
-                    "start them with `spawn`, which does that once",
-                )
-            if error := self._codec.undecodable_children.get(outcome.id):
-                self._state.stop_and_fail_attempt(error)
-            self.joined.add(outcome.id)
+            outcome = self._outcomes.get(job.id.bytes)
+            if outcome is None:
+                raise self._unrecorded_job_error(name, job)
+            if codec_error := self._codec.undecodable_children.get(outcome.id):
+                self._state.stop_and_fail_attempt(codec_error)
+            self.joined_ids.add(outcome.id)
+
+            # Cache the outcome in the job, so that `job.result()` does not ask the cluster for it.
             if outcome.state is None or outcome.is_result_omitted:
-                # There is no copy, so the job reads its result from the cluster as usual.
-                if not outcome.is_result_pinned:
-                    first_at_risk = first_at_risk or outcome
-            elif outcome.state is _DONE and not (outcome.result or b"").startswith(PREFIX):
-                # A result that no codec has encoded needs no status, which is costly to build.
+                # There is no copy to cache: the task was unknown, or its result was too large.
+                if not outcome.is_result_pinned and first_at_risk is None:
+                    first_at_risk = outcome
+            elif outcome.state is _DONE and not (outcome.result or b"").startswith(CODEC_PREFIX):
+                # A success that no codec has encoded needs no status, which is costly to build.
                 job._finished = outcome
             else:
-                job._end(_status_of(outcome, outcome.state, self._cause_of(job, outcome)))
+                job._finished = _status_of(outcome, outcome.state, self._cause_of(job, outcome))
         if first_at_risk is not None:
-            self._report_result_at_risk(name, first_at_risk)
+            self._fail_or_warn_result_at_risk(name, first_at_risk)
 
-    def _report_result_at_risk(self, name: str, outcome: ChildOutcome) -> None:
+    def _unrecorded_job_error(self, name: str, job: Job[Any]) -> BaseException:
+        """Return the error for a job that the wait `name` did not include when it was recorded."""
+        return self._state.mismatch_error(
+            f"step {name!r} waited for other tasks than {job.id}",
+            "start them with `spawn`, which does that once",
+        )
+
+    def _fail_or_warn_result_at_risk(self, name: str, outcome: ChildOutcome) -> None:
         """Report a child's result that may be gone when a later replay needs it.
 
         An `@app.durable` fails now, rather than in that replay. An `@app.task` only gets a warning,
@@ -142,7 +155,8 @@ class Children:
 
 def _why_not_kept(outcome: ChildOutcome) -> str:
     """Explain why a replay may be unable to read the result of a joined task."""
-    if outcome.state is None:
+    is_task_unknown = outcome.state is None
+    if is_task_unknown:
         reason = "it is in another group, its result TTL ended before the wait, or it never existed"
     else:
         reason = (
@@ -160,5 +174,19 @@ def _status_of(outcome: ChildOutcome, state: TaskState, cause: Cause | None) -> 
     """Return a status with a child's outcome. Its other fields are unknown, and left empty."""
     errors = [outcome.error] if outcome.error else []
     return TaskStatus(
-        outcome.id, "", state, 0, 0, 0, 0, 0, None, outcome.result, errors, 0, 0, None, cause=cause
+        id=outcome.id,
+        state=state,
+        result=outcome.result,
+        errors=errors,
+        cause=cause,
+        queue="",
+        priority=0,
+        failures=0,
+        crashes=0,
+        attempts=0,
+        attempts_max=0,
+        token=None,
+        not_before_at_ms=0,
+        enqueued_at_ms=0,
+        finished_at_ms=None,
     )

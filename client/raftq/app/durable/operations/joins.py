@@ -44,10 +44,12 @@ class Joins:
             return []
         name = self._attempt.checked_name(name)
         task_ids = self._children.awaited_ids(name, jobs)
-        unjoined = [task_id for task_id in task_ids if task_id not in self._children.joined]
-        item = WaitItem(self._attempt.token, name, *expiry(timeout), tasks=unjoined)
+        joined_ids = self._children.joined_ids
+        unjoined_ids = [task_id for task_id in task_ids if task_id not in joined_ids]
+        timeout_ms, until_ms = expiry(timeout)
+        item = WaitItem(self._attempt.token, name, timeout_ms, until_ms, tasks=unjoined_ids)
         # A recorded wait is replayed even with nothing left to join, or it would look skipped.
-        if unjoined or self._cursor.has_record_to_replay(name):
+        if unjoined_ids or self._cursor.has_record_to_replay(name):
             await self._waits.wait(driver, item, (StepKind.TASKS, StepKind.TIMEOUT))
         else:  # Earlier waits of this run have already read every outcome.
             self._waits.skip(name)
@@ -59,8 +61,9 @@ class Joins:
         results: list[Any] = []
         try:
             for job in jobs:
-                if isinstance(job._finished, ChildOutcome):  # `fill_outcomes` has set this copy.
-                    results.append(job._decode(job._finished.result))
+                cached_outcome = job._finished
+                if isinstance(cached_outcome, ChildOutcome):  # It is the copy of a success.
+                    results.append(job._decode(cached_outcome.result))
                 else:
                     results.append(await driver.result(job))
         except CodecError as error:
@@ -86,19 +89,26 @@ class Joins:
         if not (signals or jobs):
             raise InvalidStep(f"step {name!r} needs a signal's name or a job to wait for")
         task_ids = self._children.awaited_ids(name, jobs)
+        timeout_ms, until_ms = expiry(timeout)
         item = WaitItem(  # With `is_first`, one finished job ends the wait instead of all of them.
-            self._attempt.token, name, *expiry(timeout), signals, task_ids, is_first=True
+            self._attempt.token, name, timeout_ms, until_ms, signals, task_ids, is_first=True
         )
+        # `run.first` came with the same version of the nodes as recorded failures.
         self._state.require_nodes_since(Since.STEP_FAILURES, "run.first")
-        ended = await self._signal_waits.receive(driver, item, annotation, is_named=True)
-        if isinstance(ended, ReceivedSignal):
-            return ended
-        # A job has ended the wait, and the value of the record is its id.
-        winner = next((job for job in jobs if job.id.bytes == ended.value), None)
-        if winner is None:
-            raise self._state.mismatch_error(
-                f"step {name!r} was recorded for other tasks",
-                "start them with `spawn`, which does that once",
-            )
-        self._children.fill_outcomes(name, [winner])
-        return winner
+        signal_or_step = await self._signal_waits.receive(driver, item, annotation, is_named=True)
+        if isinstance(signal_or_step, ReceivedSignal):
+            return signal_or_step
+        # A job has ended the wait, and the value of the recorded step is its id.
+        finished_job = self._find_job_or_raise(name, jobs, task_id=signal_or_step.value)
+        self._children.fill_outcomes(name, [finished_job])
+        return finished_job
+
+    def _find_job_or_raise(self, name: str, jobs: Sequence[Job[Any]], task_id: bytes) -> Job[Any]:
+        """Return the job that has ended the wait `name`, or raise if a replay has other jobs."""
+        for job in jobs:
+            if job.id.bytes == task_id:
+                return job
+        raise self._state.mismatch_error(
+            f"step {name!r} was recorded for other tasks",
+            "start them with `spawn`, which does that once",
+        )

@@ -9,7 +9,7 @@ from raftq.app.durable.records.notes import Note
 from raftq.app.durable.records.spawn_digests import JobOutlines
 from raftq.app.errors import InvalidStep
 from raftq.app.jobs.job import Job
-from raftq.app.tasks.drafts import DraftBatch
+from raftq.app.tasks.drafts import Draft, DraftBatch
 from raftq.app.tasks.flows import Group
 from raftq.protocol.fields import OnConflict
 
@@ -17,7 +17,7 @@ MakePlan: TypeAlias = Callable[[Any], DraftBatch[Any]]
 
 
 class DraftedSpawn(NamedTuple):
-    """The tasks of a spawn. It has one job for each member of its group, or else only one."""
+    """The tasks of a spawn, built but not enqueued. Only a group can have more than one job."""
 
     plan: DraftBatch[Any]
     jobs: list[Job[Any]]
@@ -28,40 +28,50 @@ class DraftedSpawn(NamedTuple):
 
     def note(self) -> Note:
         """Return a note with the digests by which a replay recognizes these jobs."""
-        return Note(
-            children=[spawn_digests.of_job(outlines) for outlines in self.jobs_with_defaults],
-            all_children=spawn_digests.of_outlines(self.jobs_with_defaults),
-            child_calls=spawn_digests.of_calls(self.jobs_as_written),
-            child_tasks=moved_children.full_names(self.jobs_as_written),
+        full_task_names = moved_children.full_names(self.jobs_as_written)
+        return spawn_digests.make_note(
+            self.jobs_with_defaults, self.jobs_as_written, full_task_names
         )
 
 
-NOT_DRAFTED: Final = DraftedSpawn(DraftBatch([], lambda _: ()), [], [], [])
-"""For a replayed spawn that matches its record, and so needs no tasks."""
+EMPTY_SPAWN: Final = DraftedSpawn(
+    DraftBatch([], lambda _: ()), jobs=[], jobs_with_defaults=[], jobs_as_written=[]
+)
 
 
 def draft_spawn(name: str, work: object, make_plan: MakePlan) -> DraftedSpawn:
-    """Build the tasks of a group or a workflow without enqueuing them, or raise InvalidStep.
+    """Build the tasks that the spawn `name` starts without enqueuing them, or raise InvalidStep.
 
-    A group has one job for each member, and a job has several tasks if it is a workflow. An
-    *outline* is a task's encoded name, queue, keys and arguments, which a replay compares.
+    A replay compares their *outlines*: the encoded name, queue, keys and arguments of each task.
     """
     plan = make_plan(work)
-    jobs: list[Job[Any]] = plan.outcome({}) if isinstance(work, Group) else [plan.outcome({})]
-    _check_plan(name, plan, jobs)
-    drafts_by_id = {draft.id: draft for draft in plan.drafts}
-    # `_flow_ids` lists the tasks of a workflow. Any other job is a single task.
-    drafts_of_jobs = [
-        [drafts_by_id[task_id] for task_id in job._flow_ids or [job.id]] for job in jobs
-    ]
-    # `planned` includes what `@app.task(…)` adds, such as a queue. `calls` omits that, so that a
-    # replay still recognizes a child whose declaration has changed.
-    planned = [[draft._outline() for draft in drafts] for drafts in drafts_of_jobs]
-    calls = [[draft._call_outline() for draft in drafts] for drafts in drafts_of_jobs]
-    return DraftedSpawn(plan, jobs, planned, calls)
+    jobs = _jobs_of_plan(plan, is_group=isinstance(work, Group))
+    _raise_if_not_spawnable(name, plan, jobs)
+    drafts_by_job = _group_drafts_by_job(plan.drafts, jobs)
+    return DraftedSpawn(
+        plan,
+        jobs,
+        jobs_with_defaults=[[draft._outline() for draft in drafts] for drafts in drafts_by_job],
+        # These omit what `@app.task(…)` adds, such as a queue, which a deployment may change.
+        jobs_as_written=[[draft._call_outline() for draft in drafts] for drafts in drafts_by_job],
+    )
 
 
-def _check_plan(name: str, plan: DraftBatch[Any], jobs: Sequence[object]) -> None:
+def _jobs_of_plan(plan: DraftBatch[Any], *, is_group: bool) -> list[Job[Any]]:
+    """Return the jobs that enqueuing a plan would return: one, or one for each group member."""
+    job_or_jobs = plan.outcome({})  # It takes the cluster's replies, and there are none yet.
+    return job_or_jobs if is_group else [job_or_jobs]
+
+
+def _group_drafts_by_job(
+    drafts: Sequence[Draft[Any]], jobs: Sequence[Job[Any]]
+) -> list[list[Draft[Any]]]:
+    """Return the drafts of each job: those of all tasks in its workflow, or else only its own."""
+    drafts_by_id = {draft.id: draft for draft in drafts}
+    return [[drafts_by_id[task_id] for task_id in job._flow_ids or [job.id]] for job in jobs]
+
+
+def _raise_if_not_spawnable(name: str, plan: DraftBatch[Any], jobs: Sequence[object]) -> None:
     """Raise InvalidStep for work that a spawn cannot record as fixed task ids."""
     for draft in plan.drafts:
         options = draft._new_task.options

@@ -11,11 +11,12 @@ from raftq.app.durable.operations.spawn_drafts import DraftedSpawn, MakePlan, dr
 from raftq.app.durable.records import notes, spawn_digests
 from raftq.app.durable.records.loaded import LoadedRecords
 from raftq.app.durable.records.notes import Note
-from raftq.app.durable.records.spawn_digests import JobOutlines
+from raftq.app.durable.records.spawn_digests import JobOutlines, JobPairs, RecordedJobs
 from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.durable.run.state import RunState
 from raftq.app.jobs.job import Job
-from raftq.app.tasks.flows import Predecessors
+from raftq.app.tasks.drafts import Draft
+from raftq.app.tasks.flows import Flow, Predecessors
 from raftq.app.tasks.task import TaskOwner
 from raftq.protocol.steps import RecordedStep
 
@@ -28,40 +29,48 @@ class SpawnMatch(NamedTuple):
 
     templates: list[Job[Any]]
     """For each job that the code starts, a job with its result type, but without its real id."""
-    indexes: Sequence[int]
+    recorded_indexes: Sequence[int]
     """For each job to return, the index of its ids in the record."""
 
 
 def match_unchanged(work: Any, note: Note) -> SpawnMatch | None:
     """Match a spawn that starts the same jobs as its record, without building their tasks.
 
-    This is a replay's fast path. It compares only names, queues, keys and arguments, and returns
-    None if they differ or if `work` cannot be compared in this way.
+    This is a replay's fast path. If it returns None, the tasks must be built and compared.
     """
-    if not hasattr(work, "_build"):  # It is a single task that has already been built.
+    if isinstance(work, Draft):  # Its task has already been built, so there is nothing to save.
         return None
-    return old_spawns.match_with_either_keys(match=partial(_match_outlines, work, note))
+    members: list[Flow[Any]] = getattr(work, "_members", [work])  # Only a group has members.
+    recorded = RecordedJobs(note)
+    # The digests cover the keys of tasks, which raftq 0.3.0 computed differently.
+    return old_spawns.match_with_current_or_old_keys(lambda: _match_members(members, recorded))
 
 
-def _match_outlines(work: Any, note: Note) -> SpawnMatch | None:
-    """Pair each job in `work` with a recorded one that has the same outlines, or return None.
+def _match_members(members: Sequence[Flow[Any]], recorded: RecordedJobs) -> SpawnMatch | None:
+    """Pair each member of a spawn with an equal recorded job, or return None unless all have one.
 
-    An outline is a task's encoded name, queue, keys and arguments.
+    Jobs are equal if their tasks have the same *outlines*: names, queues, keys and arguments.
     """
-    members: list[Any] = getattr(work, "_members", [work])  # Only a group has members.
     no_predecessors = Predecessors()
-    try:  # Each member returns the outlines of its tasks, and the task that produces its result.
-        outlines, last_tasks = zip(
-            *[member._outline(no_predecessors) for member in members], strict=True
-        )
+    try:
+        descriptions = [member._outline(no_predecessors) for member in members]
     except Exception:
-        return None  # The caller then builds the tasks, which reports the invalid argument.
-    indexes = spawn_digests.pair_jobs(outlines, note)
-    if indexes is None or not all(last_tasks):  # A nested group has no last task.
+        return None  # The spawn then builds the tasks, which reports the invalid argument.
+    jobs_with_defaults = [outlines for outlines, _ in descriptions]
+    result_tasks = [result_task for _, result_task in descriptions]
+    has_nested_group = not all(result_tasks)  # No single task produces the result of a group.
+    if not members or has_nested_group:
+        return None  # The fast path does not handle empty or nested groups.
+    recorded_indexes = spawn_digests.pair_jobs(jobs_with_defaults, recorded)
+    if recorded_indexes is None:
         return None
-    # A job has the result type of its last task. `Spawns` fills in the recorded ids.
-    templates = {last: last._task.job(NO_ID) for last in set(last_tasks)}
-    return SpawnMatch([templates[last] for last in last_tasks], indexes)
+    return SpawnMatch(_template_jobs(result_tasks), recorded_indexes)
+
+
+def _template_jobs(task_sources: Sequence[Any]) -> list[Job[Any]]:
+    """Return a job for each task, which has its result type but no id. Equal tasks share one."""
+    templates = {source: source._task.job(NO_ID) for source in set(task_sources)}
+    return [templates[source] for source in task_sources]
 
 
 class SpawnMatcher:
@@ -75,48 +84,60 @@ class SpawnMatcher:
     def draft_as_recorded(
         self, name: str, work: object, make_plan: MakePlan, note: Note
     ) -> DraftedSpawn:
-        """Build the tasks of a recorded spawn, in the way that matches the most of its jobs.
+        """Build the tasks of a recorded spawn, with the task keys that match most of its jobs.
 
-        Older releases computed the keys of children differently, so there is more than one way.
+        Those are either today's keys or those of raftq 0.3.0, which may have made the record.
         """
+        recorded = RecordedJobs(note)
+
+        def count_matches(spawn: DraftedSpawn) -> int:
+            pairs = self._pair_despite_moves(
+                spawn.jobs_with_defaults, spawn.jobs_as_written, recorded
+            )
+            return len(pairs)
+
         return old_spawns.draft_with_best_keys(
-            len(note.children or ()),
+            recorded.count,
             draft=partial(draft_spawn, name, work, make_plan),
-            count_matches=lambda spawn: len(
-                self._pair_with_recorded(spawn.jobs_with_defaults, spawn.jobs_as_written, note)
-            ),
+            count_matches=count_matches,
         )
 
     def match_drafted(
         self, step: RecordedStep, spawn: DraftedSpawn, recorded_count: int, *, is_group: bool
     ) -> Sequence[int]:
-        """Return the index of each drafted job in the record, and report if the jobs differ.
-
-        The first run spawned [a, b, c], and this one spawns [c, x, a]. If the task may continue
-        despite that, the result is [2, 1, 0]: x gets b, the recorded job that is left over.
-        """
-        note = notes.decode(step.note)
-        if note.children is None:  # The record has no digests, so jobs are matched by position.
+        """Return the index in the record of each job to return, and report if the jobs differ."""
+        recorded = RecordedJobs(notes.decode(step.note))
+        if not recorded.has_digests:  # There is nothing to compare, so jobs keep their positions.
             return range(recorded_count)
-        if (indexes := spawn_digests.pair_jobs(spawn.jobs_with_defaults, note)) is not None:
-            return indexes  # The jobs are unchanged, apart from their order.
+        recorded_indexes = spawn_digests.pair_jobs(spawn.jobs_with_defaults, recorded)
+        if recorded_indexes is not None:  # The jobs are unchanged, apart from their order.
+            return recorded_indexes
+        return self._match_changed_jobs(step, spawn, recorded, is_group=is_group)
 
-        # Some have changed. Pair those that are still recognizable, for example after a move.
-        count = len(note.children)
-        pairs = self._pair_with_recorded(
-            spawn.jobs_with_defaults[:count], spawn.jobs_as_written[:count], note
-        )
-        are_all_paired = len(pairs) == len(spawn.jobs_with_defaults) == count
+    def _match_changed_jobs(
+        self, step: RecordedStep, spawn: DraftedSpawn, recorded: RecordedJobs, *, is_group: bool
+    ) -> list[int]:
+        """Return the index in the record of each job, and report if any is not recognizable.
+
+        A job is still recognizable if, for example, its task has only moved to another module.
+        """
+        # A replay returns as many jobs as were recorded, so any further ones are not paired.
+        jobs_with_defaults = spawn.jobs_with_defaults[: recorded.count]
+        jobs_as_written = spawn.jobs_as_written[: recorded.count]
+        pairs = self._pair_despite_moves(jobs_with_defaults, jobs_as_written, recorded)
+        are_all_paired = len(pairs) == len(spawn.jobs_with_defaults) == recorded.count
         if not are_all_paired:
-            # In an old record, the same jobs look different after a change such as a new queue.
-            may_be_same = old_spawns.may_differ_only_in_declarations(
-                note, spawn.jobs_with_defaults, pairs
+            # In an older worker's record, a job looks different if its task only has a new queue.
+            may_be_same_jobs = old_spawns.may_differ_only_in_declarations(
+                recorded, spawn.jobs_with_defaults, pairs
             )
-            self._report_changed_jobs(step, has_other_members=is_group and not may_be_same)
-        unmatched = iter(sorted(set(range(count)) - set(pairs.values())))
-        return [pairs[index] if index in pairs else next(unmatched) for index in range(count)]
+            has_other_members = is_group and not may_be_same_jobs
+            self._diverge_unless_change_is_allowed(step, has_other_members=has_other_members)
+        return _fill_with_leftovers(pairs, recorded.count)
 
-    def _report_changed_jobs(self, step: RecordedStep, *, has_other_members: bool) -> None:
+    def _diverge_unless_change_is_allowed(
+        self, step: RecordedStep, *, has_other_members: bool
+    ) -> None:
         """Diverge because a spawn's jobs differ from its record, unless that is allowed.
 
         A higher `version=`, for example, allows it. Even then, a strict task must keep the members
@@ -132,13 +153,30 @@ class SpawnMatcher:
                 "would get each other's results"
             )
 
-    def _pair_with_recorded(
-        self, planned: JobOutlines, calls: JobOutlines, note: Note
-    ) -> dict[int, int]:
-        """Return {index in this run: index in the record} for the jobs that the record has too.
+    def _pair_despite_moves(
+        self, jobs_with_defaults: JobOutlines, jobs_as_written: JobOutlines, recorded: RecordedJobs
+    ) -> JobPairs:
+        """Map each job's index to its index in the record, even if its task has a new module.
 
-        A job is found even if its task has since moved to another module.
+        Both lists describe the same jobs. Only the second contains the modules of their tasks.
         """
-        tasks = cast(TaskOwner, self._attempt.app).tasks
-        recorded_calls = moved_children.as_recorded(tasks, planned, calls, note)
-        return spawn_digests.find_jobs(planned, recorded_calls, note)
+        app_tasks = cast(TaskOwner, self._attempt.app).tasks
+        jobs_under_recorded_names = moved_children.undo_moves(
+            app_tasks,
+            recorded,
+            jobs_with_short_names=jobs_with_defaults,
+            jobs_with_full_names=jobs_as_written,
+        )
+        return spawn_digests.pair_recognizable_jobs(
+            jobs_with_defaults, jobs_under_recorded_names, recorded
+        )
+
+
+def _fill_with_leftovers(pairs: JobPairs, job_count: int) -> list[int]:
+    """Return each job's index in the record. Unpaired jobs get the unused indexes, in order.
+
+    If [a, b, c] was recorded and this run spawns [c, x, a], the pairs are {0: 2, 2: 0}. The result
+    is [2, 1, 0], because x gets the index of b.
+    """
+    unused_indexes = iter(sorted(set(range(job_count)) - set(pairs.values())))
+    return [pairs[index] if index in pairs else next(unused_indexes) for index in range(job_count)]

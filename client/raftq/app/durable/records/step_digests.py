@@ -14,7 +14,7 @@ from functools import partial
 from hashlib import blake2b
 from itertools import islice
 from types import FunctionType
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 from uuid import UUID
 from zlib import crc32
 
@@ -25,15 +25,15 @@ from raftq.app.serialization.standard_types import real_class
 
 DIGEST_BYTES: Final = 8
 _encode: Final = msgspec.msgpack.Encoder().encode
-_COMPOUND: Final = frozenset({dict, tuple, FunctionType})
+_COMPOUND_TYPES: Final = frozenset({dict, tuple, FunctionType})
 """The types of the non-scalar arguments that `of_function` covers."""
-_PARTS_MAX: Final = 16
+_ITEMS_MAX: Final = 16
 """How many items of a dict or a tuple are digested."""
-_SCALARS: Final = frozenset(
+_SCALAR_TYPES: Final = frozenset(
     {str, bytes, int, float, bool, type(None), UUID, Decimal, time, timedelta}
     | {real_class(date), real_class(datetime)}
 )
-_RECORDED_MODULES: Final = {
+_FORMER_RAFTQ_MODULES: Final = {
     "raftq.app.context.context": "raftq.app.context",
     "raftq.app.context.step_options": "raftq.app.durable.steps",
 }
@@ -51,94 +51,109 @@ def of_arguments(args: Sequence[object], kwargs: Mapping[str, object]) -> bytes 
     correct replay, for example a connection, or a list that an earlier step appended to.
     """
     # In an `except` block, a step may be passed the traceback, which differs in a replay.
-    if not (args or kwargs) or sys.exception() is not None:
+    is_in_except_block = sys.exception() is not None
+    if is_in_except_block or not (args or kwargs):
         return None
-    return _of_scalars(args, kwargs)
-
-
-def _of_scalars(args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
-    """Return the digest of some arguments, in which all non-scalar values count as equal."""
-    scalars = list(map(_scalar, args))
+    scalars = list(map(_encodable_scalar_or_none, args))
     if kwargs:
-        scalars += [{key: _scalar(kwargs[key])} for key in sorted(kwargs)]
+        scalars += [{key: _encodable_scalar_or_none(kwargs[key])} for key in sorted(kwargs)]
+    return _digest_encodable(scalars)
+
+
+def _digest_encodable(values: list[object]) -> bytes:
     try:
-        return digest(_encode(scalars))
-    except UnicodeError:  # A string has a lone surrogate.
-        return digest(ascii(scalars).encode())
+        return digest(_encode(values))
+    except UnicodeError:  # A string has a lone surrogate, which MessagePack cannot encode.
+        return digest(ascii(values).encode())
 
 
-def _scalar(value: object) -> object:
-    """Return the form in which a scalar is digested, or None for any other value."""
+def _encodable_scalar_or_none(value: object) -> object:
+    """Return the form in which a scalar is digested. Other values give None, so count as equal."""
     kind = type(value)
     if kind is str or kind is bytes:
-        return [value]  # The list distinguishes the string "1.5" from the number.
+        return [value]  # The list distinguishes the string "1.5" from `str(1.5)` below.
     if kind is int:
         return hex(cast(int, value))  # MessagePack and `str` reject very large integers.
-    if real_class(kind) in _SCALARS:
+    if real_class(kind) in _SCALAR_TYPES:  # `real_class` sees through freezegun's fake dates.
         return str(value)
     return value.name if isinstance(value, Enum) else None
 
 
 def of_function(function: Any, args: Sequence[object], kwargs: Mapping[str, object]) -> int:
-    """Return a checksum that recognizes the same work under another step name.
+    """Return a digest of a step's function, which recognizes the same work under another name.
 
-    If `run.step("pay", charge, 100)` is renamed to "bill", this checksum and `of_arguments` stay
-    equal, so the task can be stopped before it charges twice. It covers the function's name, the
-    values bound to it, and the arguments that `of_arguments` omits.
-
-    Arbitrary objects are left out, so two different steps may look equal. That errs on the safe
-    side, because it stops the task.
+    If `run.step("pay", charge, 100)` is renamed to "bill", the digests of its function and of its
+    arguments stay equal, so the task can be stopped before it charges twice. Two different steps
+    may look equal too, which errs on the safe side.
     """
-    if hasattr(function, "__wrapped__"):  # It is decorated.
+    is_decorated = hasattr(function, "__wrapped__")
+    if is_decorated:
         function = inspect.unwrap(function)
-    values = _arguments_for_checksum(args, kwargs)
+    inner_function, partial_arguments = _unwrap_partials(function)
+    inputs = [
+        *_arguments_omitted_from_argument_digest(args, kwargs),
+        *partial_arguments,
+        *_defaults_and_captured_values(inner_function),
+    ]
+    inputs_digest = _digest_stable_parts(inputs) if inputs else b""
+    return crc32(_name_of(inner_function).encode() + inputs_digest)
+
+
+class _UnwrappedPartial(NamedTuple):
+    function: object
+    arguments: list[object]
+
+
+def _unwrap_partials(function: Any) -> _UnwrappedPartial:
+    """Separate a function from the arguments that `functools.partial` has bound to it, if any."""
+    arguments: list[object] = []
     while isinstance(function, partial):
-        bound = cast(Any, function)
-        values += [*bound.args, bound.keywords]
-        function = bound.func
-    values += _values_of_local_function(function)
-    parts = [part for value in values for part in _stable_parts(value)]
-    details = _of_scalars(parts, {}) if values else b""
-    return crc32(_name_of(function).encode() + details)
+        wrapper = cast(Any, function)
+        arguments += [*wrapper.args, wrapper.keywords]
+        function = wrapper.func
+    return _UnwrappedPartial(function, arguments)
 
 
-def _arguments_for_checksum(args: Sequence[object], kwargs: Mapping[str, object]) -> list[object]:
-    """Return the arguments that `of_function` covers because `of_arguments` omits them.
-
-    Those are the dicts, tuples and functions. In an `except` block they are all arguments, because
-    `of_arguments` computes no digest there.
-    """
-    values = [*args, *map(kwargs.get, sorted(kwargs))]
+def _arguments_omitted_from_argument_digest(
+    args: Sequence[object], kwargs: Mapping[str, object]
+) -> list[object]:
+    """Return the arguments that help to identify a step, but that its argument digest omits."""
+    arguments = [*args, *map(kwargs.get, sorted(kwargs))]
     is_in_except_block = sys.exception() is not None
-    if is_in_except_block:
-        return values
-    return [value for value in values if type(value) in _COMPOUND]
+    if is_in_except_block:  # A step that is called there has no argument digest at all.
+        return arguments
+    # The argument digest covers only scalars. This adds the dicts, tuples and functions.
+    return [argument for argument in arguments if type(argument) in _COMPOUND_TYPES]
 
 
-def _values_of_local_function(function: object) -> list[object]:
-    """Return the defaults and the captured variables of a lambda or a closure."""
-    # Their qualified names contain "<lambda>" or "<locals>".
-    if type(function) is not FunctionType or "<" not in function.__qualname__:
+def _defaults_and_captured_values(function: object) -> list[object]:
+    """Return the default arguments and the captured variables of a lambda or a local function."""
+    if type(function) is not FunctionType:
+        return []
+    is_lambda_or_local = "<" in function.__qualname__  # It has "<lambda>" or "<locals>".
+    if not is_lambda_or_local:
         return []
     # Captured dicts are left out, because steps often change them and a replay does not.
     captured = [value for value in captured_values(function) if type(value) is not dict]
     return [*(function.__defaults__ or ()), *captured]
 
 
-def _stable_parts(value: Any) -> Iterable[object]:
-    """Return the parts of a value that go into a checksum, which must be equal in a replay.
+def _digest_stable_parts(values: list[object]) -> bytes:
+    """Return a digest of the scalars in some values, as far as a replay has the same ones."""
+    parts = [part for value in values for part in _stable_parts(value)]
+    return _digest_encodable([_encodable_scalar_or_none(part) for part in parts])
 
-    A function gives its name, and a dict or a tuple its first values. A string of several lines
-    gives nothing, because it may be a traceback.
-    """
+
+def _stable_parts(value: Any) -> Iterable[object]:
+    """Return the parts of a value that are digested, which must be equal in a replay."""
     kind = type(cast(object, value))
     if kind is FunctionType:
         return [_name_of(value)]
     if kind is dict:
-        return islice(value.values(), _PARTS_MAX)
+        return islice(value.values(), _ITEMS_MAX)
     if kind is tuple:
-        return islice(value, _PARTS_MAX)
-    may_be_traceback = kind is str and "\n" in value
+        return islice(value, _ITEMS_MAX)
+    may_be_traceback = kind is str and "\n" in value  # A traceback differs in a replay.
     return [] if may_be_traceback else [value]
 
 
@@ -148,5 +163,5 @@ def _name_of(function: Any) -> str:
     if type(function) is FunctionType and function.__name__ == "<lambda>":
         name = ascii(names_and_strings(function))
     module = f"{getattr(function, '__module__', '')}"
-    # Some of raftq's own functions have moved. Stored checksums have their earlier modules.
-    return f"{_RECORDED_MODULES.get(module, module)}.{name}"
+    # Some of raftq's own functions have moved. Stored digests have their former modules.
+    return f"{_FORMER_RAFTQ_MODULES.get(module, module)}.{name}"
