@@ -22,7 +22,7 @@ from raftq.app.durable.run.state import RunState
 from raftq.protocol.commands import WaitItem
 from raftq.protocol.steps import RecordedStep, StepKind
 
-_GENERATED: Final = re.compile(r"signal:(.*?)(?:#\d+)?")
+_GENERATED_NAME: Final = re.compile(r"signal:(.*?)(?:#\d+)?")
 
 
 class AddedSignals:
@@ -50,86 +50,110 @@ class AddedSignals:
 
     # ------------------------------------------------------------ finding the record
 
-    def recorded_name(self, name: str, signals: Sequence[str]) -> str:
+    def adopt_recorded_name(self, name: str, signals: Sequence[str]) -> str:
         """Return the name under which other code has recorded this wait, or else `name`.
 
         Old code waited for "a", and recorded "signal:a". New code waits for "a" or "b", so `name`
-        is "signal:a|b", and this returns "signal:a". Only the records that the replay may call next
-        can match, so a wait keeps its place in a race.
+        is "signal:a|b", and this returns "signal:a".
         """
-        is_in_main_function = (
-            self._attempt.is_in_task_function
-        )  # Not in an asyncio task that it started.
-        for record in self._cursor.due_records(is_from_subtask=not is_in_main_function):
-            if record.name == name or self._has_lower_version_record(name, before=record):
-                return name  # The wait was recorded under its own name.
-            if not record.is_completed:
-                continue
-            if _has_changed_signals(record.step, signals):
-                if record.note.has_competing_wait and record.step.kind is StepKind.TIMEOUT:
-                    # Two waits for one signal were open, and the second timed out. This call may be
-                    # the first. (A signal would be unambiguous, because it goes to the first.)
-                    continue
-                if not self._cursor.has_record_to_replay(name):
-                    # Use the name up, so that a repeat of this wait is "#2" in old and new code.
-                    self._calls.reserve_name(name)
-                return record.name
-            if is_in_main_function and _has_more_signals(record.step, signals):
-                # The due wait has received a signal that this code lacks. Diverge now, because a
-                # record of `name` may be a later wait's.
-                self.diverge_if_signal_not_awaited(record.step, signals)
-        return name
+        record = self._find_due_record_or_diverge(name, signals)
+        if record is None:
+            return name
+        if not self._cursor.has_record_to_replay(name):  # Otherwise a later wait needs the name.
+            # Use the name up, so that a repeat of this wait is "#2" in old and new code.
+            self._calls.reserve_name(name)
+        return record.name
 
-    def _has_lower_version_record(self, name: str, *, before: StepRecord) -> bool:
-        """Return whether a lower version recorded `name` earlier than the signal wait `before`.
+    def _find_due_record_or_diverge(self, name: str, signals: Sequence[str]) -> StepRecord | None:
+        """Return the record that code with more or fewer signals has made for this wait, if any.
+
+        Only the records that the replay may call next, which are *due*, can match. So a wait keeps
+        its place in a race.
+        """
+        is_from_subtask = not self._attempt.is_in_task_function
+        for record in self._cursor.due_records(is_from_subtask=is_from_subtask):
+            if record.name == name or self._has_own_record_from_older_code(name, before=record):
+                return None  # The wait was recorded under its own name.
+            if not record.is_completed or _is_ambiguous_timeout(record):
+                continue
+            if _is_same_wait_with_other_signals(record.step, signals):
+                return record
+            if not is_from_subtask:
+                # The task's function has only this one due record. Diverge now if necessary, or the
+                # wait might take a record of `name` that belongs to a later wait.
+                self._diverge_if_ended_by_removed_signal(record.step, signals)
+        return None
+
+    def _has_own_record_from_older_code(self, name: str, *, before: StepRecord) -> bool:
+        """Return whether the wait `name` must take a record of older code, instead of `before`.
 
         Version 1 recorded "signal:a", and version 2 later recorded "signal:a|b". A wait for "a"
         must then take the first record, although the second would fit too.
         """
-        has_generated_name = bool(_signals_in_name(before.name))
-        if not (has_generated_name and self._cursor.has_record_to_replay(name)):
-            return False
+        if not _is_generated_name(before.name):
+            return False  # `before` is not an unnamed signal wait, so the two do not compete.
+        if not self._cursor.has_record_to_replay(name):
+            return False  # Any record of `name` has already been replayed.
         return any(
             record.name == name and record.position < before.position
             for record in self._records.from_older_code
         )
 
-    def find_substitute(self, signals: Sequence[str]) -> str | None:
-        """For a wait without a record, return the name of the oldest unused record that can end it.
+    def find_substitute_or_diverge(self, signals: Sequence[str]) -> str | None:
+        """For a wait without a record, return the name of the oldest unused record that fits it.
 
         Suppose that other code has recorded "signal:a|b", and this code waits only for "a". If that
         wait received "a" or timed out, this one uses its record. After "b", the replay diverges.
         """
-        results = self._cursor.unreceived_results()
-        unclaimed = [step for step in results if not self._calls.is_reserved(step.name)]
-        for step in sorted(unclaimed, key=lambda step: step.position):
-            if _can_end(step, signals):
-                return step.name
-            if _has_more_signals(step, signals):
-                self.diverge_if_signal_not_awaited(
-                    step, signals
-                )  # Diverges if it has a signal like "b" above.
+        for result in self._unused_results_oldest_first():
+            if _has_outcome_that_fits(result, signals):
+                return result.name
+            self._diverge_if_ended_by_removed_signal(result, signals)
         return None
+
+    def _unused_results_oldest_first(self) -> list[RecordedStep]:
+        """Return the recorded results whose names no call of this run has used."""
+        results = self._cursor.unreceived_results()
+        unused = [result for result in results if not self._calls.is_reserved(result.name)]
+        return sorted(unused, key=lambda result: result.position)
 
     def annotate_new_wait(self, note: Note, item: WaitItem) -> None:
         """Store in a new wait's note what changed code will need to recognize its record."""
         signals = set(item.signals)
-        is_run_first = item.is_first  # The user's program has called `run.first`.
-        if is_run_first or signals != _signals_in_name(item.name):
+        is_run_first = item.is_first
+        if is_run_first:
+            note.signals = item.signals  # Even an empty list shows later that a signal was added.
+        elif signals != _signals_in_name(item.name):
             note.signals = item.signals  # A name such as "approval" does not list them.
         elif signals:
-            # The name lists them, as in "signal:a|b". Changed code finds only such records by their
-            # signals, and so could confuse this wait with another open one for "a" or "b".
-            waits = [operation.wait for operation in list(self._calls.open) if operation.wait]
-            note.has_competing_wait = any(not signals.isdisjoint(wait.signals) for wait in waits)
+            # The name lists them, as in "signal:a|b". Changed code generates another name, and then
+            # searches by signals, so it could confuse this wait with another one for "a" or "b".
+            note.has_competing_wait = self._has_open_wait_for_any(signals)
+
+    def _has_open_wait_for_any(self, signals: set[str]) -> bool:
+        """Return whether the task is already waiting for one of these signals."""
+        waits = [operation.wait for operation in list(self._calls.open) if operation.wait]
+        return any(not signals.isdisjoint(wait.signals) for wait in waits)
 
     # ------------------------------------------------------------ checking the outcome
 
+    def _diverge_if_ended_by_removed_signal(
+        self, step: RecordedStep, signals: Sequence[str]
+    ) -> None:
+        """Diverge if "b" ended the recorded wait "signal:a|b", and this code waits only for "a"."""
+        has_code_removed_signals = _signals_in_name(step.name) > set(signals)
+        if has_code_removed_signals:
+            self.diverge_if_signal_not_awaited(step, signals)
+
     def diverge_if_signal_not_awaited(self, step: RecordedStep, signals: Sequence[str]) -> None:
-        """End a strict task if, for example, it waits for "a" and the record has the signal "b"."""
-        if step.signal in signals or not self._attempt.is_strict:
+        """End a strict task if a wait's record has a signal for which this code does not wait.
+
+        For example, the code waits for "a", and the record has the signal "b".
+        """
+        if step.signal in signals:
             return
-        if self._records.must_match(step):
+        if self._attempt.is_strict and self._records.must_match(step):
+            # Newer code may accept this signal, so the end of the run can leave the task to it.
             self._state.unknown_signal = step.signal
             self._state.raise_or_warn_divergence(
                 f"step {step.name!r} has received the other signal {step.signal!r}"
@@ -141,13 +165,10 @@ class AddedSignals:
         Other code waited a day for "a" under the name "reply", and timed out. That record does not
         fit if this code's "reply" has no timeout, or waits only for "b".
         """
-        if not (record.is_completed and record.step.kind is StepKind.TIMEOUT):
+        if not _is_timeout(record):
             return
-        has_timeout = item.timeout_ms is not None or item.until_ms
-        cannot_expire = not (has_timeout or record.step.is_cancel_request)
-        recorded_signals = set(record.note.signals or ())
-        had_other_signals = bool(recorded_signals) and recorded_signals.isdisjoint(item.signals)
-        if (cannot_expire or had_other_signals) and self._patches.is_from_other_code(record):
+        is_other_wait = not _can_time_out_like(item, record) or _shares_no_signal(item, record)
+        if is_other_wait and self._patches.is_from_other_code(record):
             self._state.raise_or_warn_divergence(
                 f"step {record.name!r} has the timeout of another wait"
             )
@@ -160,50 +181,100 @@ class AddedSignals:
         Suppose that the old code waited for "a", which has just woken the task. If this code also
         accepts "b", and "b" arrived first, the cluster records "b" instead.
         """
-        if record.position != self._records.last_position or self._attempt.number > 1:
-            # The task may already have acted on "a": it has recorded something since, or an
-            # earlier attempt may have received "a" and then failed.
+        if self._may_have_acted_on(record):
             return
-        added = _added_signals(record, signals)
-        has_added_signal_arrived = bool(self._records.signal_arrivals(added))
-        if (
-            has_added_signal_arrived and self._attempt.nodes_combine_waits
-        ):  # Older nodes cannot do this.
-            step = await self._recorder.rerecord_with_earliest_signal(driver, record.name, added)
-            record.stored = await self._reader.decode_step(driver, step)
+        added_signals = _added_signals(record, signals)
+        has_added_signal_arrived = bool(self._records.signal_arrivals(added_signals))
+        can_nodes_rerecord = self._attempt.nodes_combine_waits  # One release added both features.
+        if has_added_signal_arrived and can_nodes_rerecord:
+            # The cluster compares the arrival times, and keeps "a" if that was first.
+            earliest = await self._recorder.rerecord_with_earliest_signal(
+                driver, record.name, added_signals
+            )
+            record.stored = await self._reader.decode_step(driver, earliest)
+
+    def _may_have_acted_on(self, record: StepRecord) -> bool:
+        """Return whether an earlier run may already have received the outcome in `record`."""
+        has_later_record = record.position != self._records.last_position
+        has_earlier_attempt = self._attempt.number > 1  # It may have failed without a record.
+        return has_later_record or has_earlier_attempt
+
+
+def _is_generated_name(name: str) -> bool:
+    """Return whether a step name is that of an unnamed signal wait, such as "signal:a|b#2"."""
+    return _GENERATED_NAME.fullmatch(name) is not None
 
 
 def _signals_in_name(name: str) -> set[str]:
     """Return {"a", "b"} for a generated name such as "signal:a|b#2", and nothing for any other."""
-    generated = _GENERATED.fullmatch(name)
+    generated = _GENERATED_NAME.fullmatch(name)
     return set(generated[1].split("|")) if generated else set()
 
 
-def _has_more_signals(step: RecordedStep, signals: Sequence[str]) -> bool:
-    """Return whether an unnamed wait was for all of these signals and for further ones."""
-    return _signals_in_name(step.name) > set(signals)
+def _is_timeout(record: StepRecord) -> bool:
+    """Return whether a wait's record is a timeout. A graceful cancellation is stored as one too."""
+    return record.is_completed and record.step.kind is StepKind.TIMEOUT
 
 
-def _can_end(step: RecordedStep, signals: Sequence[str]) -> bool:
-    """Return whether the record of an unnamed wait could be that of a wait for these signals."""
-    listed = _signals_in_name(step.name)
+def _is_ambiguous_timeout(record: StepRecord) -> bool:
+    """Return whether a timeout could belong to either of two open waits for the same signal.
+
+    The second wait timed out, but the current call may be the first. A received signal is never
+    ambiguous, because it goes to the first wait.
+    """
+    return record.note.has_competing_wait and _is_timeout(record)
+
+
+def _can_time_out_like(item: WaitItem, timeout_record: StepRecord) -> bool:
+    """Return whether the wait `item` could end with this recorded timeout."""
+    if timeout_record.step.is_cancel_request:
+        return True  # A graceful cancellation is stored as a timeout, and can end any wait.
+    has_duration = item.timeout_ms is not None  # A duration of 0 is valid.
+    has_deadline = item.until_ms != 0
+    return has_duration or has_deadline
+
+
+def _shares_no_signal(item: WaitItem, record: StepRecord) -> bool:
+    """Return whether a record's note lists signals, and `item` waits for none of them."""
+    recorded_signals = set(record.note.signals or ())
+    return len(recorded_signals) > 0 and recorded_signals.isdisjoint(item.signals)
+
+
+def _has_outcome_that_fits(step: RecordedStep, signals: Sequence[str]) -> bool:
+    """Return whether an unnamed wait for `signals` could have ended as this recorded one did."""
+    if not _is_generated_name(step.name):
+        return False  # It is not the record of an unnamed signal wait.
     if step.kind is StepKind.TIMEOUT:
-        return not listed.isdisjoint(signals)
-    return bool(listed) and step.signal in signals
+        # No signal was received, so only a signal that both wait for relates the two waits.
+        return not _signals_in_name(step.name).isdisjoint(signals)
+    return step.signal in signals
 
 
-def _has_changed_signals(step: RecordedStep, signals: Sequence[str]) -> bool:
+def _is_same_wait_with_other_signals(step: RecordedStep, signals: Sequence[str]) -> bool:
     """Return whether a record may be that of this wait, from code with more or fewer signals."""
-    listed, wanted = _signals_in_name(step.name), set(signals)
-    has_gained_or_lost_signals = listed < wanted or listed > wanted
-    return has_gained_or_lost_signals and _can_end(step, signals)
+    recorded_signals, awaited_signals = _signals_in_name(step.name), set(signals)
+    has_gained_signals = awaited_signals > recorded_signals
+    has_lost_signals = awaited_signals < recorded_signals
+    return (has_gained_signals or has_lost_signals) and _has_outcome_that_fits(step, signals)
 
 
 def _added_signals(record: StepRecord, signals: Sequence[str]) -> list[str]:
     """Return the signals that a wait has gained since it was recorded, if it has lost none."""
-    recorded = set(record.note.signals or ()) or _signals_in_name(record.name)
-    # An older record of a named wait lists its signals in neither place.
-    are_known = record.note.signals is not None or bool(recorded)
-    if record.is_completed and are_known and recorded < set(signals):
-        return sorted(set(signals) - recorded)
-    return []
+    if not record.is_completed:
+        return []  # The wait was cancelled or failed, so there is no event to replace.
+    recorded_signals = _recorded_signals(record)
+    if recorded_signals is None:
+        return []
+    has_lost_signals = not recorded_signals.issubset(signals)
+    return [] if has_lost_signals else sorted(set(signals) - recorded_signals)
+
+
+def _recorded_signals(record: StepRecord) -> set[str] | None:
+    """Return the signals for which a recorded wait was waiting, or None if they are unknown."""
+    if record.note.signals:
+        return set(record.note.signals)
+    if _is_generated_name(record.name):
+        return _signals_in_name(record.name)
+    if record.note.signals == []:  # It is a `run.first` that waited only for jobs.
+        return set()
+    return None  # Older releases did not store the signals of a named wait.

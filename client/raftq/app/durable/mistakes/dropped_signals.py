@@ -56,9 +56,12 @@ class DroppedSignals:
         """Return whether this may be a repeated try of a step, or of a step that encloses it."""
         if self._attempt.number > 1:  # A crash leaves no record, but it counts as an attempt.
             return True
-        # The step is running now, so a record or a failure with its name is from an earlier try.
-        called_names = [record.name for record in self._records.of_all_calls]
-        called_names += [failure.stored.name for failure in self._failures.received]
-        if step.name in called_names:
+        if self._has_record_or_failure(step.name):  # The current try has neither yet.
             return True
         return step.enclosing_step is not None and self._may_have_run_before(step.enclosing_step)
+
+    def _has_record_or_failure(self, step_name: str) -> bool:
+        """Return whether a step has a record from an earlier run, or has failed in this one."""
+        recorded_names = [record.name for record in self._records.of_all_calls]
+        failed_names = [failure.stored.name for failure in self._failures.received]
+        return step_name in recorded_names or step_name in failed_names

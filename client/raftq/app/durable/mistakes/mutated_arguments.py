@@ -14,20 +14,26 @@ _VALUES_MAX: Final = 10_000
 
 def watch(attempt: DurableAttempt, step: str, call: Call) -> Callable[[], None]:
     """Remember what a step's arguments contain, and return a check that warns of any change."""
-    function, args, kwargs = call
-    # A warning names an argument by its keyword, or by its position counted from 1.
-    arguments: dict[object, object] = dict([*enumerate(args, 1), *kwargs.items()])
-    bound_self = cast(object, getattr(function, "__self__", None))
-    if field_names(type(bound_self)):  # The step is a method of a dataclass or a similar model.
-        arguments["self"] = bound_self
+    arguments = _arguments_by_label(call)
     contents_before = {label: _contents(value) for label, value in arguments.items()}
 
-    def check() -> None:
+    def warn_if_changed() -> None:
         for label, value in arguments.items():
             if not _are_same_objects(_contents(value), contents_before[label]):
                 attempt.warn("step_changed_argument", step=step, argument=label, advice=_ADVICE)
 
-    return check
+    return warn_if_changed
+
+
+def _arguments_by_label(call: Call) -> dict[object, object]:
+    """Return a call's arguments by their label in a warning: a keyword, or a position from 1."""
+    function, args, kwargs = call
+    arguments: dict[object, object] = dict([*enumerate(args, 1), *kwargs.items()])
+    bound_self = cast(object, getattr(function, "__self__", None))
+    is_method_of_model = bool(field_names(type(bound_self)))  # For example, of a dataclass.
+    if is_method_of_model:
+        arguments["self"] = bound_self
+    return arguments
 
 
 def _are_same_objects(first: list[Any], second: list[Any]) -> bool:
@@ -43,15 +49,15 @@ def _contents(argument: object) -> list[Any]:
     """
     values: list[Any] = [argument]
     for value in values:  # The list grows during the loop.
-        kind = type(cast(object, value))
         if len(values) > _VALUES_MAX:  # This also ends a cycle.
             break
-        if issubclass(kind, dict):
-            values += [*value, *value.values(), kind]
-        elif issubclass(kind, list | tuple | set | deque | bytearray):
-            values += [*value, kind]
+        value_type = type(cast(object, value))
+        if issubclass(value_type, dict):
+            values += [*value, *value.values(), value_type]
+        elif issubclass(value_type, list | tuple | set | deque | bytearray):
+            values += [*value, value_type]
         else:
-            values += _field_values(value, field_names(kind))
+            values += _field_values(value, field_names(value_type))
     return values
 
 

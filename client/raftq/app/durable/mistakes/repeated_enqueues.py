@@ -9,7 +9,8 @@ _ADVICE: Final = "every replay enqueues this again; use run.spawn, run.follow_up
 
 
 def check_enqueue(attempt: DurableAttempt, state: RunState, *, has_steps: bool) -> None:
-    """Warn if a task that may be replayed is enqueueing from its own body."""
+    """Warn if a task that may be replayed enqueues outside of a step, as each replay would too."""
     may_be_replayed = has_steps or attempt.is_strict
-    if may_be_replayed and attempt.current_step is None and not state.has_function_ended:
+    is_outside_steps = attempt.current_step is None
+    if may_be_replayed and is_outside_steps and not state.has_function_ended:
         attempt.warn("enqueue_outside_step", advice=_ADVICE)

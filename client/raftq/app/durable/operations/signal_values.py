@@ -7,7 +7,7 @@ again, and skips it only if a readable signal is there to replace it.
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq.app.durable.drivers.driver import StepDriver
 from raftq.app.durable.recording.outbox import RecordOutbox
@@ -22,8 +22,11 @@ from raftq.app.errors import UnreadableResult
 from raftq.app.serialization.value_types import ValueType
 from raftq.protocol.steps import FailedStep, RecordedStep
 
-SKIPPED: Final = object()
-"""Stands for a malformed signal that the wait skips. None is a valid value of a signal."""
+
+class DecodedValue(NamedTuple):
+    """The value of a signal that is not skipped. The value itself may be None."""
+
+    value: object
 
 
 class SignalValues:
@@ -45,39 +48,45 @@ class SignalValues:
         self.errors_by_wait_name: Final[dict[str, UnreadableResult]] = {}
         """By wait, the errors that malformed signals have raised in this run."""
 
-    async def value_of(
+    async def decode_or_skip(
         self,
         driver: StepDriver,
-        step: RecordedStep,
+        record: RecordedStep,
         names: Sequence[str],
         value_type: ValueType,
         *,
-        is_replacement: bool,
-    ) -> object:
-        """Decode the signal that has ended a wait for `names`, or return `SKIPPED`.
+        has_skipped_a_signal: bool,
+    ) -> DecodedValue | None:
+        """Decode the signal that has ended a wait for `names`. Return None to skip a malformed one.
 
         Suppose that the task expects an int, and is sent "x". The wait raises `UnreadableResult`,
         and the attempt fails. Once someone has sent 5 as well, a retry skips the "x".
-
-        Args:
-            is_replacement: Whether the wait has already skipped a signal.
         """
-        earlier_state = self._records.malformed_signals.get(step.name)
-        if earlier_state is MalformedSignalState.SKIPPED:
-            return SKIPPED
+        if self._records.malformed_signals.get(record.name) is MalformedSignalState.SKIPPED:
+            return None  # An earlier run has skipped it, so every replay does.
         try:
-            return value_type.decode(step.value, "signal", step.signal)
+            return DecodedValue(value_type.decode(record.value, "signal", record.signal))
         except UnreadableResult as error:
-            has_failed_an_attempt = earlier_state is MalformedSignalState.FAILED_ATTEMPT
-            is_last_record = step.position >= self._records.last_position
-            # After "x", "y" and 5, skip the "y" at once, unless a later record may depend on it.
-            may_skip = has_failed_an_attempt or (is_replacement and is_last_record)
+            may_skip = self._may_skip_malformed(record, has_skipped_a_signal=has_skipped_a_signal)
             if may_skip and await self._has_readable(driver, names, value_type):
-                self._record(step.name, MalformedSignalState.SKIPPED, error)
-                self._attempt.warn("malformed_signal_skipped", step=step.name)
-                return SKIPPED
-            self.errors_by_wait_name[step.name] = error
+                self._record_state(record.name, MalformedSignalState.SKIPPED, error)
+                self._attempt.warn("malformed_signal_skipped", step=record.name)
+                return None
+            # If the attempt fails, this error gets advice, and a retry may skip its signal.
+            self.errors_by_wait_name[record.name] = error
             raise
+
+    def _may_skip_malformed(self, record: RecordedStep, *, has_skipped_a_signal: bool) -> bool:
+        """Return whether a wait may take a later signal in place of the malformed one in `record`.
+
+        Normally the signal's error must first have failed an attempt. But if the task expects an
+        int and is sent "x", "y" and 5, the retry that skips the "x" also skips the "y".
+        """
+        if self._records.malformed_signals.get(record.name) is MalformedSignalState.FAILED_ATTEMPT:
+            return True
+        # A later record may depend on the error, because the task may have caught it.
+        has_later_record = record.position < self._records.last_position
+        return has_skipped_a_signal and not has_later_record
 
     async def _has_readable(
         self, driver: StepDriver, names: Sequence[str], value_type: ValueType
@@ -92,23 +101,31 @@ class SignalValues:
         return False
 
     def advise_and_mark_escaped(self, last_step: RecordedStep | None) -> None:
-        """After a failed attempt, add recovery advice to the error of each malformed signal.
+        """After a failed attempt, prepare the recovery from each malformed signal of this run.
 
-        If its wait was the task's last operation, also mark the signal as escaped, so that a retry
-        may skip it. Otherwise later steps may depend on the error, so an operator must decide.
+        Args:
+            last_step: The record that the task received last, if there is one.
         """
-        for name, error in self.errors_by_wait_name.items():
-            if last_step is not None and last_step.name == name:
-                self._record(name, MalformedSignalState.FAILED_ATTEMPT, error)
+        for wait_name, error in self.errors_by_wait_name.items():
+            was_last_operation = last_step is not None and last_step.name == wait_name
+            if was_last_operation:
+                self._let_retry_skip_signal(wait_name, error)
                 error.add_note("Send a correct signal, and retry the task if it is dead.")
-            else:
-                command = self._restart_advice.text(name)
+            else:  # Later steps may depend on the error, so an operator must decide.
+                command = self._restart_advice.text(wait_name)
                 error.add_note(f"Send a correct signal, and retry from its wait: {command}.")
 
-    def _record(self, name: str, state: MalformedSignalState, error: UnreadableResult) -> None:
+    def _let_retry_skip_signal(self, wait_name: str, error: UnreadableResult) -> None:
+        """Record that a wait's signal has failed an attempt, after which a retry may skip it."""
+        self._record_state(wait_name, MalformedSignalState.FAILED_ATTEMPT, error)
+
+    def _record_state(
+        self, wait_name: str, state: MalformedSignalState, error: UnreadableResult
+    ) -> None:
         """Store for later runs what has become of the malformed signal of a wait."""
         prefix = "skipped: " if state is MalformedSignalState.SKIPPED else ""
         text = shortened(prefix + self._attempt.secrets.text(error.message))
         note = notes.encode(Note(malformed_signal_state=state))
         position = self._outbox.next_position()
-        self._outbox.add_record(FailedStep(name, position, text, is_replayed=False, note=note))
+        # The record has the format of a failure, but no replay raises it: it only carries the note.
+        self._outbox.add_record(FailedStep(wait_name, position, text, is_replayed=False, note=note))

@@ -10,7 +10,7 @@ from msgspec import structs
 
 from raftq.app.durable.code_changes.added_signals import AddedSignals
 from raftq.app.durable.drivers.driver import StepDriver
-from raftq.app.durable.operations.signal_values import SKIPPED, SignalValues
+from raftq.app.durable.operations.signal_values import SignalValues
 from raftq.app.durable.operations.waits import Timeout, Waits, expiry
 from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.durable.run.calls import Calls
@@ -75,17 +75,19 @@ class SignalWaits:
         """
         signals = self.checked_names(names, count_min=1)
         if is_closing:
-            if timeout is None:
-                raise InvalidStep(
-                    "a wait with close=True needs a timeout, at which the task closes"
-                )
-            self._state.require_nodes_since(Since.ROUNDS, "a wait with close=True")
-        name = self._generated_name(signals) if step is None else self._attempt.checked_name(step)
+            self._raise_if_cannot_close(timeout)
+        name = self._generate_name(signals) if step is None else self._attempt.checked_name(step)
         item_class = ClosingWaitItem if is_closing else WaitItem
         item = item_class(self._attempt.token, name, *expiry(timeout), signals=signals)
         received = await self.receive(driver, item, annotation, is_named=step is not None)
-        assert isinstance(received, ReceivedSignal)
+        assert isinstance(received, ReceivedSignal)  # Only `run.first` can end with a job.
         return received
+
+    def _raise_if_cannot_close(self, timeout: Timeout) -> None:
+        """Reject a wait with `close=True` if it has no timeout, or if the nodes are too old."""
+        if timeout is None:
+            raise InvalidStep("a wait with close=True needs a timeout, at which the task closes")
+        self._state.require_nodes_since(Since.ROUNDS, "a wait with close=True")
 
     def checked_names(self, names: Sequence[str], *, count_min: int) -> list[str]:
         """Return the distinct signal names of a wait in sorted order, or raise InvalidStep."""
@@ -97,19 +99,19 @@ class SignalWaits:
             )
         return signals
 
-    def _generated_name(self, signals: Sequence[str]) -> str:
+    def _generate_name(self, signals: Sequence[str]) -> str:
         """Name a wait after its signals, as in "signal:no|yes", and number its repeats in a run.
 
         If old code waited here for "yes" alone, the wait keeps its recorded name "signal:yes".
         """
-        listed = _abbreviated(self._attempt.secrets.text("|".join(signals)))
-        name = self._calls.numbered_name(f"signal:{listed}")
-        return self._added_signals.recorded_name(name, signals)
+        signal_list = _abbreviated(self._attempt.secrets.text("|".join(signals)))
+        name = self._calls.numbered_name(f"signal:{signal_list}")
+        return self._added_signals.adopt_recorded_name(name, signals)
 
     async def receive(
         self, driver: StepDriver, item: WaitItem, annotation: Any, *, is_named: bool
     ) -> ReceivedSignal[Any] | RecordedStep:
-        """Wait, and return the decoded signal or, if a task has won `run.first`, the record.
+        """Wait, and return the decoded signal or, if a job has won `run.first`, the record.
 
         After a malformed signal that is skipped, this waits again as "NAME (2)", and so on.
 
@@ -118,29 +120,36 @@ class SignalWaits:
             is_named: Whether the user has named the wait. A generated name changes when the code
                 lists other signals, so the record of the wait may have another name.
         """
-        kinds = [StepKind.SIGNAL, StepKind.TIMEOUT]
-        is_run_first = item.is_first
-        if is_run_first:  # A job can end `run.first` too.
-            kinds.append(StepKind.TASKS)
+        kinds = _kinds_that_can_end(item)
         find_substitute = None
         if not is_named:
-            find_substitute = partial(self._added_signals.find_substitute, item.signals)
-        ended = await self._waits.wait(
+            find_substitute = partial(self._added_signals.find_substitute_or_diverge, item.signals)
+        record = await self._waits.wait(
             driver, item, kinds, annotation, find_substitute=find_substitute
         )
-        original_name, number = ended.name, 1
-        while ended.kind is StepKind.SIGNAL:
-            self._added_signals.diverge_if_signal_not_awaited(ended, item.signals)
+        first_wait_name = record.name
+        skipped_count = 0
+        while record.kind is StepKind.SIGNAL:
+            self._added_signals.diverge_if_signal_not_awaited(record, item.signals)
             value_type = signal_type(self._attempt.app.serializer, annotation)
-            value = await self._values.value_of(
-                driver, ended, item.signals, value_type, is_replacement=number > 1
+            decoded = await self._values.decode_or_skip(
+                driver, record, item.signals, value_type, has_skipped_a_signal=skipped_count > 0
             )
-            if value is not SKIPPED:
-                return ReceivedSignal(ended.signal, value)
-            number += 1  # The signal was malformed, so wait for the next one.
-            item = structs.replace(item, name=f"{_abbreviated(original_name)} ({number})")
-            ended = await self._waits.wait(driver, item, kinds, annotation)
-        return ended
+            if decoded is not None:
+                return ReceivedSignal(record.signal, decoded.value)
+            skipped_count += 1  # The signal was malformed, so wait for the next one.
+            next_wait_name = f"{_abbreviated(first_wait_name)} ({skipped_count + 1})"
+            item = structs.replace(item, name=next_wait_name)
+            record = await self._waits.wait(driver, item, kinds, annotation)
+        return record
+
+
+def _kinds_that_can_end(item: WaitItem) -> list[StepKind]:
+    """Return the kinds of event that can end a wait for signals."""
+    is_run_first = item.is_first
+    if is_run_first:  # A finished job can end `run.first` too.
+        return [StepKind.SIGNAL, StepKind.TIMEOUT, StepKind.TASKS]
+    return [StepKind.SIGNAL, StepKind.TIMEOUT]
 
 
 def _abbreviated(text: str) -> str:

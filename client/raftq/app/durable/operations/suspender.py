@@ -69,27 +69,32 @@ class Suspender:
     async def suspend(
         self, driver: StepDriver, operation: DurableOperation, item: WaitItem
     ) -> RecordedStep:
-        """Suspend the task for `item` once no step is running, which raises `Suspended`.
+        """Suspend the task once no step is running, which raises `Suspended`.
 
-        If the wait's signal has already arrived, return its record instead.
+        If the wait's signal has already arrived, return the record of that signal instead.
+
+        Args:
+            operation: A new wait, or a step in its backoff.
+            item: What that operation waits for.
         """
         operation.wait = item
         operation.is_running = False
-        # It is set once an arrived signal has ended the wait.
+        # `_suspend_unless_signal_arrived` raises, or sets `new_record` on the wait whose signal has
+        # arrived. If that is the wait of another subtask, this loop repeats.
         while operation.new_record is None:
             if driver.turns is not None:  # An async task must have nothing else left to do.
                 await driver.turns.wait(operation, Turn.SUSPEND)
             self._state.raise_if_ending()
-            if operation.new_record is not None:  # A concurrent wait has found this one's signal.
+            if operation.new_record is not None:  # Another subtask has taken this wait's signal.
                 break
-            self._check_no_step_is_running()
+            self._raise_if_step_is_running()
             has_sent_records = await self._recorder.flush(driver, self._failures.held())
-            # Other operations may have started while records were sent, so the loop repeats.
-            if not has_sent_records:
-                await self._suspend_unless_signal_arrived(driver, operation, item)
+            if has_sent_records:
+                continue  # Other operations may have started during that request.
+            await self._suspend_unless_signal_arrived(driver, operation, item)
         return operation.new_record
 
-    def _check_no_step_is_running(self) -> None:
+    def _raise_if_step_is_running(self) -> None:
         """Raise InvalidStep if a suspension would discard the work of a step in another thread."""
         if running := self._calls.running_steps():
             raise InvalidStep(
@@ -102,7 +107,7 @@ class Suspender:
     ) -> None:
         """Raise `Suspended` or, if a signal has already arrived, resume the wait that it ends.
 
-        If two branches wait for "a" and "b", one of them calls this for both. So the call for "a"
+        If two subtasks wait for "a" and "b", one of them calls this for both. So the call for "a"
         may resume the wait for "b".
 
         Args:
@@ -110,53 +115,67 @@ class Suspender:
             item: What that operation waits for.
         """
         waits = _open_waits(driver, operation, item)
-        are_all_in_background = not item.is_backoff and not self._foreground_waits(waits)
-        if are_all_in_background:
-            self._attempt.warn("suspended_in_background", step=item.name, advice=_BACKGROUND_ADVICE)
+        self._warn_if_all_in_background(item, waits)
         position = self._outbox.next_position()
-        combined = self._combined_request(waits, position)
-        # Only the combined request has fields for further waits and for the type of a signal.
-        needs_combined = not item.is_backoff and (len(waits) > 1 or bool(operation.signal_type))
-        if combined is not None and needs_combined:
-            suspension: SuspendItem = combined
-        else:
-            suspension = self._recorder.suspension_for(item, operation.note, position)
+        request_for_all = self._combined_request(waits, position)
+        self._warn_if_times_add_up(waits)
+        suspension = self._choose_suspension(operation, item, request_for_all, position)
         stop = Stop(f"the task is suspended at {suspension.name!r}", suspension)
 
-        step = await self._take_arrived_signal(driver, combined, stop)
-        # A branch may have started or cancelled a wait during that request.
+        signal_record = await self._take_arrived_signal(driver, request_for_all, fallback=stop)
+        # A subtask may have started or cancelled a wait during that request.
         have_waits_changed = _open_waits(driver, operation, item) != waits
-        if step is None or have_waits_changed or self._state.is_ending:
-            self._state.stop_and_unwind(
-                stop
-            )  # If a signal was taken, the next run finds its record.
-        self._resume(driver, waits, step)
+        if signal_record is None or have_waits_changed or self._state.is_ending:
+            # A signal that was taken is not lost, because the next run finds its record.
+            self._state.stop_and_unwind(stop)
+        self._resume_without_suspending(driver, waits, signal_record)
+
+    # ------------------------------------------------------------ the request
+
+    def _choose_suspension(
+        self,
+        operation: DurableOperation,
+        item: WaitItem,
+        request_for_all: AnyWaitItem | None,
+        position: int,
+    ) -> SuspendItem:
+        """Return the request that suspends the task: for all open waits, or for `item` alone.
+
+        Args:
+            item: What `operation` waits for.
+            request_for_all: The request for all open waits, or None if they cannot be combined.
+            position: The position at which the cluster will record the end of the wait.
+        """
+        if request_for_all is not None and not item.is_backoff:  # A backoff precedes all waits.
+            has_several_waits = len(request_for_all.waits) > 1
+            has_signal_type = operation.signal_type != ""
+            if has_several_waits or has_signal_type:  # A single item has no fields for these.
+                return request_for_all
+        return self._recorder.suspension_for(item, operation.note, position)
 
     def _combined_request(
-        self, operations: Sequence[DurableOperation], position: int
+        self, waits: Sequence[DurableOperation], position: int
     ) -> AnyWaitItem | None:
-        """Return one request for all open waits, which the earliest of their events ends.
+        """Return one request for all open waits, or None if they cannot be combined.
 
-        For example, one branch sleeps for a day while another waits for "stop". If no wait is for a
-        signal, or the nodes are too old, return None. The waits then happen one after the other,
-        which causes a warning if their times add up.
+        For example, one subtask sleeps for a day while another waits for the signal "stop". The
+        earlier event wakes the task, and the cluster records it at `position`.
         """
-        waits: list[OpenWait] = []
-        for operation in operations:
-            if operation.wait is not None:
-                note, value_type = notes.encode(operation.note), operation.signal_type
-                for wait in waits_of(operation.wait):
-                    waits.append(structs.replace(wait, note=note, value_type=value_type))
-        if self._attempt.nodes_combine_waits and any(wait.signals for wait in waits):
-            # A graceful cancellation raises `CancelRequested` from the wait after which the request
-            # is named. Prefer one that the task awaits, because a background one would hide it.
-            main = (self._foreground_waits(operations) or operations)[0]
-            return AnyWaitItem(self._attempt.token, main.name, position=position, waits=waits)
-        are_all_joins = all(wait.tasks for wait in waits)  # Their tasks run concurrently anyway.
-        if len(waits) > 1 and not are_all_joins:
-            names = f"{waits[0].name}, {waits[1].name}"
-            self._attempt.warn("waits_in_sequence", steps=names, advice=_SEQUENCE_ADVICE)
-        return None
+        encoded_waits = _encode_waits(waits)
+        if not self._can_combine(waits):
+            return None
+        # A graceful cancellation raises `CancelRequested` from the wait after which the request is
+        # named. Prefer one that the task awaits, because a background one would hide the exception.
+        candidates = self._foreground_waits(waits) or waits
+        name = candidates[0].name
+        return AnyWaitItem(self._attempt.token, name, position=position, waits=encoded_waits)
+
+    def _can_combine(self, waits: Sequence[DurableOperation]) -> bool:
+        """Return whether the task can be suspended for all of these waits at once.
+
+        That needs a wait for a signal among them, and nodes that are new enough.
+        """
+        return self._attempt.nodes_combine_waits and any(item.signals for item in _items_of(waits))
 
     def _foreground_waits(self, waits: Sequence[DurableOperation]) -> Sequence[DurableOperation]:
         """Return the waits that something awaits, unlike a listener left to `create_task`."""
@@ -168,50 +187,101 @@ class Suspender:
             if not wait.note.is_from_subtask or _is_awaited(wait.asyncio_task)
         ]
 
+    # ------------------------------------------------------------ warnings
+
+    def _warn_if_all_in_background(self, item: WaitItem, waits: Sequence[DurableOperation]) -> None:
+        """Warn if the task is about to be suspended for waits that none of its code awaits."""
+        if item.is_backoff:
+            return  # The task is suspended for a step's next try, and not for these waits.
+        if not self._foreground_waits(waits):
+            self._attempt.warn("suspended_in_background", step=item.name, advice=_BACKGROUND_ADVICE)
+
+    def _warn_if_times_add_up(self, waits: Sequence[DurableOperation]) -> None:
+        """Warn if concurrent waits, such as two sleeps, will happen one after the other."""
+        items = _items_of(waits)
+        if len(items) <= 1 or self._can_combine(waits):
+            return
+        are_all_joins = all(item.tasks for item in items)  # Their tasks run concurrently anyway.
+        if not are_all_joins:
+            names = f"{items[0].name}, {items[1].name}"
+            self._attempt.warn("waits_in_sequence", steps=names, advice=_SEQUENCE_ADVICE)
+
+    # ------------------------------------------------------------ signals that have already arrived
+
     async def _take_arrived_signal(
-        self, driver: StepDriver, request: AnyWaitItem | None, stop: Stop
+        self, driver: StepDriver, request: AnyWaitItem | None, *, fallback: Stop
     ) -> RecordedStep | None:
-        """If a signal for `request` has already arrived, end its wait and return the new record.
+        """Receive a signal that has already arrived, which saves a suspension and a replay.
+
+        Return the signal's new record, or None if the task must be suspended.
 
         Args:
-            stop: Suspends the task after all if this fails, or if the task calls another
-                operation meanwhile.
+            request: The open waits, or None if the cluster cannot end them without a suspension.
+            fallback: The suspension that takes effect if the request raises, or if the task calls
+                another operation meanwhile.
         """
-        if request is None:
+        if request is None or not self._has_signal_arrived(request):
             return None
-        if not any(self._records.signal_arrivals(wait.signals) for wait in request.waits):
-            return None
-        with self._state.suspend_on_error_or_new_call(stop):
-            if (
-                stored := await self._recorder.end_wait_without_suspending(driver, request)
-            ) is None:
+        with self._state.suspend_on_error_or_new_call(fallback):
+            encoded_record = await self._recorder.end_wait_without_suspending(driver, request)
+            if encoded_record is None:  # No wait was ended, for example for lack of capacity.
                 return None
-            step = await self._reader.decode_step(driver, stored)
-        return step if step.kind is StepKind.SIGNAL else None
+            record = await self._reader.decode_step(driver, encoded_record)
+        # Another event, such as a timeout, may have won. The next run then replays its record.
+        return record if record.kind is StepKind.SIGNAL else None
 
-    def _resume(
-        self, driver: StepDriver, waits: Sequence[DurableOperation], step: RecordedStep
+    def _has_signal_arrived(self, request: AnyWaitItem) -> bool:
+        """Return whether the task has an unread signal that would end one of these waits."""
+        return any(self._records.signal_arrivals(wait.signals) for wait in request.waits)
+
+    def _resume_without_suspending(
+        self, driver: StepDriver, waits: Sequence[DurableOperation], signal_record: RecordedStep
     ) -> None:
-        """Let the wait that a signal has ended return, as if the task had been woken for it."""
-        self._attempt.restart_time_limit()
-        winner = next(wait for wait in waits if wait.name == step.name)
-        winner.new_record, winner.position = step, step.position
-        if driver.turns is not None:
-            driver.turns.resume_wait(winner)
+        """Give a signal's record to the wait that it has ended, which then returns it."""
+        self._attempt.restart_time_limit()  # A suspended task would wake with a full limit too.
+        ended_wait = next(wait for wait in waits if wait.name == signal_record.name)
+        ended_wait.new_record = signal_record  # This ends the wait's loop in `suspend`.
+        ended_wait.position = signal_record.position
+        if driver.turns is not None:  # In an async task, the wait's coroutine may be asleep.
+            driver.turns.resume_wait(ended_wait)
 
 
 def _open_waits(
     driver: StepDriver, operation: DurableOperation, item: WaitItem
 ) -> list[DurableOperation]:
-    """Return the waits for which the task can be suspended. A blocking task has at most one."""
-    if driver.turns is not None:
+    """Return the sleeps, signal waits and joins that the task is in. A backoff is none of these.
+
+    Args:
+        operation: The wait, or the step in its backoff, that is about to suspend the task.
+        item: What that operation waits for.
+    """
+    if driver.turns is not None:  # An async task can be in several. These exclude backoffs too.
         return driver.turns.open_waits()
+    # A blocking task is only in this one operation.
     return [] if item.is_backoff else [operation]
 
 
-def _is_awaited(task: Any) -> bool:
+def _items_of(waits: Sequence[DurableOperation]) -> list[WaitItem]:
+    """Return what each of these operations waits for."""
+    return [operation.wait for operation in waits if operation.wait is not None]
+
+
+def _encode_waits(waits: Sequence[DurableOperation]) -> list[OpenWait]:
+    """Convert waits to the protocol's form, each with its note and the type of its signal."""
+    return [
+        structs.replace(
+            encoded, note=notes.encode(operation.note), value_type=operation.signal_type
+        )
+        for operation in waits
+        if operation.wait is not None
+        for encoded in waits_of(operation.wait)
+    ]
+
+
+def _is_awaited(asyncio_task: Any) -> bool:
     """Return whether a coroutine awaits an asyncio task.
 
-    Awaiting it adds a done callback with a context. raftq's own callbacks have an empty one.
+    Awaiting it adds a done callback with a non-empty `contextvars` context. raftq's own callbacks
+    have an empty one.
     """
-    return any(context for _, context in done_callbacks(task))
+    return any(context for _callback, context in done_callbacks(asyncio_task))

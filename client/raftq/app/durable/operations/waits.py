@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from datetime import datetime
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftq.app.durable.code_changes.added_signals import AddedSignals
 from raftq.app.durable.drivers.driver import StepDriver
@@ -34,8 +34,17 @@ from raftq.protocol.steps import RecordedStep, StepKind
 Timeout: TypeAlias = Duration | datetime | None
 
 
+class WaitLimit(NamedTuple):
+    """When a wait times out, as the fields of a `WaitItem`. By default it never does."""
+
+    timeout_ms: int | None = None
+    """A duration, counted from the start of the wait."""
+    until_ms: int = 0
+    """A timestamp."""
+
+
 class Waits:
-    """Runs a wait as an operation, and turns a recorded timeout into its exception."""
+    """Performs a wait as an operation, and turns a recorded timeout into its exception."""
 
     def __init__(
         self,
@@ -63,10 +72,11 @@ class Waits:
         """Implement `run.sleep`."""
         if duration is None:
             raise InvalidStep(f"the sleep {name!r} needs a duration or a datetime, but got None")
-        item = WaitItem(self._attempt.token, self._attempt.checked_name(name), *expiry(duration))
-        # Watch a new async sleep, to warn if the task mistakes it for a timer in a race.
-        may_race = not driver.is_blocking and not self._cursor.has_record_to_replay(item.name)
-        with self._sleep_races.watching(item) if may_race else nullcontext():
+        name = self._attempt.checked_name(name)
+        item = WaitItem(self._attempt.token, name, *expiry(duration))
+        is_new_async_sleep = not driver.is_blocking and not self._cursor.has_record_to_replay(name)
+        # Warn if the task uses such a sleep as the timeout of a step, which cannot work.
+        with self._sleep_races.watching(item) if is_new_async_sleep else nullcontext():
             await self.wait(driver, item, (StepKind.SLEEP,))
 
     async def wait(
@@ -78,107 +88,111 @@ class Waits:
         *,
         find_substitute: Callable[[], str | None] | None = None,
     ) -> RecordedStep:
-        """Return what ended a wait, or raise its error. If it has not ended, suspend the task.
+        """Return the record of what ended a wait. If it has not ended, suspend the task.
 
         Args:
             kinds: The ways in which the wait can end, such as SIGNAL and TIMEOUT.
             signal_type: The type that a signal's value should have.
             find_substitute: Returns the name of another record, if the wait's own name has none.
+
+        Raises:
+            WaitTimeout: The wait has timed out.
+            CancelRequested: Someone has cancelled the task gracefully during the wait.
         """
-        self._check_may_wait()
-        self._calls.waits[item.name] = item, signal_type  # For `raftq replay`.
+        self._raise_if_inside_step()
+        self._calls.waits[item.name] = item, signal_type  # `raftq replay` reads these.
         outcome = await self._runner.run(
             driver,
             item.name,
             kinds,
             Note(),
-            perform=partial(self._suspend, driver, item, signal_type),
+            perform=partial(self._perform_new_wait, driver, item, signal_type),
             find_substitute=find_substitute,
-            before_return=partial(self._adapt_record, driver, item),
+            before_return=partial(self._reconcile_with_changed_code, driver, item),
         )
-        ended = unwrap(outcome)
-        if ended.kind is StepKind.TIMEOUT or ended.kind is StepKind.TASKS:
-            # An exception may follow: `WaitTimeout`, or a child's `TaskFailed`.
-            self._keep_exception_context(driver)
-        if ended.kind is StepKind.TIMEOUT:
-            raise self._error_of_timeout(driver, item, ended)
-        return ended
+        record = unwrap(outcome)
+        has_timed_out = record.kind is StepKind.TIMEOUT
+        have_children_finished = record.kind is StepKind.TASKS
+        if has_timed_out or have_children_finished:  # `WaitTimeout` or `TaskFailed` may follow.
+            self._save_exception_context_if_in_subtask(driver)
+        if not has_timed_out:
+            return record
+        if record.is_cancel_request:  # The cluster records a graceful cancellation as a timeout.
+            self._begin_graceful_cancellation(driver)
+            raise CancelRequested(f"the task was cancelled at step {item.name!r}")
+        raise WaitTimeout(
+            f"{_describe_missing_event(item)} before the timeout of step {item.name!r}"
+        )
 
     def skip(self, name: str) -> None:
         """Validate and reserve the name of a wait that has nothing to wait for."""
-        self._check_may_wait()
+        self._raise_if_inside_step()
         self._state.raise_if_ending()
         self._calls.reserve_name(name)
 
-    def _check_may_wait(self) -> None:
+    def _raise_if_inside_step(self) -> None:
         if (step := self._attempt.current_step) is not None:
             raise InvalidStep(
                 f"a task cannot sleep or wait inside step {step.name!r}, whose function would run "
                 "again; wait between two steps"
             )
 
-    async def _suspend(
+    async def _perform_new_wait(
         self, driver: StepDriver, item: WaitItem, signal_type: Any, operation: DurableOperation
     ) -> RecordedStep:
-        """Perform a new wait, which normally suspends the task."""
+        """Suspend the task for a wait without a record, unless its signal has already arrived."""
         operation.signal_type = described_type(signal_type)
         self._added_signals.annotate_new_wait(operation.note, item)
         return await self._suspender.suspend(driver, operation, item)
 
-    async def _adapt_record(self, driver: StepDriver, item: WaitItem, record: StepRecord) -> None:
-        """Adapt a wait's record to changed code, or diverge if its timeout is another wait's.
-
-        Old code waited for "a", which has just woken the task. New code waits for "a" or "b". If
-        "b" arrived first, it replaces "a" in the record.
-        """
+    async def _reconcile_with_changed_code(
+        self, driver: StepDriver, item: WaitItem, record: StepRecord
+    ) -> None:
+        """Before a wait's record is replayed, handle a deployment that has changed the wait."""
+        # For example, the record is a timeout, but the wait no longer has one.
         self._added_signals.diverge_if_timeout_of_other_wait(item, record)
+        # For example, "a" has woken the task, but the wait now accepts "b", which arrived first.
         await self._added_signals.replace_with_earlier_signal(driver, item.signals, record)
 
-    def _keep_exception_context(self, driver: StepDriver) -> None:
-        """If the wait is in a branch, keep the `__context__` of an exception that ends the branch.
+    def _save_exception_context_if_in_subtask(self, driver: StepDriver) -> None:
+        """If a subtask is waiting, save the `__context__` of any exception that later ends it.
 
-        It shows in which handler the exception was raised, and Python overwrites it if the branch
-        is awaited inside an `except` block.
+        The context shows in which `except` block the subtask raised the exception. Python
+        overwrites it if the subtask is awaited inside another `except` block.
         """
-        is_from_subtask = not driver.is_blocking and not self._attempt.is_in_task_function
-        if is_from_subtask and (task := asyncio.current_task()):
-            self._contexts.save_exception_when_done(task)
+        is_in_subtask = not driver.is_blocking and not self._attempt.is_in_task_function
+        if is_in_subtask and (subtask := asyncio.current_task()):
+            self._contexts.save_exception_when_done(subtask)
 
-    def _error_of_timeout(
-        self, driver: StepDriver, item: WaitItem, ended: RecordedStep
-    ) -> BaseException:
-        """Return the error for a recorded timeout, which may stand for a graceful cancellation."""
-        if not ended.is_cancel_request:
-            return WaitTimeout(f"{_missing_event(item)} before the timeout of step {item.name!r}")
+    def _begin_graceful_cancellation(self, driver: StepDriver) -> None:
+        """Prepare the run for the task's `except CancelRequested` block, which may wait again."""
         self._state.has_cancel_request = True
         if driver.turns is not None:
-            # `gather` leaves the other branches running, and they must not block the handler.
+            # `gather` leaves the waits of other subtasks open, and they must not delay that block.
             driver.turns.on_cancel_request()
-        return CancelRequested(f"the task was cancelled at step {item.name!r}")
 
 
-def expiry(timeout: Timeout) -> tuple[int | None, int]:
-    """Return the `timeout_ms` and `until_ms` of a wait, or raise InvalidStep.
-
-    "5s" gives (5000, 0), a datetime gives (None, its timestamp), and None gives (None, 0).
-    """
+def expiry(timeout: Timeout) -> WaitLimit:
+    """Convert the user's `timeout=`, such as "5s" or a datetime, or raise InvalidStep."""
     if timeout is None:
-        return None, 0
+        return WaitLimit()
     try:
         if isinstance(timeout, datetime):
-            return None, timestamp_ms(timeout)
+            return WaitLimit(until_ms=timestamp_ms(timeout))
         timeout_ms = milliseconds(timeout)
     except InvalidRequest as error:
         raise InvalidStep(error.message) from None
     if timeout_ms > limits.DELAY_MS_MAX:
         longest = in_words(limits.DELAY_MS_MAX)
         raise InvalidStep(f"a task can wait for {longest}, not for {timeout!r}")
-    return timeout_ms, 0
+    return WaitLimit(timeout_ms=timeout_ms)
 
 
-def _missing_event(item: WaitItem) -> str:
-    """Describe what a wait that has timed out was waiting for."""
-    events = [f"no signal {' or '.join(map(repr, item.signals))} arrived"] if item.signals else []
-    if item.tasks or not events:
-        events.append("no task finished" if item.is_first else "the tasks did not finish")
-    return " and ".join(events)
+def _describe_missing_event(item: WaitItem) -> str:
+    """Describe what did not happen before a wait timed out, as in "no signal 'a' arrived"."""
+    no_signal = f"no signal {' or '.join(map(repr, item.signals))} arrived"
+    is_run_first = item.is_first  # `run.first` needs one finished task, and a join needs all.
+    no_tasks = "no task finished" if is_run_first else "the tasks did not finish"
+    if item.signals and item.tasks:
+        return f"{no_signal} and {no_tasks}"
+    return no_signal if item.signals else no_tasks
