@@ -8,8 +8,8 @@ import asyncio
 import logging
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
+from enum import Enum
 from typing import Any, Final, TypeAlias, TypeVar
-from uuid import UUID
 
 from raftq.app.durable.drivers import step_calls
 from raftq.app.durable.ordering.tickets import Turn
@@ -44,6 +44,16 @@ _RETRY_SECONDS: Final = 0.2
 NO_CAPACITY: Final = (DiskFull, QueueFull, RateLimited)
 
 
+class _SlotLoan(Enum):
+    """For how long a task lends its concurrency slot to other tasks during an outage.
+
+    The values are the reserved ids that `RunControl.wait_for` takes in place of a task's id.
+    """
+
+    UNTIL_LEADER_HAS_MEMORY = WAITS_FOR_CAPACITY
+    UNTIL_GROUP_IS_BACK = WAITS_FOR_GROUP
+
+
 class StepDriver:
     """Calls functions and sends requests for an operation, either blocking or on an event loop.
 
@@ -74,7 +84,7 @@ class StepDriver:
 
     async def wait_to_return(self, operation: DurableOperation, position: int) -> None:
         """Give an outcome its position, and wait until the earlier outcomes have returned."""
-        if not position:  # Older workers recorded no order.
+        if position == 0:  # Workers of older releases recorded no positions.
             return
         operation.position = position
         if self.turns is not None and not self.turns.try_return(operation):
@@ -103,7 +113,7 @@ class StepDriver:
         """Send an idempotent request, and retry it during an outage until the lease is lost.
 
         A retrying task does no work, so it may let the worker run another task in its concurrency
-        slot meanwhile. `_reason_to_lend_slot` decides whether that would help.
+        slot meanwhile.
         """
         has_lent_slot = False
         try:
@@ -115,14 +125,15 @@ class StepDriver:
                         return await request(await self._connections.client())
                 except OUTAGE as error:
                     self._check_may_retry(error)
-                    reason = _reason_to_lend_slot(error)
-                if reason is not None and not has_lent_slot:
+                    _log.warning("step_delayed", extra={"error": str(error)})
+                    loan = _useful_slot_loan(error)
+                if loan is not None and not has_lent_slot:
                     has_lent_slot = True
-                    self._control.wait_for([reason])  # The worker frees a waiting task's slot.
+                    self._control.wait_for([loan.value])  # The worker frees a waiting task's slot.
                 await self._pause_before_retry()
         finally:
             if has_lent_slot:
-                self._control.wait_for(())  # An empty list ends the wait.
+                self._control.wait_for(())  # Waiting for nothing takes the slot back.
 
     async def _pause_before_retry(self) -> None:
         if self.is_blocking:
@@ -131,26 +142,30 @@ class StepDriver:
             await asyncio.sleep(_RETRY_SECONDS)
 
     def _check_may_retry(self, error: RaftqError) -> None:
-        """Raise if a request that met an outage must not be retried. Otherwise log the delay."""
+        """Raise if a request that met an outage must not be retried."""
         if self._control.is_lost:
             raise LeaseLost("the lease was lost while the cluster was unavailable") from None
         if not self._connections.is_live:
             raise error  # Nothing changes by itself in testing mode.
-        _log.warning("step_delayed", extra={"error": str(error)})
 
 
-def _reason_to_lend_slot(error: RaftqError) -> UUID | None:
-    """Return why another task may use this one's concurrency slot during an outage, or None.
+def _useful_slot_loan(error: RaftqError) -> _SlotLoan | None:
+    """Return how long to lend the task's slot in an outage, or None if no other task could use it.
 
-    The reason is a reserved UUID, because `RunControl.wait_for` otherwise takes the ids of tasks.
+    Lending helps only if the tasks that the worker would start can make progress.
     """
     if error.has_reason(ErrorReason.MEMORY_SHORT):
-        return WAITS_FOR_CAPACITY  # Any task may use it, as the leader limits how many start.
+        # Other tasks must run to free that memory, and the leader limits how many of them start.
+        return _SlotLoan.UNTIL_LEADER_HAS_MEMORY
     if isinstance(error, NO_CAPACITY):
-        return None  # The worker would start task after task, and each would get stuck here too.
-    # This task's Raft group is down, but the tasks of any other group can still run.
-    has_other_groups = not shared_views.is_empty()
-    return WAITS_FOR_GROUP if has_other_groups else None
+        # At any other limit, the worker would start task after task, and each would get stuck too.
+        return None
+    # This task's Raft group is down, so only the tasks of other groups can run.
+    return _SlotLoan.UNTIL_GROUP_IS_BACK if _has_several_raft_groups() else None
+
+
+def _has_several_raft_groups() -> bool:
+    return not shared_views.is_empty()  # A view is stored only for a cluster with extra groups.
 
 
 def run_blocking(work: Coroutine[Any, Any, T]) -> T:

@@ -1,6 +1,6 @@
 """Calls a step's function, and enforces the step's timeout.
 
-A plain function runs in a thread of `thread_pool.py` if it has a timeout or an async caller.
+A plain function runs in a thread of `thread_pool.py` if it has a timeout, or under `astep`.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ _KILL_SECONDS: Final = 5.0
 ATTEMPT_THREADS_MAX: Final = 64
 """How many plain functions one attempt runs at a time. The bound is per attempt, so a task that
 gathers a thousand steps delays no other task."""
-_slots: Final = WeakValueDictionary[tuple[int, int], asyncio.Semaphore]()
+_thread_slots_by_attempt: Final = WeakValueDictionary[tuple[int, int], asyncio.Semaphore]()
 """The free threads of each attempt that is using some, by the ids of its context and its loop."""
 
 
@@ -55,7 +55,7 @@ def stop_timed_steps() -> None:
 
 
 class StepInterrupted(BaseException):
-    """Raised in a step's function when its caller has stopped waiting for it."""
+    """Raised in a step's function when the task has stopped waiting for it."""
 
     __module__ = "raftq.app.running.durable.step_threads"  # Stored errors contain this name.
 
@@ -73,7 +73,7 @@ class ThreadedCall(HelperCall):
     def __init__(self, work: Call, callers: Callers, is_stoppable: bool = True) -> None:
         super().__init__(StepInterrupted, callers)
         self.is_stoppable: Final = is_stoppable
-        self._call = work
+        self._function_with_arguments = work
         self._context = copy_context()
         self._value: object = None
         self._error: BaseException | None = None
@@ -82,7 +82,7 @@ class ThreadedCall(HelperCall):
         """Start the call. Its thread calls `notify` when it has finished."""
 
         def work() -> Callable[[], None]:
-            run_in_context(self._context, self._run)
+            run_in_context(self._context, self._call_and_store_outcome)
             return notify  # The pool calls it once this thread is available again.
 
         thread_pool.submit(work)
@@ -97,7 +97,7 @@ class ThreadedCall(HelperCall):
             self._error = None  # Its traceback refers to this object.
 
     def abandon(self) -> None:
-        """Give up on the call, because its caller has timed out or was cancelled.
+        """Give up on the call, because the wait for it has timed out or was cancelled.
 
         A function that has not started never will. A running one is interrupted if it is stoppable,
         and its subprocesses are ended. This method waits for neither.
@@ -105,21 +105,39 @@ class ThreadedCall(HelperCall):
         self.is_abandoned = True
         if not self.is_stoppable:
             return
-        programs = self.interrupt()  # The subprocesses that were sent SIGTERM, or None to retry.
-        must_retry = programs is None
-        may_have_to_kill = bool(programs)
-        if must_retry or may_have_to_kill:  # Both take time, so another thread does them.
-            with suppress(RuntimeError):  # No thread can be started.
-                thread_pool.submit(lambda: self._finish_stopping(programs))
+        terminated_programs = self.interrupt()
+        if terminated_programs is None:  # The function is at a place where an interrupt is unsafe.
+            _in_background(self._retry_interrupt_until_delivered)
+        elif terminated_programs:  # Its subprocesses were sent SIGTERM, which they may ignore.
+            _in_background(lambda: self._kill_after_grace_period(terminated_programs))
 
-    def _run(self) -> None:
+    def _retry_interrupt_until_delivered(self) -> None:
+        """Interrupt the function once it reaches a safe place, and then end its subprocesses."""
+        delay = _RETRY_SECONDS
+        while True:
+            time.sleep(delay)
+            terminated_programs = self.interrupt()
+            if terminated_programs is not None:  # None means that the place was still unsafe.
+                break
+            delay = min(delay * 1.1, _RETRY_SECONDS_MAX)
+        if terminated_programs:
+            self._kill_after_grace_period(terminated_programs)
+
+    def _kill_after_grace_period(self, terminated_programs: list[started_programs.Program]) -> None:
+        """Give subprocesses that were sent SIGTERM time to exit, and kill those that remain."""
+        started_programs.log_stopped(terminated_programs, {})
+        time.sleep(_KILL_SECONDS)
+        started_programs.kill(terminated_programs)
+
+    def _call_and_store_outcome(self) -> None:
         """Call the function in the pool's thread, and keep its value or exception for `result`."""
         try:
-            with entered([step_thread_scope.get()()]):
-                if self.is_stoppable:  # An interrupt must spare the subprocesses of earlier calls.
-                    earlier = started_programs.started_by_thread(threading.get_native_id(), 0)
-                    self._earlier_pids = [program.pid for program in earlier]
-                self._value = self.call(self._call)
+            make_scope = step_thread_scope.get()  # For example, it manages Django's connections.
+            # Unlike a plain `with`, `entered` does not let the scope suppress an exception.
+            with entered([make_scope()]):
+                if self.is_stoppable:
+                    self._remember_subprocesses_of_earlier_calls()
+                self._value = self.call(self._function_with_arguments)
         except BaseException as error:
             self._error = error
             # The traceback refers to `self`, which makes a reference cycle. `result` breaks it, but
@@ -127,20 +145,19 @@ class ThreadedCall(HelperCall):
             if self.is_abandoned:
                 drop_tracebacks([error])
 
-    def _finish_stopping(self, programs: list[started_programs.Program] | None) -> None:
-        """Retry the interrupt until it is delivered, and then kill the remaining subprocesses.
+    def _remember_subprocesses_of_earlier_calls(self) -> None:
+        """Keep an interrupt from ending subprocesses that this thread's previous calls started.
 
-        `programs` are those that were sent SIGTERM, or None if the first interrupt has failed.
+        Their start times identify most of them, so only those of the last clock tick are listed.
         """
-        delay = _RETRY_SECONDS
-        while programs is None:
-            time.sleep(delay)
-            delay = min(delay * 1.1, _RETRY_SECONDS_MAX)
-            programs = self.interrupt()
-        if programs:
-            started_programs.log_stopped(programs, {})
-            time.sleep(_KILL_SECONDS)
-            started_programs.kill(programs)
+        just_started = started_programs.started_by_thread(threading.get_native_id(), seconds=0)
+        self._earlier_pids = [program.pid for program in just_started]
+
+
+def _in_background(work: Callable[[], None]) -> None:
+    """Do slow cleanup in a thread of the pool, or skip it if no thread can be started."""
+    with suppress(RuntimeError):
+        thread_pool.submit(work)
 
 
 def call(name: str, work: Call, timeout_seconds: float | None) -> object:
@@ -202,7 +219,7 @@ async def acall(
 def _attempt_slots() -> asyncio.Semaphore:
     """Return the semaphore that limits the threads of the current attempt."""
     key = id(current_run.get()), id(asyncio.get_running_loop())
-    return _slots.setdefault(key, asyncio.Semaphore(ATTEMPT_THREADS_MAX))
+    return _thread_slots_by_attempt.setdefault(key, asyncio.Semaphore(ATTEMPT_THREADS_MAX))
 
 
 async def _start_and_wait(threaded: ThreadedCall) -> None:
@@ -228,17 +245,17 @@ class _Timeout:
     """Cancels a block at a step's timeout, and converts that cancellation into StepTimeout.
 
     `asyncio.timeout` differs between Python versions: some mistake the task's time limit for their
-    own cancellation, and some do not work in a task that is handling an earlier one.
+    own cancellation, and some do not work in an asyncio task that is handling an earlier one.
     """
 
     def __init__(self, name: str, seconds: float | None) -> None:
         self._name = name
         self._seconds = seconds
         self._timer: asyncio.TimerHandle | None = None
-        self._cancelled_task: asyncio.Task[object] | None = None
+        self._cancelled_asyncio_task: asyncio.Task[object] | None = None
         """The asyncio task that the timer has cancelled, once it has expired."""
-        self._earlier_cancellations = 0
-        """How many cancellations of that task were pending when the timer started."""
+        self._cancelling_count_at_start = 0
+        """How many cancellations of that asyncio task were pending when the timer started."""
 
     def __enter__(self) -> _Timeout:
         return self
@@ -248,22 +265,22 @@ class _Timeout:
         if self._seconds is not None:
             task = asyncio.current_task()
             assert task is not None
-            self._earlier_cancellations = task.cancelling()
+            self._cancelling_count_at_start = task.cancelling()
             self._timer = task.get_loop().call_later(self._seconds, self._expire, task)
 
     def _expire(self, task: asyncio.Task[object]) -> None:
-        self._cancelled_task = task
+        self._cancelled_asyncio_task = task
         task.cancel()
 
     def __exit__(self, _: object, error: BaseException | None, __: TracebackType | None) -> None:
         """Raise StepTimeout if the block has ended only because this timer has cancelled it."""
         if self._timer is not None:
             self._timer.cancel()
-        if self._cancelled_task is None or self._seconds is None:
+        if self._cancelled_asyncio_task is None or self._seconds is None:
             return
-        remaining_cancellations = self._cancelled_task.uncancel()  # Withdraw the timer's own.
-        # A higher count than at `start` means that other code has cancelled the task too.
-        is_only_cause = remaining_cancellations <= self._earlier_cancellations
+        cancelling_count = self._cancelled_asyncio_task.uncancel()  # Undo the timer's cancellation.
+        # A higher count than at `start` means that other code has cancelled the asyncio task too.
+        is_only_cause = cancelling_count <= self._cancelling_count_at_start
         is_cancellation = isinstance(error, asyncio.CancelledError)
         is_task_time_limit = isinstance(error, LimitReached)  # That is a CancelledError too.
         if is_only_cause and is_cancellation and not is_task_time_limit:

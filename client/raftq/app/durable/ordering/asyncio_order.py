@@ -1,6 +1,6 @@
 """Wraps `asyncio.wait` and `asyncio.as_completed`, whose sets are ordered by memory addresses.
 
-In the body of a durable task they follow the order of their arguments, so that a replay repeats it.
+In a durable task's function they follow the order of their arguments, which a replay repeats.
 Everywhere else, which includes the functions of steps, they only call the originals.
 This is a patch because tasks call the two functions directly, and asyncio has no hook for them.
 """
@@ -25,37 +25,52 @@ def install() -> None:
 def _with_ordered_sets(wait: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap `asyncio.wait`, so that its two sets iterate in the order of its argument.
 
-    In a durable task's body, `for task in done:` then has the same order in every replay. There the
-    wrapper also supplies some warnings, and raises `Suspended` to end a loop that keeps waiting
-    after the run has stopped.
+    In a durable task, `for subtask in done:` then has the same order in every replay. In a step or
+    any other code, where there are no `Turns`, the wrapper only calls the original.
     """
 
     @wraps(wait)
     async def ordered_wait(fs: Any, **options: Any) -> Any:
         is_iterator = hasattr(fs, "__next__")
         futures: Any = list(fs) if is_iterator else fs  # It is iterated twice.
-        if options.get("timeout") is not None and (turns := _turns_of_body()):
-            turns.cancel_timeout_warning()  # If the previous wait timed out, the task is polling.
+        if options.get("timeout") is not None:
+            _suppress_warning_if_polling()
         done, pending = await wait(futures, **options)
-        # Check again: an `@app.task` becomes durable with its first step, possibly during the wait.
-        if (turns := _turns_of_body()) is None:
+        turns = _turns_of_body()  # An `@app.task` may have become durable during the wait.
+        if turns is None:
             return done, pending
         _track_wait_for_warnings(turns, done, pending, options.get("return_when"))
         turns.raise_if_spinning(done)
-        # List the arguments first, then any other futures, and keep the first occurrence of each.
-        with_duplicates = turns.in_order(futures) + turns.in_order(done | pending)
-        ordered = dict.fromkeys(with_duplicates)
-        ordered_done = _OrderedSet(future for future in ordered if future in done)
-        ordered_pending = _OrderedSet(future for future in ordered if future in pending)
-        return ordered_done, ordered_pending
+        return _ordered_like_argument(turns, futures, done, pending)
 
     return ordered_wait
+
+
+def _suppress_warning_if_polling() -> None:
+    """Do not warn about the previous wait's timeout, because a task that waits again is polling."""
+    if (turns := _turns_of_body()) is not None:
+        turns.suppress_timeout_warning()
+
+
+def _ordered_like_argument(
+    turns: Turns, argument: Iterable[Any], done: set[Any], pending: set[Any]
+) -> tuple[set[Any], set[Any]]:
+    """Return `done` and `pending` as sets that iterate in the order of the argument of `wait`.
+
+    The task may have removed futures from that collection during the wait. Those come last.
+    """
+    listed = turns.in_repeatable_order(argument)
+    all_futures = turns.in_repeatable_order(done | pending)
+    ordered = dict.fromkeys(listed + all_futures)  # This keeps the first occurrence of each.
+    ordered_done = _OrderedSet(future for future in ordered if future in done)
+    ordered_pending = _OrderedSet(future for future in ordered if future in pending)
+    return ordered_done, ordered_pending
 
 
 def _track_wait_for_warnings(
     turns: Turns, done: set[Any], pending: set[Any], return_when: object
 ) -> None:
-    """Note how an `asyncio.wait` has ended, so that two likely mistakes can be warned about.
+    """Remember how an `asyncio.wait` has ended, so that two likely mistakes can be warned about.
 
     After a timeout, a step that was too late may be in time in a replay. After a first result, the
     task may have raced a step against a durable sleep, which cannot win.
@@ -63,23 +78,23 @@ def _track_wait_for_warnings(
     wants_all = return_when in (None, asyncio.ALL_COMPLETED)
     has_timed_out = bool(pending) and (wants_all or not done)
     if has_timed_out:
-        turns.on_timeout()
+        turns.on_asyncio_wait_timeout()
     elif return_when == asyncio.FIRST_COMPLETED:
-        turns.on_first_result(pending)
+        turns.on_asyncio_wait_first_result(pending)
 
 
 def _with_ordered_results(as_completed: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap `asyncio.as_completed`.
 
-    In a task's body, it yields the finished futures in the order of its argument, and then the
-    others as they finish.
+    In a durable task, it yields the finished futures in the order of its argument, and then the
+    others as they finish. In a step or any other code, it only calls the original.
     """
 
     @wraps(as_completed)
     def ordered_as_completed(fs: Any, **options: Any) -> Any:
         if (turns := _turns_of_body()) is None or hasattr(fs, "__await__"):
             return as_completed(fs, **options)  # asyncio raises for a single awaitable.
-        distinct = dict.fromkeys(turns.in_order(fs))
+        distinct = dict.fromkeys(turns.in_repeatable_order(fs))
         futures = [asyncio.ensure_future(awaitable) for awaitable in distinct]
         pending = [future for future in futures if not future.done()]
         # `_Completions` takes one item from each iterator. If a and b are done and c and d are not,
@@ -92,7 +107,7 @@ def _with_ordered_results(as_completed: Callable[..., Any]) -> Callable[..., Any
 
 
 def _turns_of_body() -> Turns | None:
-    """Return the run's `Turns` if the caller is a durable task's code outside of its steps."""
+    """Return the current run's `Turns`, or None inside a step or outside of a durable task."""
     return getattr(current_run.get(), "_turns_of_body", None)
 
 
@@ -116,24 +131,29 @@ class _OrderedSet(set[Any]):
 
 
 class _Completions:
-    """The result of the wrapped `as_completed`, which yields one item from each of `sources`.
+    """The result of the wrapped `as_completed`, which supports both `for` and `async for`.
 
-    The sources are iterators of the original `as_completed`, so `for` and `async for` both work.
+    Args:
+        iterator_for_each_future: For each future to yield, the iterator of the original
+            `as_completed` that supplies it. A finished future has its own, to fix its place.
     """
 
-    def __init__(self, sources: Iterable[Any]) -> None:
-        self._sources: Final = iter(sources)
+    def __init__(self, iterator_for_each_future: Iterable[Any]) -> None:
+        self._iterator_for_each_future: Final = iter(iterator_for_each_future)
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Any:
-        source = next(self._sources)
-        return next(source)
+        """Return an awaitable for the next result, from the iterator that is assigned to it."""
+        original_iterator = next(self._iterator_for_each_future)  # This raises after the last one.
+        return next(original_iterator)
 
     __aiter__ = __iter__
 
     async def __anext__(self) -> Any:
-        if (source := next(self._sources, None)) is None:
+        """Wait for the next future to finish, through the iterator that is assigned to it."""
+        original_iterator = next(self._iterator_for_each_future, None)
+        if original_iterator is None:
             raise StopAsyncIteration
-        return await anext(source)
+        return await anext(original_iterator)

@@ -2,8 +2,8 @@
 
 For example, `asyncio.timeout` expires in a slow replay of a step that once finished within it. The
 step still returns its record. The cancellation is deferred to that asyncio task's next operation
-without an outcome, unless it is withdrawn first, as `asyncio.timeout` does at its exit. A recorded
-cancellation that would overtake an earlier outcome is deferred to its own turn.
+without an outcome, unless it is uncancelled first, as `asyncio.timeout` does at its exit. A
+recorded cancellation that would overtake an earlier outcome is deferred to its own turn.
 """
 
 import asyncio
@@ -23,17 +23,42 @@ class DeferredCancellations:
     def __init__(self, attempt: DurableAttempt, state: RunState, records: LoadedRecords) -> None:
         self._attempt: Final = attempt
         self._state: Final = state
-        self._last_position_received: Final = max(
+        self._last_position_received_earlier: Final = max(
             [record.note.called_after_position for record in records.outcomes], default=0
         )
         """An earlier run is known to have received the outcomes up to this position."""
-        self.tasks: Final[set[asyncio.Task[Any] | None]] = set()
+        self._cancelled_asyncio_tasks: Final[set[asyncio.Task[Any] | None]] = set()
         """The asyncio tasks whose cancellation is deferred."""
-        self.replayed_now: tuple[int, int] | None = None
+        self.point_replayed_in_this_iteration: tuple[int, int] | None = None
         """The `Note.cancellation_point` of a cancellation that this loop iteration has replayed.
-        Cancellations that originally came in the same iteration have the same value."""
+        Cancellations that originally came in the same iteration have the same point."""
 
-    def is_early(
+    @property
+    def is_empty(self) -> bool:
+        return not self._cancelled_asyncio_tasks
+
+    def add(self, operation: DurableOperation) -> None:
+        """Defer the cancellation that an operation's asyncio task has just received."""
+        self._cancelled_asyncio_tasks.add(operation.asyncio_task)
+
+    def remove(self, operation: DurableOperation) -> None:
+        """Mark the cancellation of an operation's asyncio task as delivered."""
+        self._cancelled_asyncio_tasks.remove(operation.asyncio_task)
+
+    def has_cancellation_for(self, operation: DurableOperation) -> bool:
+        """Return whether an operation must raise a deferred cancellation when it gets its turn.
+
+        The cancellation passes over operations with a recorded value or failure, which replay that.
+        It reaches the first one that is new, or that the original run cancelled too.
+        """
+        asyncio_task, record = operation.asyncio_task, operation.loaded_record
+        if asyncio_task is None or asyncio_task not in self._cancelled_asyncio_tasks:
+            return False
+        if asyncio_task.cancelling() == 0:
+            return False  # It has been uncancelled, as `asyncio.timeout` does at its exit.
+        return record is None or record.is_cancellation
+
+    def must_defer(
         self,
         operation: DurableOperation,
         error: asyncio.CancelledError,
@@ -41,7 +66,7 @@ class DeferredCancellations:
         *,
         is_stalled: bool,
     ) -> bool:
-        """Return whether a cancellation must be deferred, because the original run had it later.
+        """Return whether an operation must ignore a cancellation for now, to replay its record.
 
         For example, a step once returned within `asyncio.timeout(1)`, and the task continued with
         its value. If that timeout expires in a slow replay, the step must still return the value.
@@ -51,41 +76,44 @@ class DeferredCancellations:
             next_record: The record that is due to return next, if any.
             is_stalled: Whether the replay itself is delaying the operations.
         """
+        if isinstance(error, TimeLimitExceeded) or self._attempt.is_interrupted:
+            return False  # The worker is stopping the task, which must not be delayed.
         record = operation.loaded_record
-        is_from_worker = isinstance(error, TimeLimitExceeded) or self._attempt.is_interrupted
-        if record is None or is_from_worker:
-            return False  # A new operation has no original, and the worker must not be delayed.
+        if record is None:
+            return False  # A new operation has nothing to replay.
         if record.is_cancellation:
+            # The original run cancelled it too, so only the order matters. A record that a replay
+            # may skip has no fixed order.
             return record.is_required and self._overtakes(record, next_record)
-        # The original run did not cancel the operation, so its record is a value or a failure.
-        was_received = record.is_required and record.position <= self._last_position_received
         # During a stall, a timeout may have expired only because the replay held the outcome back.
-        return was_received or is_stalled
+        return self._has_earlier_run_acted_on(record) or is_stalled
+
+    def _has_earlier_run_acted_on(self, outcome: StepRecord) -> bool:
+        """Return whether an earlier run continued after an outcome that no replay may skip."""
+        return outcome.is_required and outcome.position <= self._last_position_received_earlier
 
     def _overtakes(self, cancellation: StepRecord, next_record: StepRecord | None) -> bool:
         """Return whether a recorded cancellation has come before something that once preceded it.
 
         For example, step a returned, and then a timeout cancelled step b. If that timeout expires
         in the replay while a has yet to return, it overtakes a.
+
+        Args:
+            next_record: The record that is due to return next, if any.
         """
         if self._state.is_ending:
-            return False
-        has_just_replayed_another = self.replayed_now is not None
-        if has_just_replayed_another and self.replayed_now != cancellation.note.cancellation_point:
-            # Two timeouts that once expired apart now coincide, as replayed steps take no time.
-            # The task must handle the first one before it receives this one.
-            return True
+            return False  # No more records are replayed, so their order no longer matters.
+        if self._coincides_with_earlier_cancellation(cancellation):
+            return True  # The task must handle that one before it receives this one.
         if next_record is None or next_record is cancellation:
-            return False
+            return False  # Nothing is queued ahead of it.
         return next_record.is_required  # Another outcome is first, and no replay may skip it.
 
-    def is_due(self, operation: DurableOperation) -> bool:
-        """Return whether an operation must raise its asyncio task's deferred cancellation.
+    def _coincides_with_earlier_cancellation(self, cancellation: StepRecord) -> bool:
+        """Return whether this loop iteration has replayed a cancellation that once came separately.
 
-        The cancellation passes over operations with a recorded value or failure, which replay that.
-        It reaches the first one that is new, or that the original run cancelled too.
+        Replayed steps take no time, so two timeouts that once expired apart can expire together.
+        Cancellations that really came together have the same `cancellation_point`.
         """
-        task, record = operation.asyncio_task, operation.loaded_record
-        # `cancelling` is 0 again if the cancellation was withdrawn, as `asyncio.timeout` does.
-        is_deferred = task is not None and task in self.tasks and task.cancelling() > 0
-        return is_deferred and (record is None or record.is_cancellation)
+        other_point = self.point_replayed_in_this_iteration
+        return other_point is not None and other_point != cancellation.note.cancellation_point

@@ -15,7 +15,7 @@ from raftq.app.jobs.run_control import RunControl, current_run
 
 _CHECKS_MAX: Final = 100
 """After this many event-loop iterations, a coroutine that spins counts as idle."""
-_BLIND_CHECKS: Final = 20
+_CHECKS_WITHOUT_INSPECTION: Final = 20
 """The iterations to wait on a loop such as uvloop, whose ready callbacks cannot be inspected. They
 let an outcome propagate through nested `gather` calls and task groups."""
 
@@ -28,10 +28,10 @@ class IdleDetector:
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, control: RunControl) -> None:
-        self._ready: Final = ready_handles(loop)
+        self._ready_callbacks: Final = ready_handles(loop)
         self._control: Final = control
-        self._checks_since_idle = 0
-        self._newest_at_wake_up: ref[asyncio.Handle] | None = None
+        self._check_count_since_idle = 0
+        self._last_callback_before_wake_up: ref[asyncio.Handle] | None = None
         """The newest callback when the run was last woken. The older ones are not its own."""
 
     def on_wake_up(self) -> None:
@@ -39,26 +39,33 @@ class IdleDetector:
 
         An idle run has no callbacks in that queue, so `check` need only search the later ones.
         """
-        self._newest_at_wake_up = ref(self._ready[-1]) if self._ready else None
+        callbacks = self._ready_callbacks
+        self._last_callback_before_wake_up = ref(callbacks[-1]) if callbacks else None
 
     def check(self) -> bool:
-        """Return whether the run is idle. If not, call this again in the next iteration."""
-        self._checks_since_idle += 1
-        if self._ready is None:  # The loop's callbacks cannot be inspected, as with uvloop.
-            is_idle = self._checks_since_idle > _BLIND_CHECKS
+        """Return whether the run is idle. If not, call this again in the next loop iteration.
+
+        The calls are counted, and after enough of them the run is assumed to be idle.
+        """
+        self._check_count_since_idle += 1
+        if (
+            self._ready_callbacks is None
+        ):  # The loop's callbacks cannot be inspected, as with uvloop.
+            is_idle = self._check_count_since_idle > _CHECKS_WITHOUT_INSPECTION
         else:
             # A coroutine that loops on `asyncio.sleep(0)` always has a callback, so limit the wait.
-            is_spinning = self._checks_since_idle > _CHECKS_MAX
-            is_idle = is_spinning or not self._has_callback(self._ready)
+            is_spinning = self._check_count_since_idle > _CHECKS_MAX
+            is_idle = is_spinning or not self._has_callback_of_run(self._ready_callbacks)
         if is_idle:
-            self._checks_since_idle = 0
-            self._newest_at_wake_up = None
+            self._check_count_since_idle = 0
+            self._last_callback_before_wake_up = None
         return is_idle
 
-    def _has_callback(self, ready: deque[asyncio.Handle]) -> bool:
+    def _has_callback_of_run(self, ready: deque[asyncio.Handle]) -> bool:
         """Return whether the loop has a callback of this run, scheduled since the run was woken."""
-        newest = None if self._newest_at_wake_up is None else self._newest_at_wake_up()
-        for context in newest_contexts(ready, after=newest):
+        weak_boundary = self._last_callback_before_wake_up
+        boundary = None if weak_boundary is None else weak_boundary()
+        for context in newest_contexts(ready, after=boundary):
             run = context.get(current_run)
             if run is not None and run._control is self._control:
                 return True
