@@ -15,63 +15,65 @@ from raftq.app.durable.run import asyncio_internals
 from raftq.app.errors.frozen import set_context
 
 
-class Thrown(NamedTuple):
-    """An exception that has left an asyncio task, or the cancellation of an operation."""
+class SavedException(NamedTuple):
+    """An exception that has ended an asyncio task, or the cancellation of an operation."""
 
     error: BaseException
-    context: BaseException | None
-    """Its `__context__` when it left the task. It is None for a cancelled operation."""
+    original_context: BaseException | None
+    """Its `__context__` when it ended the asyncio task. It is None for a cancelled operation."""
     waiting_frames: list[FrameType]
-    """The frames that a TaskGroup or a timeout may reach with another exception in its place."""
+    """The frames that were waiting for it. A TaskGroup or a timeout raises another one in them."""
 
 
 class ExceptionContexts:
     """Collects the exceptions that end a run's asyncio tasks, with their original `__context__`."""
 
     def __init__(self) -> None:
-        self._watched: Final[set[asyncio.Task[Any]]] = set()
-        self.thrown: Final[list[Thrown]] = []
+        self._watched_tasks: Final[set[asyncio.Task[Any]]] = set()
+        self.saved_exceptions: Final[list[SavedException]] = []
         """Those of the whole run, in order. A handler may have caught them instead of a failure."""
 
-    def add_cancellation(self, error: BaseException) -> None:
-        """Add the cancellation of an operation, with the frames that are awaiting the operation."""
-        self.thrown.append(Thrown(error, None, calling_frames()))
+    def save_cancellation(self, error: BaseException) -> None:
+        """Save the cancellation of an operation, with the frames that are awaiting it."""
+        saved = SavedException(error, original_context=None, waiting_frames=calling_frames())
+        self.saved_exceptions.append(saved)
 
     def save_exception_when_done(self, task: asyncio.Task[Any]) -> None:
-        """Add the exception of an asyncio task to `thrown`, if it ends with one."""
-        if task in self._watched:
+        """Arrange to save the exception of an asyncio task, if it ends with one."""
+        if task in self._watched_tasks:
             return
-        self._watched.add(task)
-        # The new callback must precede the one that wakes a coroutine which awaits the task, and
-        # so may overwrite `__context__`. asyncio only appends, so remove and re-add the others.
-        earlier = asyncio_internals.done_callbacks(task)
-        on_done = partial(self._on_task_done, asyncio_internals.group_parent(task))
-        for callback, _ in earlier:
+        self._watched_tasks.add(task)
+        # The new callback must precede the one that wakes a coroutine which awaits `task`, and so
+        # may overwrite `__context__`. asyncio only appends, so remove and re-add the others.
+        other_callbacks = asyncio_internals.done_callbacks(task)
+        save_exception = partial(self._save_exception_if_any, asyncio_internals.group_parent(task))
+        for callback, _ in other_callbacks:
             task.remove_done_callback(callback)
-        task.add_done_callback(on_done, context=Context())
-        for callback, context in earlier:
-            task.add_done_callback(callback, context=context)
+        task.add_done_callback(save_exception, context=Context())
+        for callback, context_variables in other_callbacks:
+            task.add_done_callback(callback, context=context_variables)
 
-    def _on_task_done(
+    def _save_exception_if_any(
         self, group_parent: asyncio.Task[Any] | None, task: asyncio.Task[Any]
     ) -> None:
-        """Add a finished task's exception to `thrown`, before Python overwrites its context.
+        """Save the exception of a finished asyncio task, before Python overwrites its context.
 
-        `group_parent` is the task that runs its TaskGroup, if any. That task receives an
-        ExceptionGroup instead of this exception, so its frames are kept to link the two later.
+        `group_parent` is the asyncio task that is in the `async with` block of its TaskGroup, if
+        any. That receives an ExceptionGroup instead, so its frames are kept to link the two later.
         """
         if (error := asyncio_internals.peek_exception(task)) is not None:
             frames = () if group_parent is None else asyncio_internals.waiting_frames(group_parent)
-            self.thrown.append(Thrown(error, error.__context__, list(frames)))
+            self.saved_exceptions.append(SavedException(error, error.__context__, list(frames)))
 
     def restore(self) -> None:
         """Undo Python's overwriting of `__context__` in exceptions that have left asyncio tasks.
 
-        An exception that has passed through several tasks gets the earliest context that it had.
+        An exception that has passed through several of them gets the earliest context that it had.
         """
-        for error, context, _ in reversed(self.thrown):  # The earliest entry is applied last.
-            set_context(error, context or error.__context__)
+        for saved in reversed(self.saved_exceptions):  # The earliest entry is applied last.
+            # If it had no context, then nothing was overwritten, so it keeps its current one.
+            set_context(saved.error, saved.original_context or saved.error.__context__)
 
     def clear(self) -> None:
-        self._watched.clear()
-        self.thrown.clear()
+        self._watched_tasks.clear()
+        self.saved_exceptions.clear()

@@ -24,13 +24,13 @@ from raftq.app.durable.failures.exceptions.unstored import (
 from raftq.app.durable.failures.exceptions.writer import Detail, ErrorWriter
 
 RECORD_BYTES_MAX: Final = 16 * 1024
-_EXPANDED_BYTES_MAX: Final = 4 * 1024 * 1024
-_ONLY_CLASS: Final = Detail(depth=0, length=0, items=0)
+_UNCOMPRESSED_BYTES_MAX: Final = 4 * 1024 * 1024
+_ONLY_CLASS: Final = Detail(object_depth_max=0, string_length_max=0, items_max=0)
 _DETAILS: Final = (
-    Detail(depth=3, length=64 * 1024, items=1_000),
-    Detail(depth=3, length=8 * 1024, items=200),
-    Detail(depth=2, length=2 * 1024, items=50),
-    Detail(depth=1, length=256, items=10),
+    Detail(object_depth_max=3, string_length_max=64 * 1024, items_max=1_000),
+    Detail(object_depth_max=3, string_length_max=8 * 1024, items_max=200),
+    Detail(object_depth_max=2, string_length_max=2 * 1024, items_max=50),
+    Detail(object_depth_max=1, string_length_max=256, items_max=10),
     _ONLY_CLASS,
 )
 """A record has the first of these levels of detail that fits."""
@@ -49,9 +49,9 @@ def record_of(error: BaseException, *, only_class: bool = False) -> bytes:
     for detail in (_ONLY_CLASS,) if only_class else _DETAILS:
         # `error` may itself come from a replay. Touching its missing parts must not end the run.
         with suppress(Exception), internal_access():
-            expanded = msgspec.msgpack.encode(ErrorWriter(detail).error(error))
-            if len(expanded) <= _EXPANDED_BYTES_MAX:
-                record = zlib.compress(expanded)
+            uncompressed = msgspec.msgpack.encode(ErrorWriter(detail).convert(error))
+            if len(uncompressed) <= _UNCOMPRESSED_BYTES_MAX:
+                record = zlib.compress(uncompressed)
                 if len(record) <= RECORD_BYTES_MAX:
                     return record
     return b""
@@ -71,8 +71,8 @@ def rebuild(
     """
     name_to_report = "exception"  # It gets more precise as the record is decoded.
     with suppress(Exception), internal_access():
-        expanded = zlib.decompressobj().decompress(record, _EXPANDED_BYTES_MAX)
-        error = _decoder.decode(expanded)
+        uncompressed = zlib.decompressobj().decompress(record, _UNCOMPRESSED_BYTES_MAX)
+        error = _decoder.decode(uncompressed)
         class_name = error.classes[0].name
         name_to_report = str(class_name)
         short_name = class_name.qualname.rpartition(".")[2]

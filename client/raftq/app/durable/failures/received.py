@@ -28,8 +28,8 @@ from raftq.app.serialization.secrets import SecretMask
 from raftq.protocol import limits
 from raftq.protocol.steps import FailedStep
 
-_CANCELLED: Final = "cancelled by the task"
-_LATEST_MAX: Final = 16
+_CANCELLED_TEXT: Final = "cancelled by the task"
+_RECENT_ERRORS_MAX: Final = 16
 _DETAILED_BYTES_MAX: Final = 1 * limits.MIB
 """Once the failures of a task take this much, further ones keep only their classes."""
 
@@ -41,6 +41,7 @@ class StepFailure:
     operation: DurableOperation
     error: BaseException
     stored: FailedStep
+    """The form in which it is sent to the cluster, whether or not that has happened yet."""
     note: Note
     is_recorded: bool
     """Whether every replay raises it. Until then, a crash lets the step run again."""
@@ -51,7 +52,7 @@ class StepFailure:
 
     @property
     def is_cancellation(self) -> bool:
-        return self.note.cancelled_after_ms is not None
+        return self.note.is_cancellation
 
 
 class Failures:
@@ -66,7 +67,7 @@ class Failures:
 
     def __init__(self, secrets: SecretMask, contexts: ExceptionContexts) -> None:
         self._secrets: Final = secrets
-        self._contexts: Final = contexts
+        self._exception_contexts: Final = contexts
         self._lock: Final = threading.RLock()
         self._stored_count = 0
         self._stored_bytes = 0
@@ -76,8 +77,8 @@ class Failures:
         """The held and the recorded failures, in the order in which the task received them."""
         self.next_failure_number = 0
         """The number of the next failure. Unlike `received`, it also counts dropped failures."""
-        self._latest: Final = deque[BaseException](maxlen=_LATEST_MAX)
-        """For `release`. They include retried and dropped failures, which `received` lacks."""
+        self._recent_errors: Final = deque[BaseException](maxlen=_RECENT_ERRORS_MAX)
+        """Kept to drop their tracebacks later. `received` lacks retried and dropped failures."""
         self.periods: Final[dict[int, tuple[float, float]]] = {}
         """By position, when the new failures of this run began and ended."""
 
@@ -95,14 +96,17 @@ class Failures:
         self.drop_inner(operation)  # This failure replaces those of the steps nested in it.
         with self._lock:
             if self._is_full:
-                # Free a slot by dropping this step's latest held failure, if it has one. A loop
-                # that polls one step can then continue, and loses only its count of calls.
-                of_same_step = [held for held in self._held if held.stored.name == operation.name]
-                self._drop(of_same_step[-1:])
+                # This frees a slot, so that a loop that polls one step can continue. It loses only
+                # its count of calls.
+                self._drop_latest_held_failure_if_any(operation.name)
             stored = self.register_failure(operation, operation.position, error, note)
             failure = StepFailure(operation, error, stored, note, is_recorded=False)
             self._add_received(failure)
             self._held.append(failure)
+
+    def _drop_latest_held_failure_if_any(self, step_name: str) -> None:
+        failures_of_step = [failure for failure in self._held if failure.stored.name == step_name]
+        self._drop(failures_of_step[-1:])
 
     def add_replayed_failure(
         self, operation: DurableOperation, record: StepRecord, error: BaseException
@@ -113,16 +117,17 @@ class Failures:
             self._add_received(failure)
 
     def _add_received(self, failure: StepFailure) -> None:
-        """Number a failure, and keep what is needed to trace a later exception back to it."""
+        """Append a failure to `received`, and save what links a later exception back to it."""
         operation = failure.operation
-        failure.number, failure.asyncio_task = self.next_failure_number, operation.asyncio_task
+        failure.number = self.next_failure_number
+        failure.asyncio_task = operation.asyncio_task
         self.received.append(failure)
-        self.next_failure_number += 1
+        self.next_failure_number += 1  # It can exceed `len(received)`, as failures may be dropped.
+        # A timeout or `gather` may replace the exception, or overwrite its `__context__`.
         if failure.is_cancellation:
-            self._contexts.add_cancellation(failure.error)
-        # The exception may end an asyncio task that the function has started, as with `gather`.
+            self._exception_contexts.save_cancellation(failure.error)
         if operation.asyncio_task is not None and operation.note.is_from_subtask:
-            self._contexts.save_exception_when_done(operation.asyncio_task)
+            self._exception_contexts.save_exception_when_done(operation.asyncio_task)
 
     def register_failure(
         self,
@@ -132,9 +137,7 @@ class Failures:
         note: Note,
         prefix: str = "",
     ) -> FailedStep:
-        """Return the stored form of a new failure, and count it towards the task's limits.
-
-        It also keeps the failure's times in `periods`, and the exception for `release`.
+        """Count a new failure towards the task's limits, and return its stored form.
 
         Args:
             position: The number of this outcome among those of the task.
@@ -150,23 +153,32 @@ class Failures:
                     f"step {operation.name!r} failed, and a task can record "
                     f"{limits.STEP_FAILURES_MAX} failures: continue with run.again"
                 ) from error
-            is_cancellation = note.cancelled_after_ms is not None
-            if is_cancellation:
-                text = _CANCELLED
-            else:
-                is_brief = self._stored_bytes > _DETAILED_BYTES_MAX
-                text = _text_of(error, is_brief=is_brief)
-                note = _with_exception(note, error, is_brief=is_brief)
-            text = shortened(prefix + self._secrets.text(text))
+            text, note = self._text_and_note_to_store(error, note)
             stored = FailedStep(
-                operation.name, position, text, is_replayed=True, note=notes.encode(note)
+                operation.name,
+                position,
+                shortened(prefix + self._secrets.text(text)),
+                is_replayed=True,  # Every replay raises it again, unless it is withdrawn.
+                note=notes.encode(note),
             )
-            if operation.began_at:  # It is 0 unless the operation has really run.
-                self.periods[position] = operation.began_at, operation.ended_at or time.monotonic()
-            self._latest.append(error)
+            self._remember_period_if_started(operation, position)
+            self._recent_errors.append(error)  # Its traceback is dropped when the run ends.
             self._stored_count += 1
             self._stored_bytes += _bytes_of(stored)
             return stored
+
+    def _text_and_note_to_store(self, error: BaseException, note: Note) -> tuple[str, Note]:
+        """Return the text that operators see, and the note from which a replay raises `error`."""
+        if note.is_cancellation:
+            return _CANCELLED_TEXT, note
+        only_class = self._stored_bytes > _DETAILED_BYTES_MAX
+        text = _text_of(error, only_class=only_class)
+        return text, _with_exception(note, error, only_class=only_class)
+
+    def _remember_period_if_started(self, operation: DurableOperation, position: int) -> None:
+        """Remember when a failed operation began and ended, if it has really run."""
+        if operation.has_started:
+            self.periods[position] = operation.began_at, operation.ended_at or time.monotonic()
 
     @property
     def _is_full(self) -> bool:
@@ -182,18 +194,13 @@ class Failures:
         If the task catches the failure of "pay" and then calls "refund", the result for "refund"
         includes that failure.
         """
-        # The steps around the operation, innermost first, and then None for the task's body.
-        enclosing_steps = [operation.enclosing_step]
-        while (step := enclosing_steps[-1]) is not None:
-            enclosing_steps.append(step.enclosing_step)
-        received_before_call = [
-            failure for failure in self.held() if failure.number < operation.failure_count_at_call
-        ]
-        # A failure inside a concurrent step is not visible to this operation.
+        # A failure inside another, concurrent step is not visible to this operation.
+        visible_scopes = _enclosing_scopes(operation)
         return [
             failure
-            for failure in received_before_call
-            if failure.operation.enclosing_step in enclosing_steps
+            for failure in self.held()
+            if failure.number < operation.failure_count_at_call
+            and failure.operation.enclosing_step in visible_scopes
         ]
 
     def on_recorded(self, failures: Sequence[StepFailure]) -> None:
@@ -222,24 +229,32 @@ class Failures:
 
     def release(self) -> None:
         """Drop the references to the frames and asyncio tasks of a run that has ended."""
-        drop_tracebacks([*self._latest, *(failure.error for failure in self.received)])
+        drop_tracebacks([*self._recent_errors, *(failure.error for failure in self.received)])
         for failure in self.received:
             failure.asyncio_task = None
-        self._contexts.clear()
+        self._exception_contexts.clear()
 
 
-def _text_of(error: BaseException, *, is_brief: bool) -> str:
-    """Return what operators see of an exception: its class and, unless brief, its message."""
-    shown, message = headline(error)
-    return type_name(type(shown)) + ("" if is_brief else f": {message}")
+def _enclosing_scopes(operation: DurableOperation) -> list[DurableOperation | None]:
+    """Return the steps around an operation, innermost first, then None for the task's function."""
+    scopes = [operation.enclosing_step]
+    while (step := scopes[-1]) is not None:
+        scopes.append(step.enclosing_step)
+    return scopes
 
 
-def _with_exception(note: Note, error: BaseException, *, is_brief: bool) -> Note:
+def _text_of(error: BaseException, *, only_class: bool) -> str:
+    """Return what operators see of an exception: its class and, normally, its message."""
+    shown_error, message = headline(error)
+    return type_name(type(shown_error)) + ("" if only_class else f": {message}")
+
+
+def _with_exception(note: Note, error: BaseException, *, only_class: bool) -> Note:
     """Return a copy of a failed call's note with the serialized exception.
 
     A failed spawn has no children, so the copy omits their data.
     """
-    exception = exception_records.record_of(error, only_class=is_brief)
+    exception = exception_records.record_of(error, only_class=only_class)
     return structs.replace(
         note, exception=exception, children=None, child_calls=b"", child_tasks=None
     )

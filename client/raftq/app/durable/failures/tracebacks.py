@@ -12,14 +12,14 @@ from itertools import dropwhile
 from types import FrameType
 from typing import Final
 
-from raftq.app.durable.failures.contexts import Thrown
+from raftq.app.durable.failures.contexts import SavedException
 from raftq.app.durable.failures.received import StepFailure
 from raftq.app.durable.run import asyncio_internals
 from raftq.app.errors.groups import leaves
 
 
 def handled_exception(
-    error: BaseException, received: Sequence[StepFailure], thrown: Sequence[Thrown]
+    error: BaseException, received: Sequence[StepFailure], saved: Sequence[SavedException]
 ) -> BaseException | None:
     """Return the exception that was being handled when `error` was raised.
 
@@ -29,18 +29,17 @@ def handled_exception(
 
     Args:
         received: The failures of operations in this run, oldest first.
-        thrown: The exceptions that ended asyncio tasks or cancelled operations, oldest first.
+        saved: The exceptions that ended asyncio tasks or cancelled operations, oldest first.
     """
     context = error.__context__
-    if context is None or not received:
+    if context is None or not received:  # The search for a failed step has nothing to find.
         return context
-    depths = _TracebackDepths(error)
     newest_failures = list(reversed(received))
     if is_from_timeout(error):
-        return _cancellation_of_timeout(depths, context, newest_failures)
+        return _cancellation_behind_timeout(error, context, newest_failures)
     # `error` cannot have been raised in a handler of itself, or of a group that contains it.
-    newest_thrown = [other for other in reversed(thrown) if error not in leaves(other.error)]
-    return _caught_by_deepest_handler(depths, context, newest_failures, newest_thrown)
+    newest_saved = [other for other in reversed(saved) if error not in leaves(other.error)]
+    return _Handler(error, context, newest_saved).caught_exception(newest_failures)
 
 
 def is_from_timeout(error: BaseException) -> bool:
@@ -48,96 +47,105 @@ def is_from_timeout(error: BaseException) -> bool:
     return any(frame.f_code is asyncio_internals.TIMEOUT_EXIT for frame in _frames_of(error))
 
 
-def _cancellation_of_timeout(
-    depths: _TracebackDepths, context: BaseException, failures: Sequence[StepFailure]
+def _cancellation_behind_timeout(
+    timeout_error: BaseException, context: BaseException, newest_failures: Sequence[StepFailure]
 ) -> asyncio.CancelledError:
-    """Return the CancelledError that `asyncio.timeout` has turned into a TimeoutError.
+    """Return the CancelledError that `asyncio.timeout` has turned into `timeout_error`.
 
-    It has travelled up to the `async with` block, where the TimeoutError begins. So it is the
-    candidate that shares the deepest frame with the TimeoutError. If that candidate is no
-    CancelledError, the result is a new one, which leads to no particular step.
+    It has travelled up to the `async with` block, where `timeout_error` begins, so it shares the
+    deepest frame with that. `context`, the `__context__` of `timeout_error`, wins a tie.
+    """
+    cancellations = [failure.error for failure in newest_failures if failure.is_cancellation]
+    closest = _Traceback(timeout_error).error_sharing_deepest_frame([context, *cancellations])
+    if isinstance(closest, asyncio.CancelledError):
+        return closest
+    # The real one is lost, but a timeout always follows a cancellation, so create an equivalent.
+    return asyncio.CancelledError()
+
+
+class _Handler:
+    """The `except` block that has raised an error, as far as tracebacks reveal it.
+
+    If `pay()` catches B and raises C, the frame of `pay` is in both tracebacks. An exception that
+    was caught further up shares only an outer frame with C. So the handler is in the deepest frame
+    that the error shares with an earlier exception, or with the code that was waiting for one.
 
     Args:
-        depths: Measures candidates against the traceback of the TimeoutError.
-        context: The `__context__` of the TimeoutError, which is the preferred candidate.
-        failures: The failures of operations, newest first.
+        error: The exception that the handler has raised.
+        context: The `__context__` of `error`, which may be wrong.
+        newest_saved: The exceptions that ended asyncio tasks or cancelled operations, newest first.
     """
-    cancellations = [failure.error for failure in failures if failure.is_cancellation]
-    cause = depths.deepest(context, *cancellations)
-    return cause if isinstance(cause, asyncio.CancelledError) else asyncio.CancelledError()
+
+    def __init__(
+        self, error: BaseException, context: BaseException, newest_saved: Sequence[SavedException]
+    ) -> None:
+        self._error_traceback: Final = _Traceback(error)
+        self._error_context: Final = context
+        self._newest_saved: Final = newest_saved
+        earlier_stacks = [_frames_of(context)]
+        for saved in newest_saved:
+            earlier_stacks += [_frames_of(saved.error), saved.waiting_frames]
+        self._stack: Final = max(earlier_stacks, key=self._error_traceback.shared_depth)
+        """The earlier stack that includes the handler's frame."""
+
+    def caught_exception(self, newest_failures: Sequence[StepFailure]) -> BaseException:
+        """Return the exception that this `except` block has caught."""
+        if (caught := self._caught_directly(newest_failures)) is not None:
+            return caught
+        # No known exception got here, so a TaskGroup or a timeout has raised one in its place.
+        if group_members := self._errors_of_awaited_task_group():
+            return BaseExceptionGroup("", group_members)
+        # A timeout replaces a CancelledError, so those are candidates too.
+        candidates = self._known_errors(newest_failures)
+        return self._error_traceback.error_sharing_deepest_frame(candidates)
+
+    def _caught_directly(self, newest_failures: Sequence[StepFailure]) -> BaseException | None:
+        """Return the known exception that has itself propagated to this handler, if any has."""
+        if self._was_reached_by(self._error_context):
+            # `__context__` is plausible, so only doubt it for failures that a cancellation has
+            # followed. That may be a timeout around subtasks, which leaves no frames to compare.
+            newest_failures = _without_failures_after_last_cancellation(newest_failures)
+        known_errors = self._known_errors(newest_failures)
+        rivals = [error for error in known_errors if not isinstance(error, asyncio.CancelledError)]
+        closest = self._error_traceback.error_sharing_deepest_frame([self._error_context, *rivals])
+        return closest if self._was_reached_by(closest) else None
+
+    def _errors_of_awaited_task_group(self) -> list[BaseException]:
+        """Return the exceptions for which the handler's frame was waiting, as in a TaskGroup."""
+        return [saved.error for saved in self._newest_saved if saved.waiting_frames == self._stack]
+
+    def _known_errors(self, failures: Sequence[StepFailure]) -> list[BaseException]:
+        """Return the exceptions that the handler may have caught, in order of preference."""
+        saved_errors = [saved.error for saved in self._newest_saved]
+        return saved_errors + [failure.error for failure in failures]
+
+    def _was_reached_by(self, exception: BaseException) -> bool:
+        """Return whether an exception has propagated as far as the handler's frame."""
+        handler_depth = self._error_traceback.shared_depth(self._stack)
+        return self._error_traceback.shared_depth(_frames_of(exception)) >= handler_depth
 
 
-def _caught_by_deepest_handler(
-    depths: _TracebackDepths,
-    context: BaseException,
-    failures: Sequence[StepFailure],
-    thrown: Sequence[Thrown],
-) -> BaseException:
-    """Return the exception that was caught by the `except` block that raised an error.
-
-    If `pay()` catches B and raises C, the frame of `pay` is in both tracebacks. An exception that a
-    caller of `pay` caught shares only an outer frame with C. So the result is the candidate that
-    shares the deepest frame with the error.
-
-    Args:
-        depths: Measures candidates against the traceback of the handler's error.
-        context: The `__context__` of that error, which is the preferred candidate.
-        failures: The failures of operations, newest first.
-        thrown: The exceptions that ended asyncio tasks or cancelled operations, newest first.
-    """
-    handler_frames = _frames_reaching_handler(depths, context, thrown)
-    handler_depth = depths.of_frames(handler_frames)
-
-    has_context_reached_handler = depths.of_error(context) == handler_depth
-    if has_context_reached_handler:
-        # Keep only the failures up to the newest cancellation. That may have come from a timeout
-        # around asyncio tasks, which leaves no frames to compare.
-        failures = list(dropwhile(lambda failure: not failure.is_cancellation, failures))
-    candidates = [other.error for other in thrown] + [failure.error for failure in failures]
-    real_errors = [error for error in candidates if not isinstance(error, asyncio.CancelledError)]
-    caught = depths.deepest(context, *real_errors)
-    has_reached_handler = depths.of_error(caught) >= handler_depth
-    if has_reached_handler:
-        return caught
-
-    # The handler has caught what a TaskGroup or a timeout raised in place of a known exception.
-    group_members = [other.error for other in thrown if other.waiting_frames == handler_frames]
-    if group_members:
-        return BaseExceptionGroup("", group_members)
-    return depths.deepest(*candidates)  # This time, cancellations count too.
+def _without_failures_after_last_cancellation(
+    newest_first: Sequence[StepFailure],
+) -> list[StepFailure]:
+    """Return the last cancellation and the older failures, or nothing if none is a cancellation."""
+    return list(dropwhile(lambda failure: not failure.is_cancellation, newest_first))
 
 
-def _frames_reaching_handler(
-    depths: _TracebackDepths, context: BaseException, thrown: Sequence[Thrown]
-) -> list[FrameType]:
-    """Return the frames of an earlier exception that include the frame of an error's handler.
-
-    The handler is the `except` block that raised the error which `depths` measures. Python does not
-    record its frame, so this takes the deepest one that the error shares with an earlier exception,
-    or with the code that was waiting for one.
-    """
-    stacks = [_frames_of(context)]
-    for other in thrown:
-        stacks += [_frames_of(other.error), other.waiting_frames]
-    return max(stacks, key=depths.of_frames)
-
-
-class _TracebackDepths:
-    """Measures how deep other exceptions have reached into the traceback of one error."""
+class _Traceback:
+    """The frames of one error, to compare with those of others. The outermost one has depth 0."""
 
     def __init__(self, error: BaseException) -> None:
-        self._depths: Final = {frame: depth for depth, frame in enumerate(_frames_of(error))}
+        frames = _frames_of(error)
+        self._depth_by_frame: Final = {frame: depth for depth, frame in enumerate(frames)}
 
-    def of_frames(self, frames: Sequence[FrameType]) -> int:
-        """Return the depth of the deepest of `frames` in the traceback, or -1 if none is in it."""
-        return max([self._depths.get(frame, -1) for frame in frames], default=-1)
+    def shared_depth(self, frames: Sequence[FrameType]) -> int:
+        """Return the depth of the deepest of `frames` in this traceback, or -1 if none is in it."""
+        return max([self._depth_by_frame.get(frame, -1) for frame in frames], default=-1)
 
-    def of_error(self, other: BaseException) -> int:
-        return self.of_frames(_frames_of(other))
-
-    def deepest(self, *errors: BaseException) -> BaseException:
-        """Return the error that has reached the deepest frame. The first one wins a tie."""
-        return max(errors, key=self.of_error)
+    def error_sharing_deepest_frame(self, errors: Sequence[BaseException]) -> BaseException:
+        """Return the error that shares the deepest frame with this one. The first wins a tie."""
+        return max(errors, key=lambda error: self.shared_depth(_frames_of(error)))
 
 
 def _frames_of(error: BaseException) -> list[FrameType]:

@@ -9,14 +9,14 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Final
+from typing import Final, NamedTuple
 
-from raftq.app.durable.failures.causes import CauseSearch
+from raftq.app.durable.failures.causes import CauseSearch, leaves_with_groups
 from raftq.app.durable.failures.contexts import ExceptionContexts
 from raftq.app.durable.failures.received import StepFailure
 from raftq.app.durable.failures.tracebacks import is_from_timeout
 from raftq.app.errors import DoNotRetry, RetryLater
-from raftq.app.errors.groups import leaves, paths
+from raftq.app.errors.groups import leaves
 from raftq.protocol.steps import FailedStep
 
 
@@ -35,7 +35,16 @@ class Decision(Enum):
     """The failure stays, and the task is dead, because a retry would only raise it again."""
 
 
-_STAYING: Final = (Decision.RERUN_ONLY_HANDLER, Decision.END_TASK)
+_KEEPING_FAILURE: Final = (Decision.RERUN_ONLY_HANDLER, Decision.END_TASK)
+"""The decisions that leave the failure recorded. All others run the step again."""
+
+
+class Withdrawal(NamedTuple):
+    """A failure that replays must not raise, so that its step runs again."""
+
+    record: FailedStep
+    has_dependents: bool
+    """Whether a later operation, such as a refund, may have acted on the failure."""
 
 
 @dataclass(slots=True)
@@ -49,8 +58,8 @@ class Verdict:
     def is_final(self) -> bool:
         """Whether the task is dead, by a decision or because a step has used up its own tries."""
         # These steps would run again, unless they have reached `run.options(max_attempts=…)`.
-        to_retry = self._failures_with(Decision.RERUN_STEP)
-        has_used_up_tries = any(failure.note.is_last_try for failure in to_retry)
+        failures_to_retry = self._failures_with(Decision.RERUN_STEP)
+        has_used_up_tries = any(failure.note.is_last_try for failure in failures_to_retry)
         return has_used_up_tries or bool(self._failures_with(Decision.END_TASK))
 
     def _failures_with(self, *wanted: Decision) -> list[StepFailure]:
@@ -63,25 +72,25 @@ class Verdict:
 
     def failures_kept_recorded(self) -> list[StepFailure]:
         """Return the failures that have escaped, and that the next attempt raises again."""
-        return self._failures_with(*_STAYING)
+        return self._failures_with(*_KEEPING_FAILURE)
 
     def failures_to_rerun(self) -> list[StepFailure]:
         """Return the failures whose steps run again in the next attempt, in order."""
-        failures = {failure for failure, decision in self.decisions if decision not in _STAYING}
+        failures = {
+            failure for failure, decision in self.decisions if decision not in _KEEPING_FAILURE
+        }
         return sorted(failures, key=lambda failure: failure.number)
 
-    def withdrawals(self) -> Iterator[tuple[FailedStep, bool]]:
-        """Yield `(record, has_dependents)` for each failure to withdraw, so that its step reruns.
-
-        `has_dependents` is true if a later operation, such as a refund, may have acted on the
-        failure.
-        """
+    def withdrawals(self) -> Iterator[Withdrawal]:
+        """Yield the failures of the steps that run again, so that no replay raises them."""
         for failure in self.failures_to_rerun():
-            for retry in failure.operation.failed_tries:
-                yield retry.failure, False  # An earlier try, whose failure the task never saw.
-            # A failure that is only held is included too, unless it is a mere cancellation.
-            if failure.is_recorded or not failure.is_cancellation:
-                yield failure.stored, failure.is_recorded
+            for earlier_try in failure.operation.failed_tries:  # The task never received these.
+                yield Withdrawal(earlier_try.failure, has_dependents=False)
+            # A held failure is withdrawn too, as that record shows that its step has started.
+            is_held_cancellation = failure.is_cancellation and not failure.is_recorded
+            if not is_held_cancellation:
+                # A failure is recorded only once a later operation may have acted on it.
+                yield Withdrawal(failure.stored, has_dependents=failure.is_recorded)
 
 
 def decide(
@@ -100,34 +109,46 @@ def decide(
         is_strict: Whether the task is an `@app.durable`.
     """
     search = CauseSearch(received, contexts)
-    verdict = Verdict([])
-    for raised, *groups in paths(error):
-        for failure in search.causes_of(raised, *groups):
-            verdict.decisions.append((failure, _decision_for(failure, raised, is_strict)))
+    verdict = Verdict(decisions=[])
+    for leaf in leaves_with_groups(error):
+        for failure in search.causes_of(leaf):
+            decision = _decision_for(failure, leaf.error, is_strict=is_strict)
+            verdict.decisions.append((failure, decision))
     # If a step runs again, the failures that followed from its failure must not be replayed.
-    repeated = verdict.failures_to_rerun()
-    for failure in _with_consequences(repeated, received):
-        if failure not in repeated:
+    failures_to_rerun = verdict.failures_to_rerun()
+    for failure in _with_consequences(failures_to_rerun, received):
+        if failure not in failures_to_rerun:
             verdict.decisions.append((failure, Decision.RERUN_STEP_UNCONDITIONALLY))
     return verdict
 
 
-def _decision_for(failure: StepFailure, raised: BaseException, is_strict: bool) -> Decision:
-    """Decide whether a step runs again after its failure has ended the attempt as `raised`."""
-    # `raised` is either the step's own exception, or one that a handler of it has raised.
+def _decision_for(failure: StepFailure, raised: BaseException, *, is_strict: bool) -> Decision:
+    """Decide whether a failed step runs again.
+
+    `raised` has ended the attempt. It is the step's own exception, or one from a handler of that.
+    """
     is_from_handler = raised not in leaves(failure.error)
-    if is_from_handler and isinstance(raised, RetryLater):
+    if is_from_handler and isinstance(raised, RetryLater):  # It asks to repeat the step.
         return Decision.RERUN_STEP_UNCONDITIONALLY
     if not failure.is_recorded:  # No later operation has acted on the failure.
         return Decision.RERUN_STEP
-    if is_strict:  # An `@app.durable` may have run a refund since, so the step must stay failed.
-        # `raise` or `raise … from error` gives up. An unrelated error, as in the refund, does not.
-        has_given_up = isinstance(raised, DoNotRetry) or _is_raised_from(raised, failure)
-        return Decision.END_TASK if has_given_up else Decision.RERUN_ONLY_HANDLER
+    if is_strict:
+        return _strict_decision_for_recorded(failure, raised)
     # An `@app.task` runs the step again, unless its tries are used up or its handler gives up.
-    if failure.note.is_last_try or (is_from_handler and isinstance(raised, DoNotRetry)):
+    has_handler_given_up = is_from_handler and isinstance(raised, DoNotRetry)
+    if failure.note.is_last_try or has_handler_given_up:
         return Decision.END_TASK
     return Decision.RERUN_STEP_WITH_WARNING
+
+
+def _strict_decision_for_recorded(failure: StepFailure, raised: BaseException) -> Decision:
+    """Decide how an `@app.durable` continues after a handler of `failure` has ended in `raised`.
+
+    The handler may have run a refund, so the step must stay failed.
+    """
+    # `raise` or `raise … from error` gives up. An unrelated error, as in the refund, does not.
+    has_given_up = isinstance(raised, DoNotRetry) or _is_raised_from(raised, failure)
+    return Decision.END_TASK if has_given_up else Decision.RERUN_ONLY_HANDLER
 
 
 def _is_raised_from(raised: BaseException, failure: StepFailure) -> bool:
@@ -153,29 +174,33 @@ def _reports_cancellation(error: BaseException) -> bool:
 
 
 def _with_consequences(
-    repeated: Sequence[StepFailure], received: Sequence[StepFailure]
+    failures_to_rerun: Sequence[StepFailure], received: Sequence[StepFailure]
 ) -> list[StepFailure]:
-    """Return the `repeated` failures, whose steps run again, and those that followed from them.
+    """Return the failures whose steps run again, together with those that followed from them.
 
     Suppose that "pay" fails in a TaskGroup, which then cancels "ship". If "pay" runs again, the
     cancellation of "ship" must not be replayed, and neither must a later failure of "pay". Both
     lists are in the order in which the task received the failures.
     """
-    if not repeated:
+    if not failures_to_rerun:
         return []
-    first_failure_of_step: dict[str, StepFailure] = {}
-    for failure in repeated:
-        first_failure_of_step.setdefault(failure.stored.name, failure)
-    earliest_number = min(failure.number for failure in first_failure_of_step.values())
+    first_number_by_step: dict[str, int] = {}
+    for failure in failures_to_rerun:
+        first_number_by_step.setdefault(failure.stored.name, failure.number)
+    earliest_number = min(first_number_by_step.values())
 
-    affected: list[StepFailure] = []
-    for failure in received:
-        first = first_failure_of_step.get(failure.stored.name)
-        is_of_repeated_step = first is not None and failure.number >= first.number
-        is_later = failure.number > earliest_number
-        if is_of_repeated_step or (is_later and _is_cancelled_by_outcome(failure)):
-            affected.append(failure)
-    return affected
+    def is_of_rerun_step(failure: StepFailure) -> bool:
+        name = failure.stored.name
+        return name in first_number_by_step and failure.number >= first_number_by_step[name]
+
+    def is_resulting_cancellation(failure: StepFailure) -> bool:
+        return failure.number > earliest_number and _is_cancelled_by_outcome(failure)
+
+    return [
+        failure
+        for failure in received
+        if is_of_rerun_step(failure) or is_resulting_cancellation(failure)
+    ]
 
 
 def _is_cancelled_by_outcome(failure: StepFailure) -> bool:

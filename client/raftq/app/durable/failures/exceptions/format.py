@@ -163,7 +163,7 @@ BUILTINS: Final[dict[type, Conversion]] = {
     timedelta: _as_fields(timedelta, "days seconds microseconds"),
     timezone: Conversion(lambda zone: list(zone.__getinitargs__()), lambda parts: timezone(*parts)),
 }
-CONTENTS: Final[dict[type, Callable[[Any], object]]] = {
+CONTENT_COPIERS: Final[dict[type, Callable[[Any], object]]] = {
     object: lambda _: None,
     SimpleNamespace: lambda _: None,
     int: int.__int__,
@@ -190,9 +190,14 @@ def native_base(kind: type) -> Any:
     return base
 
 
-def is_copyable(kind: type) -> bool:
-    """Return whether instances are plain data. One with a finalizer owns a resource."""
-    return kind is not object and native_base(kind) in CONTENTS and not hasattr(kind, "__del__")
+def is_plain_data(kind: type) -> bool:
+    """Return whether an instance can be rebuilt from its attributes and its base's content.
+
+    That excludes hidden native state, and a finalizer, which shows that it owns a resource.
+    """
+    if kind is object:  # A bare `object()` has only its identity.
+        return False
+    return native_base(kind) in CONTENT_COPIERS and not hasattr(kind, "__del__")
 
 
 def is_plain_struct(kind: type) -> bool:

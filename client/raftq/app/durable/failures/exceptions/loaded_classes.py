@@ -1,10 +1,10 @@
 """Names classes, and finds them again among those that are loaded. Nothing is imported."""
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from msgspec import Struct
 
@@ -27,19 +27,35 @@ class ClassName(Struct, frozen=True, array_like=True):
     is_exception: bool
 
     @property
-    def root(self) -> type:
-        """The class below which to search for this one."""
+    def known_base(self) -> type:
+        """A class from which this one is known to inherit."""
         return BaseException if self.is_exception else object
+
+    @property
+    def is_from_class_statement(self) -> bool:
+        """Whether a `class` statement has defined it, and not a call such as `type(name, …)`."""
+        # Only the statement adds "<locals>" to the name of a class that a function creates.
+        return "<locals>" in self.qualname or self.is_global
 
     def __str__(self) -> str:
         return f"{self.module}.{self.qualname}"
 
 
+class _ClassPath(NamedTuple):
+    module: str
+    qualname: str
+
+
 def name_of(kind: type) -> ClassName:
     """Return the name under which a class is recorded."""
-    module, qualname = _names(kind)
+    module, qualname = _path_of(kind)
     is_global = kind in _global_classes(module, qualname)
     return ClassName(module, qualname, is_global, issubclass(kind, BaseException))
+
+
+def find_class(name: ClassName) -> type | None:
+    """Return the loaded class with a recorded name, or the newest one if there are several."""
+    return next(iter(find_classes(name)), None)
 
 
 def find_classes(name: ClassName) -> list[type]:
@@ -47,35 +63,32 @@ def find_classes(name: ClassName) -> list[type]:
 
     There are several if, for example, each of two boto3 sessions has created its own `NoSuchKey`.
     """
-    # First read `module.qualname` as an attribute, so that an alias finds a renamed or moved class.
-    found_in_module = [
-        kind for kind in _global_classes(name.module, name.qualname) if issubclass(kind, name.root)
+    # Reading `module.qualname` as an attribute lets an alias find a renamed or moved class.
+    module_attributes = [
+        kind
+        for kind in _global_classes(name.module, name.qualname)
+        if issubclass(kind, name.known_base)
     ]
-    if name.is_global and found_in_module:
-        return found_in_module
-
-    # A class that a function has created is no such attribute, so search all loaded classes.
-    found_anywhere = [
-        kind for kind in _namesakes(name) if _names(kind) == (name.module, name.qualname)
-    ]
-    if not found_anywhere:
-        return found_in_module
-    if len(found_anywhere) == 1:
-        return found_anywhere
-    return _choose_among_duplicates(found_anywhere, name)
+    if name.is_global and module_attributes:
+        return module_attributes
+    # A class that a function has created is no such attribute, so search all loaded classes. If
+    # none has the name, the class may have become an attribute of the module since it was recorded.
+    return _search_all_classes(name) or module_attributes
 
 
-def _choose_among_duplicates(duplicates: list[type], name: ClassName) -> list[type]:
-    """Choose from several loaded classes, newest first, that all have the recorded `name`."""
-    is_defined_in_function = "<locals>" in name.qualname
-    is_from_class_statement = is_defined_in_function or name.is_global
-    if is_from_class_statement:
+def _search_all_classes(name: ClassName) -> list[type]:
+    """Return the classes to use for `name`, from all that have its module and qualified name."""
+    path = _ClassPath(name.module, name.qualname)
+    newest_first = [kind for kind in _namesakes(name) if _path_of(kind) == path]
+    if len(newest_first) <= 1:
+        return newest_first
+    if name.is_from_class_statement:
         # The statement has run several times, for example once in each attempt of a task.
         # Prefer the copy that the running task has in a local variable to the newest one.
-        return [class_in_callers(duplicates) or duplicates[0]]
-    # A factory has created them. For example, each session of boto3 has its own exceptions. The
-    # reader creates a subclass of them all, which matches any session's `except` clause.
-    return [kind for kind in duplicates if not _is_base_of_any(kind, duplicates)]
+        return [class_in_callers(newest_first) or newest_first[0]]
+    # For example, each boto3 session creates its own exceptions. The reader inherits from them all,
+    # to match any session's `except` clause. A class that another one inherits from is redundant.
+    return [kind for kind in newest_first if not _is_base_of_any(kind, newest_first)]
 
 
 def _is_base_of_any(kind: type, others: list[type]) -> bool:
@@ -91,14 +104,16 @@ def may_have_moved(name: ClassName) -> bool:
     """
     if not name.is_global:  # A function creates the class, and may not have run yet.
         return False
-    if name.module in sys.modules:  # Another thread may be in the middle of importing it.
+    if name.module in sys.modules:
+        # The module lacks the class, which is normal only while a thread is still importing it.
         return not is_being_imported(sys.modules[name.module])
-    if not _is_importable(name.module):
-        return True
-    # The module still exists, but a class of the same name in its package suggests a move.
+    return not _is_importable(name.module) or _is_loaded_elsewhere_in_package(name)
+
+
+def _is_loaded_elsewhere_in_package(name: ClassName) -> bool:
+    """Return whether, for `shop.errors.Declined`, any module of `shop` has loaded a `Declined`."""
     package = _top_package(name.module)
-    loaded_in_modules = (_names(kind)[0] for kind in _namesakes(name))
-    return any(_top_package(module) == package for module in loaded_in_modules)
+    return any(_top_package(_path_of(kind).module) == package for kind in _namesakes(name))
 
 
 def _top_package(module: str) -> str:
@@ -106,11 +121,11 @@ def _top_package(module: str) -> str:
     return module.partition(".")[0]
 
 
-def _names(kind: type) -> tuple[str, str]:
+def _path_of(kind: type) -> _ClassPath:
     """Return a class's module, as another process would import it, and its qualified name."""
     if kind is LimitReached:  # It presents itself under the name of its base class.
-        return "raftq.app.errors", "LimitReached"
-    return importable_name(str(kind.__module__)) or "__main__", kind.__qualname__
+        return _ClassPath("raftq.app.errors", "LimitReached")
+    return _ClassPath(importable_name(str(kind.__module__)) or "__main__", kind.__qualname__)
 
 
 def _global_classes(module: str, qualname: str) -> list[type]:
@@ -132,7 +147,7 @@ def _global_classes(module: str, qualname: str) -> list[type]:
 
 def _namesakes(name: ClassName) -> list[type]:
     """Return the loaded classes with the same qualified name, in whichever module."""
-    kinds = (kind for kind in _subclasses(name.root) if kind.__qualname__ == name.qualname)
+    kinds = (kind for kind in _subclasses(name.known_base) if kind.__qualname__ == name.qualname)
     return list(dict.fromkeys(kinds))
 
 
@@ -146,21 +161,22 @@ def _subclasses(root: type) -> Iterator[type]:
 
 
 def _is_importable(module: str) -> bool:
-    """Return whether a module can be found, without importing it or its parents."""
+    """Return whether a module that is not loaded exists, without importing it or its parents."""
     package, *submodules = module.split(".")
-    # `path` has the directories in which to search for the next part of the dotted name.
-    path = getattr(sys.modules.get(package), "__path__", None)
-    if path is None:
-        if package in sys.modules:  # It is loaded and is not a package, so it has no submodules.
-            return False
-        spec = find_spec(package)
+    if (directories := getattr(sys.modules.get(package), "__path__", None)) is not None:
+        return _has_submodule(directories, submodules)
+    if package in sys.modules:
+        return False  # For "shop.errors", "shop" is loaded as a plain module, without submodules.
+    spec = find_spec(package)
+    return spec is not None and _has_submodule(spec.submodule_search_locations, submodules)
+
+
+def _has_submodule(directories: Iterable[str] | None, name_parts: list[str]) -> bool:
+    """Return whether a package's directories contain a module such as `["billing", "errors"]`."""
+    for part in name_parts:
+        # Unlike `importlib.util.find_spec`, this does not import the parents of a submodule.
+        spec = PathFinder.find_spec(part, list(directories)) if directories else None
         if spec is None:
             return False
-        path = spec.submodule_search_locations
-    # `find_spec` would import the parents of a submodule.
-    for part in submodules:
-        spec = PathFinder.find_spec(part, list(path)) if path else None
-        if spec is None:
-            return False
-        path = spec.submodule_search_locations
+        directories = spec.submodule_search_locations
     return True

@@ -6,7 +6,7 @@ attributes that the real class cannot.
 """
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from enum import Enum, Flag
 from types import MethodDescriptorType
@@ -16,6 +16,7 @@ from raftq.app.durable.failures.exceptions import format as stored
 from raftq.app.durable.failures.exceptions.format import Value
 from raftq.app.durable.failures.exceptions.loaded_classes import (
     ClassName,
+    find_class,
     find_classes,
     may_have_moved,
 )
@@ -45,30 +46,44 @@ def read_error(error: stored.Error, origin: Origin) -> BaseException:
     Raises:
         Exception: It cannot be rebuilt.
     """
-    bases, has_real_class, class_attributes = _loaded_bases(error.classes, origin)
-    parts = _ErrorParts(
+    classes = _loaded_classes(error.classes, origin)
+    parts = _read_parts(error, origin)
+    overrides = _overrides_for_stand_in(classes, parts)
+    # Several loaded classes may have the recorded name. Only a stand-in can be all of them at once.
+    if classes.real_class is not None and len(classes.bases) == 1 and not overrides:
+        rebuilt = parts.as_real_class(classes.real_class)
+        if rebuilt is not None:
+            return rebuilt
+    return parts.as_stand_in(classes.bases, classes.real_class, overrides)
+
+
+def _read_parts(error: stored.Error, origin: Origin) -> _ErrorParts:
+    """Rebuild the values that a stored exception refers to, but not yet the exception itself."""
+    return _ErrorParts(
         error,
         origin,
-        state=_read_error_state(error, origin),
-        texts=_read_state(error.texts, origin),
-        members=[
+        attributes=_read_error_attributes(error, origin),
+        str_and_repr=_read_attributes(error.texts, origin),
+        group_members=[
             read_error(member, origin.at(f".exceptions[{index}]"))
             for index, member in enumerate(error.members)
         ],
-        line_errors=_read(error.line_errors, origin.at(".errors")),
+        pydantic_errors=_read_value(error.line_errors, origin.at(".errors")),
     )
-    # A stand-in must supply the constants of classes that are not loaded, such as `status = 404`,
-    # and placeholders for the methods that cannot work.
-    overrides = {key: value for key, value in class_attributes.items() if key not in parts.state}
-    overrides |= _unusable_methods(bases[0], parts.line_errors, origin)
 
-    real_class = bases[0] if has_real_class else None
-    needs_stand_in = len(bases) != 1 or bool(overrides)
-    if real_class is not None and not needs_stand_in:
-        rebuilt = parts.as_real_class(real_class)
-        if rebuilt is not None:
-            return rebuilt
-    return parts.as_stand_in(bases, real_class, overrides)
+
+def _overrides_for_stand_in(classes: _LoadedClasses, parts: _ErrorParts) -> dict[str, Any]:
+    """Return the attributes that the loaded classes cannot supply for an exception.
+
+    Those are the constants of classes that are not loaded, such as `status = 404`, and placeholders
+    for the methods that cannot work.
+    """
+    constants = {
+        name: value
+        for name, value in classes.attributes_of_unloaded.items()
+        if name not in parts.attributes  # The instance's own attribute takes precedence.
+    }
+    return constants | _unusable_methods(classes.bases[0], parts.pydantic_errors, parts.origin)
 
 
 class _ErrorParts(NamedTuple):
@@ -76,13 +91,12 @@ class _ErrorParts(NamedTuple):
 
     recorded: stored.Error
     origin: Origin
-    state: dict[str, Any]
-    """The attributes. A reference to the exception itself is still a placeholder."""
-    texts: dict[str, Any]
+    attributes: dict[str, Any]
+    """A reference to the exception itself is still a placeholder here."""
+    str_and_repr: dict[str, Any]
     """What the original's `__str__` and `__repr__` returned, by the name of the method."""
-    members: list[BaseException]
-    """The exceptions of a group."""
-    line_errors: Any
+    group_members: list[BaseException]
+    pydantic_errors: Any
     """The result of `errors()` for pydantic's ValidationError."""
 
     def as_real_class(self, kind: type) -> BaseException | None:
@@ -91,10 +105,13 @@ class _ErrorParts(NamedTuple):
             return None
         rebuilt = self._allocate(kind)
         with suppress(Exception):
-            unset = self._set_attributes(rebuilt)
-            if not unset and self.texts == {"__str__": str(rebuilt), "__repr__": repr(rebuilt)}:
+            lacking_attributes = self._restore_attributes(rebuilt)
+            if not lacking_attributes and self._has_recorded_str_and_repr(rebuilt):
                 return rebuilt
         return None
+
+    def _has_recorded_str_and_repr(self, rebuilt: BaseException) -> bool:
+        return self.str_and_repr == {"__str__": str(rebuilt), "__repr__": repr(rebuilt)}
 
     def as_stand_in(
         self, bases: list[type], real_class: type | None, overrides: dict[str, Any]
@@ -106,95 +123,116 @@ class _ErrorParts(NamedTuple):
             overrides: The attributes that the subclass supplies itself. It keeps this dict.
         """
         name = self.recorded.classes[0].name
-        body: dict[str, object] = {method: _returning(text) for method, text in self.texts.items()}
-        body |= {"__original__": real_class, "__overrides__": overrides}
-        rebuilt = self._allocate(stand_in_class(name.module, name.qualname, bases, body))
-        unset = self._set_attributes(rebuilt)
-        overrides.update(unset)  # The subclass now supplies these too.
+        namespace: dict[str, object] = {
+            method: _method_returning(text) for method, text in self.str_and_repr.items()
+        }
+        namespace |= {"__original__": real_class, "__overrides__": overrides}
+        rebuilt = self._allocate(stand_in_class(name.module, name.qualname, bases, namespace))
+        lacking_attributes = self._restore_attributes(rebuilt)
+        overrides.update(lacking_attributes)  # The subclass now supplies these too.
         return rebuilt
 
     def _allocate(self, kind: Any) -> BaseException:
         """Create an instance without `__init__`. Groups and pydantic errors need arguments."""
-        if self.members:
-            message = self.state.get("message")
+        if self.group_members:
+            message = self.attributes.get("message")
             message = message if type(message) is str else ""  # It may be a placeholder.
-            group = stored.native_base(kind).__new__(kind, message, self.members)
+            group = stored.native_base(kind).__new__(kind, message, self.group_members)
             return cast(BaseException, group)
         if stored.is_pydantic_error(kind):
-            invalid = _validation_error(kind, self.state["title"], self.line_errors)
+            invalid = _validation_error(kind, self.attributes["title"], self.pydantic_errors)
             return cast(BaseException, invalid)
         return cast(BaseException, stored.native_base(kind).__new__(kind))
 
-    def _set_attributes(self, rebuilt: BaseException) -> dict[str, Any]:
-        """Set the attributes, and return those that are missing or that could not be set."""
+    def _restore_attributes(self, rebuilt: BaseException) -> dict[str, Any]:
+        """Set the recorded attributes on an exception, and return those that it still lacks."""
         # An attribute such as `error.all = [error]` can only be rebuilt now that `rebuilt` exists.
-        cyclic = {key: value for key, value in self.recorded.state.items() if _has_itself(value)}
-        return _fill(rebuilt, self.state | _read_state(cyclic, self.origin, owner=rebuilt))
+        stored_cycles = {
+            name: value for name, value in self.recorded.state.items() if _refers_to_owner(value)
+        }
+        rebuilt_cycles = _read_attributes(stored_cycles, self.origin, owner=rebuilt)
+        return _set_attributes_and_return_lacking(rebuilt, self.attributes | rebuilt_cycles)
 
 
-def _read_error_state(error: stored.Error, origin: Origin) -> dict[str, Any]:
+def _read_error_attributes(error: stored.Error, origin: Origin) -> dict[str, Any]:
     """Rebuild the attributes of an exception, in the order in which they must be set."""
-    state = _read_state(error.state, origin)
+    attributes = _read_attributes(error.state, origin)
     # The writer omits a context that is the same object as the cause.
-    state.setdefault("__context__", state.get("__cause__"))
+    attributes.setdefault("__context__", attributes.get("__cause__"))
     # Move this flag to the end of the dict, because setting `__cause__` would overwrite it.
-    state["__suppress_context__"] = state.pop("__suppress_context__", False)
-    return state
+    attributes["__suppress_context__"] = attributes.pop("__suppress_context__", False)
+    return attributes
 
 
-class _LoadedBases(NamedTuple):
+class _LoadedClasses(NamedTuple):
     """What this process has of the classes of a recorded exception."""
 
+    real_class: type | None
+    """The exception's own class, if it is loaded."""
     bases: list[type]
-    """The exception's real class if it is loaded, and otherwise its nearest loaded ancestors."""
-    has_real_class: bool
-    class_attributes: dict[str, Any]
+    """The loaded classes with the exception's name, or else its nearest loaded ancestors."""
+    attributes_of_unloaded: dict[str, Any]
     """The recorded public attributes of the classes that are not loaded."""
 
 
-def _loaded_bases(mro: list[stored.ErrorClass], origin: Origin) -> _LoadedBases:
+def _loaded_classes(mro: list[stored.ErrorClass], origin: Origin) -> _LoadedClasses:
     """Return the loaded classes from which to rebuild an exception, given its recorded MRO.
 
     That is normally its real class, `mro[0]`. If `CardError(PaymentError)` is not loaded, it is
     `PaymentError`, together with the recorded class attributes of `CardError`.
     """
     real_name = mro[0].name
-    if kinds := find_classes(real_name):
-        return _LoadedBases(kinds, has_real_class=True, class_attributes={})
+    if matches := find_classes(real_name):
+        return _LoadedClasses(real_class=matches[0], bases=matches, attributes_of_unloaded={})
     if may_have_moved(real_name):
         # An `except` clause for the moved class would not match a substitute built from its bases.
         raise MissingClass(real_name)
-    bases: list[type] = []
+    loaded_by_name = {recorded.name: find_classes(recorded.name) for recorded in mro}
+    unloaded_names = {name for name, loaded in loaded_by_name.items() if not loaded}
+    return _LoadedClasses(
+        real_class=None,
+        bases=_nearest_ancestors(loaded_by_name.values()),
+        attributes_of_unloaded=_read_attributes(_attributes_from(unloaded_names, mro), origin),
+    )
+
+
+def _nearest_ancestors(loaded_mro: Iterable[list[type]]) -> list[type]:
+    """Return the classes of an MRO, without those that an earlier one already inherits from.
+
+    Each item of `loaded_mro` has the loaded classes with one name: usually one, or none.
+    """
+    nearest: list[type] = []
+    for same_named_classes in loaded_mro:
+        already_inherited = [ancestor for kind in nearest for ancestor in kind.__mro__]
+        nearest += [kind for kind in same_named_classes if kind not in already_inherited]
+    return nearest
+
+
+def _attributes_from(class_names: set[ClassName], mro: list[stored.ErrorClass]) -> dict[str, Value]:
+    """Return the class attributes that an instance with this MRO gets from the named classes."""
     attributes: dict[str, Value] = {}
-    shadowed: set[str] = set()  # The attributes that an earlier class in the MRO defines.
+    shadowed_names: set[str] = set()  # An earlier class in the MRO defines these.
     for recorded in mro:
-        if kinds := find_classes(recorded.name):
-            inherited = [ancestor for base in bases for ancestor in base.__mro__]
-            bases += [kind for kind in kinds if kind not in inherited]
-        else:
+        if recorded.name in class_names:
             attributes |= {
-                key: value for key, value in recorded.members.items() if key not in shadowed
+                name: value
+                for name, value in recorded.members.items()
+                if name not in shadowed_names
             }
-        shadowed.update(recorded.members)
-    class_attributes = _read_state(attributes, origin)
-    return _LoadedBases(bases, has_real_class=False, class_attributes=class_attributes)
+        shadowed_names.update(recorded.members)
+    return attributes
 
 
-def _unusable_methods(kind: type, line_errors: Any, origin: Origin) -> dict[str, Any]:
+def _unusable_methods(kind: type, pydantic_errors: Any, origin: Origin) -> dict[str, Any]:
     """Return a placeholder for each method that cannot work on a rebuilt exception.
 
     The public methods of a class from a C extension read native state, which is not stored.
-    pydantic's ValidationError is a special case: that state can usually be created again from
-    `line_errors`, the recorded result of its `errors()`.
     """
     base: type = stored.native_base(kind)
     if base.__module__ == "builtins":
         return {}
-    if stored.is_pydantic_error(kind):
-        with suppress(Exception):
-            rebuilt = _validation_error(base, title="", line_errors=line_errors)
-            if rebuilt.error_count() == len(line_errors):
-                return {}  # All of them can be rebuilt, so its methods work.
+    if stored.is_pydantic_error(kind) and _can_rebuild_pydantic_state(base, pydantic_errors):
+        return {}
     return {
         name: Unstored(origin.at(f".{name}"))
         for name, member in vars(base).items()
@@ -202,8 +240,16 @@ def _unusable_methods(kind: type, line_errors: Any, origin: Origin) -> dict[str,
     }
 
 
-def _validation_error(kind: Any, title: object, line_errors: Any) -> Any:
-    """Create pydantic's ValidationError from `line_errors`, the recorded result of `errors()`.
+def _can_rebuild_pydantic_state(kind: type, pydantic_errors: Any) -> bool:
+    """Return whether a ValidationError can be created with all of its recorded `errors()`."""
+    with suppress(Exception):
+        rebuilt = _validation_error(kind, title="", pydantic_errors=pydantic_errors)
+        return bool(rebuilt.error_count() == len(pydantic_errors))
+    return False
+
+
+def _validation_error(kind: Any, title: object, pydantic_errors: Any) -> Any:
+    """Create pydantic's ValidationError from the recorded result of its `errors()`.
 
     If their messages cannot be reproduced exactly, the result has an empty list of errors.
     """
@@ -217,33 +263,38 @@ def _validation_error(kind: Any, title: object, line_errors: Any) -> Any:
         return line | {"type": custom_error(line["type"], line["msg"], line.get("ctx"))}
 
     with suppress(Exception):
-        lines = [with_known_type(line) for line in line_errors]
+        lines = [with_known_type(line) for line in pydantic_errors]
+        recorded_messages = [line["msg"] for line in pydantic_errors]
         # Some messages differ if the input was JSON. The record omits which it was, so try both.
         for input_type in ("python", "json"):
             error = kind.from_exception_data(title, lines, input_type)
-            if [line["msg"] for line in error.errors()] == [line["msg"] for line in line_errors]:
+            if [line["msg"] for line in error.errors()] == recorded_messages:
                 return error
     return kind.from_exception_data(title, [])
 
 
-def _returning(text: object) -> Callable[[object], str]:
+def _method_returning(text: object) -> Callable[[object], str]:
     """Return a method that returns a recorded `__str__` or `__repr__`."""
     return lambda _: str(text)
 
 
-def _has_itself(value: Value) -> bool:
-    """Return whether a stored value is or contains a reference to its own exception."""
+def _refers_to_owner(value: Value) -> bool:
+    """Return whether a stored value is or contains the exception that has it as an attribute."""
     if isinstance(value, stored.Builtin):
-        return any(map(_has_itself, value.parts))
+        return any(map(_refers_to_owner, value.parts))
     return isinstance(value, stored.Itself)
 
 
-def _read_state(state: Mapping[str, Value], origin: Origin, owner: object = None) -> dict[str, Any]:
+def _read_attributes(
+    attributes: Mapping[str, Value], origin: Origin, owner: object = None
+) -> dict[str, Any]:
     """Rebuild the attributes of an object. A stored `Itself` among them becomes `owner`."""
-    return {name: _read(value, origin.at(f".{name}"), owner) for name, value in state.items()}
+    return {
+        name: _read_value(value, origin.at(f".{name}"), owner) for name, value in attributes.items()
+    }
 
 
-def _read(value: Value, origin: Origin, owner: object = None) -> Any:
+def _read_value(value: Value, origin: Origin, owner: object = None) -> Any:
     """Rebuild one value, or return an `Unstored` placeholder, which reports any use of it.
 
     Args:
@@ -256,14 +307,14 @@ def _read(value: Value, origin: Origin, owner: object = None) -> Any:
                 return data
             case stored.Builtin(kind, parts):
                 return _BUILTIN_FROM_PARTS[kind](
-                    [_read(part, origin.at("[…]"), owner) for part in parts]
+                    [_read_value(part, origin.at("[…]"), owner) for part in parts]
                 )
-            case stored.Constant(kind, name):
-                return _constant(kind, name)
+            case stored.Constant(class_name, name_or_flags):
+                return _find_constant(class_name, name_or_flags)
             case stored.Instance():
-                return _instance(value, origin)
-            case stored.Opaque(state):
-                return Unstored(origin, _read_state(state, origin))
+                return _read_instance(value, origin)
+            case stored.Opaque(attributes):
+                return Unstored(origin, _read_attributes(attributes, origin))
             case stored.Error():
                 return read_error(value, origin)
             case stored.Itself():
@@ -276,64 +327,74 @@ def _read(value: Value, origin: Origin, owner: object = None) -> Any:
         return Unstored(origin)
 
 
-def _constant(kind: ClassName, name: str | int) -> object:
-    """Find a recorded enum member or constant among the loaded classes."""
+def _find_constant(class_name: ClassName, name_or_flags: str | int) -> object:
+    """Find a recorded enum member or constant among the loaded classes, or raise NotStorable."""
     try:
-        return _member(find_classes(kind)[0], name)
-    except LookupError, ValueError:  # The class is not loaded, or it lacks this member.
-        # A worker with newer code may have both. Report the class if it has an importable name.
-        raise MissingClass(kind) if kind.is_global else NotStorable from None
+        if (kind := find_class(class_name)) is not None:
+            return _constant_of_class(kind, name_or_flags)
+    except LookupError, ValueError:
+        pass  # The loaded class lacks this member, which is treated like a missing class.
+    if class_name.is_global:  # A worker with newer code may have it, so report its name.
+        raise MissingClass(class_name)
+    raise NotStorable
 
 
-def _member(kind: Any, name: str | int) -> object:
-    """Look up a flag by value, or an enum member or a class's or module's constant by name."""
+def _constant_of_class(kind: Any, name_or_flags: str | int) -> object:
+    """Return a combination of flags by its number, or an enum member or a constant by its name."""
     if issubclass(kind, Flag):
-        return kind(name)
-    if issubclass(kind, Enum):
-        return kind[str(name)]
-    members: dict[str, object] = {**vars(sys.modules[kind.__module__]), **vars(kind)}
-    value = members[str(name)]
-    if type(value) is not kind:
+        return kind(name_or_flags)
+    name = str(name_or_flags)
+    return kind[name] if issubclass(kind, Enum) else _named_instance(kind, name)
+
+
+def _named_instance(kind: type, name: str) -> object:
+    """Return the instance of `kind` that is a constant of that class, or else of its module."""
+    constants: dict[str, object] = {**vars(sys.modules[kind.__module__]), **vars(kind)}
+    constant = constants[name]
+    if type(constant) is not kind:  # The name now refers to something else than it did.
         raise NotStorable
-    return value
+    return constant
 
 
-def _instance(instance: stored.Instance, origin: Origin) -> object:
-    """Rebuild an object or, if that is impossible, a placeholder with its public attributes."""
-    state = _read_state(instance.state, origin)
-    content = _read(instance.content, origin)  # For example, the items of a list subclass.
-    kinds = find_classes(instance.kind)
-    if not kinds:
+def _read_instance(instance: stored.Instance, origin: Origin) -> object:
+    """Rebuild an object or, if that is impossible, a placeholder with its public attributes.
+
+    `origin` is its path from the exception, under which a use of a missing part is reported.
+    """
+    attributes = _read_attributes(instance.state, origin)
+    content = _read_value(instance.content, origin)  # For example, the items of a list subclass.
+    kind = find_class(instance.kind)
+    if kind is None:
         if instance.kind.is_global:  # A worker with other code may have it, so report its name.
             origin = origin.with_missing_class(str(instance.kind))
-        return Unstored(origin, _public(state))
-    kind = kinds[0]
-    if stored.is_plain_struct(kind):
-        return kind(**state)
-    if not stored.is_copyable(kind) or type(content) is Unstored:
-        return Unstored(origin, _public(state))
-    return _copy_of(kind, state, content)
+        return Unstored(origin, _public(attributes))
+    if stored.is_plain_struct(kind):  # Its constructor only sets the fields, so it is safe to call.
+        return kind(**attributes)
+    # The class may have changed since the record was written, so check it again.
+    if stored.is_plain_data(kind) and type(content) is not Unstored:
+        return _rebuild_without_init(kind, attributes, content)
+    return Unstored(origin, _public(attributes))
 
 
-def _public(state: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in state.items() if not name.startswith("_")}
+def _public(attributes: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in attributes.items() if not name.startswith("_")}
 
 
-def _copy_of(kind: type, state: Mapping[str, Any], content: object) -> object:
-    """Create an instance of `kind` with the attributes in `state`, and `content` in its base.
+def _rebuild_without_init(kind: type, attributes: Mapping[str, Any], content: object) -> object:
+    """Create an instance of `kind` with `attributes`, and with `content` in its built-in base.
 
     `content` is, for example, the items of a list subclass. If `response.raw` was not stored, the
     instance gets a subclass that raises when the task reads `raw`. A placeholder alone would let
     `response.raw is None` silently be false.
     """
-    overrides = {name: value for name, value in state.items() if is_missing(value)}
-    if overrides:
-        body = {"__original__": kind, "__overrides__": overrides}
-        kind = stand_in_class(kind.__module__, kind.__qualname__, [kind], body)
+    placeholders = {name: value for name, value in attributes.items() if is_missing(value)}
+    if placeholders:
+        namespace = {"__original__": kind, "__overrides__": placeholders}
+        kind = stand_in_class(kind.__module__, kind.__qualname__, [kind], namespace)
     rebuilt = _allocate(kind, content)
-    unset = _fill(rebuilt, state)
-    lost_attributes = unset.keys() - overrides.keys()  # They were stored, but could not be set.
-    if lost_attributes:
+    lacking_attributes = _set_attributes_and_return_lacking(rebuilt, attributes)
+    rejected_names = lacking_attributes.keys() - placeholders.keys()
+    if rejected_names:  # They were stored, but could not be set.
         raise NotStorable
     return rebuilt
 
@@ -350,15 +411,17 @@ def _allocate(kind: type, content: Any) -> object:
     return instance
 
 
-def _fill(target: object, state: Mapping[str, Any]) -> dict[str, Any]:
-    """Set the attributes in `state` on `target`, and return those that it still lacks.
+def _set_attributes_and_return_lacking(
+    target: object, attributes: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Set `attributes` on `target`, and return those that it still lacks.
 
     It lacks one that was not stored, or whose field rejects the value. No `__setattr__` or property
     of the class runs.
     """
     fields = stored.native_fields(type(target))
-    lacking = {name: value for name, value in state.items() if is_missing(value)}
-    for name, value in state.items():
+    lacking = {name: value for name, value in attributes.items() if is_missing(value)}
+    for name, value in attributes.items():
         try:
             if name not in fields:
                 object.__getattribute__(target, "__dict__")[name] = value

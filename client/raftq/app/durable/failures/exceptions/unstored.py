@@ -20,7 +20,7 @@ _is_internal_access: Final = ContextVar("raftq_is_internal_access", default=Fals
 _DISPLAY_MODULES: Final = frozenset({"logging", "traceback", "raftq.app.errors.remote_error"})
 """What these modules read is only shown to people, so it cannot change the path of a task."""
 _CHAIN_LINKS: Final = ("__cause__", "__context__")
-_OPERATIONS: Final = (
+_OPERATORS: Final = (
     "bool len iter reversed next contains getitem setitem delitem call hash eq ne lt le gt ge int "
     "float index bytes fspath enter exit add radd sub rsub mul rmul truediv mod and or neg"
 )
@@ -52,11 +52,11 @@ class Origin(NamedTuple):
     """Where a value was in the original exception, as a dotted name such as `error.response`."""
 
     path: str
-    on_unstored: OnUnstored
-    """Called with `path` when code uses a value that is missing. It raises."""
-    on_missing_class: Callable[[str], None]
-    """Called before that with `missing_class_name`, if there is one."""
-    missing_class: str = ""
+    raise_unstored: OnUnstored
+    """Stops the run. It is called with `path` when the task uses a value that is missing."""
+    remember_missing_class: Callable[[str], None]
+    """Called before that with `missing_class_name`, if there is one. It returns normally."""
+    missing_class_name: str = ""
     """The class without which the value cannot be rebuilt, although it was recorded."""
 
     def at(self, suffix: str) -> Origin:
@@ -65,23 +65,21 @@ class Origin(NamedTuple):
 
     def with_missing_class(self, class_name: str) -> Origin:
         """Return this origin with the class whose absence makes the value unusable."""
-        return self._replace(missing_class=class_name)
+        return self._replace(missing_class_name=class_name)
 
     def raise_for_use(self) -> NoReturn:
-        """Raise, because code has used the value at `path`, which is missing from this replay.
+        """Raise, because code has used the value at `path`, which is missing from this replay."""
+        if _is_internal_access.get():  # raftq is writing or reading a record, and catches these.
+            if self.missing_class_name:
+                raise MissingClass(self.missing_class_name)
+            raise NotStorable
+        # The task has used it. Stop the run, before it takes another path than the first time.
+        if self.missing_class_name:
+            self.remember_missing_class(self.missing_class_name)
+        self.raise_unstored(self.path)
 
-        If the task has used it, the callbacks stop the run, so that it cannot take another path
-        than it did the first time.
-        """
-        # raftq itself has used it, while writing or reading a record.
-        if _is_internal_access.get():
-            raise MissingClass(self.missing_class) if self.missing_class else NotStorable
-        if self.missing_class:
-            self.on_missing_class(self.missing_class)
-        self.on_unstored(self.path)
-
-    def substitute_or_raise(self, substitute: object) -> Any:
-        """Return `substitute` for the missing value if it is only being displayed, or else raise.
+    def raise_unless_logging(self) -> None:
+        """Raise for a use of the missing value, unless a log or a traceback is being formatted.
 
         Suppose that `error.response.raw` was not stored. If the task reads it, this raises. If
         `logging` reads it to format a message, a substitute cannot change what the task does.
@@ -90,12 +88,6 @@ class Origin(NamedTuple):
         needs_real_value = _is_internal_access.get() or not _is_called_for_display()
         if needs_real_value:
             self.raise_for_use()
-        return substitute
-
-    def text_or_raise(self) -> str:
-        """Return a text for a log or a traceback to show. Raise if other code wants a string."""
-        text: str = self.substitute_or_raise(f"<{self.path} was not recorded>")
-        return text
 
 
 def _is_called_for_display() -> bool:
@@ -119,19 +111,27 @@ class Unstored:
 
     def __getattribute__(self, name: str) -> object:
         """Return a recorded attribute. Reading any other one raises, except in a log."""
-        known = object.__getattribute__(self, "known")
-        if name in known:
-            return value_or_raise(known[name])
+        known_attributes = object.__getattribute__(self, "known")
+        if name in known_attributes:
+            # The attribute may be a placeholder too.
+            return _value_or_raise_if_missing(known_attributes[name])
+        # Python probes for protocols such as `__notes__`. `isinstance` and `vars` are real uses.
         if name.startswith("__") and name not in ("__class__", "__dict__"):
-            raise AttributeError(name)  # Python probes for protocols such as `__notes__`.
-        shown_in_logs = Unstored if name == "__class__" else None
-        return _origin_of(self).at(f".{name}").substitute_or_raise(shown_in_logs)
+            raise AttributeError(name)
+        _origin_of(self).at(f".{name}").raise_unless_logging()
+        return Unstored if name == "__class__" else None  # A log gets a harmless substitute.
 
     def __repr__(self) -> str:
-        return _origin_of(self).text_or_raise()
+        return _text_for_log_or_raise(self)
 
     def __format__(self, _: str) -> str:
-        return _origin_of(self).text_or_raise()
+        return _text_for_log_or_raise(self)
+
+
+def _text_for_log_or_raise(placeholder: Unstored) -> str:
+    origin = _origin_of(placeholder)
+    origin.raise_unless_logging()
+    return f"<{origin.path} was not recorded>"
 
 
 def _origin_of(placeholder: Unstored) -> Origin:
@@ -145,8 +145,8 @@ def _raise_for_operator(placeholder: Unstored, *_: object, **__: object) -> NoRe
     _origin_of(placeholder).raise_for_use()
 
 
-for _operation in _OPERATIONS.split():
-    setattr(Unstored, f"__{_operation}__", _raise_for_operator)
+for _operator in _OPERATORS.split():
+    setattr(Unstored, f"__{_operator}__", _raise_for_operator)
 
 
 def is_missing(value: object) -> bool:
@@ -154,9 +154,12 @@ def is_missing(value: object) -> bool:
     return type(value) is Unstored and not object.__getattribute__(value, "known")
 
 
-def value_or_raise(value: Any) -> Any:
-    """Return `value`, unless it is an empty placeholder: then raise, or return None to a log."""
-    return _origin_of(value).substitute_or_raise(None) if is_missing(value) else value
+def _value_or_raise_if_missing(value: Any) -> Any:
+    """Return `value`, but raise for an empty placeholder. A log gets None for that instead."""
+    if not is_missing(value):
+        return value
+    _origin_of(value).raise_unless_logging()
+    return None
 
 
 class StandIn:
@@ -183,9 +186,9 @@ class StandIn:
             # exception. A missing link must not stop the run, so they get the ordinary attribute.
             is_chain_search = name in _CHAIN_LINKS and calling_package() in ("raftq", "contextlib")
             if not is_chain_search:
-                return value_or_raise(kind.__overrides__[name])
+                return _value_or_raise_if_missing(kind.__overrides__[name])
         if name == "__class__":  # Pose as the real class, for `error.__class__ is HTTPError`.
-            return original_class(kind)
+            return class_behind_stand_in(kind)
         return super().__getattribute__(name)
 
     def __setattr__(self, name: str, value: object) -> None:
@@ -201,18 +204,24 @@ def stand_in_class(
     module: str, qualname: str, bases: list[type], members: Mapping[str, object]
 ) -> type:
     """Create a subclass of StandIn without running the code of a base or of its metaclass."""
-    metaclass: Any = type
-    for base in bases:  # Find the most derived metaclass, as a `class` statement does.
-        if issubclass(type(base), metaclass):
-            metaclass = type(base)
+    metaclass = _most_derived_metaclass(bases)
     # Bypass the metaclass's own `__new__`. Only ABCMeta's must run, as `isinstance` needs its data.
     create: Any = ABCMeta.__new__ if issubclass(metaclass, ABCMeta) else type.__new__
-    body = {**members, "__module__": module, "__qualname__": qualname}
+    namespace = {**members, "__module__": module, "__qualname__": qualname}
     name = qualname.rpartition(".")[2]
-    kind: type = create(metaclass, name, (StandIn, *bases), body)
+    kind: type = create(metaclass, name, (StandIn, *bases), namespace)
     return kind
 
 
-def original_class(kind: type) -> type:
+def _most_derived_metaclass(bases: list[type]) -> type:
+    """Return the metaclass that a `class` statement with these bases would use."""
+    metaclass: type = type
+    for base in bases:
+        if issubclass(type(base), metaclass):
+            metaclass = type(base)
+    return metaclass
+
+
+def class_behind_stand_in(kind: type) -> type:
     """Return the class that a stand-in poses as, or else the class itself."""
     return (kind.__original__ or kind) if issubclass(kind, StandIn) else kind

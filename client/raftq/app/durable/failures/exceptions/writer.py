@@ -1,7 +1,7 @@
 """Converts an exception and the values that it refers to into their stored form.
 
-`Opaque` stands for a value that is left out, and `_OMITTED` is stored as that. A *copyable* object
-is plain data, which the reader can rebuild. `depth` counts the objects between error and value.
+`object_depth` counts the objects between the exception and a value: it is 0 for `error.response`,
+and 1 for `error.response.status`. Lists and other standard types do not count.
 """
 
 import re
@@ -20,14 +20,17 @@ from raftq.app.durable.failures.exceptions.unstored import (
     NotStorable,
     StandIn,
     Unstored,
-    original_class,
+    class_behind_stand_in,
 )
 from raftq.app.serialization.standard_types import real_class
 
 _VALUES_MAX: Final = 30_000
-"""Bounds the work of one attempt at writing a record."""
+"""Bounds the work of writing a record at one level of detail."""
 _NESTING_MAX: Final = 24
-_OMITTED: Final = object()
+_LEFT_OUT: Final = Opaque()
+"""The stored form of a value that is left out. A replay stops if the task uses it."""
+_REDACTED: Final = object()
+"""Replaces a value before the conversion, so that it is left out."""
 _CREDENTIAL: Final = re.compile(
     r"[\w-]{0,40}(auth|authorization|cookies?|credentials?|passw(or)?d|secret(_value)?|token"
     r"|(api|access|private|secret)[_-]?key)",
@@ -48,12 +51,15 @@ _LIBPQ_FIELDS: Final = b"SVCMDHPpqWstcdnFLR"
 class Detail(NamedTuple):
     """The size limits for the values in a record. A value that exceeds one is left out."""
 
-    depth: int
+    object_depth_max: int
     """How many levels of objects are kept below an exception."""
-    length: int
-    """The greatest length of a string."""
-    items: int
+    string_length_max: int
+    items_max: int
     """The greatest length of a collection."""
+
+    @property
+    def keeps_only_scalars_and_exceptions(self) -> bool:
+        return self.string_length_max == 0
 
 
 class ErrorWriter:
@@ -67,99 +73,100 @@ class ErrorWriter:
         self._classes: dict[type, list[stored.ErrorClass]] = {}
         """The cache of `_classes_of`."""
 
-    def error(self, error: BaseException, depth: int = 0) -> stored.Error:
+    def convert(self, error: BaseException, object_depth: int = 0) -> stored.Error:
         """Convert an exception, and track it so that a reference back to it ends the recursion.
 
-        `depth` is the number of objects between the recorded exception and this one.
+        `object_depth` is the number of objects between the recorded exception and this one.
         """
         self._ancestors.append(error)
         try:
-            return self._convert_error(error, depth)
+            return self._convert_error(error, object_depth)
         finally:
             self._ancestors.pop()
 
-    def _convert_error(self, error: BaseException, depth: int) -> stored.Error:
+    def _convert_error(self, error: BaseException, object_depth: int) -> stored.Error:
         """Convert an exception's classes, attributes, `str` and `repr`, and a group's members."""
-        kind, state = _type_of(error), _attributes_to_store(error)
-        members: tuple[BaseException, ...] = ()
-        if _is_a(kind, BaseExceptionGroup):
-            # Read the native field, because a subclass may override `exceptions`.
-            members = vars(BaseExceptionGroup)["exceptions"].__get__(error)
-        written = stored.Error(
-            self._classes_of(kind),
-            {name: self._value(value, depth) for name, value in state.items()},
-            {
+        kind, attributes = _type_of(error), _attributes_to_store(error)
+        group_members = _group_members(error)
+        converted = stored.Error(
+            classes=self._classes_of(kind),
+            state={name: self._value(value, object_depth) for name, value in attributes.items()},
+            texts={
                 "__str__": self._result_of(str, error),
                 "__repr__": self._result_of(_repr_unless_secret, error),
             },
-            [self.error(member, depth) for member in members],
+            members=[self.convert(member, object_depth) for member in group_members],
         )
-        message = state.get("message")
-        if members and type(message) is str and len(message) <= _GROUP_MESSAGE_LENGTH_MAX:
-            written.state["message"] = _text(message)  # `except*` needs it, so it is never cut.
+        # `except*` copies a group's message, so a short one is kept at every level of detail.
+        message = attributes.get("message")
+        if group_members and type(message) is str and len(message) <= _GROUP_MESSAGE_LENGTH_MAX:
+            converted.state["message"] = _text(message)
         if stored.is_pydantic_error(kind):
-            written.line_errors = self._result_of(lambda failure: failure.errors(), error)
-        return written
+            converted.line_errors = self._result_of(lambda invalid: invalid.errors(), error)
+        return converted
 
     def _result_of(self, function: Callable[[Any], object], error: BaseException) -> Value:
         """Convert what a function such as `str` returns for an error, unless it raises."""
         try:
             result = function(error)
         except Exception:
-            return Opaque()
-        return self._value(result, 0)
+            return _LEFT_OUT
+        return self._value(result, object_depth=0)
 
     def _classes_of(self, kind: type) -> list[stored.ErrorClass]:
         """Describe a class's MRO, so that a reader that lacks the class can use its bases."""
         if kind not in self._classes:
             self._classes[kind] = [
-                stored.ErrorClass(name_of(base), self._members_of(base))
-                for base in original_class(kind).__mro__
+                stored.ErrorClass(name_of(base), self._class_attributes(base))
+                for base in class_behind_stand_in(kind).__mro__
                 if base not in (object, StandIn)
             ]
         return self._classes[kind]
 
-    def _members_of(self, kind: type) -> dict[str, Value]:
+    def _class_attributes(self, kind: type) -> dict[str, Value]:
         """Convert a class's public attributes, for a reader that has not loaded the class."""
         if kind.__module__ == "builtins":
             return {}
-        depth_max = self._detail.depth  # At this depth, `code = 404` is kept, but no plain object.
+        # At the greatest depth, `code = 404` is kept, but an ordinary object is left out.
+        object_depth = self._detail.object_depth_max
         return {
-            name: self._value(member, depth_max)
+            name: self._value(member, object_depth)
             for name, member in vars(kind).items()
             if not name.startswith("_")
         }
 
-    def _value(self, value: Any, depth: int) -> Value:
-        """Convert any value. One that is cyclic, too deep or unreadable becomes `Opaque`.
+    def _value(self, value: Any, object_depth: int) -> Value:
+        """Convert any value. One that is cyclic, too deeply nested or unreadable is left out.
 
         Raises:
             NotStorable: The whole record has too many values, and needs a lower level of detail.
         """
         self._value_count += 1
-        if self._value_count > _VALUES_MAX:
+        if self._has_too_many_values:
             raise NotStorable
         if _is_msgpack_scalar(value):
             return cast(Value, value)
-        kind = _type_of(value)
-        if self._is_self_reference(value) and _is_a(kind, BaseException):
+        if self._is_self_reference(value) and _is_exception(value):
             return stored.Itself()  # This is the only kind of cycle that the reader can rebuild.
-        is_cycle = id(value) in map(id, self._ancestors)
-        if is_cycle or len(self._ancestors) > _NESTING_MAX:
-            return Opaque()
+        if self._is_cyclic_or_too_nested(value):
+            return _LEFT_OUT
         self._ancestors.append(value)
         try:
-            if _is_a(kind, BaseException):
-                return self._convert_error(value, depth)
-            if self._detail.length == 0:  # The lowest level keeps only scalars and exceptions.
-                return Opaque()
-            return self._compound(value, kind, depth)
+            return self._non_scalar(value, object_depth)
         except Exception:
-            if self._value_count > _VALUES_MAX:
-                raise  # A nested value has exceeded the limit, so the whole record is too large.
-            return Opaque()  # For example, another thread has changed a collection.
+            if self._has_too_many_values:
+                raise  # This is the NotStorable from above, raised for a part of `value`.
+            return _LEFT_OUT  # For example, another thread has changed a collection.
         finally:
             self._ancestors.pop()
+
+    @property
+    def _has_too_many_values(self) -> bool:
+        return self._value_count > _VALUES_MAX
+
+    def _is_cyclic_or_too_nested(self, value: object) -> bool:
+        is_inside_itself = id(value) in map(id, self._ancestors)
+        return is_inside_itself or len(self._ancestors) > _NESTING_MAX
 
     def _is_self_reference(self, value: object) -> bool:
         """Return whether `value` is the very object whose attribute is being converted.
@@ -170,92 +177,132 @@ class ErrorWriter:
         objects = [outer for outer in self._ancestors if type(outer) not in stored.BUILTINS]
         return bool(objects) and objects[-1] is value
 
-    def _compound(self, value: Any, kind: type, depth: int) -> Value:
-        """Convert a string, a collection or an object. Code and oversized values are left out."""
-        if kind in (str, bytes) and len(value) > self._detail.length:
-            return Opaque()
-        if kind is bytes:
-            return stored.Binary(value)
-        if kind is str:
-            return _text(value)
-        # A task may read `error.diag.constraint_name`, which psycopg keeps in native memory. Copy
-        # such fields out. psycopg 3 accepts a dict of them in place of its native result.
+    def _non_scalar(self, value: Any, object_depth: int) -> Value:
+        """Convert an exception, a string, a collection or any other object, by its type."""
+        if _is_exception(value):
+            return self._convert_error(value, object_depth)
+        if self._detail.keeps_only_scalars_and_exceptions:
+            return _LEFT_OUT
+        kind = _type_of(value)
+        if kind in (str, bytes):
+            return self._string(value)
         if _is_libpq_result(kind):
-            fields = [part for code in _LIBPQ_FIELDS for part in (code, value.error_field(code))]
-            return stored.Builtin("dict", [self._value(part, depth) for part in fields])
-        if (kind.__module__, kind.__name__) == ("psycopg2.extensions", "Diagnostics"):
-            return Opaque({key: self._value(text, depth) for key, text in _state_of(value).items()})
+            return self._libpq_result(value, object_depth)
+        if _is_psycopg2_diagnostics(kind):
+            return self._psycopg2_diagnostics(value, object_depth)
         kind = real_class(kind)  # A date of freezegun counts as a date.
         if kind in stored.BUILTINS:
-            return self._builtin(value, kind, depth)
-        if _is_a(kind, type | ModuleType | FunctionType | Unstored):
-            return Opaque()
-        return _constant(value, kind) or self._object(value, original_class(kind), depth)
+            return self._builtin(value, kind, object_depth)
+        if _is_subclass(kind, type | ModuleType | FunctionType | Unstored):
+            return _LEFT_OUT  # It is code, or it was already missing from an earlier record.
+        if (constant := _reference_to_constant(value, kind)) is not None:
+            return constant
+        return self._object(value, class_behind_stand_in(kind), object_depth)
 
-    def _builtin(self, value: Any, kind: type, depth: int) -> Value:
+    def _string(self, value: str | bytes) -> Value:
+        if len(value) > self._detail.string_length_max:
+            return _LEFT_OUT
+        return stored.Binary(value) if isinstance(value, bytes) else _text(value)
+
+    def _libpq_result(self, result: Any, object_depth: int) -> Value:
+        """Convert psycopg 3's native result to a dict of its fields, which psycopg accepts too.
+
+        A task may read them, for example as `error.diag.constraint_name`.
+        """
+        keys_and_values = [
+            part for code in _LIBPQ_FIELDS for part in (code, result.error_field(code))
+        ]
+        return stored.Builtin("dict", [self._value(part, object_depth) for part in keys_and_values])
+
+    def _psycopg2_diagnostics(self, diagnostics: object, object_depth: int) -> Value:
+        """Copy the native fields of psycopg2's `error.diag`, such as `constraint_name`."""
+        fields = _state_of(diagnostics)
+        return Opaque(
+            state={name: self._value(text, object_depth) for name, text in fields.items()}
+        )
+
+    def _builtin(self, value: Any, kind: type, object_depth: int) -> Value:
         """Convert a value of a standard type, such as a list or a date, part by part."""
-        if kind in (list, tuple, set, frozenset, dict) and len(value) > self._detail.items:
-            return Opaque()
+        if kind in (list, tuple, set, frozenset, dict) and len(value) > self._detail.items_max:
+            return _LEFT_OUT
         # Omit credentials in objects such as a request, but not in the error's own attributes.
-        is_inside_object = depth > 0
+        is_inside_object = object_depth > 0
         if is_inside_object:
             value = _without_credentials(value)
         parts = stored.BUILTINS[kind].split(value)
-        return stored.Builtin(kind.__name__, [self._value(part, depth) for part in parts])
+        return stored.Builtin(kind.__name__, [self._value(part, object_depth) for part in parts])
 
-    def _object(self, value: Any, kind: type, depth: int) -> Value:
+    def _object(self, value: Any, kind: type, object_depth: int) -> Value:
         """Convert plain data fully, and keep only the public attributes of any other object."""
-        if stored.is_copyable(kind):
-            copy_content = stored.CONTENTS[stored.native_base(kind)]
-            return self._plain_data(value, kind, depth, content=copy_content(value))
+        if stored.is_plain_data(kind):
+            copy_content = stored.CONTENT_COPIERS[stored.native_base(kind)]
+            return self._plain_data(value, kind, object_depth, content=copy_content(value))
         if stored.is_plain_struct(kind):
-            return self._plain_data(value, kind, depth, content=None)
-        return self._public_attributes(value, depth)
+            return self._plain_data(value, kind, object_depth, content=None)
+        return self._public_attributes(value, object_depth)
 
-    def _plain_data(self, value: Any, kind: type, depth: int, content: object) -> Value:
+    def _plain_data(self, value: Any, kind: type, object_depth: int, content: object) -> Value:
         """Convert an object that the reader can rebuild, unless it is too deeply nested.
 
         `content` is what its built-in base holds, such as the items of a list subclass, or None for
-        an ordinary class. An object with content is kept at any `depth`, as a list would be.
+        an ordinary class. An object with content is kept at any depth, as a list would be.
         """
-        if content is None and depth >= self._detail.depth:
-            return Opaque()
-        state = {
-            name: self._attribute(name, field, depth) for name, field in _state_of(value).items()
+        is_ordinary_object = content is None
+        if is_ordinary_object and object_depth >= self._detail.object_depth_max:
+            return _LEFT_OUT
+        attributes = {
+            name: self._attribute(name, attribute, object_depth)
+            for name, attribute in _state_of(value).items()
         }
-        return stored.Instance(name_of(kind), state, self._value(content, depth))
+        return stored.Instance(name_of(kind), attributes, self._value(content, object_depth))
 
-    def _public_attributes(self, value: Any, depth: int) -> Opaque:
-        """Convert the public attributes of an object that the reader cannot rebuild."""
-        if depth >= self._detail.depth - 1:  # Such objects get one level less than plain data.
-            return Opaque()
-        state = {
-            name: self._attribute(name, field, depth)
-            for name, field in _state_of(value, read_getters=False).items()
+    def _public_attributes(self, value: Any, object_depth: int) -> Opaque:
+        """Convert an object that the reader cannot rebuild, so that its public attributes remain.
+
+        Such an object is followed one level less deeply than plain data.
+        """
+        attribute_depth = object_depth + 1
+        if attribute_depth >= self._detail.object_depth_max:
+            return _LEFT_OUT
+        public_attributes = {
+            name: self._attribute(name, attribute, object_depth)
+            for name, attribute in _state_of(value, read_getters=False).items()
             if not name.startswith("_")
         }
-        return Opaque(state)
+        return Opaque(state=public_attributes)
 
-    def _attribute(self, name: str, value: object, object_depth: int) -> Value:
-        """Convert one attribute of an object, unless it is a credential or a cached hash."""
-        return Opaque() if _is_left_out(name, value) else self._value(value, object_depth + 1)
+    def _attribute(self, name: str, value: object, owner_depth: int) -> Value:
+        """Convert an attribute of the object at `owner_depth`, unless it must not be stored."""
+        if _is_credential_or_cached_hash(name, value):
+            return _LEFT_OUT
+        return self._value(value, owner_depth + 1)
+
+
+def _group_members(error: BaseException) -> tuple[BaseException, ...]:
+    """Return the exceptions of a group, or nothing for any other exception."""
+    if not _is_subclass(_type_of(error), BaseExceptionGroup):
+        return ()
+    # Read the native field, because a subclass may override `exceptions`.
+    members: tuple[BaseException, ...] = vars(BaseExceptionGroup)["exceptions"].__get__(error)
+    return members
 
 
 def _attributes_to_store(error: BaseException) -> dict[str, Any]:
     """Return the attributes of an exception that belong in its record.
 
-    One that the reader can derive is removed. One that must not be stored becomes `_OMITTED`, so
+    One that the reader can derive is removed. One that must not be stored becomes `_REDACTED`, so
     that a replay raises if the task reads it.
     """
     kind, state = _type_of(error), _state_of(error)
-    if _is_a(kind, BaseExceptionGroup):
+    if _is_subclass(kind, BaseExceptionGroup):
         state.pop("exceptions", None)  # They are stored separately, as `Error.members`.
-    if _is_a(kind, AttributeError) and state.get("obj") is not None:
-        state["obj"] = _OMITTED  # It can be any object that the step was working with.
+    if _is_subclass(kind, AttributeError) and state.get("obj") is not None:
+        state["obj"] = _REDACTED  # It can be any object that the step was working with.
     if state.get("__context__") is state.get("__cause__"):
         state.pop("__context__", None)  # The reader copies it from `__cause__`.
     if _is_libpq_result(_type_of(state.get("_info"))):
-        state["pgresult"] = _OMITTED  # Otherwise a replay would silently read None from it.
+        # psycopg's `_info` is stored as a dict, for which its `pgresult` would silently be None.
+        state["pgresult"] = _REDACTED
     return state
 
 
@@ -270,9 +317,17 @@ def _type_of(value: object) -> type:
     return type(value)
 
 
-def _is_a(kind: type, base: type | UnionType) -> bool:
+def _is_subclass(kind: type, base: type | UnionType) -> bool:
     """Test a value's class. `isinstance` would read `__class__`, which evaluates a lazy proxy."""
     return issubclass(kind, base)
+
+
+def _is_exception(value: object) -> bool:
+    return _is_subclass(_type_of(value), BaseException)
+
+
+def _is_psycopg2_diagnostics(kind: type) -> bool:
+    return (kind.__module__, kind.__name__) == ("psycopg2.extensions", "Diagnostics")
 
 
 def _is_libpq_result(kind: type) -> bool:
@@ -294,15 +349,16 @@ def _state_of(value: Any, *, read_getters: bool = True) -> dict[str, Any]:
         if is_slot or read_getters:
             with suppress(AttributeError):  # A slot may be empty.
                 state[name] = field.__get__(value)
-    if _is_a(kind, StandIn):  # An object that a replay has rebuilt keeps attributes in its class.
+    if _is_subclass(kind, StandIn):  # A replay has rebuilt it, with attributes in its class.
         state.update(vars(kind)["__overrides__"])
     return state
 
 
-def _constant(value: Any, kind: type) -> stored.Constant | None:
+def _reference_to_constant(value: Any, kind: type) -> stored.Constant | None:
     """Return a reference to an enum member, or to a constant of its class or module, or None."""
-    if _is_a(kind, Enum):
-        return stored.Constant(name_of(kind), value.value if _is_a(kind, Flag) else value.name)
+    if _is_subclass(kind, Enum):
+        is_flag = _is_subclass(kind, Flag)  # A combination of flags is stored as its number.
+        return stored.Constant(name_of(kind), value.value if is_flag else value.name)
     for owner in (kind, sys.modules.get(kind.__module__)):
         for name, member in list(getattr(owner, "__dict__", {}).items()):
             if member is value and name.isupper():
@@ -331,7 +387,7 @@ def _repr_unless_secret(error: BaseException) -> str:
     return text
 
 
-def _is_left_out(name: str, value: object) -> bool:
+def _is_credential_or_cached_hash(name: str, value: object) -> bool:
     """Return whether an attribute must not be stored, as a credential or a cached hash."""
     if value is None or type(value) is bool:  # For example, `token=None` reveals no secret.
         return False
@@ -339,17 +395,17 @@ def _is_left_out(name: str, value: object) -> bool:
 
 
 def _without_credentials(collection: Any) -> object:
-    """Return a collection with `_OMITTED` in place of each secret, as in `{"token": secret}`."""
+    """Return a collection with `_REDACTED` in place of each secret, as in `{"token": secret}`."""
     kind = _type_of(collection)
     create: Callable[[Iterable[object]], object] = cast(Any, kind)
     if kind in (dict, OrderedDict):
         return create(
-            (key, _OMITTED if _is_credential_name(key) else item)
+            (key, _REDACTED if _is_credential_name(key) else item)
             for key, item in collection.items()
         )
     # In a header such as `("Cookie", secret)`, keep the name and omit the value.
     if kind in (list, tuple) and collection and _is_credential_name(collection[0]):
-        return create(item if _is_credential_name(item) else _OMITTED for item in collection)
+        return create(item if _is_credential_name(item) else _REDACTED for item in collection)
     return collection
 
 
