@@ -7,8 +7,10 @@ about to be recorded can therefore send the same entries without waiting for eac
 
 import threading
 from collections.abc import Mapping
-from operator import itemgetter
-from typing import Final, TypeAlias
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+from msgspec import Struct
 
 from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.outages import OUTAGE
@@ -17,13 +19,40 @@ from raftq.protocol.errors import RaftqError, error_from_code
 from raftq.protocol.feeds import FeedBatch, FeedEntry, pack_entries
 from raftq.protocol.replies import SettledTask
 
-BufferedEntry: TypeAlias = tuple[FeedEntry, int, Mapping[str, int] | None]
-"""An entry, its approximate size, and the changes of the feed's notes that belong to it."""
-_SIZE: Final = itemgetter(1)
+_get_size_bytes: Final = attrgetter("size_bytes")
+
+
+class BufferedEntry(Struct, array_like=True, frozen=True):
+    """A feed entry that waits to be sent. Child processes send these to their worker."""
+
+    entry: FeedEntry
+    size_bytes: int
+    """Approximately how much of the buffer it takes."""
+    section_changes: Mapping[str, int] | None = None
+    """The changes of `FeedBatch.notes` that the cluster must store atomically with the entry."""
+
+
+class EntrySlice(NamedTuple):
+    """Consecutive entries of a feed."""
+
+    preceding_position: int
+    entries: list[BufferedEntry]
+
+
+class PendingBatch(NamedTuple):
+    """A batch to send, and the position that the cluster's reply will confirm."""
+
+    batch: FeedBatch
+    last_position: int
 
 
 class FeedBuffer:
-    """All methods are thread-safe. `position` is the end of the feed when the attempt began."""
+    """Holds an attempt's feed entries until the cluster confirms them. It is thread-safe.
+
+    Args:
+        token: The fencing token of the attempt's lease.
+        position: The end of the feed when the attempt began.
+    """
 
     def __init__(self, token: int, position: int) -> None:
         self.token: Final = token
@@ -44,48 +73,54 @@ class FeedBuffer:
         with self.lock:
             return self.confirmed + len(self.entries)
 
-    def entries_after(self, position: int) -> tuple[int, list[BufferedEntry]]:
-        """Return the unconfirmed entries after a position, and the position that precedes them."""
-        with self.lock:
-            after = max(position, self.confirmed)
-            return after, self.entries[after - self.confirmed :]
+    @property
+    def is_writable(self) -> bool:
+        """Whether a new entry can still reach the cluster."""
+        return self.error is None and not self.is_closed
 
-    def merge(self, after: int, entries: list[BufferedEntry]) -> None:
-        """Append the result of another buffer's `entries_after`, without the known entries."""
+    def entries_after(self, position: int) -> EntrySlice:
+        """Return the unconfirmed entries after a position."""
         with self.lock:
-            if self.error is None:
-                if after > self.position:  # The other buffer has sent the entries in between.
-                    self.confirm(after)
-                new = entries[self.position - after :]
-                self.entries.extend(new)
-                self.size_bytes += sum(map(_SIZE, new))
+            preceding_position = max(position, self.confirmed)
+            skipped_count = preceding_position - self.confirmed
+            return EntrySlice(preceding_position, self.entries[skipped_count:])
 
-    def next_batch(self) -> tuple[FeedBatch, int] | None:
-        """Return the oldest entries that fit into one batch, and the position of the last one."""
+    def merge(self, preceding_position: int, entries: list[BufferedEntry]) -> None:
+        """Append the entries that a child process has forwarded, except those already known."""
         with self.lock:
-            after, entries = self.confirmed, self.entries[: limits.FEED_BATCH_ENTRIES_MAX]
+            if self.error is not None:
+                return
+            if preceding_position > self.position:  # The child has sent the gap to the cluster.
+                self.confirm(preceding_position)
+            known_count = self.position - preceding_position
+            new_entries = entries[known_count:]
+            self.entries.extend(new_entries)
+            self.size_bytes += sum(map(_get_size_bytes, new_entries))
+
+    def next_batch(self) -> PendingBatch | None:
+        """Return the oldest entries that fit into one batch, or None if the buffer is empty."""
+        with self.lock:
+            preceding_position = self.confirmed
+            entries = self.entries[: limits.FEED_BATCH_ENTRIES_MAX]
         if not entries:
             return None
-        bytes_max = limits.FEED_BATCH_BYTES_MAX
-        while len(packed := pack_entries([entry for entry, _, _ in entries])) > bytes_max:
-            del entries[len(entries) // 2 :]
-        notes: dict[str, int] = {}  # The cluster stores these with the feed, for later attempts.
-        for _entry, _size, note_changes in entries:
-            if note_changes:
-                notes.update(note_changes)
-        return FeedBatch(self.token, after, packed, notes), after + len(entries)
+        while len(packed := _pack(entries)) > limits.FEED_BATCH_BYTES_MAX:
+            del entries[len(entries) // 2 :]  # The second half waits for a later batch.
+        batch = FeedBatch(self.token, preceding_position, packed, _merge_section_changes(entries))
+        return PendingBatch(batch, last_position=preceding_position + len(entries))
 
     def confirm(self, position: int) -> None:
+        """Drop the entries up to and including a position, because the cluster has them."""
         with self.lock:
             if (count := position - self.confirmed) > 0:
-                self.size_bytes -= sum(map(_SIZE, self.entries[:count]))
+                self.size_bytes -= sum(map(_get_size_bytes, self.entries[:count]))
                 del self.entries[:count]
                 self.confirmed = position
 
-    def take_reply(self, reply: SettledTask, position: int) -> RaftqError | None:
-        """Act on the reply to the batch that ends at `position`, and return its error, if any."""
+    def take_reply(self, reply: SettledTask, last_position: int) -> RaftqError | None:
+        """Confirm the batch that ends at `last_position`, or return why the cluster rejected it."""
         if not reply.error_code:
-            self.confirm(position)
+            self.confirm(last_position)
             return None
         reason = reply.error_message or reply.error_code
         error = error_from_code(reply.error_code, f"the cluster rejected feed items: {reason}", {})
@@ -94,18 +129,34 @@ class FeedBuffer:
         return error
 
     def reject(self, error: RaftqError) -> None:
-        """Drop the entries, because they can never be written. The first error is kept."""
+        """Drop all entries, because they can never be written. The first error is kept."""
         with self.lock:
             self.error = self.error or error
             self.entries.clear()
             self.size_bytes = 0
 
     async def flush(self, client: AsyncClient) -> None:
-        """Send the present entries, or raise the error of a request. This is idempotent."""
-        end = self.position
-        while self.confirmed < end and (next_batch := self.next_batch()) is not None:
-            (reply,) = await client.emit([next_batch[0]])
-            if (error := self.take_reply(reply, next_batch[1])) is not None:
+        """Send the entries that are buffered now, and raise if the cluster has rejected any.
+
+        This is idempotent, so it can be retried.
+        """
+        end_position = self.position  # Entries that are added meanwhile must not prolong the loop.
+        while self.confirmed < end_position and (pending := self.next_batch()) is not None:
+            (reply,) = await client.emit([pending.batch])
+            if (error := self.take_reply(reply, pending.last_position)) is not None:
                 raise error
-        if self.error is not None:
+        if self.error is not None:  # An earlier or a concurrent request was rejected.
             raise self.error
+
+
+def _pack(entries: list[BufferedEntry]) -> bytes:
+    return pack_entries([buffered.entry for buffered in entries])
+
+
+def _merge_section_changes(entries: list[BufferedEntry]) -> dict[str, int]:
+    """Return the section changes of all entries. The last change of each section wins."""
+    changes: dict[str, int] = {}
+    for buffered in entries:
+        if buffered.section_changes:
+            changes.update(buffered.section_changes)
+    return changes

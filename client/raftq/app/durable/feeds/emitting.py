@@ -3,7 +3,6 @@
 import asyncio
 import re
 import threading
-import time
 from collections.abc import Callable
 from typing import Final
 
@@ -30,16 +29,14 @@ UNPACED_BYTES_MAX: Final = 4 * limits.MIB
 """How far a blocking `emit` on an event loop, which cannot wait, may get ahead."""
 _PAUSE_SECONDS_MIN: Final = 0.02
 """Shorter pauses are left to add up, because each one costs a timer."""
+_NAME_LENGTH_MAX: Final = 128
 _NAME: Final = re.compile(TASK_NAME_PATTERN)
-_forked_tokens: Final[set[int]] = set()
+_tokens_of_forking_attempts: Final[set[int]] = set()
 """The attempts whose code has forked this process. No worker would send their items."""
 
 
 class Emitter:
-    """Implements `emit` and `aemit`: validates and buffers an item, and slows a fast caller down.
-
-    The rate limit protects a real cluster, so it does not apply in testing mode (`is_on_real_cluster`).
-    """
+    """Implements `emit` and `aemit`: validates and buffers an item, and slows a fast task down."""
 
     def __init__(
         self, attempt: DurableAttempt, state: RunState, calls: Calls, feed: RunFeed
@@ -52,77 +49,103 @@ class Emitter:
     def emit(self, name: str, value: object, driver: StepDriver) -> None:
         """Add an item, and block if the buffer is full or the rate limit is exceeded.
 
-        On an event loop, which must not be blocked, it raises RateLimited instead once the caller
-        is far ahead. `driver` sends a full buffer to the cluster.
+        An event loop must not be blocked, so there it raises RateLimited once the task is far
+        ahead of its feed.
         """
         writer = self._feed.writer or self._feed.open()
         if running_loop() is not None:
             self._raise_if_far_ahead(writer, name)
-            self._append(writer, name, value)
+            self._validate_and_buffer(writer, name, value)
             return
-        must_wait = self._append(writer, name, value)
-        if must_wait:
-            if writer.buffer.size_bytes > UNCONFIRMED_BYTES_MAX:
-                run_blocking(self._feed.flush(driver))
-            if self._attempt.is_on_real_cluster:  # Sleep until the rate limit allows more items.
-                _sleep_interruptibly(writer.paced_until - time.monotonic())
+        is_buffered = self._validate_and_buffer(writer, name, value)
+        if is_buffered and _must_slow_down(writer):
+            self._block_until_caught_up(writer, driver)
 
     async def aemit(self, name: str, value: object, *, driver: Callable[[], StepDriver]) -> None:
-        """Async version of `emit`. It rarely needs a driver, so it asks for one only then."""
+        """Add an item, and wait if the buffer is full or the rate limit is exceeded.
+
+        Args:
+            driver: Returns the driver for requests, which is only needed if the buffer is full.
+        """
         writer = self._feed.writer or self._feed.open()
-        must_wait = self._append(writer, name, value)
-        if must_wait:
-            if writer.buffer.size_bytes > UNCONFIRMED_BYTES_MAX:
-                await self._feed.flush(driver())
-            if self._attempt.is_on_real_cluster:
-                await asyncio.sleep(writer.paced_until - time.monotonic())
+        is_buffered = self._validate_and_buffer(writer, name, value)
+        if is_buffered and _must_slow_down(writer):
+            await self._wait_until_caught_up(writer, get_driver=driver)
+
+    # ------------------------------------------------------------ back-pressure
+
+    @property
+    def _has_rate_limit(self) -> bool:
+        """The rate limit protects a real cluster, so testing mode has none."""
+        return self._attempt.is_on_real_cluster
+
+    def _block_until_caught_up(self, writer: FeedWriter, driver: StepDriver) -> None:
+        """Send the buffer if it is full, and sleep until the rate limit allows more items."""
+        if writer.buffer.size_bytes > UNCONFIRMED_BYTES_MAX:
+            run_blocking(self._feed.flush(driver))
+        if self._has_rate_limit:
+            _sleep_interruptibly(writer.seconds_ahead_of_rate_limit())
+
+    async def _wait_until_caught_up(
+        self, writer: FeedWriter, get_driver: Callable[[], StepDriver]
+    ) -> None:
+        """Send the buffer if it is full, and sleep until the rate limit allows more items."""
+        if writer.buffer.size_bytes > UNCONFIRMED_BYTES_MAX:
+            await self._feed.flush(get_driver())
+        if self._has_rate_limit:
+            await asyncio.sleep(writer.seconds_ahead_of_rate_limit())
 
     def _raise_if_far_ahead(self, writer: FeedWriter, name: str) -> None:
-        """Raise RateLimited if too many bytes exceed the rate limit, or are still in the buffer.
+        """Raise RateLimited if the task is far ahead of the rate limit, or of the cluster.
 
         A blocking `emit` on an event loop cannot be slowed down, so only this bounds its backlog.
         """
-        bytes_over_rate = (writer.paced_until - time.monotonic()) * limits.FEED_BYTES_PER_SECOND_MAX
-        is_too_fast = bytes_over_rate > UNPACED_BYTES_MAX and self._attempt.is_on_real_cluster
-        if is_too_fast or writer.buffer.size_bytes > UNPACED_BYTES_MAX:
+        is_far_too_fast = (
+            writer.bytes_ahead_of_rate_limit() > UNPACED_BYTES_MAX and self._has_rate_limit
+        )
+        is_buffer_overfull = writer.buffer.size_bytes > UNPACED_BYTES_MAX
+        if is_far_too_fast or is_buffer_overfull:
             raise RateLimited(
                 f"the item {name!r} was not emitted, because the task is {UNPACED_BYTES_MAX} bytes "
                 "ahead of its feed, and emit cannot wait on an event loop: use `await run.aemit(…)`"
             )
 
-    def _append(self, writer: FeedWriter, name: str, value: object) -> bool:
-        """Validate an item and buffer it, unless the run is ending or is replaying it.
+    # ------------------------------------------------------------ the item
 
-        Returns:
-            Whether the caller must wait, because of the rate limit or a full buffer.
-        """
+    def _validate_and_buffer(self, writer: FeedWriter, name: str, value: object) -> bool:
+        """Validate an item, and buffer it if it belongs in the feed. Return whether it does."""
         # A name that the feed already has was validated then, but secrets must always be masked.
-        is_known_name = type(name) is str and name in writer.latest_bytes
-        if self._attempt.secrets or not is_known_name:
-            name = self._checked_name(name)
-        if _forked_tokens and self._attempt.token in _forked_tokens:
+        is_name_in_feed = type(name) is str and name in writer.latest_size_by_name
+        if self._attempt.secrets or not is_name_in_feed:
+            name = self._validate_and_mask_name(name)
+        if _tokens_of_forking_attempts and self._attempt.token in _tokens_of_forking_attempts:
             raise NotRunning(
                 "a process that a task has forked cannot emit; emit in the task itself"
             )
-        stored = self._encoded(name, value)
+        stored = self._encode_value(name, value)
+        step = self._emitting_step()
+        if step is None:
+            return self._buffer_outside_steps(writer, name, stored)
+        self._check_may_emit_in(step)
+        # A replayed step does not run, so the item of a step is never a repeat.
+        writer.add(name, stored, step, self._feed.call_number)
+        return True
 
-        if (step := self._emitting_step()) is not None:
-            self._check_may_emit_in(step)  # A replayed step does not run, so this item is new.
-        elif self._state.stop is not None or self._state.fatal_error is not None:
-            return False  # The run is stopping, and a `finally` block, for example, has emitted.
-        elif (
-            self._state.has_function_ended and not self._attempt.is_in_task_function
-        ):  # A hook may still emit.
+    def _buffer_outside_steps(self, writer: FeedWriter, name: str, stored: bytes) -> bool:
+        """Buffer an item unless the run is stopping or replaying. Return whether it is buffered."""
+        state = self._state
+        if state.stop is not None or state.fatal_error is not None:
+            return False  # For example, a `finally` block emits while the task is being suspended.
+        # Hooks may still emit, because they use the thread or the asyncio task of the function.
+        if state.has_function_ended and not self._attempt.is_in_task_function:
             raise NotRunning("the task's function has ended, so code that outlives it cannot emit")
-        elif self._feed.is_replaying:
+        if self._feed.is_replaying:
             writer.keep_replayed(name, stored)  # An earlier run has probably sent it.
             return False
+        writer.add(name, stored, step=None, call_number=self._feed.call_number)
+        return True
 
-        writer.add(name, stored, step, self._feed.call_number)
-        is_ahead_of_rate = writer.paced_until - time.monotonic() > _PAUSE_SECONDS_MIN
-        return is_ahead_of_rate or writer.buffer.size_bytes > UNCONFIRMED_BYTES_MAX
-
-    def _checked_name(self, name: object) -> str:
+    def _validate_and_mask_name(self, name: object) -> str:
         """Validate a name, and return it as a plain `str` in which secrets are masked."""
         if not isinstance(name, str) or not _NAME.match(name) or not _is_encodable(name):
             raise InvalidRequest(
@@ -130,9 +153,9 @@ class Emitter:
                 "control characters"
             )
         plain = str.__str__(name)  # Unlike `str(name)`, this ignores a subclass's own `__str__`.
-        return self._attempt.secrets.text(plain)[:128]  # Masking can lengthen it.
+        return self._attempt.secrets.text(plain)[:_NAME_LENGTH_MAX]  # Masking can lengthen it.
 
-    def _encoded(self, name: str, value: object) -> bytes:
+    def _encode_value(self, name: str, value: object) -> bytes:
         """Return the stored form of an item's value, or raise if it is invalid or too large."""
         attempt, app = self._attempt, self._attempt.app
         masked = attempt.secrets.value(value) if attempt.secrets else value
@@ -148,12 +171,12 @@ class Emitter:
         return stored
 
     def _emitting_step(self) -> DurableOperation | None:
-        """Return the step to which the calling code belongs, or None for the task's body."""
+        """Return the step to which the calling code belongs, or None outside of steps."""
         token = self._attempt.token  # The context variables count only if this attempt set them.
         if (step := running_step.get()) is not None and step.token == token:
             return step
         if (run := current_run.get()) is not None and run.token == token:
-            return None  # The caller has the task's context, and is in none of its steps.
+            return None  # The code has the task's context variables, and is in none of its steps.
         return self._step_of_other_thread()
 
     def _step_of_other_thread(self) -> DurableOperation | None:
@@ -162,36 +185,46 @@ class Emitter:
         For example, a step uploads a file, and the library emits the progress from its own thread.
         Those items must belong to the step, so that they stay in the feed when a replay skips it.
         """
-        running = self._calls.running_steps()
-        enclosing_steps = [step.enclosing_step for step in running]
-        innermost = [step for step in running if step not in enclosing_steps]
-        if len(innermost) > 1:
+        running_steps = self._calls.running_steps()
+        enclosing_steps = [step.enclosing_step for step in running_steps]
+        innermost_steps = [step for step in running_steps if step not in enclosing_steps]
+        if len(innermost_steps) > 1:
             raise InvalidStep(
                 "emit was called from another thread while several steps are running, so its step "
                 "is unknown: start the thread with asyncio.to_thread or "
                 "contextvars.copy_context().run"
             )
-        return innermost[0] if innermost else None
+        return innermost_steps[0] if innermost_steps else None
 
     def _check_may_emit_in(self, step: DurableOperation) -> None:
         """Raise InvalidStep if a step is a SQL transaction, or has ended."""
-        if step.settle_transaction is not None:
+        is_sql_step = step.settle_transaction is not None
+        if is_sql_step:
             raise InvalidStep(
                 f"step {step.name!r} is a transaction, which cannot include feed items: return the "
                 "value, and emit it after the step"
             )
-        if not (step.is_running and step in self._calls.open):
+        is_still_running = step.is_running and step in self._calls.open
+        if not is_still_running:
             raise InvalidStep(
                 f"step {step.name!r} has ended, so code that it has left running cannot emit: wait "
                 "for that code inside the step"
             )
 
 
+def _must_slow_down(writer: FeedWriter) -> bool:
+    """Return whether the task is noticeably ahead of the rate limit, or its buffer is full."""
+    return (
+        writer.seconds_ahead_of_rate_limit() > _PAUSE_SECONDS_MIN
+        or writer.buffer.size_bytes > UNCONFIRMED_BYTES_MAX
+    )
+
+
 def _sleep_interruptibly(seconds: float) -> None:
     """Block like `time.sleep`, but let the worker interrupt the thread."""
     never_released = threading.Lock()
     never_released.acquire()
-    acquire_within(never_released, seconds)
+    acquire_within(never_released, seconds)  # It polls for the lock, and always times out.
 
 
 def _is_encodable(text: str) -> bool:
@@ -200,9 +233,9 @@ def _is_encodable(text: str) -> bool:
 
 
 def _on_fork() -> None:
-    """In a new process, remember the attempt that has forked it."""
+    """In a new process, remember the attempt that has forked it, so that `emit` raises there."""
     if (run := current_run.get()) is not None:
-        _forked_tokens.add(run.token)
+        _tokens_of_forking_attempts.add(run.token)
 
 
 after_fork(_on_fork)

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.durable.run.operation import DurableOperation
 from raftq.app.errors import InvalidStep, NotRunning
-from raftq.app.jobs.feed_buffer import FeedBuffer
+from raftq.app.jobs.feed_buffer import BufferedEntry, FeedBuffer
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest, LeaseLost, PayloadTooLarge
 from raftq.protocol.feeds import FeedEntry
@@ -28,14 +28,40 @@ _ENTRY_OVERHEAD_BYTES: Final = 16
 """What an entry counts towards the limits, in addition to its value and its names."""
 _BURST_SECONDS: Final = 1.0
 """A task that has been quiet may emit this many seconds' worth of items at once."""
+_DELETE_SECTION: Final = 0
+"""The cluster deletes a section whose first position is set to this."""
 
 
 class _Section(NamedTuple):
-    """The items of one step, or of the code after one call, which are discarded only together."""
+    """The items of one step, or those between two calls, which are discarded only together."""
 
     key: str
     """What the cluster stores it under: "CALL_NUMBER", or "DIGEST_OF_OUTERMOST_STEP:STEP"."""
     first_position: int
+
+    @property
+    def is_of_step(self) -> bool:
+        return self.step_name != ""
+
+    @property
+    def step_name(self) -> str:
+        """For the key "0a1b2c3d:pay", this is "pay"."""
+        return self.key.partition(":")[2]
+
+    @property
+    def outermost_step_digest(self) -> str:
+        """For the key "0a1b2c3d:pay", this is "0a1b2c3d"."""
+        return self.key.partition(":")[0]
+
+    @property
+    def call_number(self) -> int:
+        """For the key "3", whose items lie between the task's third and fourth call, this is 3."""
+        return int(self.key)
+
+
+class _Item(NamedTuple):
+    name: str
+    value: bytes
 
 
 class FeedWriter:
@@ -45,35 +71,53 @@ class FeedWriter:
 
     Args:
         position: The end of the feed when the attempt began.
-        latest_bytes: By name, the size of the latest value.
-        sections: By the key of a section, the position of its first item.
+        latest_size_by_name: The size in bytes of the latest value of each item name.
+        first_positions: By the key of a section, the position of its first item.
     """
 
     def __init__(
         self,
         attempt: DurableAttempt,
         position: int,
-        latest_bytes: Mapping[str, int],
-        sections: Mapping[str, int],
+        latest_size_by_name: Mapping[str, int],
+        first_positions: Mapping[str, int],
     ) -> None:
         self.buffer: Final = FeedBuffer(attempt.token, position)
-        self.latest_bytes: Final = dict(latest_bytes)
+        self.latest_size_by_name: Final = dict(latest_size_by_name)
         self.paced_until = 0.0
         """The `time.monotonic` time by which the rate limit allows all items so far."""
         self._control: Final = attempt.control
-        self._latest_total_bytes = sum(latest_bytes.values())
-        self._sections: Final[dict[int | str, _Section]] = {}
-        """The sections that have items, by the number of a call or the name of a step."""
-        for key, first_position in sections.items():
-            self._sections[_owner_of(key)] = _Section(key, first_position)
-        self._replayed: Final[list[tuple[str, bytes]]] = []
+        self._latest_total_bytes = sum(latest_size_by_name.values())
+        self._sections_by_step: Final[dict[str, _Section]] = {}
+        self._sections_by_call: Final[dict[int, _Section]] = {}
+        """The sections outside of steps, by the number of the call that precedes their items."""
+        for key, first_position in first_positions.items():
+            section = _Section(key, first_position)
+            if section.is_of_step:
+                self._sections_by_step[section.step_name] = section
+            else:
+                self._sections_by_call[section.call_number] = section
+        self._withheld_items: Final[list[_Item]] = []
         """The items that a replay has emitted since its latest recorded call."""
-        self._replayed_bytes = 0
+        self._withheld_bytes = 0
+        """The size of those items, including any that did not fit into the list."""
+
+    def seconds_ahead_of_rate_limit(self) -> float:
+        """Return how long the task must pause to meet the rate limit. It may be negative."""
+        return self.paced_until - time.monotonic()
+
+    def bytes_ahead_of_rate_limit(self) -> float:
+        """Return how much more the task has emitted than the rate limit allows by now."""
+        return self.seconds_ahead_of_rate_limit() * limits.FEED_BYTES_PER_SECOND_MAX
 
     # ------------------------------------------------------------ items
 
     def add(self, name: str, value: bytes, step: DurableOperation | None, call_number: int) -> None:
-        """Append an item of a step or, without one, of the code after a numbered call.
+        """Buffer an item, and have the worker send it to the cluster.
+
+        Args:
+            step: The step whose function has emitted the item, or None outside of steps.
+            call_number: The number of the latest step, spawn or wait, which the item follows.
 
         Raises:
             InvalidRequest, PayloadTooLarge: A limit is exceeded. The feed is unchanged.
@@ -88,42 +132,17 @@ class FeedWriter:
             if buffer.is_closed:
                 raise NotRunning("the attempt has ended, so code that outlives it cannot emit")
             # The cluster keeps the latest value of each name, and limits their number and size.
-            total_bytes = self._latest_total_bytes + len(value) - self.latest_bytes.get(name, 0)
-            if total_bytes > limits.FEED_LATEST_BYTES_MAX or name not in self.latest_bytes:
-                self._check_name_limits(name, total_bytes)
+            growth_bytes = len(value) - self.latest_size_by_name.get(name, 0)
+            self._check_latest_value_limits(name, self._latest_total_bytes + growth_bytes)
             self._append(name, value, step, call_number)
-            self.latest_bytes[name] = len(value)
-            self._latest_total_bytes = total_bytes
+            self.latest_size_by_name[name] = len(value)
+            self._latest_total_bytes += growth_bytes
         self._control.send_feed(buffer)
 
-    def _append(
-        self, name: str, value: bytes, step: DurableOperation | None, call_number: int
-    ) -> None:
-        """Buffer an item, and count it towards the rate limit.
-
-        The first item of a step, or the first after a call, also starts a *section*. The cluster
-        stores where that begins, so that a later run can discard the items from there.
-        """
-        step_name = None if step is None else step.name
-        entry = FeedEntry(name, value, step_name)
-        size = len(value) + len(name) + len(step_name or "") + _ENTRY_OVERHEAD_BYTES
-        owner = call_number if step_name is None else step_name
-        # The third element of a buffered entry is the section that the cluster must store with it.
-        if owner in self._sections:
-            self.buffer.entries.append((entry, size, None))
-        else:
-            section = self._new_section(step, call_number)
-            self.buffer.entries.append((entry, size, {section.key: section.first_position}))
-            self._sections[owner] = section
-        self.buffer.size_bytes += size
-        # Each item moves `paced_until` ahead by the time that it takes at the allowed rate. After a
-        # quiet period that starts in the past, by at most `_BURST_SECONDS`, to allow a burst.
-        started_at = max(self.paced_until, time.monotonic() - _BURST_SECONDS)
-        self.paced_until = started_at + size / limits.FEED_BYTES_PER_SECOND_MAX
-
-    def _check_name_limits(self, name: str, total_bytes: int) -> None:
+    def _check_latest_value_limits(self, name: str, total_bytes: int) -> None:
         """Raise if the feed would have too many names, or their latest values too many bytes."""
-        if name not in self.latest_bytes and len(self.latest_bytes) >= limits.FEED_NAMES_MAX:
+        is_new_name = name not in self.latest_size_by_name
+        if is_new_name and len(self.latest_size_by_name) >= limits.FEED_NAMES_MAX:
             raise InvalidRequest(
                 f"the item {name!r} was not emitted, because a feed can have "
                 f"{limits.FEED_NAMES_MAX} names: use one name for all items of a kind, and put "
@@ -136,69 +155,113 @@ class FeedWriter:
                 "large values elsewhere and emit references"
             )
 
-    def _new_section(self, step: DurableOperation | None, call_number: int) -> _Section:
-        """Return a section that starts with the next item, or raise if there are too many."""
-        if len(self._sections) >= limits.FEED_NOTES_MAX:
+    def _append(
+        self, name: str, value: bytes, step: DurableOperation | None, call_number: int
+    ) -> None:
+        """Buffer an item, and count it towards the rate limit.
+
+        A *section* is the items of one step, or those between two calls of the task's function.
+        """
+        if step is None:
+            entry = FeedEntry(name, value)
+            is_first_in_section = call_number not in self._sections_by_call
+        else:
+            entry = FeedEntry(name, value, step.name)
+            is_first_in_section = step.name not in self._sections_by_step
+        size_bytes = len(value) + len(name) + len(entry.step or "") + _ENTRY_OVERHEAD_BYTES
+        if is_first_in_section:
+            self._append_first_in_section(entry, size_bytes, step, call_number)
+        else:
+            self.buffer.entries.append(BufferedEntry(entry, size_bytes))
+        self.buffer.size_bytes += size_bytes
+        self._count_towards_rate_limit(size_bytes)
+
+    def _append_first_in_section(
+        self, entry: FeedEntry, size_bytes: int, step: DurableOperation | None, call_number: int
+    ) -> None:
+        """Buffer the first item of a step or, outside of steps, the first item after a call.
+
+        The cluster stores its position, so that a later run can discard the items from there on.
+        """
+        self._raise_if_too_many_sections()
+        key = str(call_number) if step is None else _section_key_of_step(step)
+        section = _Section(key, first_position=self.buffer.position + 1)
+        self.buffer.entries.append(
+            BufferedEntry(entry, size_bytes, section_changes={key: section.first_position})
+        )
+        if step is None:
+            self._sections_by_call[call_number] = section
+        else:
+            self._sections_by_step[step.name] = section
+
+    def _raise_if_too_many_sections(self) -> None:
+        section_count = len(self._sections_by_step) + len(self._sections_by_call)
+        if section_count >= limits.FEED_NOTES_MAX:  # Each section takes one of the feed's `notes`.
             raise InvalidStep(
                 f"the task has emitted items in or between {limits.FEED_NOTES_MAX} steps, which is "
                 "the limit: continue with run.again"
             )
-        if step is None:
-            return _Section(str(call_number), self.buffer.position + 1)
-        outermost = step  # Once that step has a record, the steps inside it never run again.
-        while outermost.enclosing_step is not None:
-            outermost = outermost.enclosing_step
-        return _Section(f"{_digest(outermost.name)}:{step.name}", self.buffer.position + 1)
+
+    def _count_towards_rate_limit(self, size_bytes: int) -> None:
+        """Move the rate limit's deadline ahead by the time that an item takes at the allowed rate.
+
+        After a quiet period the item counts as sent up to `_BURST_SECONDS` ago, to allow a burst.
+        """
+        started_at = max(self.paced_until, time.monotonic() - _BURST_SECONDS)
+        self.paced_until = started_at + size_bytes / limits.FEED_BYTES_PER_SECOND_MAX
 
     # ------------------------------------------------------------ replays
 
     def keep_replayed(self, name: str, value: bytes) -> None:
-        """Hold back an item that a replay emits, because the feed probably has it already.
+        """Withhold an item that a replay emits, because an earlier run has probably sent it.
 
-        `drop_replayed` drops it if a recorded call follows. Otherwise `add_replayed` sends it.
+        It is dropped if a recorded call follows, and sent if the replay skips its records instead.
         """
-        self._replayed_bytes += len(value) + _ENTRY_OVERHEAD_BYTES
-        # Above the limit items are only counted, and `add_replayed` raises if they are needed.
-        if self._replayed_bytes <= limits.FEED_BYTES_MAX:
-            self._replayed.append((name, value))
+        self._withheld_bytes += len(value) + _ENTRY_OVERHEAD_BYTES
+        if not self._has_lost_withheld_items:  # The loss is an error only if they must be sent.
+            self._withheld_items.append(_Item(name, value))
 
-    def drop_replayed(self) -> None:
-        """Drop the kept items, because the feed already has them."""
-        self._replayed.clear()
-        self._replayed_bytes = 0
+    @property
+    def _has_lost_withheld_items(self) -> bool:
+        """Whether the withheld items exceed the size of a feed, above which no more are kept."""
+        return self._withheld_bytes > limits.FEED_BYTES_MAX
 
-    def add_replayed(self, call_number: int) -> None:
-        """Append the items that `keep_replayed` has kept, because they have turned out to be new.
+    def drop_withheld_items(self) -> None:
+        self._withheld_items.clear()
+        self._withheld_bytes = 0
 
-        That happens if the replay skips its remaining records. The items belong to the code after
-        the call with `call_number`.
+    def send_withheld_items(self, call_number: int) -> None:
+        """Add the items that a replay has withheld as likely repeats, but that turn out to be new.
+
+        Args:
+            call_number: The number of the task's last call before it emitted them.
         """
-        items = list(self._replayed)
-        are_all_kept = self._replayed_bytes <= limits.FEED_BYTES_MAX
-        self.drop_replayed()
-        if not are_all_kept:
+        items = list(self._withheld_items)
+        has_lost_items = self._has_lost_withheld_items
+        self.drop_withheld_items()
+        if has_lost_items:
             raise InvalidStep(
                 f"the replay has emitted more than {limits.FEED_BYTES_MAX} bytes outside of steps, "
                 "and has then skipped recorded steps: emit these items inside a step"
             )
-        for name, value in items:
-            self.add(name, value, step=None, call_number=call_number)
+        for item in items:
+            self.add(item.name, item.value, step=None, call_number=call_number)
 
     # ------------------------------------------------------------ markers
 
-    def discard_unrecorded_steps(self, recorded_steps: Collection[str]) -> None:
+    def discard_steps_except(self, recorded_steps: Collection[str]) -> None:
         """Discard the items of the steps that will run again, because they have no record.
 
-        A step inside another one keeps its items if the outermost step has a record.
+        A nested step keeps its items if its outermost step has a record, since a replay skips both.
         """
-        steps = [owner for owner in self._sections if isinstance(owner, str)]
-        if not steps:
+        step_names = list(self._sections_by_step)
+        if not step_names:
             return
         recorded_digests = set(map(_digest, recorded_steps))
-        for name in steps:
-            outermost_digest, _, _ = self._sections[name].key.partition(":")
-            is_skipped_by_replay = name in recorded_steps or outermost_digest in recorded_digests
-            if not is_skipped_by_replay:
+        for name in step_names:
+            section = self._sections_by_step[name]
+            is_inside_recorded_step = section.outermost_step_digest in recorded_digests
+            if name not in recorded_steps and not is_inside_recorded_step:
                 self.discard_step(name)
 
     def discard_after_call(self, call_number: int) -> None:
@@ -206,43 +269,54 @@ class FeedWriter:
 
         Section 3 holds the items between calls 3 and 4, so "after call 3" includes section 3.
         """
-        numbers = [owner for owner in self._sections if isinstance(owner, int)]
-        sections = [self._sections.pop(number) for number in numbers if number >= call_number]
-        if sections:
-            first_position = min(section.first_position for section in sections)
-            self._add_discard_marker(None, first_position, [section.key for section in sections])
+        numbers = [number for number in self._sections_by_call if number >= call_number]
+        if not numbers:
+            return
+        sections = [self._sections_by_call.pop(number) for number in numbers]
+        first_position = min(section.first_position for section in sections)
+        section_keys = [section.key for section in sections]
+        step_name = None  # These items were emitted outside of steps.
+        self._add_discard_marker(step_name, first_position, section_keys)
 
     def discard_step(self, name: str) -> None:
         """Discard the items of a step, if it has any, because its function runs again."""
-        if (section := self._sections.get(name)) is not None:
+        if (section := self._sections_by_step.get(name)) is not None:
             self._add_discard_marker(name, section.first_position, [section.key])
-            del self._sections[name]
+            del self._sections_by_step[name]
 
     def _add_discard_marker(
-        self, step: str | None, first_position: int, section_keys: list[str]
+        self, step_name: str | None, first_position: int, section_keys: list[str]
     ) -> None:
         """Buffer an entry that makes the feed's readers discard earlier items.
 
         Args:
-            step: The step whose items are discarded, or None for the items outside of steps.
-            first_position: The first item to discard.
-            section_keys: The sections of those items, which the cluster then deletes.
+            step_name: The step whose items are discarded, or None for the items outside of steps.
+            first_position: The position of the first item to discard.
+            section_keys: The keys under which the cluster stores where those items begin. It
+                deletes them.
         """
-        marker = FeedEntry("", step=step, discard_after=first_position - 1)
+        last_kept_position = first_position - 1
+        marker = FeedEntry(name="", step=step_name, discard_after=last_kept_position)
+        deletions = dict.fromkeys(section_keys, _DELETE_SECTION)
         with self.buffer.lock:
-            if self.buffer.error is None and not self.buffer.is_closed:
-                size_bytes = 0
-                deleted_sections = dict.fromkeys(section_keys, 0)  # Position 0 deletes a section.
-                self.buffer.entries.append((marker, size_bytes, deleted_sections))
+            if self.buffer.is_writable:  # Otherwise the marker could never be sent.
+                self.buffer.entries.append(
+                    BufferedEntry(marker, size_bytes=0, section_changes=deletions)
+                )
         self._control.send_feed(self.buffer)
 
 
-def _owner_of(section_key: str) -> int | str:
-    """Return the call number or the step of a section: 3 for "3", and "pay" for "0a1b2c3d:pay"."""
-    _, _, step = section_key.partition(":")
-    return step or int(section_key)
+def _section_key_of_step(step: DurableOperation) -> str:
+    """Return the key under which the cluster stores where a step's items begin.
+
+    It identifies the outermost step too: once that has a record, no step inside it runs again.
+    """
+    outermost = step
+    while outermost.enclosing_step is not None:
+        outermost = outermost.enclosing_step
+    return f"{_digest(outermost.name)}:{step.name}"
 
 
-def _digest(step: str) -> str:
+def _digest(step_name: str) -> str:
     """Return eight hex digits for a step's name. They are stored, so they must not change."""
-    return f"{zlib.crc32(step.encode(errors='replace')):08x}"
+    return f"{zlib.crc32(step_name.encode(errors='replace')):08x}"

@@ -11,11 +11,12 @@ _QUOTED_OR_COMMENT: Final = re.compile(
     r"""'[^']*'|"[^"]*"|`[^`]*`|(\$\w*\$).*?\1|/\*.*?\*/|(--|# )[^\n]*""", re.DOTALL
 )
 _DDL: Final = r"(CREATE|DROP)(?!(\s+OR\s+REPLACE)?\s+TEMP)|ALTER|RENAME|TRUNCATE|GRANT|REVOKE"
-_ENDS: Final = r"^;\s*END\b|;\s*(COMMIT|ABORT|ROLLBACK(?![\w\s]*\sTO\b))\b"
-_ENDS_IN_MYSQL: Final = (
-    rf"{_ENDS}|;\s*({_DDL}|BEGIN(?!\s+NOT)|START|LOCK|FLUSH|OPTIMIZE|REPAIR|CHECK|ANALYZE\s+TABLE"
-    r"|SET\s[^;]*\bAUTOCOMMIT)\b"
+_ENDS_TRANSACTION: Final = r"^;\s*END\b|;\s*(COMMIT|ABORT|ROLLBACK(?![\w\s]*\sTO\b))\b"
+_ENDS_TRANSACTION_IN_MYSQL: Final = (
+    rf"{_ENDS_TRANSACTION}|;\s*({_DDL}|BEGIN(?!\s+NOT)|START|LOCK|FLUSH|OPTIMIZE|REPAIR|CHECK"
+    r"|ANALYZE\s+TABLE|SET\s[^;]*\bAUTOCOMMIT)\b"
 )
+"""MySQL also commits implicitly, for example before CREATE TABLE."""
 _WRITES: Final = rf";\s*({_DDL})\b|[;()]\s*(INSERT|UPDATE|DELETE|MERGE|REPLACE)\s+\w"
 _MYSQL_SETTINGS: Final = (
     "SELECT @@autocommit, (SELECT engine FROM information_schema.tables JOIN "
@@ -43,68 +44,81 @@ class TransactionGuard:
     def __init__(self, vendor: str, table: str, execute: Callable[[str], Any]) -> None:
         self._is_mysql: Final = vendor in ("mysql", "mariadb")
         self._execute: Final = execute
-        self._problem = ""
-        """The message of the latest rejection, or "" if there was none."""
+        self._rejection_message: str | None = None
         if self._is_mysql:
-            settings = execute(_MYSQL_SETTINGS.format(table)).fetchall()
-            ((is_autocommit, unsafe_engine),) = settings  # The engine is NULL if it is suitable.
-            if is_autocommit:
-                raise InvalidStep(AUTOCOMMIT)
-            if unsafe_engine:
-                raise InvalidStep(f"{unsafe_engine} has no transactions; convert {table} to InnoDB")
+            self._check_mysql_has_transactions(table)
             execute("SAVEPOINT raftq_step")
+
+    def _check_mysql_has_transactions(self, table: str) -> None:
+        """Raise InvalidStep if MySQL could not roll back a write to `table`."""
+        settings = self._execute(_MYSQL_SETTINGS.format(table)).fetchall()
+        ((is_autocommit, unsafe_engine),) = settings  # The engine is NULL if it has transactions.
+        if is_autocommit:
+            raise InvalidStep(AUTOCOMMIT)
+        if unsafe_engine:
+            raise InvalidStep(f"{unsafe_engine} has no transactions; convert {table} to InnoDB")
 
     def check(self, statement: str) -> None:
         """Raise InvalidStep if a statement would end the transaction, for example COMMIT."""
+        keyword = self._keyword_that_ends_transaction(statement)
+        if keyword is not None:
+            # If the step's function catches this error, `finish` raises it again.
+            self._rejection_message = (
+                f"a transactional step cannot execute {keyword}, which would end its transaction; "
+                "do that in another step"
+            )
+            raise InvalidStep(self._rejection_message)
+
+    def _keyword_that_ends_transaction(self, statement: str) -> str | None:
+        """Return "COMMIT" for "select 1; commit", for example, and None for harmless SQL."""
         if self._is_mysql:
-            statement = re.sub(r"\\.", "", statement)  # An escaped quote ends no literal.
-        # MySQL also commits implicitly, for example before CREATE TABLE.
-        ends_transaction = _ENDS_IN_MYSQL if self._is_mysql else _ENDS
-        if match := re.search(ends_transaction, _keywords(statement)):
-            keyword = match[0].removeprefix(";").split()[0]
-            self._reject(f"execute {keyword}, which would end its transaction")
+            statement = re.sub(r"\\.", "", statement)  # An escaped quote does not end a literal.
+        pattern = _ENDS_TRANSACTION_IN_MYSQL if self._is_mysql else _ENDS_TRANSACTION
+        match = re.search(pattern, _normalize(statement))
+        if match is None:
+            return None
+        return match[0].removeprefix(";").split()[0]  # A match looks like "; CREATE".
 
     def finish(self, has_open_savepoint: bool = False) -> None:
         """After the step's function has returned, raise InvalidStep if the step must not commit.
 
         Either the function tried to end its transaction and caught the InvalidStep for that, or
-        MySQL has ended the transaction, which also removes the savepoint set at its start.
+        MySQL has ended the transaction implicitly.
 
         Args:
             has_open_savepoint: Whether the function has left a savepoint of its own open.
                 Releasing the guard's would release that one too, so the MySQL check is skipped.
         """
-        if self._problem:
-            raise InvalidStep(self._problem)
+        if self._rejection_message is not None:
+            raise InvalidStep(self._rejection_message)
         if self._is_mysql and not has_open_savepoint:
-            try:
-                self._execute("RELEASE SAVEPOINT raftq_step")
-            except Exception as error:
-                driver_error = error.__cause__ or error  # Django and SQLAlchemy wrap it.
-                if _MYSQL_NO_SAVEPOINT not in driver_error.args:
-                    raise
-                raise InvalidStep(
-                    "the server has ended the transaction of a transactional step; its function "
-                    "must not catch a deadlock, or call a procedure that commits or rolls back"
-                ) from None
+            self._release_savepoint_or_raise()
 
-    def _reject(self, action: str) -> None:
-        """Raise InvalidStep, and remember it for `finish` in case the function catches it."""
-        self._problem = f"a transactional step cannot {action}; do that in another step"
-        raise InvalidStep(self._problem)
+    def _release_savepoint_or_raise(self) -> None:
+        """Release the guard's savepoint. If it is gone, MySQL has ended the step's transaction."""
+        try:
+            self._execute("RELEASE SAVEPOINT raftq_step")
+        except Exception as error:
+            driver_error = error.__cause__ or error  # Django and SQLAlchemy wrap it.
+            if _MYSQL_NO_SAVEPOINT not in driver_error.args:
+                raise
+            raise InvalidStep(
+                "the server has ended the transaction of a transactional step; its function "
+                "must not catch a deadlock, or call a procedure that commits or rolls back"
+            ) from None
 
 
 def is_write(statement: str) -> bool:
     """Return whether a SQL statement changes data or the schema."""
-    return re.search(_WRITES, _keywords(statement)) is not None
+    return re.search(_WRITES, _normalize(statement)) is not None
 
 
-def _keywords(statement: str) -> str:
+def _normalize(statement: str) -> str:
     """Return SQL in upper case, without literals and comments, with ";" before each statement."""
     return ";" + _QUOTED_OR_COMMENT.sub(_placeholder, statement).upper()
 
 
 def _placeholder(match: re.Match[str]) -> str:
     """Replace a comment with a space, and a quoted literal or name with a neutral word."""
-    is_comment = match[0][0] in "/-#"
+    is_comment = match[0].startswith(("/*", "--", "#"))
     return " " if is_comment else " _ "

@@ -21,7 +21,7 @@ POSTGRESQL_LIMITS: Final = (
 )
 """Precedes each write of a row, and lasts until its commit. If a worker freezes in between, the
 server ends its transaction before the next worker stops waiting for the row."""
-_CONFLICT_STATES: Final = frozenset({"40001", "40P01", 1020, 1213})
+_CONFLICT_CODES: Final = frozenset({"40001", "40P01", 1020, 1213})
 """The SQLSTATEs of a serialization failure and of a deadlock, and their numbers in MariaDB."""
 
 
@@ -85,15 +85,17 @@ class StepDatabase(Protocol):
 
 
 def is_conflict(error: BaseException) -> bool:
-    """Return whether a transaction failed only because of a concurrent one.
+    """Return whether a transaction failed only because of a concurrent one."""
+    codes = _error_codes(error.__cause__)  # SQLAlchemy and Django wrap the driver's exception.
+    return isinstance(error, RowChanged) or not codes.isdisjoint(_CONFLICT_CODES)
 
-    SQLAlchemy and Django wrap the database driver's exception, so the error code is in the cause.
-    """
-    driver_error = error.__cause__
-    codes = {getattr(driver_error, name, None) for name in ("sqlstate", "pgcode")}
+
+def _error_codes(driver_error: BaseException | None) -> set[object]:
+    """Return the values that may be the error code of a database driver's exception."""
+    codes: set[object] = {getattr(driver_error, name, None) for name in ("sqlstate", "pgcode")}
     if type(driver_error).__name__ == "OperationalError":  # MariaDB's drivers have numeric codes.
         codes.update(code for code in getattr(driver_error, "args", ()) if type(code) is int)
-    return isinstance(error, RowChanged) or not codes.isdisjoint(_CONFLICT_STATES)
+    return codes
 
 
 def cutoff_ms(older_than: Duration) -> int:
@@ -102,26 +104,23 @@ def cutoff_ms(older_than: Duration) -> int:
 
 
 def check_is_same_task(row: StepRow, status: TaskStatus) -> None:
-    """Reject the row of an earlier task with this id.
+    """Raise InvalidStep if an earlier task with the same id has committed this row.
 
     The new task may be the same work, enqueued again after a restore, or it may be other work.
     Skipping the step and repeating it could therefore both be wrong.
-
-    The task's sequence number distinguishes the two, unless the cluster was recreated and repeats
-    its numbers. The new task was then enqueued later than the row's. A forward step of the
-    cluster's clock looks the same, and is rejected too.
     """
+    # A recreated cluster repeats its sequence numbers, so the enqueue times are compared too.
     has_same_sequence = row.sequence == status.sequence
     is_enqueued_later = status.enqueued_at_ms > row.enqueued_at_ms
     is_same_task = has_same_sequence and not is_enqueued_later
     is_allowed_by_operator = row.sequence == ANY_SEQUENCE
     if is_same_task or is_allowed_by_operator:
         return
-    who = f"an earlier task with the id {row.task_id}"
+    committer = f"an earlier task with the id {row.task_id}"
     if has_same_sequence:
-        who += ", or by this task before the cluster's clock was stepped forward"
+        committer += ", or by this task before the cluster's clock was stepped forward"
     raise InvalidStep(
-        f"step {row.step!r} was committed by {who}. New work needs a new id. Otherwise, change the "
-        "rows with this task_id in the database and retry the task: set their sequence to "
-        f"{ANY_SEQUENCE} to continue the same work, or delete them to run its steps again"
+        f"step {row.step!r} was committed by {committer}. New work needs a new id. Otherwise, "
+        "change the rows with this task_id in the database and retry the task: set their sequence "
+        f"to {ANY_SEQUENCE} to continue the same work, or delete them to run its steps again"
     )

@@ -51,7 +51,7 @@ CONFLICT_TRIES_MAX: Final = 10
 _ROW_TRIES_MAX: Final = 4
 """How often a read or a fence is tried. The first try often finds a connection that is broken."""
 _ROW_SECONDS_MAX: Final = 30.0
-"""How long an async task waits for one such try. A blocked thread could not be interrupted."""
+"""How long an async task waits for one such try."""
 _PAUSE_SECONDS: Final = 0.01
 _PAUSE_SECONDS_MAX: Final = 1.0
 _random: Final = random.SystemRandom()
@@ -135,15 +135,16 @@ class Transaction:
         self._idempotency_key: Final = idempotency_key
         self._step: DurableOperation
         """The operation, which the runner creates later and passes to either public method."""
-        self._status: TaskStatus | None = None
-        self._committed: bytes | None = None
+        self._task_status: TaskStatus | None = None
+        """Its sequence number and enqueue time distinguish this task from others with its id."""
+        self._committed_value: bytes | None = None
         """The step's encoded value, once it is known to have committed."""
-        self._has_given_up = False
+        self._must_not_commit = False
         """Whether a function that is still running must no longer commit."""
         self._is_fenced = False
 
     async def perform(self, step: DurableOperation) -> Outcome:
-        """Run the step, and return its outcome.
+        """Perform the step, and return its outcome.
 
         An error after the commit, for example while the value is recorded, bypasses the task's
         `except` blocks, which could refund a debit that stands. It fails the attempt instead.
@@ -152,7 +153,8 @@ class Transaction:
         try:
             return await self._perform_step(step, self._commit)
         except Exception as error:
-            if self._committed is None:
+            has_committed = self._committed_value is not None
+            if not has_committed:
                 raise
             self._raise_attempt_failure(error)  # For example, the task's steps have no more space.
 
@@ -164,31 +166,43 @@ class Transaction:
         the run, so that the next run receives the value.
         """
         self._step = step
-        self._has_given_up = True
-        if (
-            self._attempt.is_lost_or_stopping
-            or self._state.stop
-            or self._state.fatal_error is not None
-        ):
-            return  # The run is ending, so no `except` block can run another step.
+        self._must_not_commit = True
+        if self._is_run_stopping:
+            return  # No `except` block can call another step, so the outcome does not matter.
         if self._attempt.is_deployment_check:
             return  # `raftq replay` must not write to the database.
-        step.is_running = True  # The task must not be suspended meanwhile.
-        try:
-            committed = await self._fence()
-            is_recorded = step.new_record is not None
-            if committed is not None and not is_recorded:
-                await self._recorder.record_value(self._driver, step, committed)
-        except Exception as error:
-            self._raise_attempt_failure(error)
-        except BaseException:  # For example, a second cancellation.
-            in_doubt = self._in_doubt("it was interrupted again")
-            self._state.stop_unless_stopped(Stop(in_doubt.message, error=in_doubt))
-            raise
-        if committed is not None:
+        step.is_running = True  # A running step keeps the task from being suspended meanwhile.
+        has_committed = await self._fence_or_record_commit()
+        if has_committed:
             self._state.stop_and_unwind(
                 Stop(f"step {step.name!r} had committed when it was interrupted")
             )
+
+    @property
+    def _is_run_stopping(self) -> bool:
+        return (
+            self._attempt.is_lost_or_stopping
+            or self._state.stop is not None
+            or self._state.fatal_error is not None
+        )
+
+    async def _fence_or_record_commit(self) -> bool:
+        """Prevent a later commit, or record an earlier one. Return whether the step has committed.
+
+        If this fails or is interrupted, the outcome stays unknown, so the attempt fails.
+        """
+        try:
+            committed_value = await self._fence_and_read_value()
+            is_recorded = self._step.new_record is not None
+            if committed_value is not None and not is_recorded:
+                await self._recorder.record_value(self._driver, self._step, committed_value)
+        except Exception as error:
+            self._raise_attempt_failure(error)
+        except BaseException:  # For example, a second cancellation.
+            in_doubt = self._in_doubt_error("it was interrupted again")
+            self._state.stop_unless_stopped(Stop(in_doubt.message, error=in_doubt))
+            raise
+        return committed_value is not None
 
     # ------------------------------------------------------------ the function
 
@@ -200,69 +214,73 @@ class Transaction:
         An error does not prove that nothing has committed: the reply to the commit may be lost, or
         a thread that has timed out may still commit. So the step is fenced before it fails.
         """
-        value, error = await self._run_with_conflict_retries(call, timeout_seconds)
-        if error is None:
-            return value, None
+        value_or_error = await self._commit_with_conflict_retries(call, timeout_seconds)
+        if not isinstance(value_or_error, Exception):
+            return value_or_error, None
 
+        error = value_or_error
         self._state.raise_if_stopped()
-        value = await self._fence()
-        if value is None:
+        committed_value = await self._fence_and_read_value()
+        if committed_value is None:
             return None, error
-        details = {"task_id": str(self._attempt.task_id), "step": name}
+        self._log_commit_despite_error(name, error)
+        return committed_value, None
+
+    def _log_commit_despite_error(self, step_name: str, error: Exception) -> None:
+        details = {"task_id": str(self._attempt.task_id), "step": step_name}
         text = self._attempt.secrets.text(f"{type(error).__qualname__}: {error}")
         _log.warning("transaction_committed_despite_error", extra={**details, "error": text})
-        return value, None
 
-    async def _run_with_conflict_retries(
+    async def _commit_with_conflict_retries(
         self, call: Call, timeout_seconds: float | None
-    ) -> tuple[bytes | None, Exception | None]:
-        """Run the function unless the step has committed, and retry if a transaction conflicts.
+    ) -> bytes | Exception:
+        """Call the step's function unless it has committed, and retry if a transaction conflicts.
 
-        Return (encoded value, None), or (None, the error of the last try).
+        Return the encoded value that has committed, or the error of the last try.
         """
         tries = 0
         while True:
             self._state.raise_if_stopped()
-            row, value = await self._with_retries(self._read_row_and_value)
-            if value is not None:  # An earlier or a concurrent run has committed.
-                return value, None
-            value, error = await self._run_function(call, row, timeout_seconds)
-            if error is None:
-                self._committed = value
-                return value, None
+            row = await self._retry_or_fail_attempt(self._load_row_and_committed_value)
+            if self._committed_value is not None:  # An earlier or a concurrent run has committed.
+                return self._committed_value
+            value_or_error = await self._call_in_transaction(call, row, timeout_seconds)
+            if not isinstance(value_or_error, Exception):
+                self._committed_value = value_or_error
+                return value_or_error
             tries += 1
-            if tries == CONFLICT_TRIES_MAX or not is_conflict(error):
-                return None, error
+            if tries == CONFLICT_TRIES_MAX or not is_conflict(value_or_error):
+                return value_or_error
             await self._pause(tries)
 
-    async def _run_function(
-        self, call: Call, row: StepRow | None, timeout_seconds: float | None
-    ) -> tuple[bytes | None, Exception | None]:
-        """Run the function in a transaction that also writes its value in the place of `row`.
+    async def _call_in_transaction(
+        self, call: Call, old_row: StepRow | None, timeout_seconds: float | None
+    ) -> bytes | Exception:
+        """Call the step's function in a transaction that also writes its value to the step's row.
 
-        Return (encoded value, None) if that has committed, or else (None, error).
+        Return the encoded value if that has committed, or else the error.
         """
-        encoded: list[bytes] = []  # `finish` adds the function's value, just before the commit.
+        encoded_value: bytes | None = None
 
         def finish(value: object) -> RowWrite:
-            if self._has_given_up or self._attempt.is_lost_or_stopping:
-                raise RowChanged(self._step.name)  # Do not compete with the coming fence.
-            encoded.append(self._checked_value(value))
-            return self._replacing(row, encoded[0])
+            """Return the write of the row. The database calls this just before it commits."""
+            nonlocal encoded_value
+            if self._must_not_commit or self._attempt.is_lost_or_stopping:
+                # A fence or another worker is about to change the row, so roll back already.
+                raise RowChanged(self._step.name)
+            encoded_value = self._validate_and_encode(value)
+            return self._next_revision(old_row, value=encoded_value)
 
-        _function, args, kwargs = call
-        run: Call = (self._database.run, (args, kwargs, finish), {})
-        _, error = await self._driver.call(self._step.name, run, timeout_seconds)
-        if error is None:
-            return encoded[0], None
-        # If the function raised a frozen dataclass, the database's `with` blocks failed to set its
-        # `__traceback__`, and raised that error instead. The original is recovered only here: a
-        # wrapper around those blocks would keep a time limit from interrupting a hanging commit.
-        original = replaced_by(error)
-        return None, original if isinstance(original, Exception) else error
+        _, args, kwargs = call  # The database already has the step's function.
+        transaction: Call = (self._database.run, (args, kwargs, finish), {})
+        _, error = await self._driver.call(self._step.name, transaction, timeout_seconds)
+        if error is not None:
+            return _unmask_frozen_exception(error)
+        assert encoded_value is not None
+        return encoded_value
 
-    def _checked_value(self, value: object) -> bytes:
-        """Encode a value. Whatever could fail after the commit must fail here instead."""
+    def _validate_and_encode(self, value: object) -> bytes:
+        """Encode the step's value. Whatever could fail after the commit must fail here instead."""
         name = self._step.name
         if inspect.iscoroutine(value):
             value.close()
@@ -277,58 +295,60 @@ class Transaction:
             )
         stored = self._encode(value)
         self._recorder.check_size(self._step, stored)
+        self._check_is_decodable(stored)
+        return stored
+
+    def _check_is_decodable(self, stored: bytes) -> None:
+        """Raise InvalidStep if a value cannot be read back as the type that the step returns."""
         try:
-            self._value_type.decode(stored, "step", name)
+            self._value_type.decode(stored, "step", self._step.name)
         except UnreadableResult as error:  # It must not look like the function's own failure.
             raise InvalidStep(error.message) from None
-        return stored
 
     # ------------------------------------------------------------ the row
 
-    async def _fence(self) -> bytes | None:
+    async def _fence_and_read_value(self) -> bytes | None:
         """Prevent any pending commit of the step. Return its value if it has already committed.
 
         For example, a thread that has timed out may still be running the step's function.
         """
-        self._has_given_up = True
-        if self._committed is None and not self._is_fenced:
-            await self._with_retries(self._write_fence)  # Its read may find a committed value.
+        self._must_not_commit = True
+        if self._committed_value is None and not self._is_fenced:
+            await self._retry_or_fail_attempt(self._write_fence_unless_committed)
             self._is_fenced = True
-        return self._committed
+        return self._committed_value  # Reading the row for the fence may have set it.
 
-    async def _write_fence(self) -> None:
-        """Give a row without a value a new revision, which fails every pending compare-and-swap."""
-        row, value = await self._read_row_and_value()
-        if value is None:
-            await self._query(self._database.write, self._replacing(row, None))
+    async def _write_fence_unless_committed(self) -> None:
+        """Give the row a new revision, so that every pending compare-and-swap of it fails."""
+        row = await self._load_row_and_committed_value()
+        if self._committed_value is None:
+            await self._query(self._database.write, self._next_revision(row, value=None))
 
-    async def _read_row_and_value(self) -> tuple[StepRow | None, bytes | None]:
-        """Return the step's row, if it exists, and its encoded value, if it has committed.
-
-        The value is also kept in `_committed`, because no later error may then fail the step.
-        """
-        # Only the first call requests the status, which shows whether a row is this task's.
-        self._status = self._status or await self._check_lease()
-        status = self._status
+    async def _load_row_and_committed_value(self) -> StepRow | None:
+        """Return the step's row, if it exists, and set `_committed_value` if it has a value."""
+        if self._task_status is None:  # It identifies this task's rows, so it is read only once.
+            self._task_status = await self._read_status_or_abandon_run()
         row: StepRow | None = await self._query(self._database.read, self._row_id)
-        if row is not None and row.value is not None:
-            check_is_same_task(row, status)
-            self._committed = self._codecs.decode_inline(row.value)
-            self._check_arguments(row)
-        elif row is not None:
-            # A newer attempt may have written this empty row to keep this worker from committing.
-            await self._check_lease()
-        return row, self._committed
+        if row is None:
+            return None
+        if row.value is None:  # A newer attempt may have written this fence against this worker.
+            await self._abandon_run_if_lease_is_lost()
+        else:
+            check_is_same_task(row, self._task_status)
+            # This only undoes the codecs, such as encryption. The value stays serialized.
+            self._committed_value = self._codecs.decode_inline(row.value)
+            self._diverge_if_arguments_changed(row)
+        return row
 
-    async def _check_lease(self) -> TaskStatus:
-        """Return the task's status from the cluster, or stop the run if it has lost its lease.
+    async def _abandon_run_if_lease_is_lost(self) -> None:
+        await self._read_status_or_abandon_run()
 
-        Storing the lease's token in the row could not replace this request: after a backup has been
-        restored twice, a newer lease can have a smaller token than an older one.
-        """
-        read = self._driver.send(lambda client: client.task(self._attempt.task_id))
-        status = await self._state.abandon_if_lease_is_lost(read)
-        if status.token != self._attempt.token or status.state is not TaskState.LEASED:
+    async def _read_status_or_abandon_run(self) -> TaskStatus:
+        """Return the task's status from the cluster, or abandon the run if its lease is lost."""
+        request = self._driver.send(lambda client: client.task(self._attempt.task_id))
+        status = await self._state.abandon_if_lease_is_lost(request)
+        holds_lease = status.token == self._attempt.token and status.state is TaskState.LEASED
+        if not holds_lease:
             self._state.abandon_run("the attempt has lost its lease")
         return status
 
@@ -342,13 +362,13 @@ class Transaction:
         session_id: UUID | None = getattr(self._attempt.app._access, "session_id", None)
         return UUID(key) if session_id is None else uuid5(session_id, key)
 
-    def _replacing(self, old: StepRow | None, value: bytes | None) -> RowWrite:
-        """Return a write of the step's row that succeeds only if the row is still `old`.
+    def _next_revision(self, old_row: StepRow | None, *, value: bytes | None) -> RowWrite:
+        """Return a write of the step's row that succeeds only if the row is still `old_row`.
 
         With a `value` of None it is a fence: only its new revision matters.
         """
-        status = self._status
-        assert status is not None
+        status = self._task_status
+        assert status is not None  # It was read before `old_row`.
         row = StepRow(
             id=self._row_id,
             task_id=self._attempt.task_id,
@@ -357,31 +377,34 @@ class Transaction:
             sequence=status.sequence,
             enqueued_at_ms=status.enqueued_at_ms,
             written_at_ms=now_ms(),
-            arguments=self._arguments,
-            value=self._codecs.encode_inline(value) if value else value,  # None and b"" stay.
+            arguments=self._arguments_column,
+            # Only a value with content passes through the codecs. None and b"" are stored as is.
+            value=self._codecs.encode_inline(value) if value else value,
         )
-        return RowWrite(row, None if old is None else old.revision)
+        return RowWrite(row, replaces=None if old_row is None else old_row.revision)
 
     @property
-    def _arguments(self) -> str:
+    def _arguments_column(self) -> str:
         """This call as "VERSION:DIGEST" for `StepRow.arguments`, or "" if it has no digest."""
         digest = self._step.note.arguments_digest
         return "" if digest is None else f"{self._attempt.version}:{digest.hex()}"
 
-    def _check_arguments(self, row: StepRow) -> None:
+    def _diverge_if_arguments_changed(self, row: StepRow) -> None:
         """Report a divergence if the step committed as `debit(10)`, and is now `debit(20)`."""
         committed_version = row.arguments.split(":")[0]  # The format is "VERSION:DIGEST".
-        current_version = self._arguments.split(":")[0]
-        # Another version of the task may pass other arguments. So may a call that a replay need
-        # not repeat, such as one inside another step.
-        may_differ = committed_version != current_version or self._step.note.is_nested_or_threaded
-        if not may_differ and row.arguments != self._arguments:
+        current_version = self._arguments_column.split(":")[0]
+        if committed_version != current_version:
+            return  # Another version of the task may pass other arguments.
+        if self._step.note.is_nested_or_threaded:
+            return  # A replay need not repeat such a call exactly.
+        if row.arguments != self._arguments_column:
             self._state.raise_or_warn_divergence(
                 f"step {row.step!r} has committed with other arguments"
             )
 
     async def _query(self, method: Callable[..., object], argument: object) -> Any:
         """Call a method of the database, which may be blocking or async, and return its result."""
+        # A blocked thread could not be interrupted, so only an async task has a timeout.
         timeout_seconds = None if self._driver.is_blocking else _ROW_SECONDS_MAX
         call: Call = (method, (argument,), {})
         answer, error = await self._driver.call(self._step.name, call, timeout_seconds)
@@ -389,7 +412,7 @@ class Transaction:
             raise error
         return answer
 
-    async def _with_retries(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def _retry_or_fail_attempt(self, access_row: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Return the result of a read or write of the step's row, with a few tries.
 
         If all fail, it is unknown whether the step has committed, so the whole attempt fails.
@@ -397,13 +420,13 @@ class Transaction:
         tries = 0
         while True:
             try:
-                return await work()
+                return await access_row()
             except (InvalidStep, CodecError) as error:  # Another try would not help.
                 self._raise_attempt_failure(error)
             except Exception as error:
                 tries += 1
                 if tries == _ROW_TRIES_MAX:
-                    in_doubt = self._in_doubt(f"{type(error).__qualname__}: {error}")
+                    in_doubt = self._in_doubt_error(f"{type(error).__qualname__}: {error}")
                     in_doubt.__cause__ = error
                     self._raise_attempt_failure(in_doubt)
             await self._pause(tries)
@@ -411,9 +434,10 @@ class Transaction:
     async def _pause(self, tries: int) -> None:
         """Sleep before another try, with an exponential backoff and jitter."""
         seconds = min(_PAUSE_SECONDS * 2**tries, _PAUSE_SECONDS_MAX) * _random.uniform(0.5, 1)
-        await self._driver.call(self._step.name, (time.sleep, (seconds,), {}), None)
+        sleep: Call = (time.sleep, (seconds,), {})  # An async driver calls it in a thread.
+        await self._driver.call(self._step.name, sleep, timeout_seconds=None)
 
-    def _in_doubt(self, reason: str) -> TransactionInDoubt:
+    def _in_doubt_error(self, reason: str) -> TransactionInDoubt:
         return TransactionInDoubt(
             f"could not find out whether step {self._step.name!r} has committed, so the next "
             f"attempt checks again: {reason}"
@@ -424,3 +448,14 @@ class Transaction:
         self._state.stop_and_unwind(
             Stop(f"the attempt fails at step {self._step.name!r}", error=error)
         )
+
+
+def _unmask_frozen_exception(error: Exception) -> Exception:
+    """Return the exception that a step's function has really raised, which is usually `error`.
+
+    If it raises a frozen dataclass, the database's `with` blocks fail to set `__traceback__` on it,
+    and raise that failure instead. The original is recovered afterwards, because a wrapper around
+    those blocks would keep a time limit from interrupting a commit that hangs.
+    """
+    original = replaced_by(error)
+    return original if isinstance(original, Exception) else error
