@@ -1,7 +1,7 @@
 """Keeps changed code from repeating or replacing work that other code has done or tried.
 
-A replay may skip and reorder the records of a lower version, so only these checks apply to them. A
-new operation is *late* if a lower version has already passed its place in the code.
+A replay may skip and reorder the records of older code, which has a lower `version=`, so only these
+checks apply to them. A new operation is *inserted* if older code has already got beyond it.
 """
 
 from typing import Final
@@ -11,6 +11,7 @@ from raftq.app.durable.records import spawn_digests
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.records.loaded import LoadedRecords
 from raftq.app.durable.records.notes import Note
+from raftq.app.durable.records.record import StepRecord
 from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.durable.run.operation import DurableOperation
 from raftq.app.durable.run.state import RunState
@@ -39,107 +40,147 @@ class RepeatedWorkGuard:
         self._patches: Final = patches
 
     def check_new_operation(self, operation: DurableOperation) -> None:
-        """Diverge if an operation without a record would repeat or replace other code's work.
+        """Diverge if a new operation may redo what the task did before its code was changed.
 
-        This also sets `Note.is_inserted` if a lower version has already passed its place in the code.
+        If the operation was inserted before recorded steps, this also sets `Note.is_inserted`.
         """
-        if self._records.from_older_code or self._records.unfinished_steps:
-            self.check_unfinished_steps(f"reached the new step {operation.name!r}")
-            self._diverge_if_renamed(operation)
-            self._mark_late_or_diverge(operation)
+        has_records_to_compare = self._records.from_older_code or self._records.unfinished_steps
+        if not has_records_to_compare:
+            return  # This is the common case, in which none of the checks can find anything.
+        self.check_unfinished_steps(f"reached the new step {operation.name!r}")
+        self._diverge_if_renamed(operation)
+        operation.note.is_inserted = self._did_older_code_get_beyond(operation)
+        if operation.note.is_inserted:
+            self._diverge_if_patch_is_undecidable()
+            self._cursor.inserted_step_names.append(operation.name)
 
     def check_unfinished_steps(self, event: str) -> None:
-        """Stop the run if it has skipped a step that other code began and did not finish.
+        """Check that the run has not skipped a step that an earlier run began and did not finish.
 
-        Other code called "charge", which failed, but may have charged the card. A run that skips
-        it diverges. If the answer of an undeclared patch was a guess, and may have caused the skip,
-        the task is requeued to try the other answer.
+        For example, "charge" failed, but may have charged the card, so nothing may replace it.
 
         Args:
             event: What the task has just done, such as "returned".
         """
+        self._diverge_if_changed_code_skipped_unfinished_step(event)
+        self._requeue_if_guessed_patch_skipped_unfinished_step()
+
+    def _diverge_if_changed_code_skipped_unfinished_step(self, event: str) -> None:
+        """Diverge if this run has not called a step that other code has left unfinished."""
         for record in self._records.unfinished_steps:
             if not record.is_called and self._patches.is_from_other_code(record):
                 self._state.raise_or_warn_divergence(
                     f"the task {event} without calling the failed {record.name!r}"
                 )
-        if self._patches.has_missed_unfinished_steps and self._patches.start_next_trial():
-            self._state.stop_and_unwind(NEXT_TRIAL)
+
+    def _requeue_if_guessed_patch_skipped_unfinished_step(self) -> None:
+        """Replay with another answer of `run.patched`, if this one has skipped an unfinished step.
+
+        The answer for an undeclared patch can be a guess. The other branch may call that step.
+        """
+        if self._patches.has_missed_unfinished_steps:
+            has_chosen_other_answers = self._patches.start_next_trial()
+            if has_chosen_other_answers:
+                self._state.stop_and_unwind(NEXT_TRIAL)
 
     def _diverge_if_renamed(self, operation: DurableOperation) -> None:
-        """Diverge if a new operation would repeat a lower version's work under another name.
+        """Diverge if a new operation would repeat the work of older code under another name.
 
         Version 1 recorded `run.step("pay", charge, 5)`. Version 2 calls that step "charge", which
         has no record, and so would charge again.
         """
+        for record in self._records_under_former_name(operation):
+            self._state.raise_or_warn_divergence(
+                f"the new step {operation.name!r} would repeat the recorded {record.name!r}"
+            )
+
+    def _records_under_former_name(self, operation: DurableOperation) -> list[StepRecord]:
+        """Return the records of older code that may be a new operation under another name."""
         same_work = [
             record
             for record in self._records.from_older_code
             if _is_same_work(operation.note, record.note)
         ]
-        # If this run has replayed such a record and now makes the call again, it means to repeat
-        # the work. Then only a record that still lies ahead can be this step under its old name.
+        # A task that has replayed this work, and now asks for it again, means to do it twice.
         is_repeated_on_purpose = any(record.is_called for record in same_work)
-        for record in same_work:
-            is_still_ahead = record in operation.older_code_records_ahead and not record.is_called
-            if is_still_ahead or not is_repeated_on_purpose:
-                self._state.raise_or_warn_divergence(
-                    f"the new step {operation.name!r} would repeat the recorded {record.name!r}"
-                )
+        if not is_repeated_on_purpose:
+            return same_work
+        # Older code may have done it twice too. Only a record that lies ahead can be that repeat.
+        ahead = operation.older_code_records_ahead
+        return [record for record in same_work if record in ahead and not record.is_called]
 
-    def _mark_late_or_diverge(self, operation: DurableOperation) -> None:
-        """Mark a new operation as late if a lower version has already passed its place.
+    def _did_older_code_get_beyond(self, operation: DurableOperation) -> bool:
+        """Return whether older code has already begun steps that come after a new operation.
 
-        Version 1 recorded "a" and "c". Version 2 inserts "b" between them, so "b" is late. The
-        replay diverges if "b" follows a patch of which version 1 may have taken the other branch.
+        For example, version 1 recorded "a" and "c", and version 2 inserts "b" between them.
         """
-        precedes_outcomes = any(
-            not record.is_called for record in operation.older_code_records_ahead
-        )
-        operation.note.is_inserted = precedes_outcomes or self._precedes_older_unfinished_steps()
-        if operation.note.is_inserted:
-            if patch := self._patches.undecidable_patch_name:
-                self._state.raise_or_warn_divergence(
-                    f"a lower version may have taken the other branch of {patch!r}"
-                )
-            self._cursor.inserted_step_names.append(operation.name)
+        if any(not record.is_called for record in operation.older_code_records_ahead):
+            return True
+        return self._are_unfinished_steps_of_older_code_ahead()
 
-    def _precedes_older_unfinished_steps(self) -> bool:
-        """Return whether this run has yet to reach the unfinished steps of a lower version.
-
-        Once it has called any of them again, it has caught up with that version.
-        """
-        # A step can have several such records, but only the first has a version, so group them
-        # by name. A missing version reads as 0, and may have been 1.
-        unfinished, version = self._records.unfinished_steps, self._records.replay_version
-        names_of_this_version = {
-            step.name for step in unfinished if max(step.note.version, 1) >= version
-        }
-        older_steps = {step for step in unfinished if step.name not in names_of_this_version}
-        if any(step.is_called for step in older_steps):
+    def _are_unfinished_steps_of_older_code_ahead(self) -> bool:
+        """Return whether this run has yet to reach the steps that older code left unfinished."""
+        unfinished = self._unfinished_steps_of_older_code()
+        has_caught_up = any(record.is_called for record in unfinished)
+        if has_caught_up:
             return False
-        return not older_steps.isdisjoint(self._cursor.unfinished_steps_ahead())
+        return any(record in unfinished for record in self._cursor.unfinished_steps_ahead())
+
+    def _unfinished_steps_of_older_code(self) -> set[StepRecord]:
+        """Return the records of the unfinished steps that only older code has started.
+
+        A step can have several such records, but only the first has a version. So steps are
+        excluded by name.
+        """
+        unfinished = self._records.unfinished_steps
+        names_of_current_code = {
+            record.name for record in unfinished if not self._has_lower_version(record)
+        }
+        return {record for record in unfinished if record.name not in names_of_current_code}
+
+    def _has_lower_version(self, record: StepRecord) -> bool:
+        """Return whether a record has a lower `version=` than the code that replays it."""
+        recorded_version = max(record.note.version, 1)  # A missing one reads as 0, and may be 1.
+        return recorded_version < self._records.replay_version
+
+    def _diverge_if_patch_is_undecidable(self) -> None:
+        """Diverge if the run has passed a patch of which older code may have taken either branch.
+
+        A step that is inserted after it could redo the work of the other branch.
+        """
+        if patch_name := self._patches.undecidable_patch_name:
+            self._state.raise_or_warn_divergence(
+                f"a lower version may have taken the other branch of {patch_name!r}"
+            )
 
     def warn_if_replaced(self, *, has_returned: bool) -> None:
-        """Warn if this code has both inserted a step and skipped one that a lower version recorded.
+        """Warn if this code has both inserted a step and skipped one that older code recorded.
 
         The inserted step may be a replacement, in which case the work was done twice.
 
         Args:
             has_returned: Whether the task's function has returned, so that no more calls follow.
         """
-        late = self._cursor.inserted_step_names
-        if late and (skipped := self._cursor.skipped_older_code_names(has_returned=has_returned)):
+        inserted_names = self._cursor.inserted_step_names
+        if not inserted_names:
+            return
+        skipped_names = self._cursor.skipped_older_code_names(has_returned=has_returned)
+        if skipped_names:
             self._attempt.warn(
-                "steps_replaced", late=late[0], skipped=skipped[0], advice=_REPLACED_ADVICE
+                "steps_replaced",
+                late=inserted_names[0],
+                skipped=skipped_names[0],
+                advice=_REPLACED_ADVICE,
             )
 
 
 def _is_same_work(new: Note, old: Note) -> bool:
     """Return whether two spawns share a child, or two steps their function and arguments."""
-    if new.children and old.children:
-        return not spawn_digests.of_any_job(new).isdisjoint(spawn_digests.of_any_job(old))
-    return bool(new.function_digest) and (new.function_digest, new.arguments_digest) == (
-        old.function_digest,
-        old.arguments_digest,
-    )
+    are_spawns = bool(new.children and old.children)
+    if are_spawns:
+        shared_children = spawn_digests.of_any_job(new) & spawn_digests.of_any_job(old)
+        return bool(shared_children)
+    if not new.function_digest:
+        return False  # It is not a step, or its function is unknown.
+    is_same_function = new.function_digest == old.function_digest
+    return is_same_function and new.arguments_digest == old.arguments_digest

@@ -35,35 +35,48 @@ class Boundary:
         """Report an error of raftq's own, such as a limit, before the task can catch it."""
         if error is None:
             return
-        if isinstance(error, RaftqError) and not self._is_outcome(error):
+        if isinstance(error, RaftqError) and not self._may_task_handle(error):
             self._state.mark_fatal_or_warn(error)
         if self._state.is_ending:  # The error, usually `Suspended`, is unwinding the task's code.
-            self._on_unwinding()
+            self._prepare_for_unwinding()
 
-    def _on_unwinding(self) -> None:
-        """Prepare for an exception that unwinds the task's function, or one of its branches."""
-        task = asyncio.current_task() if running_loop() else None
-        if task is None or task is self._attempt.function_thread_or_task:
-            self._state.was_suspended_raised_in_function = (
-                True  # The worker warns if the function swallows it.
-            )
-        else:  # Nothing may await this branch any more, which asyncio would log as an error.
-            task.add_done_callback(_retrieve_exception)
+    def _prepare_for_unwinding(self) -> None:
+        """Prepare for an exception that ends the run to leave the task's function or a subtask."""
+        subtask = self._current_subtask()
+        if subtask is None:
+            # The worker warns if the task's function then swallows the exception.
+            self._state.was_suspended_raised_in_function = True
+        else:
+            # The subtask may never be awaited now, and asyncio would then log its exception.
+            subtask.add_done_callback(_retrieve_exception)
 
-    def _is_outcome(self, error: RaftqError) -> bool:
-        """Return whether an error is an operation's outcome, on which a handler may act.
+    def _current_subtask(self) -> asyncio.Task[Any] | None:
+        """Return the running asyncio task, unless there is none or it is the task's function."""
+        asyncio_task = asyncio.current_task() if running_loop() else None
+        return None if asyncio_task is self._attempt.function_thread_or_task else asyncio_task
 
-        Every failure of a step counts. If raftq itself has caused one, `Performer` has already
-        reported that.
-        """
+    def _may_task_handle(self, error: RaftqError) -> bool:
+        """Return whether an `except` block may act on an error, because every replay repeats it."""
         return (
             isinstance(error, WaitTimeout | TaskFailed | InvalidArguments)
-            or error in self._signals.errors_by_wait_name.values()
-            or any(failure.error is error for failure in reversed(self._failures.received))
+            or self._is_from_malformed_signal(error)
+            or self._is_step_failure(error)
         )
 
+    def _is_from_malformed_signal(self, error: RaftqError) -> bool:
+        """Return whether a wait has raised this error because it could not decode its signal."""
+        return error in self._signals.errors_by_wait_name.values()
 
-def _retrieve_exception(task: asyncio.Task[Any]) -> None:
-    """Keep asyncio from logging that nothing has retrieved the exception of a task."""
-    if not task.cancelled():
-        task.exception()
+    def _is_step_failure(self, error: RaftqError) -> bool:
+        """Return whether a step or a spawn of this run has failed with this very exception.
+
+        That includes failures that raftq has caused. Those were reported when the step ended, and
+        need no second report.
+        """
+        return any(failure.error is error for failure in reversed(self._failures.received))
+
+
+def _retrieve_exception(subtask: asyncio.Task[Any]) -> None:
+    """Keep asyncio from logging that nothing has retrieved the exception of a subtask."""
+    if not subtask.cancelled():
+        subtask.exception()

@@ -12,6 +12,7 @@ from raftq.app.durable.drivers.driver import StepDriver
 from raftq.app.durable.failures.received import Failures
 from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.records.cursor import ReplayCursor
+from raftq.app.durable.records.notes import Note
 from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.durable.run.operation import DurableOperation
 from raftq.app.durable.run.state import RunState
@@ -43,75 +44,98 @@ class Interruptions:
         For example, `asyncio.timeout` cancels a step, and the task catches that and continues. A
         replay must then take the same path.
         """
-        self._stop_if_cannot_continue(operation)
-        self._record_if_unfinished(operation)
+        self._stop_run_if_task_must_not_continue(operation)
+        self._record_unfinished_step_if_attempt_fails(operation)
         is_suspension = any(isinstance(leaf, Suspended) for leaf in leaves(error))
-        if not (self._state.is_ending or is_suspension):
-            self._prepare_next_call(operation)
-            self._hold_as_failure(driver, operation, error)
+        if self._state.is_ending or is_suspension:
+            return  # The task cannot continue, so it cannot act on the interruption.
+        self._keep_undelivered_outcome(operation)
+        if _is_asyncio_cancellation(operation, error):
+            self._add_cancellation(driver, operation, error)
+        else:  # For example, the task's time limit.
+            self._hold_failure(operation, error, operation.note)
 
-    def _stop_if_cannot_continue(self, operation: DurableOperation) -> None:
-        """End the run if the task must not catch the interruption and continue."""
+    def _stop_run_if_task_must_not_continue(self, operation: DurableOperation) -> None:
+        """Mark the run as stopped if it would be unsafe to catch the interruption and continue."""
         if self._attempt.is_lost_or_stopping:
-            self._state.stop_unless_stopped(
-                Stop("the worker has stopped the attempt", is_abandoned=True)
-            )
-        has_taken_signal = operation.wait is not None and operation.new_record is not None
-        if has_taken_signal:  # The signal is recorded, so the next run receives it.
-            self._state.stop_unless_stopped(
-                Stop("a wait was interrupted after it had taken a signal")
-            )
+            stop = Stop("the worker has stopped the attempt", is_abandoned=True)
+            self._state.stop_unless_stopped(stop)
+        elif _has_taken_signal(operation):  # The next run receives it, so it is not lost.
+            stop = Stop("a wait was interrupted after it had taken a signal")
+            self._state.stop_unless_stopped(stop)
 
-    def _record_if_unfinished(self, operation: DurableOperation) -> None:
+    def _record_unfinished_step_if_attempt_fails(self, operation: DurableOperation) -> None:
         """Record that a step has started, if the attempt of a strict task fails during it.
 
         An interrupted "charge" may have charged the card. Without a record, a later `run.patched`
         could replace that step, and charge again.
         """
-        stop = self._state.stop
-        attempt_error = self._state.fatal_error or (stop and stop.error)
-        is_strict_step = operation.note.is_strict_step
-        has_begun = operation.began_at != 0
-        is_unfinished = has_begun and operation.new_record is None
-        if attempt_error and is_strict_step and is_unfinished:
+        attempt_error = self._attempt_error()
+        has_recorded_value = operation.new_record is not None
+        is_unfinished = operation.has_started and not has_recorded_value
+        if attempt_error and operation.note.is_strict_step and is_unfinished:
             text = f"interrupted by {type(attempt_error).__qualname__}"
             self._outbox.add_unfinished(operation, text)
 
-    def _prepare_next_call(self, operation: DurableOperation) -> None:
+    def _attempt_error(self) -> BaseException | None:
+        """Return the error with which the attempt is bound to fail, if there is one."""
+        stop = self._state.stop
+        error_of_stop = None if stop is None else stop.error
+        return self._state.fatal_error or error_of_stop
+
+    def _keep_undelivered_outcome(self, operation: DurableOperation) -> None:
         """Keep the outcome that an interrupted call did not return, in case the task calls again.
 
         For example, a timeout cancels "pay" just after its value was recorded. If the task catches
         that and calls "pay" again, it gets the value, and does not pay twice.
         """
         record = operation.loaded_record
-        has_outcome_to_replay = record is not None and not record.is_cancellation
-        if not has_outcome_to_replay:
-            self._cursor.consume_records(operation.name)
-        # Its value was recorded just before the interruption.
-        if operation.new_record is not None:
+        was_replaying_outcome = record is not None and not record.is_cancellation
+        if was_replaying_outcome:
+            return  # The cursor still has that record, and gives it to the next call.
+        # This call has used up its failed tries, and its recorded cancellation if it has one.
+        self._cursor.consume_records(operation.name)
+        if operation.new_record is not None:  # This run has just recorded its value.
             self._cursor.keep_for_next_call(operation.new_record)
 
-    def _hold_as_failure(
+    def _add_cancellation(
         self, driver: StepDriver, operation: DurableOperation, error: BaseException
     ) -> None:
-        """Keep a cancellation or a time limit as a failure to record, as the task may catch it."""
-        record, note = operation.loaded_record, operation.note
-        if _is_cancelled_by_task(operation, error):
-            if record is not None and record.is_cancellation:
-                self._failures.add_replayed_failure(operation, record, error)
-                return  # This repeats a recorded cancellation, so there is nothing new to record.
-            assert driver.turns is not None
-            note = structs.replace(  # A replay needs to know when to expect the cancellation.
-                note,
-                cancelled_after_ms=self._attempt.elapsed_ms,
-                cancellation_point=driver.turns.cancellation_point,
-            )
+        """Add a cancellation to this run's failures, either as a replayed one or as a new one."""
+        record = operation.loaded_record
+        if record is not None and record.is_cancellation:  # An earlier run has cancelled it too.
+            self._failures.add_replayed_failure(operation, record, error)
+        else:
+            self._hold_failure(operation, error, self._note_with_cancellation(driver, operation))
+
+    def _note_with_cancellation(self, driver: StepDriver, operation: DurableOperation) -> Note:
+        """Return a copy of a call's note that shows a replay when to expect its cancellation."""
+        assert driver.turns is not None  # Only async calls are cancelled, and they have turns.
+        return structs.replace(
+            operation.note,
+            cancelled_after_ms=self._attempt.elapsed_ms,
+            cancellation_point=driver.turns.cancellation_point,
+        )
+
+    def _hold_failure(self, operation: DurableOperation, error: BaseException, note: Note) -> None:
+        """Keep a new failure in memory. It is recorded once the task calls another operation."""
         operation.position = self._outbox.next_position()
         self._failures.hold(operation, error, note)
 
 
-def _is_cancelled_by_task(operation: DurableOperation, error: BaseException) -> bool:
-    """Return whether the task's own code has cancelled the asyncio task of an operation."""
+def _has_taken_signal(operation: DurableOperation) -> bool:
+    """Return whether an operation is a wait that has taken a signal in this run.
+
+    Only then does a wait have a new record. Any other end is recorded while the task is suspended.
+    """
+    return operation.wait is not None and operation.new_record is not None
+
+
+def _is_asyncio_cancellation(operation: DurableOperation, error: BaseException) -> bool:
+    """Return whether the user's code has cancelled the asyncio task that awaits an operation.
+
+    For example, `asyncio.timeout` does that. The time limit of the raftq task does not count.
+    """
     if not isinstance(error, asyncio.CancelledError) or isinstance(error, TimeLimitExceeded):
         return False
     return operation.asyncio_task is not None and operation.asyncio_task.cancelling() > 0

@@ -12,6 +12,7 @@ from raftq.app.durable.recording.recorder import StepRecorder
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.records.loaded import LoadedRecords
 from raftq.app.durable.records.notes import Note
+from raftq.app.durable.records.record import StepRecord
 from raftq.app.durable.repair.dry_run import Repair
 from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.durable.run.calls import Calls
@@ -59,53 +60,61 @@ class Opener:
             note: What is stored with the outcome for later replays. This method adds to it.
         """
         self._state.raise_if_ending()
-        outer = self._attempt.current_step  # The step whose function makes this call, if any.
-        note.version = self._attempt.version
-        note.is_nested_or_threaded = outer is not None or self._check_for_other_thread(driver, name)
-        record, retries = self._cursor.match_call(name)
-        operation = DurableOperation(
-            name,
-            note,
-            self._attempt.token,
-            outer,
-            record,
-            retries,
-            self._failures.next_failure_number,
-        )
+        operation = self._create_operation(driver, name, note)
         self._patches.annotate(operation)
+        record = operation.loaded_record
         if record is None:
-            if self._records.from_older_code and outer is None:
-                # Code with a lower `version=` may have done this work under another name. Keep its
-                # records that the replay has not reached, for `RepeatedWorkGuard` to compare.
-                operation.older_code_records_ahead = self._cursor.older_code_records_ahead()
+            self._remember_older_code_records(operation)
             self._check_step_limit(name)
-        elif record.is_completed:
+        elif record.is_completed:  # A failure has no kind.
             self._check_kind(record.step, kinds)
-
-        # Register the call with every part that tracks calls.
-        self._calls.reserve_name(name, operation)
-        if outer is None:
-            self._feed.number_call(operation)
-        if driver.turns is not None:
-            driver.turns.on_called(operation)
-        if self._repair.is_dry_run:
-            self._repair.on_call(operation)
+        self._register(driver, operation)
         return operation
 
-    def _check_for_other_thread(self, driver: StepDriver, name: str) -> bool:
-        """Return whether a blocking call is from another thread or a coroutine, if that is allowed.
-
-        Raises:
-            InvalidStep: It is, and the task is an `@app.durable`, which does not allow it.
-        """
-        if not driver.is_blocking or self._attempt.is_in_function_thread:
-            return False
-        if self._attempt.is_strict:
+    def _create_operation(self, driver: StepDriver, name: str, note: Note) -> DurableOperation:
+        """Return the operation for a call, with the records that earlier runs have made of it."""
+        enclosing_step = self._attempt.current_step
+        note.version = self._attempt.version
+        is_nested = enclosing_step is not None
+        is_threaded = not is_nested and self._is_threaded_call(driver)
+        if is_threaded and self._attempt.is_strict:
             raise InvalidStep(
                 f"step {name!r} is a blocking call from a coroutine or another thread, whose order "
                 "a replay cannot repeat; use the async methods, such as `await run.astep(…)`"
             )
-        return True
+        note.is_nested_or_threaded = is_nested or is_threaded
+        loaded_record, failed_tries = self._cursor.match_call(name)
+        failure_count_at_call = self._failures.next_failure_number
+        token = self._attempt.token
+        return DurableOperation(
+            name, note, token, enclosing_step, loaded_record, failed_tries, failure_count_at_call
+        )
+
+    def _is_threaded_call(self, driver: StepDriver) -> bool:
+        """Return whether this is a blocking call from outside the thread of the task's function.
+
+        An `async def` task has no such thread, so each of its blocking calls counts.
+        """
+        return driver.is_blocking and not self._attempt.is_in_function_thread
+
+    def _remember_older_code_records(self, operation: DurableOperation) -> None:
+        """Store on a new operation which records of older code the replay has not reached yet.
+
+        Older code may have done the same work under another name, which is checked before the
+        operation begins. That check exempts nested calls.
+        """
+        if self._records.from_older_code and not operation.is_nested:
+            operation.older_code_records_ahead = self._cursor.older_code_records_ahead()
+
+    def _register(self, driver: StepDriver, operation: DurableOperation) -> None:
+        """Reserve the name of an operation, and report the call to the parts that track calls."""
+        self._calls.reserve_name(operation.name, operation)
+        if not operation.is_nested:
+            self._feed.number_call(operation)
+        if driver.turns is not None:  # The call is async.
+            driver.turns.on_called(operation)
+        if self._repair.is_dry_run:
+            self._repair.on_call(operation)
 
     def _check_step_limit(self, name: str) -> None:
         """Reject a new operation if the task already has as many steps as it may have."""
@@ -126,31 +135,43 @@ class Opener:
             "give the new step a new name",
         )
 
-    async def wait_for_replay(
+    async def wait_to_begin_or_adopt_record(
         self,
         driver: StepDriver,
         operation: DurableOperation,
         find_substitute: Callable[[], str | None] | None,
-    ) -> None:
+    ) -> StepRecord | None:
         """Delay a call without a record until the replay has returned all records that it can.
 
-        A wait may then turn out to have a record under another name. Old code waited for "a" or
-        "b", and recorded "signal:a|b". New code waits only for "a", and may use that record.
+        A signal wait may then adopt a substitute, which is a record with another name. For example,
+        earlier code waited for "a" or "b", and recorded "signal:a|b". This code waits only for "a".
 
         Args:
-            find_substitute: Returns the name of such a record, which becomes `operation.record`.
+            find_substitute: Returns the name of the substitute, if there is one.
+
+        Returns:
+            The adopted record to replay, or None if the operation is really new.
         """
         await driver.wait_to_begin(operation)
-        if find_substitute is not None and (substitute := find_substitute()) is not None:
-            self._state.raise_if_ending()
-            self._calls.reserve_name(substitute)
-            operation.loaded_record, _ = self._cursor.match_call(substitute)
-            self._feed.on_replayed_call(operation)
-        elif (
-            driver.turns is not None
-            and self._records.from_older_code
-            and self._cursor.uncalled_required
-        ):
-            # A concurrent wait may just have found a substitute among a lower version's records.
-            # Let its branch replay the calls that follow, or their records would look skipped.
+        substitute_name = None if find_substitute is None else find_substitute()
+        if substitute_name is not None:
+            self._adopt_record(operation, substitute_name)
+        elif driver.turns is not None and self._may_other_subtask_resume_replay():
+            # Wait once more, or the records that it is about to replay would look skipped.
             await driver.turns.wait(operation, Turn.BEGIN)
+        return operation.loaded_record
+
+    def _adopt_record(self, wait: DurableOperation, record_name: str) -> None:
+        """Make a wait replay a record that has another name, and keep other calls from using it."""
+        self._state.raise_if_ending()
+        self._calls.reserve_name(record_name)
+        wait.loaded_record, _failed_tries = self._cursor.match_call(record_name)
+        self._feed.on_replayed_call(wait)
+
+    def _may_other_subtask_resume_replay(self) -> bool:
+        """Return whether a subtask may be about to replay records, although the replay seemed done.
+
+        That happens if its wait has just adopted a record of older code. The subtask then continues
+        to the recorded calls that follow the wait.
+        """
+        return bool(self._records.from_older_code) and bool(self._cursor.uncalled_required)

@@ -1,4 +1,4 @@
-"""Runs a new operation, which has no record.
+"""Performs a new operation, which has no record.
 
 Before it begins, the replay must have repeated all required calls, and the failures that the task
 has seen must be recorded, because the operation may act on them.
@@ -6,7 +6,7 @@ has seen must be recorded, because the operation may act on them.
 
 import asyncio
 import time
-from typing import Final, NoReturn
+from typing import Final, NamedTuple, NoReturn
 
 from raftq.app.durable.code_changes.repeated_work import RepeatedWorkGuard
 from raftq.app.durable.drivers.driver import StepDriver
@@ -27,8 +27,16 @@ from raftq.protocol.errors import Conflict
 from raftq.protocol.steps import RecordedStep
 
 
+class _Failure(NamedTuple):
+    """The exception with which a new operation has ended."""
+
+    error: BaseException
+    raftq_error: Exception | None = None
+    """`error` or a member of that group, if raftq itself has raised it. No replay repeats that."""
+
+
 class Performer:
-    """Runs an operation for the first time, and delivers its outcome to the task."""
+    """Performs an operation for the first time, and delivers its outcome to the task."""
 
     def __init__(
         self,
@@ -57,7 +65,7 @@ class Performer:
     async def perform(
         self, driver: StepDriver, operation: DurableOperation, perform: Perform
     ) -> Outcome:
-        """Check that a new operation may begin, run it, and return its recorded step or its error.
+        """Do the work of a new operation if it may begin, and return its step or its exception.
 
         Concurrent operations return in the order of their positions, which a replay repeats.
 
@@ -65,123 +73,155 @@ class Performer:
             perform: Does the operation's own work, such as calling and recording a step.
         """
         await self._recorder.require_step_support(driver)
-        self._check_may_begin()
-        self._end_replay(operation)
-        if operation.failure_count_at_call or self._recorder.has_unsent_records:
+        self._raise_if_too_late_to_begin()
+        if self._repair.is_dry_run:
+            self._stop_dry_run(operation)
+        self._check_for_divergence(operation)
+        self._announce_new_operation(operation)
+        if self._may_have_something_to_record(operation):
             await self._record_seen_failures(driver, operation)
 
         self._calls.begin(operation)
-        outcome, raftq_error = await _run_and_classify(operation, perform)
+        result = await _perform_and_catch(operation, perform)
         operation.ended_at = time.monotonic()
         operation.is_running = False
-        if isinstance(outcome, RecordedStep):
-            operation.new_record = outcome
-        else:
-            await self._prepare_to_raise(driver, outcome, raftq_error)
 
-        # A value got its position when it was recorded. A failure gets one now.
-        position = operation.position or self._outbox.next_position()
-        await driver.wait_to_return(operation, position)
-        if not isinstance(outcome, RecordedStep):
-            # Keep it in memory. It is recorded for replays once the task calls another operation.
-            self._failures.hold(operation, outcome, operation.note)
-        self._cursor.on_received(operation.position, operation.note)
-        self._cursor.consume_records(operation.name)
-        return outcome
+        if isinstance(result, _Failure):
+            await self._deliver_failure(driver, operation, result)
+            return result.error
+        operation.new_record = result
+        await driver.wait_to_return(operation, self._existing_or_next_position(operation))
+        self._advance_cursor(operation)
+        return result
 
-    def _check_may_begin(self) -> None:
-        """Raise `Suspended` if the run has stopped, or if the task's function has raised.
+    # ------------------------------------------------------------ before it begins
 
-        If the function has returned normally, a step that one of its branches had already called
-        still begins.
-        """
-        self._state.raise_if_stopped()
+    def _raise_if_too_late_to_begin(self) -> None:
+        """Raise `Suspended` if the run has stopped, or if the task's function has raised."""
         if self._state.has_function_raised:
-            self._state.raise_if_ending()  # This raises, because the function has ended.
+            self._state.raise_if_ending()
+        else:  # Even after the function has returned, a step that a subtask had called may begin.
+            self._state.raise_if_stopped()
 
-    def _end_replay(self, operation: DurableOperation) -> None:
-        """Switch from replaying to new work, unless the task has diverged or this is a dry run.
-
-        If "charge" is recorded, and the code reaches a new "ship" without calling it, the task has
-        diverged.
-        """
-        if self._repair.is_dry_run:
-            self._end_dry_run(operation)
-        if (
-            not operation.note.is_nested_or_threaded
-        ):  # A nested or threaded call may come at any point.
-            self._check_nothing_skipped(operation)
-            self._repeated_work.check_new_operation(operation)
-        if (
-            self._attempt.deployment_observer is not None
-        ):  # `raftq replay` is checking a deployment.
-            self._attempt.deployment_observer(operation)
-        if self._feed.is_replaying and operation.enclosing_step is None:
-            self._feed.end_replay(self._calls.open)
-
-    def _end_dry_run(self, operation: DurableOperation) -> NoReturn:
+    def _stop_dry_run(self, operation: DurableOperation) -> NoReturn:
         """Stop a dry run of `raftq task repair`, which must not begin a new operation."""
         # The first dry run, the survey, replays the records as they are, and so must repeat every
         # call. The second hides some failures, precisely to see which calls are then missing.
         if self._repair.is_survey:
-            self._check_nothing_skipped(operation)
+            self._diverge_if_records_skipped(operation)
         self._repair.halt(self._calls.open)
 
-    def _check_nothing_skipped(self, operation: DurableOperation) -> None:
+    def _check_for_divergence(self, operation: DurableOperation) -> None:
+        """Report a divergence if a new operation skips recorded work, or would repeat it."""
+        if operation.note.is_nested_or_threaded:
+            return  # Such a call has no fixed place among the records.
+        self._diverge_if_records_skipped(operation)
+        self._repeated_work.check_new_operation(operation)
+
+    def _diverge_if_records_skipped(self, operation: DurableOperation) -> None:
+        """Diverge if, for example, the task reaches a new "ship" before the recorded "charge"."""
         if self._cursor.uncalled_required:
             event = f"reached the new step {operation.name!r}"
             check_nothing_skipped(self._state, self._cursor, event)
 
+    def _announce_new_operation(self, operation: DurableOperation) -> None:
+        """Notify `raftq replay` and the feed of `emit` that the task has reached new work."""
+        if self._attempt.deployment_observer is not None:
+            self._attempt.deployment_observer(operation)
+        if self._feed.is_replaying and not operation.is_nested:
+            self._feed.end_replay(self._calls.open)  # Items emitted from now on are not repeats.
+
+    def _may_have_something_to_record(self, operation: DurableOperation) -> bool:
+        """Return whether failures or unsent records precede an operation, which is rare."""
+        return operation.failure_count_at_call > 0 or self._recorder.has_unsent_records
+
     async def _record_seen_failures(self, driver: StepDriver, operation: DurableOperation) -> None:
-        """Record the failures that the task has caught, before a new operation can act on them.
+        """Record the failures that the task has caught, and send the outbox along with them.
 
-        If it catches a failed "ship" and calls "refund", every replay must see "ship" fail too.
+        If the task catches a failed "ship" and calls "refund", every replay must see "ship" fail.
         """
-        held = self._failures.held_before(operation)
-        is_only_retrying = all(failure.stored.name == operation.name for failure in held)
-        if is_only_retrying:  # A loop calls the failed step again.
-            held = []  # Those failures are recorded with its value.
-        if await self._recorder.flush(driver, held):
-            self._check_may_begin()  # The run may have stopped during the request.
+        caught = self._failures.held_before(operation)
+        # If a loop only calls the failed step again, its failures are recorded with its value.
+        are_all_of_this_step = all(failure.stored.name == operation.name for failure in caught)
+        to_record = [] if are_all_of_this_step else caught
+        has_sent_request = await self._recorder.flush(driver, to_record)
+        if has_sent_request:  # The run may have stopped meanwhile.
+            self._raise_if_too_late_to_begin()
 
-    async def _prepare_to_raise(
-        self, driver: StepDriver, error: BaseException, raftq_error: Exception | None
+    # ------------------------------------------------------------ after it has ended
+
+    async def _deliver_failure(
+        self, driver: StepDriver, operation: DurableOperation, failure: _Failure
     ) -> None:
-        """Prepare to raise an operation's exception in the task, or stop the run instead.
+        """Wait until the task may receive a failure, and hold it, unless the run stops instead.
 
-        Args:
-            raftq_error: The part of `error` that is raftq's own, which is fatal for a strict task.
+        A held failure is only in memory. It is recorded once the task calls another operation.
         """
-        self._state.raise_if_stopped()  # The worker's interruption may have caused the failure.
-        self._state.requeue_if_nodes_too_old(error)
-        if raftq_error is not None:
-            self._state.mark_fatal_or_warn(raftq_error)
+        self._end_run_if_step_is_not_at_fault(failure)
         if not driver.is_blocking:
-            # asyncio may have resumed this coroutine with `throw`, during which a raised error gets
-            # the wrong `__context__`. After a sleep it uses `send`; see `failures/tracebacks.py`.
-            await asyncio.sleep(0)
+            await _resume_without_pending_exception()
+        await driver.wait_to_return(operation, self._existing_or_next_position(operation))
+        self._failures.hold(operation, failure.error, operation.note)
+        self._advance_cursor(operation)
+
+    def _end_run_if_step_is_not_at_fault(self, failure: _Failure) -> None:
+        """Keep the task from acting on a failure that the worker, the nodes or raftq have caused.
+
+        The first two raise `Suspended`. An error of raftq's own still reaches the task, but ends
+        it afterwards if it is an `@app.durable`. Any other task only gets a warning.
+        """
+        self._state.raise_if_stopped()  # The worker may have interrupted the step's function.
+        self._state.requeue_if_nodes_too_old(failure.error)
+        if failure.raftq_error is not None:
+            self._state.mark_fatal_or_warn(failure.raftq_error)
+
+    def _existing_or_next_position(self, operation: DurableOperation) -> int:
+        """Return the position that an outcome got when it was recorded, or else use up the next."""
+        has_position = operation.position != 0  # A failure usually has none yet.
+        return operation.position if has_position else self._outbox.next_position()
+
+    def _advance_cursor(self, operation: DurableOperation) -> None:
+        """Move the cursor past an outcome that the task receives, and past its failed tries."""
+        self._cursor.on_received(operation.position, operation.note)
+        self._cursor.consume_records(operation.name)
 
 
-async def _run_and_classify(
+async def _perform_and_catch(
     operation: DurableOperation, perform: Perform
-) -> tuple[Outcome, Exception | None]:
-    """Run an operation, and return its outcome and any error in it that is raftq's own.
+) -> RecordedStep | _Failure:
+    """Do an operation's work, and return its recorded step or its failure.
 
-    A replay repeats the failure of a user's function, but not an error of raftq's, such as a value
-    that is too large to store.
+    Args:
+        perform: It returns the exception of a step's function, and raises raftq's own errors, such
+            as that for a value that is too large to store.
     """
     try:
         outcome = await perform(operation)
-    except Exception as error:  # raftq has failed. A user's exception would have been returned.
-        is_spawn = operation.note.is_spawn
-        if is_spawn and isinstance(error, Conflict):
-            # A child's unique key is taken. The task may handle that like a step's own failure.
-            return error, None
-        return error, error
+    except Exception as error:
+        # If a child's unique key is taken, the task may handle that like a step's own failure.
+        is_unique_key_taken = operation.note.is_spawn and isinstance(error, Conflict)
+        return _Failure(error, raftq_error=None if is_unique_key_taken else error)
     if isinstance(outcome, RecordedStep):
-        return outcome, None
-    # The user's function has raised, possibly an exception group.
-    for leaf in leaves(outcome):
-        if isinstance(leaf, InvalidStep):  # raftq has rejected a call in it, such as a sleep.
-            return outcome, leaf
-    return outcome, None
+        return outcome
+    return _Failure(outcome, raftq_error=_find_rejected_call(outcome))
+
+
+def _find_rejected_call(step_error: BaseException) -> InvalidStep | None:
+    """Return the error of a call that raftq has rejected inside a step, such as a sleep, if any.
+
+    Args:
+        step_error: What the step's function has raised, which may be an exception group.
+    """
+    for leaf in leaves(step_error):
+        if isinstance(leaf, InvalidStep):
+            return leaf
+    return None
+
+
+async def _resume_without_pending_exception() -> None:
+    """Yield to the event loop once, so that the next exception gets the right `__context__`.
+
+    If an awaited future has failed, asyncio resumes the coroutine with `throw`. Until it next
+    yields, Python can give a raised exception the wrong context. A sleep resumes it with `send`.
+    """
+    await asyncio.sleep(0)

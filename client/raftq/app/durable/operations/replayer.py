@@ -52,46 +52,56 @@ class RecordReplayer:
         Concurrent operations return in the order in which they were recorded.
 
         Args:
-            before_return: Lets a wait check its record, and replace the outcome in it.
+            before_return: Lets a wait check its record, and change the outcome in it in place.
         """
         await driver.wait_to_return(operation, record.position)
         self._state.raise_if_stopped()
-        if record.is_cancellation:
-            # An earlier run cancelled this call, for example with `asyncio.timeout`. This run has
-            # not, or the `await` above would have raised, and there is no value to return.
-            self._state.raise_if_ending()
-            why = f"the task cancelled step {record.name!r} in an earlier run, but not this time"
-            self._stop_at_unreplayable_failure(record, why)
+        if record.is_cancellation:  # Had this run cancelled it too, the `await` would have raised.
+            self._stop_at_missing_cancellation(record)
         check_arguments(self._state, operation, record)
-        if (
-            self._attempt.deployment_observer is not None
-        ):  # `raftq replay` is checking a deployment.
+        if self._attempt.deployment_observer is not None:  # This is a check by `raftq replay`.
             self._attempt.deployment_observer(operation)
         if before_return is not None:
             await before_return(record)
         self._advance_cursor(record)
-        if record.is_completed:
-            return record.step
+        return record.step if record.is_completed else self._replay_failure(operation, record)
+
+    def _replay_failure(self, operation: DurableOperation, record: StepRecord) -> BaseException:
+        """Rebuild a recorded exception, add it to the failures of this run, and return it."""
         error = exception_records.rebuild(
             record.note.exception,
-            on_unstored=partial(self._on_unstored_attribute, record),
-            on_missing_class=self._on_missing_class,
+            on_unstored=partial(self._raise_for_unstored_attribute, record),
+            on_missing_class=self._request_class_if_safe,
         )
         self._failures.add_replayed_failure(operation, record, error)
         return error
 
     def _advance_cursor(self, record: StepRecord) -> None:
-        """Move the cursor past a record, and report if it returns out of the recorded order.
-
-        For example, "a" finished before "b" in the first run, but this run has received "b"
-        already. That is a divergence if other code made the record, and otherwise a warning.
-        """
-        if (later := self._cursor.receive(record)) is not None:
-            how = f"{later.name!r} returned before {record.name!r}"
-            if self._patches.is_from_other_code(record):
-                self._state.raise_or_warn_divergence(how)
-            self._state.report_lost_order(how)
+        """Move the cursor past a record, and report it if a later record has returned before it."""
+        overtaking_record = self._cursor.receive(record)
+        if overtaking_record is not None:
+            self._report_changed_order(record, overtaking_record)
         self._cursor.consume_records(record.name)
+
+    def _report_changed_order(self, record: StepRecord, overtaking_record: StepRecord) -> None:
+        """Warn that two concurrent operations have returned in the opposite of the recorded order.
+
+        If the code has changed since the record was made, that is also a divergence, which raises
+        in an `@app.durable`.
+        """
+        how = f"{overtaking_record.name!r} returned before {record.name!r}"
+        if self._patches.is_from_other_code(record):
+            self._state.raise_or_warn_divergence(how)
+        self._state.report_lost_order(how)
+
+    def _stop_at_missing_cancellation(self, record: StepRecord) -> NoReturn:
+        """End the run, because it has not cancelled a call that an earlier run has cancelled.
+
+        For example, `asyncio.timeout` expired only the first time. There is no value to return.
+        """
+        self._state.raise_if_ending()  # A run that ends anyway need not repeat the cancellation.
+        why = f"the task cancelled step {record.name!r} in an earlier run, but not this time"
+        self._stop_at_unreplayable_failure(record, why)
 
     def _stop_at_unreplayable_failure(self, record: StepRecord, why: str) -> NoReturn:
         """End the run, because a recorded failure cannot be raised as it was the first time.
@@ -107,22 +117,22 @@ class RecordReplayer:
         self._outbox.withdraw(record.failure, has_dependents=True)
         self._state.stop_and_unwind(Stop(why))
 
-    def _on_missing_class(self, name: str) -> None:
-        """Let the task wait for code that has a recorded exception's class, if that is safe.
+    def _request_class_if_safe(self, class_name: str) -> None:
+        """Store the name of a missing exception class, so that the task waits for code with it.
 
         The task is replayed again and again while it waits. If it has started a step that has no
         record, each of those replays would repeat the step's effect.
         """
         is_too_late_to_wait = self._state.is_ending or self._outbox.has_unrecorded_steps
         if not is_too_late_to_wait:
-            self._state.missing_class_name = name
+            self._state.missing_class_name = class_name
 
-    def _on_unstored_attribute(self, record: StepRecord, attribute: str) -> NoReturn:
+    def _raise_for_unstored_attribute(self, record: StepRecord, attribute: str) -> NoReturn:
         """End the run, because the task reads an attribute that a replayed exception lacks.
 
         For example, a handler reads `error.response`, which could not be stored in the record.
         """
-        if self._state.has_function_ended:  # The function has ended, so there is no run to stop.
+        if self._state.has_function_ended:  # There is no run left to stop.
             raise AttributeError(f"the attribute {attribute!r} was not recorded with the exception")
         self._stop_at_unreplayable_failure(
             record,

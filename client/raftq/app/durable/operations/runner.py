@@ -63,68 +63,82 @@ class OperationRunner:
 
         Args:
             name: The operation's name, already validated.
-            kinds: The kinds of step that the operation can end in.
+            kinds: The kinds of record that this call can make, such as SLEEP for a sleep.
             note: What is stored with the outcome for later replays.
-            perform: Carries out the operation if it is new.
+            perform: Does the operation's own work if it is new.
             settle_transaction: For a SQL step. After an interruption, it finds out whether the
                 step has committed, and stops the run if so.
             find_substitute: For a signal wait without a record. It returns the name under which
                 code with other signals has recorded the wait, if any.
-            before_return: For a replayed wait. It checks the record, and may replace its outcome.
+            before_return: For a replayed wait. It checks the record, and may change it in place.
         """
         operation = self._opener.open(driver, name, kinds, note)
         outcome: Outcome | None = None
         try:
-            if operation.loaded_record is None:
+            record = operation.loaded_record
+            if record is None:
                 if settle_transaction is not None:
-                    operation.settle_transaction = settle_transaction
-                    self._calls.add_transaction(operation)
+                    self._watch_transaction(operation, settle_transaction)
                 await self._wait_for_cancelled_transactions(operation)
-                await self._opener.wait_for_replay(driver, operation, find_substitute)
-            # Check again, because `wait_for_replay` may have found a substitute record.
-            if (record := operation.loaded_record) is None:
+                record = await self._opener.wait_to_begin_or_adopt_record(
+                    driver, operation, find_substitute
+                )
+            if record is None:
                 outcome = await self._performer.perform(driver, operation, perform)
             else:
                 outcome = await self._replayer.replay(driver, operation, record, before_return)
             return outcome
         except GeneratorExit:
             raise  # The coroutine is being closed, so it must not await anything.
-        except BaseException as error:  # A step's own failure is returned, and never gets here.
-            if operation.settle_transaction is not None:
+        except BaseException as interruption:  # A step's own failure is returned, not raised.
+            if operation.settle_transaction is not None:  # It is a new SQL step.
                 await operation.settle_transaction(operation)
-            self._interruptions.handle(driver, operation, error)
+            self._interruptions.handle(driver, operation, interruption)
             raise
         finally:
             self._close(driver, operation, outcome)
 
+    def _watch_transaction(self, step: DurableOperation, settle: SettleTransaction) -> None:
+        """Register a new SQL step, so that an interruption first finds out if it has committed."""
+        step.settle_transaction = settle
+        self._calls.add_transaction(step)
+
     async def _wait_for_cancelled_transactions(self, operation: DurableOperation) -> None:
-        """Delay a new operation until it is known whether cancelled SQL steps have committed."""
+        """Delay a new operation until it is known whether cancelled SQL steps have committed.
+
+        For example, a timeout cancels the SQL step "debit", and the handler calls "refund". If
+        "debit" has not committed, it ends with a failure while "refund" waits here.
+        """
         while self._calls.follows_cancelled_transaction(operation):
             await asyncio.sleep(POLL_SECONDS)
-            # Count a SQL step that has failed meanwhile as seen by this call, so that its
-            # cancellation is recorded before this operation begins.
+            # Only the failures that precede a call are recorded before it begins. Treat the call as
+            # made just now, so that they include the failure of "debit".
             operation.failure_count_at_call = self._failures.next_failure_number
 
     def _close(
         self, driver: StepDriver, operation: DurableOperation, outcome: Outcome | None
     ) -> None:
-        """End a call and break its reference cycles. It has no outcome if it was interrupted."""
+        """Report the end of a call to the parts that track calls, and break its reference cycles.
+
+        Args:
+            outcome: None if the call was interrupted.
+        """
         self._calls.close(operation, outcome)
         self._sleep_races.on_outcome(operation, outcome)
-        operation.settle_transaction = None  # Its transaction refers to the operation.
-        if driver.turns is not None:
+        # The cycle is: operation -> this bound method -> SQL transaction -> operation.
+        operation.settle_transaction = None
+        if driver.turns is not None:  # Only an async call has a turn and an asyncio task.
             driver.turns.on_ended(operation)
-            operation.asyncio_task = (
-                None  # Its exception or its context would refer to the operation.
-            )
+            # The cycle is: operation -> asyncio task -> its exception or context -> operation.
+            operation.asyncio_task = None
 
 
 def unwrap(outcome: T | BaseException) -> T:
     """Return a value, or raise an exception with the context in which it was first raised."""
     if not isinstance(outcome, BaseException):
         return outcome
-    context = outcome.__context__
+    original_context = outcome.__context__
     try:
         raise outcome
     finally:  # Inside an `except` block, `raise` has overwritten the context.
-        set_context(outcome, context or outcome.__context__)
+        set_context(outcome, original_context or outcome.__context__)

@@ -33,7 +33,8 @@ class StepPolicy:
             default_backoff: Applies if `backoff` is None.
             formerly: The step's name before it was renamed, or "".
         """
-        if max_attempts is None and (backoff is not None or retry_for is not None or fail_on):
+        has_retry_options = backoff is not None or retry_for is not None or bool(fail_on)
+        if max_attempts is None and has_retry_options:
             raise InvalidStep("the retries of a step need max_attempts, such as max_attempts=5")
         if max_attempts is not None:
             _check_max_attempts(max_attempts)
@@ -43,21 +44,30 @@ class StepPolicy:
         try:
             self.backoff: Final = default_backoff if backoff is None else backoff_of(backoff)
             self.timeout_seconds: Final[float | None] = (
-                None if timeout is None else read_option("timeout", timeout, _seconds)
+                None if timeout is None else read_option("timeout", timeout, _positive_seconds)
             )
-            self.retrying: Final = RetryRules.of(retry_for, fail_on)
+            self._retry_rules: Final = RetryRules.of(retry_for, fail_on)
         except InvalidRequest as error:
             raise InvalidStep(error.message) from None
 
-    def delay_ms(self, error: Exception, tries: int) -> int | None:
-        """Return the delay after this many failed tries, or None if the step is not tried again."""
+    @property
+    def has_retries(self) -> bool:
+        """Whether the step's function may be tried more than once."""
+        return self.attempts_max is not None and self.attempts_max > 1
+
+    def retry_delay_ms(self, error: Exception, failed_try_count: int) -> int | None:
+        """Return the delay before a failed step's next try, or None if it gets no other try.
+
+        Args:
+            failed_try_count: How many tries have failed, including the one that raised `error`.
+        """
         # `RetryLater` may request a delay. `fail_on` and `retry_for` may make the error final.
-        requested_ms, is_final = terms(error, self.retrying)
-        is_last_try = tries >= (self.attempts_max or 1)
-        if is_final or isinstance(error, TimeLimitExceeded) or is_last_try:
+        requested_ms, is_final = terms(error, self._retry_rules)
+        has_tries_left = self.attempts_max is not None and failed_try_count < self.attempts_max
+        if is_final or isinstance(error, TimeLimitExceeded) or not has_tries_left:
             return None
         if requested_ms is None:
-            return pause_ms(self.backoff or Backoff(), tries)
+            return pause_ms(self.backoff or Backoff(), failed_try_count)
         return min(requested_ms, limits.DELAY_MS_MAX)
 
 
@@ -69,7 +79,7 @@ def _check_max_attempts(max_attempts: object) -> None:
         )
 
 
-def _seconds(timeout: Duration) -> float:
+def _positive_seconds(timeout: Duration) -> float:
     return above_zero(milliseconds(timeout)) / 1_000
 
 

@@ -52,34 +52,43 @@ class StepRetries:
     ) -> None:
         """If a failed step gets another try, record this one and suspend the task for the backoff.
 
-        Otherwise return, so that the caller raises `error` in the task.
+        Otherwise return, and the task then receives `error`.
         """
         if policy.attempts_max is None:
             return
+        # If the function has only failed because the nodes lack a feature, that is not a try.
         self._state.requeue_if_nodes_too_old(error)
-        tries = len(step.failed_tries) + 1
-        if (delay_ms := policy.delay_ms(error, tries)) is None:
+        try_number = len(step.failed_tries) + 1
+        delay_ms = policy.retry_delay_ms(error, try_number)
+        if delay_ms is None:
             step.note.is_last_try = True  # A retry of the whole task must not give it more tries.
             return
         self._state.raise_if_stopped()
-        await self._record_try(driver, step, error, f"try {tries} of {policy.attempts_max}: ")
-        if self._records.has_pending_cancel:
-            self._attempt.warn("cancel_not_delivered", step=step.name, advice=_CANCEL_ADVICE)
+        text_prefix = f"try {try_number} of {policy.attempts_max}: "
+        await self._record_failed_try(driver, step, error, text_prefix)
+        self._warn_if_cancellation_is_pending(step)
         backoff = WaitItem(self._attempt.token, step.name, delay_ms, is_backoff=True)
         await self._suspender.suspend(driver, step, backoff)
 
-    async def _record_try(
-        self, driver: StepDriver, step: DurableOperation, error: Exception, prefix: str
+    def _warn_if_cancellation_is_pending(self, step: DurableOperation) -> None:
+        """Warn that a step's retries keep a graceful cancellation from reaching the task.
+
+        Only a wait that the task calls, such as `run.sleep`, raises it. A backoff does not.
+        """
+        if self._records.has_pending_cancel:
+            self._attempt.warn("cancel_not_delivered", step=step.name, advice=_CANCEL_ADVICE)
+
+    async def _record_failed_try(
+        self, driver: StepDriver, step: DurableOperation, error: Exception, text_prefix: str
     ) -> None:
         """Record a failed try, with the held failures that a replay needs to reach the step.
 
         Args:
-            prefix: Precedes the error's text, as in "try 2 of 5: ".
+            text_prefix: Precedes the error's text, as in "try 2 of 5: ".
         """
-        self._failures.drop_inner(step)
+        self._failures.drop_inner(step)  # This failure replaces those of the steps nested in it.
         note = structs.replace(step.note, is_followed_by_retry=True)
         position = self._outbox.next_position()
-        self._outbox.add_record(
-            self._failures.register_failure(step, position, error, note, prefix)
-        )
+        failed_try = self._failures.register_failure(step, position, error, note, text_prefix)
+        self._outbox.add_record(failed_try)
         await self._recorder.flush(driver, self._failures.held_before(step))

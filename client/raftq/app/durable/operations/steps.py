@@ -1,7 +1,7 @@
 """Steps that call a function and record its value."""
 
 import inspect
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final, NamedTuple, cast
 from uuid import uuid5
@@ -80,33 +80,36 @@ class Steps:
         self._runner: Final = runner
 
     def prepare(self, driver: StepDriver, name: str, work: Call, policy: StepPolicy) -> StepCall:
-        """Validate a call of `step` or `astep`, and return what `run` needs to execute it.
-
-        A step may have been renamed, as in `run.options(formerly="pay").step("charge", …)`. A task
-        that has already recorded "pay" then keeps that name, and every task derives the step's
-        idempotency key from "pay".
-        """
-        declared_name = self._attempt.checked_name(name)
+        """Validate a call of `step` or `astep`, and return what `run` needs to execute it."""
+        name = self._attempt.checked_name(name)
         function, args, kwargs = work
-        _check_is_function(declared_name, function)
-        value_type = step_type(self._attempt.app.serializer, declared_name, function)
+        _check_is_function(name, function)
+        value_type = step_type(self._attempt.app.serializer, name, function)
         if policy.attempts_max is not None:
             self._state.require_nodes_since(Since.STEP_FAILURES, "a step with max_attempts")
 
         note = Note(arguments_digest=step_digests.of_arguments(args, kwargs))
-        recorded_name, note.original_name = renamed_steps.recorded_names(
-            self._records, self._cursor, declared_name, policy.formerly
-        )
-        self._calls.reserve_idempotency_key(declared_name, note.original_name or recorded_name)
-        if self._attempt.is_strict and not self._cursor.has_result_to_replay(recorded_name):
+        record_name = self._resolve_renaming(name, policy, note)
+        if self._attempt.is_strict and not self._cursor.has_result_to_replay(record_name):
             # The function may be called now. Its digest reveals if the step repeats work that
             # other code has recorded under another name.
             note.function_digest = step_digests.of_function(function, args, kwargs)
-        if policy.formerly:
-            self._cursor.mark_name_reached(
-                policy.formerly
-            )  # The former name must not look skipped.
-        return StepCall(driver, recorded_name, note, work, policy, value_type)
+        if policy.formerly:  # The step was renamed, and its former name must not look skipped.
+            self._cursor.mark_name_reached(policy.formerly)
+        return StepCall(driver, record_name, note, work, policy, value_type)
+
+    def _resolve_renaming(self, name: str, policy: StepPolicy, note: Note) -> str:
+        """Return the name of a step's record, put its original name in `note`, and reserve its key.
+
+        After `run.options(formerly="pay").step("charge", …)`, the record is named "charge", unless
+        the task already has one named "pay". Either way, "pay" determines the idempotency key.
+        """
+        record_name, note.original_name = renamed_steps.recorded_names(
+            self._records, self._cursor, name, policy.formerly
+        )
+        key_name = note.original_name or record_name
+        self._calls.reserve_idempotency_key(name, key_name)
+        return record_name
 
     def run(self, call: StepCall) -> Coroutine[Any, Any, Outcome]:
         """Return the coroutine that replays or performs a step.
@@ -115,12 +118,12 @@ class Steps:
         """
         function, _args, _kwargs = cast("tuple[Any, object, object]", call.work)
         if type(function) is not SqlStep:
-            perform = partial(self._perform, call)
+            perform = partial(self._perform_ordinary, call)
             return self._runner.run(call.driver, call.name, _KINDS, call.note, perform=perform)
 
         # The user has wrapped the function in `transactional(…)`. If such a step is interrupted,
         # raftq must find out whether it has committed before the task sees the interruption.
-        transaction = self._transaction(call, function)
+        transaction = self._create_transaction(call, function)
         return self._runner.run(
             call.driver,
             call.name,
@@ -130,7 +133,7 @@ class Steps:
             settle_transaction=transaction.resolve_interruption,
         )
 
-    def _transaction(self, call: StepCall, function: SqlStep) -> Transaction:
+    def _create_transaction(self, call: StepCall, function: SqlStep) -> Transaction:
         """Return the transaction in which a SQL step calls its function."""
         function.check_driver(call.name, call.driver)
         return Transaction(
@@ -140,7 +143,7 @@ class Steps:
             self._attempt,
             self._state,
             self._recorder,
-            perform_step=partial(self._perform, call),
+            perform_step=partial(self._perform_in_transaction, call),
             encode=partial(self._encode, call),
             idempotency_key=self.idempotency_key,
         )
@@ -150,29 +153,48 @@ class Steps:
         original_name = step.note.original_name or step.name
         return str(uuid5(self._attempt.task_id, f"{self._records.restarts}:{original_name}"))
 
+    def _perform_ordinary(
+        self, call: StepCall, step: DurableOperation
+    ) -> Coroutine[Any, Any, Outcome]:
+        """Return the coroutine that performs a new step by calling its function directly."""
+        return self._perform(call, step, invoke=call.driver.call, encode=self._encode)
+
+    def _perform_in_transaction(
+        self, call: StepCall, step: DurableOperation, commit: CallFunction
+    ) -> Coroutine[Any, Any, Outcome]:
+        """Return the coroutine that performs a new SQL step.
+
+        Args:
+            commit: Calls the step's function in a transaction, and returns the encoded value.
+        """
+        return self._perform(call, step, invoke=commit, encode=_already_encoded)
+
     async def _perform(
-        self, call: StepCall, step: DurableOperation, commit: CallFunction | None = None
+        self,
+        call: StepCall,
+        step: DurableOperation,
+        *,
+        invoke: CallFunction,
+        encode: Callable[[StepCall, object], bytes],
     ) -> Outcome:
         """Call the function of a new step, and record its value or return its exception.
 
         Args:
-            commit: For a SQL step only. It calls the function in a transaction, and returns the
-                value already encoded.
+            invoke: Calls the function, directly or inside a SQL transaction.
+            encode: Turns the value that `invoke` returns into the bytes to record.
         """
+        # A task may catch its time limit and then begin a step, for example a refund.
         began_after_time_limit = self._attempt.is_past_time_limit
-        _check_may_retry(step, call.policy)
-        value, error = await self._call_function(call, commit or call.driver.call, step)
+        _reject_retries_if_nested_or_threaded(step, call.policy)
+        value, error = await self._call_function(call, invoke, step)
         if error is not None:
             await self._retries.suspend_if_retried(call.driver, step, call.policy, error)
             return error
         _reject_coroutine(call.name, value)
-        stored = self._encode(call, value) if commit is None else cast(bytes, value)
-        recorded = await self._recorder.record_value(call.driver, step, stored)
-        if began_after_time_limit:
-            # The task has caught its time limit and run this step, for example a refund. If a
-            # strict task fails after that, it is not retried.
+        recorded_step = await self._recorder.record_value(call.driver, step, encode(call, value))
+        if began_after_time_limit:  # A strict task that fails after such a step is not retried.
             self._state.has_stepped_after_limit = True
-        return recorded
+        return recorded_step
 
     async def _call_function(
         self, call: StepCall, invoke: CallFunction, step: DurableOperation
@@ -183,25 +205,31 @@ class Steps:
             invoke: Makes the call, directly or inside a SQL transaction.
         """
         self._feed.discard_step(call.name)  # Drop the items that an earlier try has emitted.
-        check_for_mutation = None
-        if (
-            not self._attempt.is_on_real_cluster
-        ):  # Testing mode detects a step that changes its arguments.
-            check_for_mutation = mutated_arguments.watch(self._attempt, call.name, call.work)
-        timeout_seconds = call.policy.timeout_seconds
-        step.is_running = True
-        step.has_timeout = timeout_seconds is not None
-        self._outbox.on_step_started(step)
-        if timeout_seconds and self._attempt.is_debugged:  # A breakpoint must not time it out.
-            timeout_seconds = max(timeout_seconds, _DEBUGGED_SECONDS)
+        warn_if_arguments_changed = None
+        if not self._attempt.is_on_real_cluster:  # Only testing mode has this check.
+            warn_if_arguments_changed = mutated_arguments.watch(self._attempt, call.name, call.work)
+        self._mark_started(step, call.policy)
+        timeout_seconds = self._timeout_seconds(call.policy)
         context_token = running_step.set(step)
         try:
-            result = await invoke(call.name, call.work, timeout_seconds)
+            value_and_error = await invoke(call.name, call.work, timeout_seconds)
         finally:
             running_step.reset(context_token)
-        if check_for_mutation is not None:
-            check_for_mutation()
-        return result
+        if warn_if_arguments_changed is not None:
+            warn_if_arguments_changed()
+        return value_and_error
+
+    def _mark_started(self, step: DurableOperation, policy: StepPolicy) -> None:
+        """Mark a step as running, so that it counts as unfinished if the run ends during it."""
+        step.is_running = True
+        step.has_timeout = policy.timeout_seconds is not None
+        self._outbox.on_step_started(step)
+
+    def _timeout_seconds(self, policy: StepPolicy) -> float | None:
+        """Return a step's timeout, if it has one. Under a debugger it outlasts any breakpoint."""
+        if policy.timeout_seconds is not None and self._attempt.is_debugged:
+            return max(policy.timeout_seconds, _DEBUGGED_SECONDS)
+        return policy.timeout_seconds
 
     def _encode(self, call: StepCall, value: object) -> bytes:
         """Return the stored form of a step's value, or raise InvalidStep."""
@@ -209,6 +237,11 @@ class Steps:
         return call.value_type.encode(
             call.name, value, attempt.task_name, attempt.secrets, bytes_max, attempt.context
         )
+
+
+def _already_encoded(_call: StepCall, value: object) -> bytes:
+    """Return the value of a SQL step, which its transaction has encoded in order to commit it."""
+    return cast(bytes, value)
 
 
 def _check_is_function(name: str, function: object) -> None:
@@ -223,9 +256,9 @@ def _check_is_function(name: str, function: object) -> None:
     )
 
 
-def _check_may_retry(step: DurableOperation, policy: StepPolicy) -> None:
+def _reject_retries_if_nested_or_threaded(step: DurableOperation, policy: StepPolicy) -> None:
     """Raise InvalidStep if a step has retries in a place where the task cannot be suspended."""
-    if step.note.is_nested_or_threaded and (policy.attempts_max or 1) > 1:
+    if step.note.is_nested_or_threaded and policy.has_retries:
         raise InvalidStep(
             f"step {step.name!r} cannot have retries, because a task cannot wait for a backoff "
             "inside another step or in another thread"
